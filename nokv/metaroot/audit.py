@@ -66,15 +66,15 @@ def audit(records: Iterable[RootRecord]) -> Audit:
     for record in records:
         auditor.count(record)
         auditor.take(record.event)
-    auditor.found.open_handover = auditor.taking_over
-    return auditor.found
+    auditor.result.open_handover = auditor.taking_over
+    return auditor.result
 
 
 class _Auditor:
     """Tracks the lease through a sequence of records, with one method for each kind of event."""
 
     def __init__(self) -> None:
-        self.found = Audit()
+        self.result = Audit()
         self.revision = 0
         self.open_era: int | None = None  # None until it is known; 0 if no era is open
         self.confirmed = True
@@ -85,18 +85,20 @@ class _Auditor:
         self.fences = {Allocator.ID: 0, Allocator.TSO: 0}
 
     def count(self, record: RootRecord) -> None:
-        found, revision = self.found, record.token.revision
-        if not found.events:
-            found.first_revision = revision
-            found.complete = revision - record.folded == 1
-            self.open_era = 0 if found.complete else None
-        elif revision - record.folded != found.last_revision + 1:
-            raise InvariantError(f"revision {revision} follows {found.last_revision}: the log has a gap")
-        found.events += 1
-        found.folded += record.folded
-        found.last_revision = self.revision = revision
+        """Count a record, and check that it follows the previous one."""
+        result, revision = self.result, record.token.revision
+        if not result.events:
+            result.first_revision = revision
+            result.complete = revision - record.folded == 1
+            self.open_era = 0 if result.complete else None
+        elif revision - record.folded != result.last_revision + 1:
+            raise InvariantError(f"revision {revision} follows {result.last_revision}: the log has a gap")
+        result.events += 1
+        result.folded += record.folded
+        result.last_revision = self.revision = revision
 
     def take(self, event: RootEvent) -> None:
+        """Check an event against the tracked state of the lease, and update that state."""
         match event:
             case LeaseGranted():
                 self.granted(event)
@@ -124,7 +126,7 @@ class _Auditor:
                 self.act(event.era)
 
     def problem(self, guarantee: str, text: str) -> None:
-        self.found.problems[guarantee].append(f"revision {self.revision}: {text}")
+        self.result.problems[guarantee].append(f"revision {self.revision}: {text}")
 
     def act(self, era: int) -> None:
         """Record a violation unless `era` is the open era.
@@ -157,8 +159,8 @@ class _Auditor:
         self.open_era, self.confirmed = era, False
         self.taking_over = era if sealed else 0
         self.reattached = False
-        self.found.eras += 1
-        self.found.handovers += bool(sealed)
+        self.result.eras += 1
+        self.result.handovers += bool(sealed)
 
     def sealed(self, event: LeaseSealed) -> None:
         if self.open_era not in (None, event.era):
@@ -203,5 +205,6 @@ def verify(records: Iterable[RootRecord], state: RootState) -> Verification:
     """
     kept = list(records)
     folded = fold(kept)
-    differences = [f.name for f in fields(RootState) if f.compare and getattr(folded, f.name) != getattr(state, f.name)]
+    compared = [attribute.name for attribute in fields(RootState) if attribute.compare]
+    differences = [name for name in compared if getattr(folded, name) != getattr(state, name)]
     return Verification(state.last.revision, len(kept), differences)

@@ -66,19 +66,20 @@ class RootCalls:
         nothing was appended, and Indeterminate if the outcome is unknown.
         """
         request = root_pb2.RootAppendRequest(
-            events=[event_to_pb(e, time_ms=time_ms, author=author) for e in events], expected_revision=expected_revision
+            events=[event_to_pb(event, time_ms=time_ms, author=author) for event in events],
+            expected_revision=expected_revision,
         )
         response: root_pb2.RootAppendResponse = await self._dispatcher.call(
             unary("Append", request), timeout_s, write=True
         )
-        return Appended([record_from_pb(e) for e in response.events], state_from_pb(response.state))
+        return Appended([record_from_pb(event) for event in response.events], state_from_pb(response.state))
 
     async def assess(
         self, events: Sequence[RootEvent], *, expected_revision: int = 0, timeout_s: float | None = None
     ) -> Assessment:
         """Report whether `append` would accept `events` now, without writing anything."""
         request = root_pb2.RootAssessRequest(
-            events=[event_to_pb(e) for e in events], expected_revision=expected_revision
+            events=[event_to_pb(event) for event in events], expected_revision=expected_revision
         )
         response: root_pb2.RootAssessResponse = await self._dispatcher.call(unary("Assess", request), timeout_s)
         return assessment_from_pb(response)
@@ -111,7 +112,7 @@ class RootCalls:
         Raises NotFound if the requested events have been discarded.
         """
         response = await self.read_message(from_revision, limit, timeout_s=timeout_s)
-        return [record_from_pb(e) for e in response.events]
+        return [record_from_pb(event) for event in response.events]
 
     async def read_message(
         self, from_revision: int = 0, limit: int = 1000, *, timeout_s: float | None = None
@@ -138,7 +139,8 @@ class RootCalls:
 
         A meta-root passes its own id and address as `asker`, and its directory id and its number as `incarnation`.
         """
-        request = root_pb2.RootStatusRequest(node_id=asker[0], address=asker[1])
+        request = root_pb2.RootStatusRequest()
+        request.node_id, request.address = asker
         request.directory, request.incarnation = incarnation
         ask = self._dispatcher.call if address is None else partial(self._dispatcher.at, address)
         return await ask(unary("Status", request), timeout_s)
@@ -204,7 +206,7 @@ class RootClient(RootCalls):
         revision = from_revision
         address = ""
         for attempt in itertools.count():
-            others = [each for each in self._roots.addresses if each != address]
+            others = [other for other in self._roots.addresses if other != address]
             address = self._rng.choice(others or self._roots.addresses)
             call = self._roots.stub(address).Tail(
                 root_pb2.RootTailRequest(from_revision=revision, format=FORMAT_VERSION)
@@ -218,13 +220,15 @@ class RootClient(RootCalls):
                         break
                     last = token_from_pb(message.last)
                     if message.outcome == "advance":
-                        records = [record_from_pb(e) for e in message.events]
-                        records = [r for r in records if r.token.revision > revision]
+                        records = [record_from_pb(event) for event in message.events]
+                        records = [record for record in records if record.token.revision > revision]
                         if records:
                             revision = records[-1].token.revision
                         idle = 0 if records else idle + 1
                         yield TailUpdate("advance", records, None, last)
                         continue
+
+                    # A whole state arrives in chunks. It is dropped if this replica is behind an earlier one.
                     assembler.add(message.state)
                     if message.more:
                         continue

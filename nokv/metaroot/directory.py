@@ -36,11 +36,13 @@ __all__ = [
 ROOT_GROUP_ID = 1
 INITIAL_INDEX = 1
 INITIAL_TERM = 1
-EVERYTHING = 1 << 62
+EVERYTHING = 1 << 62  # a limit that is never reached
 
 
 @dataclass(slots=True)
 class Restored:
+    """The result of `restore`. `found` is the loaded checkpoint, and `damage` has the errors of the skipped ones."""
+
     group: GroupLog
     found: FoundCheckpoint | None
     damage: list[Corruption]
@@ -80,7 +82,9 @@ def restore(workdir: str, checkpoints: CheckpointFiles, raftlog: RaftLog, machin
 def advance(group: GroupLog, machine: RootMachine, membership: ConfState, committed: int) -> ConfState:
     """Apply the log to `machine` up to and including index `committed`, and return the membership at that index."""
     first = max(machine.applied_index + 1, group.first_index())
-    for entry in group.entries(first, committed + 1, EVERYTHING) if first <= committed else []:
+    if first > committed:
+        return membership
+    for entry in group.entries(first, committed + 1, EVERYTHING):
         membership = _after(membership, entry)
         machine.apply_entry(entry.term, entry.index, entry.data if entry.kind is EntryKind.NORMAL else b"")
     return membership

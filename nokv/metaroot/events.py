@@ -187,11 +187,11 @@ _E = TypeVar("_E", bound=RootEvent)
 def _event(kind: EventKind) -> Callable[[type[_E]], type[_E]]:
     """Make a frozen data class, and register it as the event of this kind."""
 
-    def register(plain: type[_E]) -> type[_E]:
-        plain.kind = kind
-        made = dataclass(frozen=True, slots=True)(plain)
-        EVENT_CLASSES[kind] = made
-        return made
+    def register(declared: type[_E]) -> type[_E]:
+        declared.kind = kind
+        event_class = dataclass(frozen=True, slots=True)(declared)
+        EVENT_CLASSES[kind] = event_class
+        return event_class
 
     return register
 
@@ -346,12 +346,16 @@ class PeerAdded(RootEvent):
 
 @_event(EventKind.PEER_ADDITION_CANCELLED)
 class PeerAdditionCancelled(RootEvent):
+    """The author of a planned addition has withdrawn it."""
+
     transition_id: str
     region_id: int
 
 
 @_event(EventKind.PEER_REMOVAL_PLANNED)
 class PeerRemovalPlanned(RootEvent):
+    """Plans to remove a peer. `target` is the descriptor that the change will produce."""
+
     transition_id: str
     peer: Peer
     target: Region
@@ -369,6 +373,8 @@ class PeerRemoved(RootEvent):
 
 @_event(EventKind.PEER_REMOVAL_CANCELLED)
 class PeerRemovalCancelled(RootEvent):
+    """The author of a planned removal has withdrawn it."""
+
     transition_id: str
     region_id: int
 
@@ -410,6 +416,8 @@ class RegionSplitCommitted(RootEvent):
 
 @_event(EventKind.SPLIT_CANCELLED)
 class RegionSplitCancelled(RootEvent):
+    """Cancels a planned split. `region_id` is the id of the parent."""
+
     transition_id: str
     region_id: int
 
@@ -460,6 +468,8 @@ class LeaseGranted(RootEvent):
 
 @_event(EventKind.LEASE_RENEWED)
 class LeaseRenewed(RootEvent):
+    """The lease holder is still alive. Each competitor begins its wait of `lease_ttl_ms` again."""
+
     holder: str
     era: int
     lease_ttl_ms: int
@@ -520,7 +530,8 @@ class HoldTimes(NamedTuple):
     """0 if watchers hold no longer than readers."""
 
     def covers(self, other: HoldTimes) -> bool:
-        return self.readers_s >= other.readers_s and max(self) >= other.watchers_s
+        """Return True if a successor that waits for these times also outlasts the holds of `other`."""
+        return self.readers_s >= other.readers_s and max(self.readers_s, self.watchers_s) >= other.watchers_s
 
 
 @_event(EventKind.HOLDS_ANNOUNCED)

@@ -17,6 +17,7 @@ import random
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
+from enum import StrEnum
 from typing import Protocol
 
 from nokv.control import FORMAT_V2, FORMAT_V3, FORMAT_V4, FORMAT_V5, FORMATS, no_rolling_upgrade
@@ -38,9 +39,13 @@ from nokv.rpc.release import formats_on, own_release, release_from_pb
 __all__ = ["MemberHost", "MemberNode"]
 
 RETRY_S = 0.2
+"""The pause between attempts to start, to rejoin, or to propose a change of the members."""
 LEAD_S = 0.5
+"""The interval at which a running member looks for work on the membership."""
 CHANGE_S = 5.0
+"""A change of the members that is not committed within this time fails with Busy."""
 HEARD_S = 1.5
+"""Before a removal, the leader listens this long to find out which members are alive."""
 ORPHANED_S = 5.0
 """After this many seconds without a leader, a member asks the others whether it has been removed."""
 STRANDED_S = 1.0
@@ -48,9 +53,20 @@ STRANDED_S = 1.0
 
 It is shorter than an offer of the lease (nokv/coordinator/fitness.py), so that this coordinator can still take it."""
 STRANDED_APPENDS = 3
+"""Minimum number of redirected appends in that time."""
 _NO_ID_HINT = "it gets one once every meta-root and a coordinator have started with this release"
 
 log = logging.getLogger("nokv.metaroot")
+
+
+class Standing(StrEnum):
+    """Whether a meta-root takes part in Raft. The status reports these values, but "voter" or "learner" for MEMBER."""
+
+    CHECKING = "checking"  # It is asking the others whether its directory is current.
+    FOUNDING = "founding"  # It has no log, and waits for the others to answer.
+    MEMBER = "member"  # Raft is running.
+    LOST = "lost"  # It has given up its peer id, and asks the leader for a new one.
+    DIVERGED = "diverged"  # It has committed entries that the leader lacks, so an operator must decide.
 
 
 class MemberHost(Protocol):
@@ -75,6 +91,13 @@ class MemberHost(Protocol):
 
 
 class MemberNode:
+    """Decides when and as which peer a meta-root runs Raft, and changes the members while it leads.
+
+    A *node id* names a meta-root for operators, and a *peer id* names one of its logs for Raft. A member that has lost
+    its log may have forgotten votes and entries, so it comes back with the same node id and a new peer id. `reason`
+    says why the member is not running, or is empty.
+    """
+
     def __init__(
         self,
         node: RootNode,
@@ -88,7 +111,7 @@ class MemberNode:
         joins: bool = False,
     ) -> None:
         """`refuse` is called with the reason if this process cannot be a member, and must end the process."""
-        self.standing, self.reason = "checking", ""
+        self.standing, self.reason = Standing.CHECKING, ""
         self._node = node
         self._host = host
         self._driver = driver
@@ -100,7 +123,7 @@ class MemberNode:
         self._last_wrong_cluster = ""
         self._commit_at_start: int | None = None  # the leader's commit index, some time after this member began
         self._redirects: dict[str, list[float]] = {}  # by coordinator: the times of its recent appends here
-        self._redirected_to = 0
+        self._redirected_to = 0  # the leader to which those appends were redirected
         self._wakeup = asyncio.Event()
         self._changing = asyncio.Lock()
 
@@ -113,7 +136,8 @@ class MemberNode:
         if self._host.others():
             return False
         me = self._host.local_member()
-        if not me.last_index and (me.copied or me.peer_id not in (0, me.node_id) or self._has_joined()):
+        has_rejoined = me.peer_id not in (0, me.node_id)  # A founder's peer id is its node id.
+        if not me.last_index and (me.copied or has_rejoined or self._has_joined()):
             raise PreconditionFailed(
                 f"meta-root {me.node_id} was being rebuilt, and no longer knows the addresses of the other members",
                 hint="add --join, and name each member with --peer ID=HOST:PORT",
@@ -133,6 +157,7 @@ class MemberNode:
         return bool(record.peer_id) and not record.founders
 
     async def run(self) -> None:
+        """Look after the membership until the task is cancelled."""
         announcing = asyncio.create_task(self._announce())
         try:
             await self._run()
@@ -163,7 +188,7 @@ class MemberNode:
             try:
                 if self._driver.must_rejoin:
                     await self._rejoin()
-                elif self.standing != "member":
+                elif self.standing is not Standing.MEMBER:
                     await self._start()
                 elif self._node.leads:
                     await self._lead()
@@ -171,7 +196,7 @@ class MemberNode:
                     await self._follow()
             except NoKVError as error:
                 log.debug("the membership has to wait: %s", error)
-            await self._pause(LEAD_S if self.standing == "member" else RETRY_S)
+            await self._pause(LEAD_S if self.standing is Standing.MEMBER else RETRY_S)
 
     def lost(self, error: LogLost) -> None:
         """Handle Raft's discovery that this member has lost log entries. The host has already stopped the group."""
@@ -179,14 +204,15 @@ class MemberNode:
         self._node.stepped_down()
         if error.diverged:
             self._set_standing(
-                "diverged", f"{error}; it may be the only one that still has these entries: nokv root recover"
+                Standing.DIVERGED, f"{error}; it may be the only one that still has these entries: nokv root recover"
             )
         else:
             self._abandon_identity(str(error))
         self._wakeup.set()
 
     def _abandon_identity(self, reason: str) -> None:
-        self._set_standing("lost", f"{reason}; it asks the leader to rebuild it")
+        """Give up the peer id, because this directory can no longer keep the promises that were made under it."""
+        self._set_standing(Standing.LOST, f"{reason}; it asks the leader to rebuild it")
         self._driver.abandon_identity(self._rng)
 
     async def _pause(self, seconds: float) -> None:
@@ -195,12 +221,13 @@ class MemberNode:
                 await self._wakeup.wait()
         self._wakeup.clear()
 
-    def _set_standing(self, standing: str, reason: str) -> None:
+    def _set_standing(self, standing: Standing, reason: str) -> None:
         if (standing, reason) != (self.standing, self.reason) and reason:
             log.warning("meta-root %d does not vote: %s", self._node.node_id, reason)
         self.standing, self.reason = standing, reason
 
     def _begin(self, verdict: Verdict, floor: Floor) -> None:
+        """Record this member's identity, and then start Raft. With the verdict FOUND, it starts with a new log."""
         record, own = self._driver.record, self._node.node_id
         peer_id = record.peer_id or own
         founders = sorted((own, *self._host.others())) if verdict is Verdict.FOUND else ()
@@ -211,46 +238,58 @@ class MemberNode:
             self._driver.save(replace(record, peer_id=peer_id, founders=record.founders or alone))
         self._driver.begin()
         self._host.begin(peer_id, founders=founders, floor=floor)
-        self.standing, self.reason = "member", ""
+        self._set_standing(Standing.MEMBER, "")
 
     async def _start(self) -> None:
-        if self.standing == "diverged":
+        """Ask the other members once, and do what their answers allow: wait, found, resume, rejoin or give up."""
+        if self.standing is Standing.DIVERGED:
             return
-        driver, others, now = self._driver, self._host.others(), asyncio.get_running_loop().time
-        asked_s = now()
+        driver, others, loop = self._driver, self._host.others(), asyncio.get_running_loop()
+        asked_s = loop.time()
         answers = await self._statuses(others)
         if (earlier := next(filter(_is_too_old, answers), None)) is not None:
             self._refuse(no_rolling_upgrade(f"meta-root {earlier.node_id}"))
             return
         reports = [report_from_pb(answer) for answer in answers]
-        found = driver.decide(self._host.local_member(), reports, others)
-        driver.note_round(found, now() - asked_s)
-        may_start = driver.record.copied or found.verdict is Verdict.RUN
+        judgement = driver.decide(self._host.local_member(), reports, others)
+        driver.note_round(judgement, loop.time() - asked_s)
+        verdict = judgement.verdict
+
+        # Two processes with the same identity could vote twice, so a copy must not start beside its original.
+        may_start = driver.record.copied or verdict is Verdict.RUN
         if may_start and (original := await self._address_of_original(answers)):
             self._refuse(_in_use(self._node.node_id, original))
-        elif found.verdict is Verdict.WAIT:
-            self._set_standing("founding" if not self._host.local_member().last_index else "checking", found.reason)
-        elif found.verdict is Verdict.FOUND and (self._joins or self._has_joined()) and all(r.empty for r in reports):
-            # A joining member may take part in a founding that others have begun, but it never begins one.
-            self._set_standing("checking", "it was started to join, and no member answered yet")
-        elif found.verdict is Verdict.REFUSE:
+        elif verdict is Verdict.WAIT:
+            has_log = self._host.local_member().last_index > 0
+            self._set_standing(Standing.CHECKING if has_log else Standing.FOUNDING, judgement.reason)
+        elif verdict is Verdict.FOUND:
+            self._found(reports, judgement.floor)
+        elif verdict is Verdict.REFUSE:
             member = f"{self._node.node_id}={self._address}"
             leader = next((self._node.address(report.node_id) for report in reports), "HOST:PORT")
             hint = f"nokv root member add {member} --addr {leader}"
-            self._refuse(MemberRefused(found.reason, hint=f"to make it one: {hint}"))
-        elif found.verdict is Verdict.REJOIN:
+            self._refuse(MemberRefused(judgement.reason, hint=f"to make it one: {hint}"))
+        elif verdict is Verdict.REJOIN:
             if not driver.must_rejoin:
-                self._abandon_identity(found.reason)
+                self._abandon_identity(judgement.reason)
             await self._rejoin()
         else:
-            if found.verdict is Verdict.FOUND and not driver.record.founders:
-                directories = {report.node_id: report.founders.get(report.node_id, "") for report in reports}
-                # If others have begun, their record counts. It also has the founders that have not answered here.
-                directories = max((dict(r.founders) for r in reports if not r.empty), key=len, default=directories)
-                driver.save(
-                    replace(driver.record, founders=directories | {self._node.node_id: driver.record.directory})
-                )
-            self._begin(found.verdict, found.floor)
+            self._begin(verdict, judgement.floor)
+
+    def _found(self, reports: Sequence[Report], floor: Floor) -> None:
+        """Take part in founding the cluster, after recording the directory of each founder."""
+        record = self._driver.record
+        begun = [dict(report.founders) for report in reports if not report.empty]
+        if not begun and (self._joins or self._has_joined()):
+            # A joining member may take part in a founding that others have begun, but it never begins one.
+            self._set_standing(Standing.CHECKING, "it was started to join, and no member answered yet")
+            return
+        if not record.founders:
+            answered = {report.node_id: report.founders.get(report.node_id, "") for report in reports}
+            # If others have begun, their record counts. It also has the founders that have not answered here.
+            directories = max(begun, key=len, default=answered)
+            self._driver.save(replace(record, founders=directories | {self._node.node_id: record.directory}))
+        self._begin(Verdict.FOUND, floor)
 
     async def _address_of_original(self, answers: Sequence[root_pb2.RootStatusResponse]) -> str:
         """Return the address at which another process runs on this directory's original, or "" if none is found."""
@@ -262,7 +301,7 @@ class MemberNode:
                     answer = await client.status(address, timeout_s=self._driver.ask_s)
                     same = (answer.node_id, answer.directory) == (own, self._driver.record.directory)
                     # A process that is no member yet may be this one, under another name.
-                    if same and (answer.standing != "checking" or self._driver.record.copied):
+                    if same and (answer.standing != Standing.CHECKING or self._driver.record.copied):
                         return address
         return ""
 
@@ -273,10 +312,11 @@ class MemberNode:
             self._refuse(error)
             return
         if rejoined:
-            self.standing, self.reason = "member", ""
+            self._set_standing(Standing.MEMBER, "")
             log.warning("meta-root %d is being rebuilt, and will vote when it has caught up", self._node.node_id)
 
     async def request_peer_id(self) -> int:
+        """Ask the leader for a peer id for an empty log. `MembershipDriver.rejoin` calls this and the next two."""
         record = self._driver.record
         root = RootPeer(self._node.node_id, record.peer_id, self._address, record.directory)
         async with self._client(self._known_nodes()) as client:
@@ -296,24 +336,10 @@ class MemberNode:
         known = node.machine.state.roots.get(node.node_id)
         if known is not None and known.address and known.peer_id > self._driver.record.peer_id:
             return self._abandon_identity("another directory has taken its place")
-        if node.machine.state.cluster_id and (known is None or known.address not in ("", self._address)):
-            # The others may know only the old address, and may be unable to elect a leader without this member, so it
-            # has to contact them first.
-            await self._ask(self._known_nodes())
-            record = self._driver.record
-            async with self._client(self._known_nodes()) as client:
-                root = RootPeer(node.node_id, record.peer_id, self._address, record.directory)
-                joining = asyncio.ensure_future(client.join(root, empty=False))
-                try:
-                    while not (joining.done() or node.leads):
-                        await asyncio.wait({joining}, timeout=LEAD_S)
-                finally:
-                    joining.cancel()
-                if not joining.done():
-                    return  # This member became the leader, so `_lead` records its new address.
-                if isinstance(joining.exception(), MemberRefused):
-                    await self._ask_whether_replaced()
-                joining.result()
+        lacks_address = known is None or known.address not in ("", self._address)
+        if node.machine.state.cluster_id and lacks_address and not await self._report_address():
+            return  # This member has become the leader, so `_lead` records its address.
+
         if known is not None and not known.address:
             name = f"cluster {node.machine.state.cluster_id}"
             self._refuse(MemberRefused(f"meta-root {node.node_id} was removed from {name}"))
@@ -323,11 +349,36 @@ class MemberNode:
                 for answer in await self._statuses([node.leader_id]):
                     self._commit_at_start = answer.commit_index if answer.leader_id == answer.node_id else None
             return
+
+        # This member has no leader or is not in the group. A removed member may never be sent its removal, so it asks
+        # the others if that lasts.
         for _ in range(round(ORPHANED_S * self._driver.scale / LEAD_S)):
             await self._pause(LEAD_S)
             if self._driver.must_rejoin or (node.leader_id and self._driver.record.peer_id in node.peers):
                 return
         await self._ask_whether_replaced()
+
+    async def _report_address(self) -> bool:
+        """Ask the leader to record this member's address. Return False if this member becomes the leader first."""
+        node = self._node
+        # The others may know only the old address, and may be unable to elect a leader without this member, so it has
+        # to contact them first.
+        await self._ask(self._known_nodes())
+        record = self._driver.record
+        async with self._client(self._known_nodes()) as client:
+            root = RootPeer(node.node_id, record.peer_id, self._address, record.directory)
+            joining = asyncio.ensure_future(client.join(root, empty=False))
+            try:
+                while not (joining.done() or node.leads):
+                    await asyncio.wait({joining}, timeout=LEAD_S)
+            finally:
+                joining.cancel()
+            if not joining.done():
+                return False
+            if isinstance(joining.exception(), MemberRefused):
+                await self._ask_whether_replaced()
+            joining.result()
+        return True
 
     async def _ask_whether_replaced(self) -> None:
         """Begin to rejoin if the others have replaced this member, and end the process if they have removed it."""
@@ -347,8 +398,9 @@ class MemberNode:
         span_s = STRANDED_S * self._driver.scale
         if self._redirected_to != node.leader_id:
             self._redirected_to, self._redirects = node.leader_id, {}
-        self._redirects = {one: times for one, times in self._redirects.items() if now - times[-1] < 2 * span_s}
+        self._redirects = {name: times for name, times in self._redirects.items() if now - times[-1] < 2 * span_s}
         times = self._redirects.setdefault(author, [])
+        # Keep the first times and the latest one, which is enough to tell how many there were and over how long.
         times[STRANDED_APPENDS - 1 :] = [now]
         if len(times) == STRANDED_APPENDS and now - times[0] >= span_s and not self.waits_for():
             log.warning("coordinator %s does not reach meta-root %d: asking to lead instead", author, node.leader_id)
@@ -364,8 +416,9 @@ class MemberNode:
     def status(self) -> root_pb2.RootStatusResponse:
         """Return the status that operators and starting members ask for."""
         node, me = self._node, self._host.local_member()
+        state = node.machine.state
         raft = node.raft_status()
-        standing = self.standing
+        standing = self.standing.value
         if raft is not None:
             standing = "voter" if raft.id in node.voters else "learner"
             me = replace(me, peer_id=raft.id, last_index=raft.last_index, term=raft.term)
@@ -378,15 +431,10 @@ class MemberNode:
             applied_index=node.machine.applied_index,
             last=token_to_pb(node.machine.last),
             first_revision=node.machine.first_revision,
-            cluster_id=node.machine.state.cluster_id,
+            cluster_id=state.cluster_id,
             format=FORMAT_VERSION,
             release=own_release(
-                formats_on(
-                    node.machine.state.cluster_id,
-                    v3=node.machine.state.format_v3,
-                    v4=node.machine.state.format_v4,
-                    v5=node.machine.state.format_v5,
-                )
+                formats_on(state.cluster_id, v3=state.format_v3, v4=state.format_v4, v5=state.format_v5)
             ),
             standing=standing,
             reason=self.reason,
@@ -394,9 +442,9 @@ class MemberNode:
             copied=self._driver.record.copied,
             incarnations=self._driver.incarnations(),
             peer_id=me.peer_id,
-            last_index=me.last_index if self.standing == "member" or not self._driver.must_rejoin else 0,
+            last_index=me.last_index if self.standing is Standing.MEMBER or not self._driver.must_rejoin else 0,
             last_term=me.last_term,
-            roots=[root_peer_to_pb(root) for root in node.machine.state.roots.values()],
+            roots=[root_peer_to_pb(root) for root in state.roots.values()],
             founders=[
                 root_pb2.RootPeer(node_id=node_id, directory=directory)
                 for node_id, directory in (self._driver.record.founders or {node.node_id: me.directory}).items()
@@ -429,15 +477,18 @@ class MemberNode:
 
     async def _ask(self, nodes: Sequence[int]) -> list[Report]:
         """Return the reports of the `nodes` that answer in time."""
-        return [report_from_pb(found) for found in await self._statuses(nodes)]
+        return [report_from_pb(status) for status in await self._statuses(nodes)]
 
     async def _statuses(self, nodes: Sequence[int]) -> list[root_pb2.RootStatusResponse]:
-        found: dict[int, root_pb2.RootStatusResponse] = {}
+        """Ask the `nodes` at all their addresses at once, and return one status for each that answers in time."""
+        answers: dict[int, root_pb2.RootStatusResponse] = {}
         if not nodes:
             return []
         driver = self._driver
+        # A possible copy asks anonymously, so that the others do not take its address for the original's.
         me = (0, "") if driver.may_have_original else (self._node.node_id, self._address)
-        incarnation = (driver.record.directory, driver.incarnation)
+        number = driver.incarnation
+        incarnation = (driver.record.directory, number)
 
         async def ask(client: RootClient, node_id: int, address: str) -> None:
             try:
@@ -450,17 +501,19 @@ class MemberNode:
                 log.debug("meta-root %d at %s: %s", node_id, address, error)
             else:
                 if answer.node_id == node_id:
-                    found.setdefault(node_id, answer)
-                    driver.answered(report_from_pb(answer), answer.directory, incarnation[1])
+                    answers.setdefault(node_id, answer)
+                    driver.answered(report_from_pb(answer), answer.directory, number)
 
         async with self._client(nodes) as client:
             asked = [ask(client, node_id, address) for node_id in nodes for address in self._node.addresses(node_id)]
             await asyncio.gather(*asked)
-        return [found[node_id] for node_id in sorted(found)]
+        return [answers[node_id] for node_id in sorted(answers)]
 
     # -- leading ------------------------------------------------------------------------------------------------------
     async def _lead(self) -> None:
-        node, self._commit_at_start = self._node, 0
+        """As the leader, record the cluster's id and members, and promote the learners that have caught up."""
+        node = self._node
+        self._commit_at_start = 0  # A leader has every committed entry, so it has nothing to catch up with.
         self._driver.confirm_copy(node.machine.applied_index)
         state = node.machine.state
         mine = state.roots.get(node.node_id)
@@ -500,11 +553,13 @@ class MemberNode:
         events: list[RootEvent] = []
         if not state.cluster_id:
             events.append(ClusterNamed(self._new_cluster_id(), format_v3=v3, format_v4=v4, format_v5=v5))
-        found = [RootPeer(node.node_id, record.peer_id, self._address, record.directory)]
-        found += [RootPeer(a.node_id, a.peer_id, node.address(a.node_id), a.directory) for a in answers]
+        roots = [RootPeer(node.node_id, record.peer_id, self._address, record.directory)]
+        for answer in answers:
+            roots.append(RootPeer(answer.node_id, answer.peer_id, node.address(answer.node_id), answer.directory))
         # A member that has only just started is recorded next time. One that lost its disk calls Join itself.
-        found = [root for root in found if root.peer_id in node.voters and root.node_id not in state.roots]
-        events += [RootJoined(root) for root in found]
+        events += [
+            RootJoined(root) for root in roots if root.peer_id in node.voters and root.node_id not in state.roots
+        ]
         if events:
             await node.append(events)
 
@@ -539,6 +594,7 @@ class MemberNode:
             raise PreconditionFailed(f"{name} stays off: a meta-root is silent, or runs release 0.1.0")
 
     async def _enable_later_format(self, name: str) -> None:
+        """Turn on a format after cluster-v2, if every meta-root answers and can read it."""
         cluster_id, others = self._node.machine.state.cluster_id, self._host.others()
         if not cluster_id:
             raise PreconditionFailed(f"{name} stays off: the cluster has no id yet")
@@ -564,15 +620,20 @@ class MemberNode:
             if known is None or not known.address:
                 add = f"nokv root member add {root.node_id}={root.address}"
                 raise MemberRefused(f"meta-root {root.node_id} is not a member of this cluster", hint=add)
+
+            # A member with a log has only moved. It must be the directory that the rooted log knows.
             if not empty:
                 if (root.peer_id, root.directory) != (known.peer_id, known.directory):
                     raise MemberRefused(f"another directory has taken the place of meta-root {root.node_id}")
                 await node.append([RootJoined(root)])
                 return root
+
+            # A member without a log becomes a learner. It gets a new peer id if the recorded one was ever in use, and
+            # its old peers are removed.
             if known.directory == root.directory and known.peer_id in current:
                 return known  # This is a retry after a lost response.
             if known.directory and known.directory != root.directory:
-                await self._check_gone(known, root)
+                await self._check_gone(known)
             peer_id = known.peer_id
             if current or known.directory:
                 peer_id = next_peer_id(max([known.peer_id, *current]))
@@ -582,8 +643,8 @@ class MemberNode:
             log.warning("meta-root %d rejoins with a new directory and is being rebuilt", root.node_id)
             return granted
 
-    async def _check_gone(self, known: RootPeer, root: RootPeer) -> None:
-        """Raise MemberRefused if the member that `root` would replace is running, or Busy if it was active recently."""
+    async def _check_gone(self, known: RootPeer) -> None:
+        """Raise MemberRefused if the member that is to be replaced is running, or Busy if it was active recently."""
         for answer in await self._statuses([known.node_id]):
             if answer.directory == known.directory:
                 raise _in_use(known.node_id, known.address)
@@ -600,22 +661,24 @@ class MemberNode:
             raise PreconditionFailed("the members cannot change before the cluster has an id", hint=_NO_ID_HINT)
         state = node.machine.state
         known = state.roots.get(node_id)
-        here = known is not None and bool(known.address)
+        is_member = known is not None and bool(known.address)
         async with self._changing:
             if action == "remove":
-                if known is None or not here:
+                if known is None or not is_member:
                     raise PreconditionFailed(f"meta-root {node_id} is not a member", hint="nokv root member list")
                 return await self._remove(known, dry_run=dry_run)
             if action not in ("add", "replace") or not node_id:
                 raise UsageError(f"{action} {node_id}: add, replace or remove a meta-root by its id")
-            if action == "add" and here:
+            if action == "add" and is_member:
                 raise PreconditionFailed(f"meta-root {node_id} is a member already", hint="nokv root member replace")
-            if action == "replace" and not here:
+            if action == "replace" and not is_member:
                 raise PreconditionFailed(f"meta-root {node_id} is not a member", hint="nokv root member add")
             address = address or (known.address if known is not None else "")
             if not address:
                 raise UsageError("a meta-root needs an address", hint=f"{node_id}=HOST:PORT")
-            peer_id = node_id if known is None else known.peer_id if here else next_peer_id(known.peer_id)
+            peer_id = node_id
+            if known is not None:  # A replacement gets its new peer id only when it joins.
+                peer_id = known.peer_id if is_member else next_peer_id(known.peer_id)
             event = RootJoined(RootPeer(node_id, peer_id, address, ""))
             if dry_run:
                 state.validate([event])
@@ -635,19 +698,20 @@ class MemberNode:
             status = node.raft_status()
             if status is None or not node.leads:
                 raise node.not_leader()
-            heard |= {status.id, *(peer_id for peer_id, one in status.progress.items() if one.recent_active)}
+            heard |= {status.id, *(peer_id for peer_id, peer in status.progress.items() if peer.recent_active)}
             await asyncio.sleep(0.02)
         return heard
 
     async def _remove(self, known: RootPeer, *, dry_run: bool) -> str:
+        """Remove a member, unless the others would have no live majority. The leader hands over first."""
         node, status = self._node, self._node.raft_status()
         assert status is not None
         heard = await self._live_peers()
-        left = [peer_id for peer_id in node.voters if node_of(peer_id) != known.node_id]
-        silent = [peer_id for peer_id in left if peer_id not in heard]
-        if not left:
+        remaining = [peer_id for peer_id in node.voters if node_of(peer_id) != known.node_id]
+        silent = [peer_id for peer_id in remaining if peer_id not in heard]
+        if not remaining:
             raise PreconditionFailed(f"meta-root {known.node_id} is the only one that votes, so it cannot be removed")
-        if len(left) - len(silent) < len(left) // 2 + 1:
+        if len(remaining) - len(silent) < len(remaining) // 2 + 1:
             names = ", ".join(str(node_of(peer_id)) for peer_id in silent)
             raise PreconditionFailed(
                 f"without meta-root {known.node_id} no majority would be left: {names} did not answer lately",
@@ -657,7 +721,7 @@ class MemberNode:
             return f"meta-root {known.node_id} could be removed"
         current = [peer_id for peer_id in node.peers if node_of(peer_id) == known.node_id]
         if status.id in current:
-            chosen = successor(set(left).difference(silent), status.progress, status.commit)
+            chosen = successor(set(remaining).difference(silent), status.progress, status.commit)
             if not chosen:
                 raise Busy(f"meta-root {known.node_id} leads, and no other one has caught up to take over")
             self._host.transfer(chosen, f"meta-root {known.node_id} is being removed")

@@ -33,6 +33,9 @@ T = TypeVar("T")
 PENDING_MAX = 4096
 """Maximum number of waiting appends, and of waiting barriers. Further callers get Busy."""
 
+LEADERLESS_HEARTBEATS_MAX = 3
+"""A tail ends when its replica has had no leader at this many consecutive heartbeats."""
+
 BARRIER_RETRY_S = 0.5
 """A ReadIndex request can be lost, so it is repeated with a new context after this many seconds."""
 
@@ -115,20 +118,19 @@ class RootNode(GroupCallbacks):
     def addresses(self, node_id: int) -> list[str]:
         """Return all candidate addresses of a member: from the log, from the options, and from its own calls."""
         known = self.machine.state.roots.get(node_id)
-        found = [
+        candidates = [
             known.address if known is not None else "",
             self.configured.get(node_id, ""),
             self.met.get(node_id, ""),
         ]
-        return list(dict.fromkeys(address for address in found if address))
+        return list(dict.fromkeys(address for address in candidates if address))
 
     def resolve(self, node_id: int) -> str | None:
-        """Return an address to connect to. Successive calls rotate through the candidates, as members may
-        have moved.
-        """
-        found = self.addresses(node_id)
-        self._dialled += len(found) > 1
-        return found[self._dialled % len(found)] if found else None
+        """Return an address to connect to. Successive calls try each candidate, because the member may have moved."""
+        candidates = self.addresses(node_id)
+        if len(candidates) > 1:
+            self._dialled += 1
+        return candidates[self._dialled % len(candidates)] if candidates else None
 
     def time_ms(self) -> int:
         """Return the time that a record gets if its author names none."""
@@ -152,11 +154,14 @@ class RootNode(GroupCallbacks):
         if the outcome is unknown.
         """
         self._check_leads()
+
+        # 1. Keep a batch out of the log if it would be rejected or change nothing. That is certain only when the state
+        # is known to be current, so such a verdict is checked again after a barrier.
         try:
-            news = self.machine.state.validate(events, expected_revision=expected_revision)
+            is_change = self.machine.state.validate(events, expected_revision=expected_revision)
         except REFUSALS:
-            news = False
-        if not news:  # A rejection or a no-op is certain only when the state is known to be current.
+            is_change = False
+        if not is_change:
             await self.barrier()
             try:
                 if not self.machine.state.validate(events, expected_revision=expected_revision):
@@ -165,6 +170,8 @@ class RootNode(GroupCallbacks):
                 self.refusals += 1
                 raise
             self._check_leads()
+
+        # 2. Propose the batch. It is checked again when it is applied, because other entries may come before it.
         if len(self._appends) >= PENDING_MAX:
             raise Busy(f"{PENDING_MAX} appends are waiting")
         self._request_id += 1
@@ -191,15 +198,13 @@ class RootNode(GroupCallbacks):
         await self.barrier()
         state = self.machine.state
         try:
-            news = state.validate(events, expected_revision=expected_revision)
+            is_change = state.validate(events, expected_revision=expected_revision)
         except REFUSALS as error:
             return Assessment("refused", state.last, error)
-        return Assessment("admitted" if news else "already", state.last)
+        return Assessment("admitted" if is_change else "already", state.last)
 
     async def barrier(self) -> None:
-        """Wait until everything acknowledged before the call is applied here (ReadIndex). Only the leader
-        can do this.
-        """
+        """Wait until everything acknowledged before the call is applied here (ReadIndex). Raises NotLeader."""
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         contexts: list[bytes] = []  # An answer to any attempt counts, because distant members answer late.
         try:
@@ -229,17 +234,19 @@ class RootNode(GroupCallbacks):
         update every `heartbeat_s` seconds. A yielded state is a copy that the caller may keep.
         """
         machine = self.machine
-        orphaned = 0
-        fresh = revision == 0
+        leaderless = 0
+        bootstraps = revision == 0
         while True:
             changed = self.changed
-            if machine.last.revision > revision or fresh:
-                records = [] if fresh or revision + 1 < machine.first_revision else machine.read(revision + 1, batch)
+            if machine.last.revision > revision or bootstraps:
+                # A new subscriber gets the whole state, and so does one whose next record is no longer retained.
+                needs_state = bootstraps or revision + 1 < machine.first_revision
+                records = [] if needs_state else machine.read(revision + 1, batch)
                 if not records:
                     state = machine.state.copy()
                     revision = state.last.revision
-                    yield TailUpdate("bootstrap" if fresh else "reload", [], state, state.last)
-                    fresh = False
+                    yield TailUpdate("bootstrap" if bootstraps else "reload", [], state, state.last)
+                    bootstraps = False
                 else:
                     revision = records[-1].token.revision
                     yield TailUpdate("advance", records, None, machine.last)
@@ -249,8 +256,8 @@ class RootNode(GroupCallbacks):
                     await changed.wait()
             except TimeoutError:
                 # A replica without a leader cannot tell how far behind it is, so the subscriber should use another.
-                orphaned = orphaned + 1 if self.leader_id == 0 else 0
-                if orphaned >= 3:
+                leaderless = leaderless + 1 if self.leader_id == 0 else 0
+                if leaderless >= LEADERLESS_HEARTBEATS_MAX:
                     raise Unavailable(f"meta-root {self.node_id} has lost its leader") from None
                 if machine.last.revision >= revision:
                     yield TailUpdate("advance", [], None, machine.last)
@@ -275,10 +282,12 @@ class RootNode(GroupCallbacks):
 
     # -- GroupCallbacks -----------------------------------------------------------------------------------------------
     def apply(self, entries: list[Entry]) -> None:
+        """Apply committed entries, and answer the appends that this process has proposed."""
         for entry in entries:
             if entry.kind is not EntryKind.NORMAL:
                 assert self.group is not None
                 self.membership = self.group.apply_conf_change(entry)
+                # The entry has no events, but the applied index must pass it.
                 self.machine.apply_entry(entry.term, entry.index, b"")
                 continue
             outcome = self.machine.apply_entry(entry.term, entry.index, entry.data)
@@ -303,10 +312,12 @@ class RootNode(GroupCallbacks):
         self.leader_id = node_of(state.leader)
         led, self.leads = self.leads, state.role is NodeRole.LEADER
         if led and not self.leads:
+            # The proposed entries may have reached the next leader, which would commit them.
             self._fail_waiting(Indeterminate("the leader changed during the append, which may still take effect"))
         self._notify()
 
     def on_read_states(self, states: list[ReadState]) -> None:
+        """End each confirmed barrier, or let it wait until its read index is applied."""
         for state in states:
             future = self._reads.get(state.context)
             if future is None or future.done():
@@ -317,6 +328,7 @@ class RootNode(GroupCallbacks):
                 self._reads_at.append((state.index, future))
 
     def on_dropped(self, proposals: list[bytes]) -> None:
+        """Fail the appends that Raft did not accept. They are in no log, so their callers can safely retry."""
         for data in proposals:
             future = self._appends.pop(decode_batch(data).request_id, None)
             if future is not None and not future.done():
@@ -324,6 +336,7 @@ class RootNode(GroupCallbacks):
 
     # -- internals -----------------------------------------------------------------------------------------------------
     def _wake(self) -> None:
+        """End the barriers whose index has been applied, and tell the server and the subscribers of the new state."""
         applied = self.machine.applied_index
         for index, future in self._reads_at:
             if index <= applied and not future.done():
@@ -337,6 +350,7 @@ class RootNode(GroupCallbacks):
         changed.set()
 
     def _fail_waiting(self, append_error: NoKVError) -> None:
+        """Fail all waiting appends with `append_error`, and all barriers with NotLeader."""
         appends, self._appends = self._appends, {}
         for future in appends.values():
             if not future.done():

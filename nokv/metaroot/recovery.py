@@ -81,28 +81,32 @@ def survey(reports: Sequence[StoreReport]) -> Survey:
     """
     newest: dict[int, Region] = {}
     reported = [region for report in reports for region in report.regions]
-    for region in sorted(reported, key=lambda r: (r.epoch.version, r.epoch.conf_version), reverse=True):
+    for region in sorted(reported, key=lambda region: (region.epoch.version, region.epoch.conf_version), reverse=True):
         newest.setdefault(region.region_id, region)
-    found = Survey()
-    for region in sorted(newest.values(), key=lambda r: (-r.epoch.version, r.region_id)):
+    result = Survey()
+    for region in sorted(newest.values(), key=lambda region: (-region.epoch.version, region.region_id)):
         if region.state is RegionState.TOMBSTONE or not region.peers:
             continue
-        over = [other for other in found.regions if region.overlaps(other)]
-        if over:
-            found.passed_over.append(f"region {region.region_id}: region {over[0].region_id} has taken its range")
+        overlapping = [other for other in result.regions if region.overlaps(other)]
+        if overlapping:
+            result.passed_over.append(
+                f"region {region.region_id}: region {overlapping[0].region_id} has taken its range"
+            )
         else:
-            found.regions.append(region)
-    found.regions.sort(key=lambda region: region.start_key)
+            result.regions.append(region)
+    result.regions.sort(key=lambda region: region.start_key)
+
+    # Find the key ranges that no region covers.
     end = b""
-    for region in found.regions:
+    for region in result.regions:
         if region.start_key != end:
-            found.holes.append((end, region.start_key))
+            result.holes.append((end, region.start_key))
         end = region.end_key
-    if not found.regions or end:
-        found.holes.append((end, b""))
+    if not result.regions or end:
+        result.holes.append((end, b""))
     known_stores = {report.store.store_id for report in reports}
-    found.silent_stores = sorted({p.store_id for region in found.regions for p in region.peers} - known_stores)
-    return found
+    result.silent_stores = sorted({peer.store_id for region in result.regions for peer in region.peers} - known_stores)
+    return result
 
 
 # -- recovery ----------------------------------------------------------------------------------------------------------
@@ -127,6 +131,7 @@ def recover(workdir: str, files: Files, *, address: str = "", directory: str, ti
         raise PreconditionFailed(f"{workdir} does not belong to a meta-root")
     node_id = record.store_id
     with _opened(workdir, files) as raftlog:
+        # 1. Apply the whole log. Its last entries may have been committed by the lost members.
         machine = RootMachine()
         checkpoints = CheckpointFiles(f"{workdir}/root", files)
         restored = restore(workdir, checkpoints, raftlog, machine)
@@ -134,6 +139,8 @@ def recover(workdir: str, files: Files, *, address: str = "", directory: str, ti
         last = group.last_index()
         advance(group, machine, restored.membership, last)
         term = max(group.hard_state.term, group.term(last)) + 1
+
+        # 2. Continue under a new peer id, without the other members, and above the old fences.
         state = machine.state
         member = read_member(workdir, files)
         known = state.roots.get(node_id)
@@ -143,7 +150,7 @@ def recover(workdir: str, files: Files, *, address: str = "", directory: str, ti
             raise PreconditionFailed("the log does not say where this meta-root listens", hint="--addr HOST:PORT")
         events: list[RootEvent] = [] if state.cluster_id else [ClusterNamed(directory)]
         events.append(RootJoined(RootPeer(node_id, peer_id, address, directory)))
-        events += [RootLeft(i) for i, root in sorted(state.roots.items()) if i != node_id and root.address]
+        events += [RootLeft(other) for other, root in sorted(state.roots.items()) if other != node_id and root.address]
         events.append(_fences(state.id_fence, state.tso_fence, time_ms))
         _start_new_log(
             workdir, files, raftlog, machine, events, MemberRecord(directory, peer_id), term, last + 1, time_ms
@@ -163,9 +170,9 @@ def rebuild(
     time_ms: int,
 ) -> RootMachine:
     """Create a new rooted log in the empty `workdir`, with the existing cluster's id, stores and regions."""
-    found = survey(reports)
-    if found.silent_stores:
-        raise PreconditionFailed(f"stores {found.silent_stores} hold replicas too: name them, even if they are down")
+    surveyed = survey(reports)
+    if surveyed.silent_stores:
+        raise PreconditionFailed(f"stores {surveyed.silent_stores} hold replicas too: name them, even if they are down")
     files.makedirs(workdir)
     if read_mode(workdir, files).mode != STANDALONE or files.listdir(workdir):
         raise PreconditionFailed(f"{workdir} is not empty")
@@ -184,11 +191,11 @@ def rebuild(
         events.append(StoreJoined(store))
         if report.incarnation:
             events.append(StoreStarted(store.store_id, report.incarnation, report.token, store.address))
-    events += [RegionBootstrapped(region) for region in found.regions]
+    events += [RegionBootstrapped(region) for region in surveyed.regions]
     with _opened(workdir, files) as raftlog:
         machine = RootMachine()
-        ids = [store.store.store_id for store in reports] + [region.region_id for region in found.regions]
-        ids += [peer.peer_id for region in found.regions for peer in region.peers]
+        ids = [store.store.store_id for store in reports] + [region.region_id for region in surveyed.regions]
+        ids += [peer.peer_id for region in surveyed.regions for peer in region.peers]
         newest = max((report.newest_timestamp for report in reports), default=0)
         events.append(_fences(max(ids, default=0), newest, time_ms))
         member = MemberRecord(directory, node_id)
@@ -197,6 +204,7 @@ def rebuild(
 
 
 def _fences(id_fence: int, tso_fence: int, time_ms: int) -> TruthRecovered:
+    """Return the event that raises both fences above anything that the lost events could have allowed."""
     return TruthRecovered(id_fence + IDS_AHEAD, max(tso_fence, compose(time_ms)) + TIMESTAMPS_AHEAD)
 
 

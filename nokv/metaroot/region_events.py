@@ -1,4 +1,12 @@
-"""Applies events to the regions and to their pending and finished changes. Pure: it does no IO."""
+"""Applies events to the regions and to their pending and finished changes. Pure: it does no IO.
+
+A region changes through its own Raft log, and the rooted log only learns of that. Its leader first *plans* a change. A
+plan is checked strictly, because refusing it still prevents the change. A report that a change was applied states a
+fact, so it is refused only if it contradicts the state, and it ends any plan that it has made impossible.
+
+Reports may be repeated or arrive out of order, for example after a change of leader. The region's epoch orders them:
+`conf_version` for its members and `version` for its range. A descriptor never goes back to an earlier epoch.
+"""
 
 from __future__ import annotations
 
@@ -78,11 +86,12 @@ def apply_to_regions(state: RegionCatalog, event: RootEvent, revision: int) -> b
 
 
 def _bootstrapped(state: RegionCatalog, region: Region) -> bool:
+    """Add a new region. Repeating this is harmless while the region has the same range, even at a later epoch."""
     _check_descriptor(state, region)
     known = state.regions.get(region.region_id)
     if known is not None:
-        moved_on = region.epoch <= known.epoch and known.state is not RegionState.TOMBSTONE
-        if moved_on and (region.start_key, region.end_key) == (known.start_key, known.end_key):
+        is_same_or_later = region.epoch <= known.epoch and known.state is not RegionState.TOMBSTONE
+        if is_same_or_later and (region.start_key, region.end_key) == (known.start_key, known.end_key):
             return ALREADY
         raise PreconditionFailed(f"region {region.region_id} exists already, with another descriptor")
     _check_no_pending(state, region.region_id)  # A planned split may have reserved this id.
@@ -92,6 +101,7 @@ def _bootstrapped(state: RegionCatalog, region: Region) -> bool:
 
 
 def _published(state: RegionCatalog, region: Region, revision: int) -> bool:
+    """Replace a region's descriptor with a newer one, without naming the change that led to it."""
     known = _known_region(state, region.region_id)
     if region == known:
         return ALREADY
@@ -103,6 +113,7 @@ def _published(state: RegionCatalog, region: Region, revision: int) -> bool:
 
 
 def _tombstoned(state: RegionCatalog, region: Region, revision: int) -> bool:
+    """Remove a region. Its descriptor stays as a tombstone, so that its id is never used again."""
     known = state.regions.get(region.region_id)
     if known is None:
         raise NotFound(f"no region {region.region_id}")
@@ -118,6 +129,7 @@ def _tombstoned(state: RegionCatalog, region: Region, revision: int) -> bool:
 def _peer_change_planned(
     state: RegionCatalog, transition_id: str, peer: Peer, target: Region, *, removal: bool
 ) -> bool:
+    """Record the plan to add or remove `peer`. `target` is the descriptor that the region will then have."""
     if not transition_id:
         raise UsageError("a planned change needs a transition id")
     plan = PendingPeerChange(transition_id, target.region_id, peer, removal, target)
@@ -128,6 +140,7 @@ def _peer_change_planned(
     ended = state.finished.get(transition_id)
     if ended is not None and ended.phase is TransitionPhase.COMPLETED:
         return ALREADY
+
     _check_no_pending(state, target.region_id)
     _check_descriptor(state, target)
     if target.epoch.conf_version <= known.epoch.conf_version or target.epoch.version < known.epoch.version:
@@ -163,8 +176,9 @@ def _peer_changed(
 
 
 def _swapped(state: RegionCatalog, event: SwapBegun | SwapEnded, revision: int) -> bool:
+    """Record that a region has entered or left the joint configuration of a swap of voters."""
     region = event.region
-    if bool(region.former_voters) is not isinstance(event, SwapBegun):
+    if bool(region.former_voters) != isinstance(event, SwapBegun):
         raise UsageError(f"region {region.region_id} has former voters exactly from the beginning of a swap to its end")
     if region.epoch.conf_version <= _known_region(state, region.region_id).epoch.conf_version:
         return ALREADY
@@ -186,15 +200,17 @@ def _peer_change_cancelled(
 
 
 def _cancelled_before(state: RegionCatalog, transition_id: str, region_id: int) -> bool:
+    """Handle the cancellation of a change that is not pending. Only a repeated cancellation is no error."""
     ended = state.finished.get(transition_id)
     if ended is not None and ended.phase is TransitionPhase.CANCELLED:
         return ALREADY
-    found = f"has ended already: {ended.phase.value}" if ended is not None else "is not pending"
-    raise PreconditionFailed(f"the change {transition_id} of region {region_id} {found}")
+    status = f"has ended already: {ended.phase.value}" if ended is not None else "is not pending"
+    raise PreconditionFailed(f"the change {transition_id} of region {region_id} {status}")
 
 
 # -- splits and merges, where `target` is the region whose log carries the change --------------------------------------
 def _split_planned(state: RegionCatalog, event: RegionSplitPlanned) -> bool:
+    """Record the plan of a split, which also reserves the child's id. `parent` is the part that keeps its id."""
     parent, child = event.parent, event.child
     known = _known_region(state, parent.region_id)
     plan = PendingRangeChange(event.transition_id, False, parent, child)
@@ -207,13 +223,14 @@ def _split_planned(state: RegionCatalog, event: RegionSplitPlanned) -> bool:
         raise UsageError(f"the two parts are not what region {known.region_id} covers")
     if child.stores() != known.stores():
         raise UsageError(f"region {child.region_id} would live on other stores than region {known.region_id}")
-    if {p.peer_id for p in child.peers} & {p.peer_id for p in known.peers}:
+    if {peer.peer_id for peer in child.peers} & {peer.peer_id for peer in known.peers}:
         raise UsageError(f"regions {known.region_id} and {child.region_id} would share a peer id")
     _plan_range(state, plan)
     return NEW
 
 
 def _merge_planned(state: RegionCatalog, event: RegionMergePlanned) -> bool:
+    """Record the plan of a merge. `target` is the descriptor after it, and `source` that of the absorbed region."""
     target, source = event.target, event.source
     known, neighbour = _known_region(state, target.region_id), _known_region(state, source.region_id)
     plan = PendingRangeChange(event.transition_id, True, target, source)
@@ -237,15 +254,16 @@ def _merge_planned(state: RegionCatalog, event: RegionMergePlanned) -> bool:
 
 
 def _range_plan_known(state: RegionCatalog, plan: PendingRangeChange) -> bool:
+    """Return True if the plan is a repetition, because it is pending already or has been completed."""
     if not plan.transition_id:
         raise UsageError("a planned change needs a transition id")
     ended = state.finished.get(plan.transition_id)
-    return state.pending_ranges.get(plan.region_id) == plan or (
-        ended is not None and ended.phase is TransitionPhase.COMPLETED
-    )
+    is_completed = ended is not None and ended.phase is TransitionPhase.COMPLETED
+    return is_completed or state.pending_ranges.get(plan.region_id) == plan
 
 
 def _check_range_plan(state: RegionCatalog, plan: PendingRangeChange, known: Region, version: int) -> None:
+    """Check what splits and merges share. The plan must aim above `version`, and must keep the peers of `known`."""
     target, other = plan.target, plan.other
     if target.region_id == other.region_id:
         raise UsageError(f"region {target.region_id} cannot be both sides of a change")
@@ -262,6 +280,7 @@ def _check_range_plan(state: RegionCatalog, plan: PendingRangeChange, known: Reg
 
 
 def _plan_range(state: RegionCatalog, plan: PendingRangeChange) -> None:
+    """Record the plan under both regions, so that neither can begin another change."""
     state.put(state.pending_ranges, plan.target.region_id, plan)
     state.put(state.pending_ranges, plan.other.region_id, plan)
 
@@ -277,8 +296,10 @@ def _split_committed(state: RegionCatalog, event: RegionSplitCommitted, revision
     known = _known_region(state, parent.region_id)
     _check_descriptor(state, parent)
     _check_descriptor(state, child)
-    union(parent, child)
+    union(parent, child)  # This raises unless the two are adjacent.
+
     if parent.epoch.version <= known.epoch.version:
+        # The parent is already known as split, so at most the child is missing.
         if child.region_id in state.regions:
             return _mark_completed(state, name, parent.region_id, revision)
         _check_free(state, child)
@@ -300,6 +321,7 @@ def _split_committed(state: RegionCatalog, event: RegionSplitCommitted, revision
 
 
 def _merge_committed(state: RegionCatalog, event: RegionMergeCommitted, revision: int) -> bool:
+    """Record a merge that the target's Raft log has applied, and turn the source into a tombstone."""
     target, source, name = event.target, event.source, event.transition_id
     known = _known_region(state, target.region_id)
     if source.region_id == target.region_id:
@@ -308,16 +330,19 @@ def _merge_committed(state: RegionCatalog, event: RegionMergeCommitted, revision
     neighbour = state.regions.get(source.region_id)
     gone = neighbour is not None and neighbour.state is RegionState.TOMBSTONE
     if target.epoch.version <= known.epoch.version:
+        # The target is already known at or after this version, so this can only be a repetition.
         if neighbour is not None and not gone:
             raise EpochNotMatch(
                 f"region {known.region_id} is at {known.epoch}, and region {source.region_id} is not in it",
                 regions=(known,),
             )
         return _mark_completed(state, name, target.region_id, revision)
+
     if not _covers(target, source) or (neighbour is not None and not gone and not _covers(target, neighbour)):
         raise UsageError(f"region {target.region_id} does not cover region {source.region_id}, so this is not a merge")
     state.finish(name, target.region_id, TransitionPhase.COMPLETED, revision)
     _abort(state, source.region_id, revision)
+    # The source goes first, because the target's new range must overlap no live region.
     if not gone:
         state.put_region(replace(neighbour or source, state=RegionState.TOMBSTONE))
     _check_newer(state, known, target)
@@ -349,6 +374,7 @@ def _settle(state: RegionCatalog, region: Region, revision: int) -> None:
         elif region.epoch.conf_version >= aimed:
             phase = _overtaken(region.epoch.conf_version, aimed)
             state.finish(change.transition_id, region.region_id, phase, revision)
+
     planned = state.pending_ranges.get(region.region_id)
     if planned is None:
         return
@@ -356,20 +382,19 @@ def _settle(state: RegionCatalog, region: Region, revision: int) -> None:
     if region.region_id != target.region_id:
         if version != planned.other.epoch.version:  # The range of the merge source has changed.
             state.finish(planned.transition_id, target.region_id, TransitionPhase.SUPERSEDED, revision)
-    elif version > target.epoch.version or (
-        version == target.epoch.version and (region.start_key, region.end_key) != (target.start_key, target.end_key)
-    ):
-        phase = _overtaken(version, target.epoch.version)
-        state.finish(planned.transition_id, target.region_id, phase, revision)
+        return
+    has_other_range = (region.start_key, region.end_key) != (target.start_key, target.end_key)
+    if version > target.epoch.version or (version == target.epoch.version and has_other_range):
+        state.finish(planned.transition_id, target.region_id, _overtaken(version, target.epoch.version), revision)
 
 
 def _mark_completed(state: RegionCatalog, transition_id: str, region_id: int, revision: int) -> bool:
     """Mark a change as completed when its effect is already in the state. Return True if its phase changed."""
     pending = state.pending.get(region_id) or state.pending_ranges.get(region_id)
     ended = state.finished.get(transition_id)
-    if (pending is None or pending.transition_id != transition_id) and (
-        ended is None or ended.phase is TransitionPhase.COMPLETED
-    ):
+    is_pending = pending is not None and pending.transition_id == transition_id
+    ended_otherwise = ended is not None and ended.phase is not TransitionPhase.COMPLETED
+    if not (is_pending or ended_otherwise):
         return ALREADY
     state.finish(transition_id, region_id, TransitionPhase.COMPLETED, revision)
     return NEW
@@ -394,6 +419,7 @@ def _known_region(state: RegionCatalog, region_id: int) -> Region:
 
 
 def _check_descriptor(state: RegionCatalog, region: Region) -> None:
+    """Check that a descriptor is well formed, and that all of its stores belong to the cluster."""
     if region.region_id <= 0:
         raise UsageError("a region id is a positive number")
     if region.end_key and region.start_key >= region.end_key:
@@ -402,8 +428,6 @@ def _check_descriptor(state: RegionCatalog, region: Region) -> None:
         raise UsageError(f"region {region.region_id}: tombstones have their own event")
     if not region.peers:
         raise UsageError(f"region {region.region_id} has no peers")
-    peers: set[int] = set()
-    homes: set[int] = set()
     for peer in region.peers:
         store = state.stores.get(peer.store_id)
         if store is None or store.state is StoreState.TOMBSTONE:
@@ -411,13 +435,12 @@ def _check_descriptor(state: RegionCatalog, region: Region) -> None:
                 f"region {region.region_id}: peer {peer.peer_id} is on store {peer.store_id}, which has not joined",
                 hint="register the store first",
             )
-        peers.add(peer.peer_id)
-        homes.add(peer.store_id)
+    peers = {peer.peer_id for peer in region.peers}
     if len(peers) < len(region.peers):
         raise UsageError(f"region {region.region_id} names a peer twice")
     if not peers.issuperset(region.former_voters):
         raise UsageError(f"region {region.region_id} names a former voter that is not among its peers")
-    if len(homes) < len(region.peers):
+    if len(region.stores()) < len(region.peers):
         raise UsageError(f"region {region.region_id} has two peers on one store")
 
 

@@ -57,7 +57,9 @@ __all__ = ["ROOT_GROUP_ID", "ROOT_SERVICE", "RootConfig", "RootServer", "ServerP
 
 ROOT_SERVICE = root_pb2.DESCRIPTOR.services_by_name["Root"].full_name
 CHECKPOINT_RETRY_S = 5.0
+"""After a checkpoint has failed, a request for a snapshot starts no new one for this long."""
 CUT_AGAIN_S = 1.0
+"""While a member that catches up prevents the truncation of the log, it is tried again at this interval."""
 HELD_CHECKPOINTS_MAX = 8
 """For a member that catches up, the log is kept for this many further checkpoints."""
 log = logging.getLogger("nokv.metaroot")
@@ -152,7 +154,7 @@ class ServerPorts:
 
 
 class _Group:
-    """RaftGroup over a MultiRaftHost."""
+    """The node's `RaftGroup`, implemented with the one group of a MultiRaftHost."""
 
     def __init__(self, host: MultiRaftHost, raw: RawNode) -> None:
         self._host = host
@@ -185,7 +187,7 @@ class RootServer:
         self._listen = listen
         self.address = config.address
         self.node: RootNode | None = None
-        self.damage: list[Corruption] = []
+        self.damage: list[Corruption] = []  # the errors of the checkpoints that recovery has skipped
         self._ports = ports if ports is not None else ServerPorts()
         self._db: Any = None
         self._host: MultiRaftHost | None = None
@@ -202,7 +204,7 @@ class RootServer:
         """The reason why this process must end. The `refused` event is set along with it."""
         self.refused = asyncio.Event()
         self._membership: asyncio.Task[None] | None = None
-        self._voters_at_end: tuple[int, ...] = ()
+        self._voters_at_end: tuple[int, ...] = ()  # the voters after the last entry of the recovered log
         self._newest: SnapshotMetadata | None = None  # describes the newest checkpoint
         self._newest_data = b""
         self._cut_again: asyncio.TimerHandle | None = None
@@ -217,6 +219,8 @@ class RootServer:
 
     async def _start(self) -> None:
         config, ports = self.config, self._ports
+
+        # 1. Recover the state from the directory.
         self._open_directory()
         machine = RootMachine(retain_max=config.retain_events)
         self._raftlog = RaftLog.open(self._db._wal)
@@ -225,12 +229,14 @@ class RootServer:
             config.peers,
             machine,
             ports.clock,
-            ports.rng.getrandbits(31) << 32,
+            request_base=ports.rng.getrandbits(31) << 32,
             on_applied=self._on_applied,
             on_install=self._install,
             on_lost=self._on_lost,
         )
         self._recover(self._raftlog, node)
+
+        # 2. Bind the port, and connect the parts. Raft does not run yet.
         if self._listen:
             self._server = ports.open_server()
             self.address = bind(self._server, config.address, ports.tls)
@@ -253,11 +259,16 @@ class RootServer:
         self.service = RootService(
             node, self.member, self._host.history, self.stats, tail_heartbeat_s=config.tail_heartbeat_s
         )
+
+        # 3. Serve. The other members need this one's status before they can decide how to start.
         if self._server is not None:
             self._transport.register(self._server)
             root_pb2_grpc.add_RootServicer_to_server(self.service, self._server)
             await add_common_services(self._server, ROOT_SERVICE)
             await self._server.start()
+
+        # 4. A sole member starts Raft at once. Any other leaves that to its membership task, which asks the others
+        # first.
         self._host.start()
         if self.member.begin_alone():
             self._host.campaign(ROOT_GROUP_ID)
@@ -289,9 +300,7 @@ class RootServer:
 
     # -- the MemberHost interface (membership.py) ----------------------------------------------------------------------
     def _refuse(self, error: NoKVError) -> None:
-        """Record that this process cannot be the configured member. The server's owner must stop it and
-        show `refusal`.
-        """
+        """Record that this process cannot be the configured member. The owner must stop it and show `refusal`."""
         if self.refusal is None:
             log.warning("%s", error)
             self.refusal = error
@@ -302,17 +311,19 @@ class RootServer:
         self.member.lost(error)
 
     def local_member(self) -> LocalMember:
-        about = self.driver.identity()
+        """Describe this member and the end of its log, for the decision on how it may start."""
+        identity = self.driver.identity()
         if not self._raftlog.has_group(ROOT_GROUP_ID):
-            return about
+            return identity
         group = self._raftlog.group(ROOT_GROUP_ID)
         last = group.last_index()
-        return replace(about, last_index=last, last_term=group.term(last), term=group.hard_state.term)
+        return replace(identity, last_index=last, last_term=group.term(last), term=group.hard_state.term)
 
     def others(self) -> list[int]:
         """Return the node ids of the other voters or, before there is a log, of the configured peers."""
         assert self.node is not None
         voters = self.node.voters
+        # Before Raft runs, the log may have a removal that is not applied yet. The removed member will not answer.
         if self.node.group is None and len(self._voters_at_end) < len(voters):
             voters = self._voters_at_end
         return sorted({node_of(peer_id) for peer_id in voters or self.node.configured} - {self.config.node_id})
@@ -368,6 +379,7 @@ class RootServer:
 
     # -- the directory ------------------------------------------------------------------------------------------------
     def _open_directory(self) -> None:
+        """Open the engine directory, and claim it if it is empty. It is refused if it belongs to anything else."""
         import nokv
         from nokv.engine.directory.mode import CLUSTER, STANDALONE, ModeRecord, read_mode, write_mode
 
@@ -391,11 +403,11 @@ class RootServer:
     def _recover(self, raftlog: RaftLog, node: RootNode) -> None:
         """Load the newest valid checkpoint and the log after it. Raises Corruption if there is a gap between them."""
         config, driver = self.config, self.driver
-        whole = raftlog.has_group(ROOT_GROUP_ID)
+        has_log = raftlog.has_group(ROOT_GROUP_ID)
         if not driver.load():  # The directory is new, or from release 0.1.0.
-            driver.save(MemberRecord(random_id(self._ports.rng), config.node_id if whole else 0))
+            driver.save(MemberRecord(random_id(self._ports.rng), config.node_id if has_log else 0))
         self._ports.cluster.learn(driver.record.cluster_id)
-        if not whole:
+        if not has_log:
             if self._checkpoints.load() != (None, []):
                 if not driver.record.copied:  # `rejoin` marks the directory as a copy before it discards the log.
                     raise Corruption("there are checkpoints but no log", path=config.workdir)
@@ -410,8 +422,8 @@ class RootServer:
         self._voters_at_end = membership_at_end(restored.group, node.machine, restored.membership).voters
         self._check_options(node)
         if restored.found is not None:
-            found = restored.found.checkpoint
-            self._note_checkpoint(found, restored.found.data, found.membership or ConfState())
+            checkpoint = restored.found.checkpoint
+            self._note_checkpoint(checkpoint, restored.found.data, checkpoint.membership or ConfState())
         self._ports.cluster.learn(node.machine.state.cluster_id)
 
     def _check_options(self, node: RootNode) -> None:
@@ -421,7 +433,7 @@ class RootServer:
             return  # This member is being rebuilt, and the leader's snapshot has not arrived yet.
         never_added = sorted(set(self.config.peers) - members - set(node.machine.state.roots))
         if never_added and not self.config.joins:
-            add = " ".join(f"{node_id}={self.config.peers[node_id]}" for node_id in never_added[:1])
+            add = f"{never_added[0]}={self.config.peers[never_added[0]]}"
             raise PreconditionFailed(
                 f"{self.config.workdir} was made for the meta-roots {sorted(members)}, not {sorted(self.config.peers)}",
                 hint=f"start it as before; then: nokv root member add {add} --addr {self.config.address}",
@@ -435,6 +447,7 @@ class RootServer:
             )
 
     def _on_applied(self) -> None:
+        """Record the cluster's id once the log has one, and start a checkpoint if one is due."""
         if self.node is not None and not self._ports.cluster.value:
             self._ports.cluster.learn(self.node.machine.state.cluster_id)
         known = self._ports.cluster.value
@@ -453,6 +466,7 @@ class RootServer:
             self._maybe_checkpoint()
         if self._newest is None or self.node is None:
             raise SnapshotTemporarilyUnavailable
+        # A checkpoint of release 0.1.0 has no membership.
         members = self._newest.conf_state if self._newest.conf_state.voters else self.node.membership
         return RaftSnapshot(replace(self._newest, conf_state=members), self._newest_data)
 
@@ -480,6 +494,7 @@ class RootServer:
             self._checkpoint_task = asyncio.get_running_loop().create_task(self._checkpoint())
 
     async def _checkpoint(self) -> None:
+        """Copy the state, encode and write it on another thread, and then truncate the log."""
         assert self.node is not None
         try:
             checkpoint = self.node.machine.checkpoint()
@@ -502,10 +517,12 @@ class RootServer:
             self._cut_again.cancel()
         if self._host is None or self._newest is None or not self._host.has_group(ROOT_GROUP_ID):
             return
-        group, index = self._raftlog.group(ROOT_GROUP_ID), self._checkpoints.compactable_index()
+        group = self._raftlog.group(ROOT_GROUP_ID)
+        index = self._checkpoints.compactable_index()
         needed = needed_index(self._host.node(ROOT_GROUP_ID).state, group.first_index())
         if needed is not None and 0 < index - needed <= HELD_CHECKPOINTS_MAX * self.config.checkpoint_every:
-            index, self._cut_again = needed, asyncio.get_running_loop().call_later(CUT_AGAIN_S, self._cut_log)
+            index = needed
+            self._cut_again = asyncio.get_running_loop().call_later(CUT_AGAIN_S, self._cut_log)
         try:
             group.compact(index, self._newest.conf_state)
         except (OSError, ReadOnly) as error:

@@ -89,14 +89,16 @@ class RootService(root_pb2_grpc.RootServicer):
                 self._member.redirected(first.author)
             raise
         return root_pb2.RootAppendResponse(
-            events=[record_to_pb(r) for r in result.records],
+            events=[record_to_pb(record) for record in result.records],
             state=state_to_pb(result.state, catalog=False),
             already=result.already,
         )
 
     async def Assess(self, request: root_pb2.RootAssessRequest, context: Context) -> root_pb2.RootAssessResponse:
-        found = await self._node.assess(events_from_pb(request.events), expected_revision=request.expected_revision)
-        return assessment_to_pb(found)
+        assessment = await self._node.assess(
+            events_from_pb(request.events), expected_revision=request.expected_revision
+        )
+        return assessment_to_pb(assessment)
 
     async def Read(self, request: root_pb2.RootReadRequest, context: Context) -> root_pb2.RootReadResponse:
         machine = self._node.machine
@@ -107,7 +109,7 @@ class RootService(root_pb2_grpc.RootServicer):
         else:
             records = machine.read(start, limit)
         return root_pb2.RootReadResponse(
-            events=[record_to_pb(r) for r in records],
+            events=[record_to_pb(record) for record in records],
             last=token_to_pb(machine.last),
             first_revision=machine.first_revision,
         )
@@ -130,7 +132,7 @@ class RootService(root_pb2_grpc.RootServicer):
                     raise no_way_back("this subscriber", FORMAT_V5 if state.format_v5 else FORMAT_V4)
                 last = token_to_pb(update.last)
                 if update.state is None:
-                    events = [record_to_pb(r) for r in update.records]
+                    events = [record_to_pb(record) for record in update.records]
                     yield root_pb2.RootTailResponse(outcome=update.outcome, events=events, last=last)
                     continue
                 for chunk, more in state_chunks(update.state):  # Yield between chunks so that Raft can tick.

@@ -1,8 +1,19 @@
 """The rooted state, which always equals the result of applying the rooted log from the start: `state == fold(log)`.
 
-Pure: it does no IO. `RootState.apply` either accepts a whole batch, or raises and changes nothing. Every replica runs
-this code on the same entries, so all reach the same verdict. An event that is already in effect is not an error and
-takes no revision, which makes it safe to repeat an append.
+The meta-roots have to tell every coordinator which stores and regions exist, and which ids and timestamps may be in
+use. They store the *events* that led there, and derive the state from them, as in event sourcing. Each event that
+changes the state gets the next *revision*. A coordinator follows the log and runs this same code, so its copy at a
+revision equals that of the meta-roots, much as a client of etcd rebuilds a prefix from a watch.
+
+Three rules follow from that, and from callers that must retry after a lost answer:
+
+- Applying is deterministic. This module does no IO and reads no clock, so every replica reaches the same verdict on an
+  entry. An event is checked when it is applied, because other entries may commit between its proposal and its turn.
+- A batch is atomic. `RootState.apply` either accepts all of its events, or raises and changes nothing. A copy of the
+  catalog for each batch would be too slow, so each change of a collection records how to undo it, and the other fields
+  are restored from a `summary`. `validate` uses the same rollback for a dry run.
+- An event that is already in effect is no error and takes no revision, which makes it safe to repeat an append. Each
+  handler returns ALREADY for such an event and NEW for a change, and raises if the event contradicts the state.
 
 This file handles the events about the cluster, stores, allocators and the lease. `region_events.py` handles regions.
 
@@ -10,6 +21,9 @@ The lease passes through numbered eras (docs/internals/control_plane.md):
 
     granted(n) -> confirmed(n) -> renewed(n)* -> [released(n)] -> sealed(n)
                         -> granted(n+1) -> confirmed(n+1) -> closed(n+1)
+
+The handlers of these events enforce four guarantees:
+
 - Primacy: an era is granted only after the previous one is sealed.
 - Inheritance: a successor's frontiers cover the sealed ones, so allocators never go back.
 - Silence: a sealed era can no longer move a fence.
@@ -155,7 +169,7 @@ class RootState:
     def __post_init__(self) -> None:
         self.ranges = RangeIndex(self.regions)
         if self.regions:
-            self.ranges.load([r for r in self.regions.values() if r.state is not RegionState.TOMBSTONE])
+            self.ranges.load([region for region in self.regions.values() if region.state is not RegionState.TOMBSTONE])
 
     # -- applying events -----------------------------------------------------------------------------------------------
     def apply(
@@ -181,6 +195,7 @@ class RootState:
                 if self._apply(event, revision + 1) is NEW:
                     revision += 1
                     records.append(RootRecord(RootToken(revision, term, index), event, time_ms, author))
+            # The revision is compared last, so that the retry of a batch that has taken effect still succeeds.
             if records and expected_revision and expected_revision != before.last.revision:
                 raise PreconditionFailed(
                     f"the log is at revision {before.last.revision}, not at the expected {expected_revision}",
@@ -196,13 +211,12 @@ class RootState:
         return records
 
     def _trim(self) -> None:
+        """Forget the oldest finished changes. This cannot be undone, so it runs only after a batch is accepted."""
         while len(self.finished) > FINISHED_MAX:
             del self.finished[next(iter(self.finished))]
 
     def validate(self, events: Sequence[RootEvent], *, expected_revision: int = 0) -> bool:
-        """Return True if `apply` would change the state and False if not, or raise its error. The state is
-        unchanged.
-        """
+        """Return whether `apply` would change the state, or raise its error. The state stays unchanged."""
         before = self.summary()
         try:
             changed = [self._apply(event, self.last.revision + 1) for event in events]
@@ -219,15 +233,16 @@ class RootState:
         unusable.
         """
         revision, folded = record.token.revision, record.folded
+        # The `folded` records before this one were dropped by retention. This state may have seen some of them.
         if not revision - folded - 1 <= self.last.revision < revision:
             raise InvariantError(
                 f"committed event {record.token} ({folded} folded) does not follow revision {self.last.revision}"
             )
         try:
-            news = self._apply(record.event, revision)
+            is_new = self._apply(record.event, revision)
         except (PreconditionFailed, EpochNotMatch, NotFound, UsageError) as error:
             raise InvariantError(f"committed event {record.token} does not fold: {error}") from error
-        if not news:
+        if not is_new:
             raise InvariantError(f"committed event {record.token} says nothing new after revision {self.last.revision}")
         self._undo.clear()
         self.last = record.token
@@ -240,6 +255,7 @@ class RootState:
     @property
     def log_version(self) -> int:
         """The oldest version of the log's format that can hold this state."""
+        # A cluster id needs version 2, cluster-v4 version 3, and cluster-v5 version 4. Each requires the one before.
         return 1 + bool(self.cluster_id) + self.format_v4 + self.format_v5
 
     def region(self, region_id: int) -> Region | None:
@@ -251,11 +267,13 @@ class RootState:
         """Return the largest id of any store, region or peer. The id allocator must start above it."""
         largest = max(self.stores, default=0)
         for region in self.regions.values():
-            largest = max(largest, region.region_id, max((p.peer_id for p in region.peers), default=0))
+            largest = max(largest, region.region_id, max((peer.peer_id for peer in region.peers), default=0))
         for change in self.pending.values():
             largest = max(largest, change.peer.peer_id)
         for planned in self.pending_ranges.values():
-            largest = max(largest, planned.other.region_id, max((p.peer_id for p in planned.other.peers), default=0))
+            largest = max(
+                largest, planned.other.region_id, max((peer.peer_id for peer in planned.other.peers), default=0)
+            )
         return largest
 
     def copy(self) -> RootState:
@@ -272,10 +290,10 @@ class RootState:
 
     def check(self) -> None:
         """Assert the state's invariants. Tests call this after every step."""
-        live = [r for r in self.regions.values() if r.state is not RegionState.TOMBSTONE]
+        live = [region for region in self.regions.values() if region.state is not RegionState.TOMBSTONE]
         assert len(self.ranges) == len(live)
         ordered = list(self.ranges.overlapping(b"", b""))
-        assert sorted(r.region_id for r in live) == sorted(r.region_id for r in ordered)
+        assert sorted(region.region_id for region in live) == sorted(region.region_id for region in ordered)
         for left, right in pairwise(ordered):
             assert left.end_key, "only the last region may be unbounded"
             assert left.end_key <= right.start_key
@@ -299,6 +317,7 @@ class RootState:
 
     # -- one event ----------------------------------------------------------------------------------------------------
     def _apply(self, event: RootEvent, revision: int) -> bool:
+        """Apply one event as `revision`, and return NEW or ALREADY. After an error the caller must roll back."""
         if not self.cluster_id and not isinstance(event, ClusterNamed) and event.kind not in KINDS_OF_VERSION_1:
             raise PreconditionFailed(
                 "a meta-root of the older release may still be a member, and cannot read this event",
@@ -349,12 +368,14 @@ class RootState:
                 return self._reattached(event)
         return apply_to_regions(self, event, revision)
 
-    # the cluster
+    # -- the cluster ---------------------------------------------------------------------------------------------------
     def _named(self, event: ClusterNamed) -> bool:
+        """Give the cluster its id, or switch on a format. An id never changes, and a format is never switched off."""
         cluster_id = event.cluster_id
         if not cluster_id:
             raise UsageError("a cluster id must not be empty")
-        format_v3, format_v4 = self.format_v3 or event.format_v3, self.format_v4 or event.format_v4
+        format_v3 = self.format_v3 or event.format_v3
+        format_v4 = self.format_v4 or event.format_v4
         format_v5 = self.format_v5 or event.format_v5
         named = (cluster_id, format_v3, format_v4, format_v5)
         if (self.cluster_id, self.format_v3, self.format_v4, self.format_v5) == named:
@@ -384,12 +405,13 @@ class RootState:
             return ALREADY
         if known is not None and root.peer_id < known.peer_id:
             raise MemberRefused(f"meta-root {root.node_id} has rejoined since then, with the peer id {known.peer_id}")
-        if any(other.address == root.address for i, other in self.roots.items() if i != root.node_id):
+        if any(other.address == root.address for node_id, other in self.roots.items() if node_id != root.node_id):
             raise PreconditionFailed(f"another meta-root has the address {root.address}")
         self.put(self.roots, root.node_id, root)
         return NEW
 
     def _root_left(self, node_id: int) -> bool:
+        """Remove a meta-root. Its record stays without an address, so that its peer id is never used again."""
         known = self.roots.get(node_id)
         if known is None:
             raise NotFound(f"no meta-root {node_id}")
@@ -399,6 +421,7 @@ class RootState:
         return NEW
 
     def _recovered(self, event: TruthRecovered) -> bool:
+        """Raise the fences after a recovery that may have lost events, and seal the open era at the new fences."""
         if event.id_fence < self.id_fence or event.tso_fence < self.tso_fence:
             raise PreconditionFailed("a recovery must not lower the fences")
         if max(event.id_fence, event.tso_fence) > FENCE_LIMIT:
@@ -412,7 +435,7 @@ class RootState:
             self.sealed = replace(before, id_frontier=event.id_fence, tso_frontier=event.tso_fence)
         return NEW
 
-    # stores
+    # -- stores --------------------------------------------------------------------------------------------------------
     def _store_joined(self, store: Store) -> bool:
         if store.store_id <= 0:
             raise UsageError("a store id is a positive number")
@@ -450,9 +473,7 @@ class RootState:
         return NEW
 
     def _store_started(self, event: StoreStarted) -> bool:
-        """Record a start by compare-and-set, so that of two processes that continue the same start only one
-        succeeds.
-        """
+        """Record a start by compare-and-set, so that only one of two processes on copies of a directory succeeds."""
         if event.store_id <= 0 or event.incarnation <= 0 or not event.token or not event.address:
             raise UsageError("a store starts with an id, the number of its start, a token and an address")
         store = self.stores.get(event.store_id)
@@ -470,14 +491,14 @@ class RootState:
             self.put(self.incarnations, event.store_id, started)
         elif store is not None and store.address == event.address:
             return ALREADY
-        moved = store is None or store.address != event.address
-        if moved:
+        if store is None or store.address != event.address:
             state = StoreState.UP if store is None else store.state
             self.put(self.stores, event.store_id, Store(event.store_id, event.address, state))
             self.membership_epoch += 1
         return NEW
 
     def _store_lost(self, event: StoreLost) -> bool:
+        """Declare a store lost. That takes its next incarnation number, which makes its running process outdated."""
         known = self._last_start(event.store_id)
         if known.lost and known.number == event.incarnation:
             return ALREADY
@@ -499,8 +520,9 @@ class RootState:
             raise NotFound(f"store {store_id} has never started")
         return self.incarnations[store_id]
 
-    # allocators
+    # -- allocators ----------------------------------------------------------------------------------------------------
     def _fenced(self, event: AllocatorFenced) -> bool:
+        """Raise a fence. Only the era that is serving may, which keeps a deposed coordinator from getting a window."""
         lease = self._open_era(event.era)
         if not lease.confirmed or lease.released:
             raise PreconditionFailed(f"era {event.era} is not serving: it cannot fence")
@@ -519,8 +541,9 @@ class RootState:
             self.tso_fence = event.fence
         return NEW
 
-    # the lease
+    # -- the lease -----------------------------------------------------------------------------------------------------
     def _granted(self, event: LeaseGranted, revision: int) -> bool:
+        """Open the next era, which requires that the previous one is sealed."""
         if not event.holder or event.lease_ttl_ms <= 0:
             raise UsageError("a lease needs a holder and a positive duration")
         lease = self.lease
@@ -567,6 +590,7 @@ class RootState:
         return NEW
 
     def _sealed(self, event: LeaseSealed) -> bool:
+        """End the open era. The seal must name the current fences, which shows that its author has seen them."""
         if self.sealed is not None and self.sealed.era == event.era:
             return ALREADY
         lease = self._open_era(event.era)
@@ -580,11 +604,12 @@ class RootState:
 
     def _end_era(self, lease: Lease) -> None:
         before = self.sealed  # set if this era never closed the hand-over into it
-        unended = 0 if before is None else before.unended_era or before.era
+        unended = 0 if before is None else (before.unended_era or before.era)
         self.sealed = SealedEra(lease.holder, lease.era, self.id_fence, self.tso_fence, unended)
         self.lease = None
 
     def _confirmed(self, event: HandoffConfirmed) -> bool:
+        """Let the open era serve, from frontiers that cover everything that its predecessors could hand out."""
         lease = self._held(event.holder, event.era)
         if lease.confirmed:
             return ALREADY
@@ -597,6 +622,7 @@ class RootState:
         return NEW
 
     def _closed(self, event: HandoffClosed) -> bool:
+        """End the hand-over into the open era, and forget the sealed one."""
         lease = self._held(event.holder, event.era)
         if not lease.confirmed:
             raise PreconditionFailed(f"era {event.era} has not confirmed the hand-over: it cannot close it")
@@ -610,6 +636,7 @@ class RootState:
         return NEW
 
     def _reattached(self, event: HandoffReattached) -> bool:
+        """Take over a hand-over that an earlier successor left unfinished, so that closing ends both."""
         lease = self._held(event.holder, event.era)
         if not lease.confirmed:
             raise PreconditionFailed(f"era {event.era} has not confirmed: it can take up no other hand-over")
@@ -621,11 +648,13 @@ class RootState:
         return NEW
 
     def _open_era(self, era: int) -> Lease:
+        """Return the lease if `era` is the open one. Raises PreconditionFailed otherwise."""
         if self.lease is None or self.lease.era != era:
             raise PreconditionFailed(f"era {era} is not open; the newest is {self.era}")
         return self.lease
 
     def _held(self, holder: str, era: int) -> Lease:
+        """Return the lease if `era` is open and belongs to `holder`. Raises PreconditionFailed otherwise."""
         lease = self._open_era(era)
         if lease.holder != holder:
             raise PreconditionFailed(f"era {era} belongs to {lease.holder}, not to {holder}")
@@ -633,6 +662,7 @@ class RootState:
 
     # -- mutations, each of which records its undo action --------------------------------------------------------------
     def put(self, mapping: dict[_K, _V], key: _K, value: _V) -> None:
+        """Set an item in one of the state's collections."""
         if key in mapping:
             old = mapping[key]
             self._undo.append(lambda: mapping.__setitem__(key, old))
@@ -645,6 +675,7 @@ class RootState:
         self.cluster_epoch += 1
 
     def _swap_region(self, region_id: int, region: Region | None) -> None:
+        """Replace a region's descriptor, or remove it if `region` is None, and keep `ranges` in step."""
         old = self.regions.get(region_id)
         if old is not None and old.state is not RegionState.TOMBSTONE:
             self.ranges.remove(old)
@@ -666,21 +697,22 @@ class RootState:
         if planned is not None and planned.transition_id == transition_id:
             both = {planned.target.region_id: planned, planned.other.region_id: planned}
             self._undo.append(lambda: self.pending_ranges.update(both))
-            for one in both:
-                del self.pending_ranges[one]
+            for affected_id in both:
+                del self.pending_ranges[affected_id]
         self.put(self.finished, transition_id, FinishedTransition(transition_id, region_id, phase, revision))
 
     def _rollback(self, before: RootState) -> None:
+        """Undo the current batch. `before` is the summary from its beginning."""
         undo, self._undo = self._undo, []
         for step in reversed(undo):
             step()
-        self._undo = []
+        self._undo = []  # Undoing a `_swap_region` has recorded an undo action of its own.
         for name in _SCALARS:
             setattr(self, name, getattr(before, name))
 
 
-_SCALARS = [one.name for one in fields(RootState) if one.default is not MISSING]
-"""The fields of a state that are not collections."""
+_SCALARS = [attribute.name for attribute in fields(RootState) if attribute.default is not MISSING]
+"""The fields of a state that are not collections. Only these have a plain default instead of a factory."""
 
 
 def fold(records: Iterable[RootRecord], state: RootState | None = None) -> RootState:

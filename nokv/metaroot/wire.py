@@ -93,6 +93,7 @@ EVENTS_PER_BATCH_MAX = 1024
 BATCH_BYTES_MAX = 1 << 20
 CHECKPOINT_BYTES_MAX = 1 << 31
 SETTLE_EVERY = 100_000
+"""`StateAssembler` calls `settled` each time it has received this many more regions."""
 
 
 @dataclass(slots=True)
@@ -126,6 +127,7 @@ def _frame(content: int, body: bytes, version: int = 1) -> bytes:
 
 
 def _unframe(content: int, data: bytes, limit: int, where: str) -> bytes:
+    """Return the body of a frame that must have this `content`, and at most `limit` bytes. Raises Corruption."""
     if len(data) < HEADER_BYTES:
         raise Corruption("shorter than its header", path=where, offset=0, expected=HEADER_BYTES, found=len(data))
     version, kind, zero, length = _HEADER.unpack_from(data)
@@ -166,7 +168,7 @@ def decode_batch(data: bytes, where: str = "root entry") -> RootBatch:
         events = events_from_pb(message.events)
     except (DecodeError, UsageError) as error:
         raise Corruption(f"not a batch: {error}", path=where, offset=HEADER_BYTES) from error
-    first = message.events[0]
+    first = message.events[0]  # All events of a batch have the same time and author.
     return RootBatch(
         message.proposer, message.request_id, events, message.expected_revision, first.time_ms, first.author
     )
@@ -187,7 +189,7 @@ class Checkpoint:
 def encode_checkpoint(checkpoint: Checkpoint) -> bytes:
     message = root_pb2.RootCheckpoint(
         state=state_to_pb(checkpoint.state),
-        events=[record_to_pb(r) for r in checkpoint.records],
+        events=[record_to_pb(record) for record in checkpoint.records],
         applied_index=checkpoint.index,
         applied_term=checkpoint.term,
     )
@@ -213,9 +215,13 @@ def decode_checkpoint(data: bytes, where: str = "root checkpoint") -> Checkpoint
         raise Corruption("the state is newer than its index", path=where, offset=HEADER_BYTES)
     members = None
     if message.HasField("membership"):
-        m = message.membership
+        stored = message.membership
         members = ConfState(
-            tuple(m.voters), tuple(m.learners), tuple(m.voters_outgoing), tuple(m.learners_next), m.auto_leave
+            voters=tuple(stored.voters),
+            learners=tuple(stored.learners),
+            voters_outgoing=tuple(stored.voters_outgoing),
+            learners_next=tuple(stored.learners_next),
+            auto_leave=stored.auto_leave,
         )
     return Checkpoint(message.applied_index, message.applied_term, state, records, members)
 
@@ -358,11 +364,11 @@ class _Field:
 
 
 def _fields_of(event: Any) -> tuple[_Field, ...]:
-    found = []
+    mapped = []
     for field, path in zip(fields(event), _PB_FIELDS[event.kind].split(), strict=True):
         owner, _, pb_name = path.rpartition(".")
-        found.append(_Field(field.name, owner, pb_name, *_CONVERSIONS.get(path, (None, None))))
-    return tuple(found)
+        mapped.append(_Field(field.name, owner, pb_name, *_CONVERSIONS.get(path, (None, None))))
+    return tuple(mapped)
 
 
 _FIELDS = {event: _fields_of(event) for event in EVENT_CLASSES.values()}
@@ -381,7 +387,11 @@ def event_from_pb(message: root_pb2.RootEvent) -> RootEvent:
         event = EVENT_CLASSES[EventKind(message.kind)]
     except ValueError:
         raise UsageError(f"unknown kind {message.kind} of rooted event") from None
-    for name in ("author", "transition_id", "holder"):  # These are checked even if the event's class does not use them.
+    for name in (
+        "author",
+        "transition_id",
+        "holder",
+    ):  # These are checked even if the event's class does not use them.
         checked_text(getattr(message, name), name)
     return event(*(field.read(message) for field in _FIELDS[event]))
 
@@ -407,6 +417,11 @@ def record_from_pb(message: root_pb2.RootEvent) -> RootRecord:
 
 
 # -- the state --------------------------------------------------------------------------------------------------------
+_NUMBERS = ("cluster_epoch", "membership_epoch", "id_fence", "tso_fence", "era", "replicas")
+_NUMBERS_AND_FLAGS = (*_NUMBERS, "format_v3", "format_v4", "format_v5")
+"""The fields of a state that have the same name and value in its protobuf message."""
+
+
 def lease_to_pb(lease: Lease) -> root_pb2.RootLease:
     return root_pb2.RootLease(**asdict(lease))
 
@@ -444,49 +459,46 @@ def state_to_pb(state: RootState, *, catalog: bool = True) -> root_pb2.RootState
     """Encode the state. If `catalog` is false, leave out the stores, regions, changes and meta-roots."""
     message = root_pb2.RootState(
         last=token_to_pb(state.last),
-        cluster_epoch=state.cluster_epoch,
-        membership_epoch=state.membership_epoch,
-        id_fence=state.id_fence,
-        tso_fence=state.tso_fence,
-        era=state.era,
         cluster_id=state.cluster_id,
-        format_v3=state.format_v3,
-        format_v4=state.format_v4,
-        format_v5=state.format_v5,
-        replicas=state.replicas,
         holds=None if state.holds is None else _holds_to_pb(state.holds),
+        **{name: getattr(state, name) for name in _NUMBERS_AND_FLAGS},
     )
     if state.lease is not None:
         message.lease.CopyFrom(lease_to_pb(state.lease))
     if state.sealed is not None:
         message.sealed.MergeFrom(type(message.sealed)(sealed=True, **asdict(state.sealed)))
     if catalog:
-        message.regions.extend(region_to_pb(r) for r in state.regions.values())
+        message.regions.extend(region_to_pb(region) for region in state.regions.values())
         _catalog_to_pb(state, message)
     return message
 
 
 def _catalog_to_pb(state: RootState, message: root_pb2.RootState) -> None:
     """Add everything of the catalog but its regions."""
-    message.stores.extend(store_to_pb(s) for s in state.stores.values())
+    message.stores.extend(store_to_pb(store) for store in state.stores.values())
     message.incarnations.extend(
-        root_pb2.StoreIncarnation(store_id=store_id, number=i.number, token=i.token, lost=i.lost, drains=i.drains)
-        for store_id, i in state.incarnations.items()
+        root_pb2.StoreIncarnation(
+            store_id=store_id, number=start.number, token=start.token, lost=start.lost, drains=start.drains
+        )
+        for store_id, start in state.incarnations.items()
     )
     message.roots.extend(root_peer_to_pb(root) for root in state.roots.values())
-    message.pending.extend(_pending_to_pb(c) for c in state.pending.values())
+    message.pending.extend(_pending_to_pb(change) for change in state.pending.values())
     message.pending_ranges.extend(
         root_pb2.PendingRangeChange(
-            transition_id=c.transition_id, merge=c.merge, target=region_to_pb(c.target), other=region_to_pb(c.other)
+            transition_id=change.transition_id,
+            merge=change.merge,
+            target=region_to_pb(change.target),
+            other=region_to_pb(change.other),
         )
-        for region_id, c in state.pending_ranges.items()
-        if region_id == c.region_id
+        for region_id, change in state.pending_ranges.items()
+        if region_id == change.region_id  # The state lists each of these changes under both of its regions.
     )
     message.finished.extend(
         root_pb2.FinishedTransition(
-            transition_id=f.transition_id, region_id=f.region_id, phase=f.phase.value, revision=f.revision
+            transition_id=done.transition_id, region_id=done.region_id, phase=done.phase.value, revision=done.revision
         )
-        for f in state.finished.values()
+        for done in state.finished.values()
     )
 
 
@@ -498,10 +510,12 @@ def state_chunks(state: RootState, regions_per_chunk: int = 2000) -> Iterator[tu
     regions = list(state.regions.values())
     first = state_to_pb(state, catalog=False)
     _catalog_to_pb(state, first)
-    first.regions.extend(region_to_pb(r) for r in regions[:regions_per_chunk])
+    first.regions.extend(region_to_pb(region) for region in regions[:regions_per_chunk])
     yield first, len(regions) > regions_per_chunk
     for start in range(regions_per_chunk, len(regions), regions_per_chunk):
-        chunk = root_pb2.RootState(regions=[region_to_pb(r) for r in regions[start : start + regions_per_chunk]])
+        chunk = root_pb2.RootState(
+            regions=[region_to_pb(region) for region in regions[start : start + regions_per_chunk]]
+        )
         yield chunk, start + regions_per_chunk < len(regions)
 
 
@@ -563,54 +577,49 @@ def state_from_pb(*chunks: root_pb2.RootState) -> RootState:
 
 
 def _state_from_head(message: root_pb2.RootState, regions: dict[int, Region]) -> RootState:
-    ranges: dict[int, PendingRangeChange] = {}
-    for c in message.pending_ranges:
-        change = PendingRangeChange(c.transition_id, c.merge, region_from_pb(c.target), region_from_pb(c.other))
-        ranges[change.target.region_id] = ranges[change.other.region_id] = change
-    try:
-        finished = {
-            f.transition_id: FinishedTransition(f.transition_id, f.region_id, TransitionPhase(f.phase), f.revision)
-            for f in message.finished
-        }
-    except ValueError as error:
-        raise UsageError(f"unknown phase of a finished transition: {error}") from None
+    """Build a state from its first chunk and the regions of all chunks. Raises UsageError."""
+    pending_ranges: dict[int, PendingRangeChange] = {}
+    for plan in message.pending_ranges:
+        target, other = region_from_pb(plan.target), region_from_pb(plan.other)
+        change = PendingRangeChange(plan.transition_id, plan.merge, target, other)
+        pending_ranges[target.region_id] = pending_ranges[other.region_id] = change
+    finished = {}
+    for done in message.finished:
+        try:
+            phase = TransitionPhase(done.phase)
+        except ValueError as error:
+            raise UsageError(f"unknown phase of a finished transition: {error}") from None
+        finished[done.transition_id] = FinishedTransition(done.transition_id, done.region_id, phase, done.revision)
+    incarnations = {}
+    for start in message.incarnations:
+        token = checked_text(start.token, "token")
+        incarnations[start.store_id] = Incarnation.of(start.number, token, lost=start.lost, drains=start.drains)
     return RootState(
-        token_from_pb(message.last),
-        message.cluster_epoch,
-        message.membership_epoch,
-        message.id_fence,
-        message.tso_fence,
-        message.era,
-        lease_from_pb(message.lease) if message.HasField("lease") else None,
-        SealedEra(**_values_in(message.sealed, SealedEra)) if message.HasField("sealed") else None,
-        {s.store_id: store_from_pb(s) for s in message.stores},
-        regions,
-        {c.region_id: _pending_from_pb(c) for c in message.pending},
-        finished,
-        ranges,
-        checked_text(message.cluster_id, "cluster_id"),
-        {
-            i.store_id: Incarnation.of(i.number, checked_text(i.token, "token"), lost=i.lost, drains=i.drains)
-            for i in message.incarnations
-        },
-        {root.node_id: root_peer_from_pb(root) for root in message.roots},
-        message.format_v3,
-        message.format_v4,
-        message.format_v5,
-        message.replicas,
-        _holds_from_pb(message.holds) if message.HasField("holds") else None,
+        last=token_from_pb(message.last),
+        lease=lease_from_pb(message.lease) if message.HasField("lease") else None,
+        sealed=SealedEra(**_values_in(message.sealed, SealedEra)) if message.HasField("sealed") else None,
+        stores={store.store_id: store_from_pb(store) for store in message.stores},
+        regions=regions,
+        pending={change.region_id: _pending_from_pb(change) for change in message.pending},
+        finished=finished,
+        pending_ranges=pending_ranges,
+        cluster_id=checked_text(message.cluster_id, "cluster_id"),
+        incarnations=incarnations,
+        roots={root.node_id: root_peer_from_pb(root) for root in message.roots},
+        holds=_holds_from_pb(message.holds) if message.HasField("holds") else None,
+        **{name: getattr(message, name) for name in _NUMBERS_AND_FLAGS},
     )
 
 
 # -- assessments -------------------------------------------------------------------------------------------------------
-def assessment_to_pb(found: Assessment) -> root_pb2.RootAssessResponse:
-    message = root_pb2.RootAssessResponse(verdict=found.verdict, assessed_at=token_to_pb(found.token))
-    if found.error is not None:
-        message.code = control_error_form(found.error).name
-        message.reason = str(found.error)
-        message.hint = found.error.hint or ""
-        if isinstance(found.error, EpochNotMatch) and found.error.regions:
-            message.current.CopyFrom(region_to_pb(found.error.regions[0]))
+def assessment_to_pb(assessment: Assessment) -> root_pb2.RootAssessResponse:
+    message = root_pb2.RootAssessResponse(verdict=assessment.verdict, assessed_at=token_to_pb(assessment.token))
+    if assessment.error is not None:
+        message.code = control_error_form(assessment.error).name
+        message.reason = str(assessment.error)
+        message.hint = assessment.error.hint or ""
+        if isinstance(assessment.error, EpochNotMatch) and assessment.error.regions:
+            message.current.CopyFrom(region_to_pb(assessment.error.regions[0]))
     return message
 
 
