@@ -1,5 +1,15 @@
 """MultiRaftHost runs many Raft groups over one log and one network.
 
+A store has one Raft group for each of its regions, and may have thousands. With a driver of its own, each group would
+pay for its own syncs, network writes and heartbeats. As in TiKV's raftstore and CockroachDB, one driver therefore
+serves all groups of a process, and shares these costs among them. For each group it keeps the contract of `RawNode`:
+
+- A vote or an acknowledgement leaves only after the state that it reports is durable.
+- Entries are applied in order, and only when they are committed and durable here.
+- A group has at most one Ready in flight.
+
+A group's owner sets it up like this:
+
     log = RaftLog.open(db._wal)
     transport = RaftTransport(node_id, resolve)
     host = MultiRaftHost(log, transport, asyncio.get_running_loop(), tick_interval_s=0.1)
@@ -61,9 +71,12 @@ from nokv.rpc.latencies import COMMITS
 
 __all__ = ["MultiRaftHost", "exit_process", "exit_with_message"]
 
-EXIT_STATUS_FATAL = 70
+EXIT_STATUS_FATAL = 70  # EX_SOFTWARE of sysexits.h
 REASON_BYTES_MAX = 256
+"""The reason for a leader transfer travels in a Raft message, and is cut off at this length."""
 FAST_TICK_S = 0.002
+"""The default interval of `RawNode.fast_tick`, which tells a busy leader when its proposals have paused."""
+RENEWALS_PER_ELECTION_TIMEOUT = 5
 # A module global is faster to look up than an enum member.
 _APP, _HEARTBEAT, _AWAKE = MessageType.APP, MessageType.HEARTBEAT, Activity.AWAKE
 
@@ -100,7 +113,7 @@ def _between_processes(node_id: int, content: bytes) -> GroupMessage:
 
 
 class SaveTracer(Protocol):
-    """Is told before and after each write of the Raft log."""
+    """An observer that the host calls before and after each write of the Raft log."""
 
     def saving(self) -> None: ...
     def saved(self, items: Sequence[SaveItem]) -> None: ...
@@ -162,14 +175,17 @@ class MultiRaftHost(ReadyLoop):
         self._on_fatal = on_fatal
         self.syncs = syncs if syncs is not None else LogSyncs()
         self._grace_of = grace_of
+
         self._awake: dict[int, Group] = {}  # without those that the pacer has parked
         self._pacer = ElectionPacer(self._awake, silent_ticks)
         self._liveness = StoreLiveness(silent_ticks=silent_ticks, store_heartbeat_ticks=store_heartbeat_ticks)
         self._shared_checks = shared_checks
-        self._renewal_ticks = max(1, silent_ticks // 5)
+        self._renewal_ticks = max(1, silent_ticks // RENEWALS_PER_ELECTION_TIMEOUT)
         self._fast_tick_s = fast_tick_s
         self._fast_tick_s_max = fast_tick_s_max
         self._timer: TimerHandle | None = None
+
+        # Counters for `stats`.
         self.ticks = 0
         self.group_ticks = 0
         self.store_heartbeats_sent = 0
@@ -203,15 +219,22 @@ class MultiRaftHost(ReadyLoop):
     def tick(self) -> None:
         """Advance the Raft clock of every group that is awake by one tick."""
         self.syncs.tick(self._liveness.silent_ticks)
+
+        # 1. Tick the groups that are awake, except for those whose election has to wait for a slot.
         self.ticks += 1
         self._pacer.before_tick(self.ticks)
         self.group_ticks += len(self._awake)
         self._tick_groups(self._awake)
         if self.syncs.is_slow:
             self._hurry(group.group_id for group in self._dirty)
+
+        # 2. Send the shared heartbeats of busy groups, and give up the leadership checks that have had no answer.
         if self._busy and self.ticks % self._renewal_ticks == 0:
             self._renew()
         self._refuse(self._checks.tick())
+
+        # 3. Send the shared heartbeats of quiet groups. If a process has fallen silent, the groups that it leads wake
+        # up to elect, and those led from here wake up if they have lost their quorum with it.
         verdict = self._liveness.tick(self._grace_of)
         for node_id, heartbeat in verdict.heartbeats:
             self._network.send(node_id, [_between_processes(node_id, heartbeat)])
@@ -240,6 +263,7 @@ class MultiRaftHost(ReadyLoop):
 
     # -- busy groups --------------------------------------------------------------------------------------------------
     def _renew(self) -> None:
+        """Send one renewal to each process that has a member of a busy group led from here."""
         for group in list(self._busy):
             if group.removed or not group.node.busy:
                 del self._busy[group]
@@ -247,24 +271,30 @@ class MultiRaftHost(ReadyLoop):
             self._network.send(node_id, [_between_processes(node_id, renewal)])
 
     def _fast_tick(self) -> None:
-        """Fast tick the leaders that have proposed or wait for a commit, or all busy ones if no group has proposed."""
+        """Give a fast tick to the leaders that have proposed or wait for a commit.
+
+        If no group has proposed since the last one, all busy leaders get it, because the load has paused.
+        """
         appended, self._appended = self._appended, False
         for group in list(self._fast_ticking if appended else self._fast_ticking | self._busy):
             node = group.node
             if group.removed or not node.fast_tick(others_busy=appended):
+                # The leader is no longer busy, and has queued the entries that it had held back.
                 self._fast_ticking.pop(group, None)
                 self._busy.pop(group, None)
                 if not group.removed and node.has_ready():
                     self._mark(group)
             elif appended and node.state.log.committed == node.state.log.last_index():
+                # It stays busy with the other groups, and needs no fast tick before its next proposal or a pause.
                 del self._fast_ticking[group]
         self._fast_tick_is_scheduled = False
         if self._fast_ticking or self._busy:
             self._start_fast_ticks()
 
     def _start_fast_ticks(self) -> None:
-        # A commit that takes a whole fast tick counts as stalled. That must not apply to every commit of a loaded
-        # process.
+        """Schedule the next fast tick."""
+        # A commit that takes a whole fast tick counts as stalled. The interval therefore grows with the usual time of a
+        # commit, or every commit of a loaded process would count.
         interval_s = max(self._fast_tick_s, min(2 * self.usual_commit_s, self._fast_tick_s_max))
         self._scheduler.call_later(interval_s, self._guarded, self._fast_tick)
         self._fast_tick_is_scheduled = True
@@ -275,11 +305,9 @@ class MultiRaftHost(ReadyLoop):
         self._mark(group)
 
     def _hears_quorum(self, group: Group) -> bool:
+        """Return True if the processes that are not silent have a quorum of this quiet group."""
         state = group.node.state
-        heard = {}
-        for peer_id in state.progress:
-            process = self._process_of(group.group_id, peer_id)
-            heard[peer_id] = peer_id == state.id or (process is not None and not self._liveness.is_silent(process))
+        heard = {peer_id: peer_id == state.id or self.hears(group.group_id, peer_id) for peer_id in state.progress}
         return state.membership.vote_result(heard) is VoteResult.WON
 
     def hears(self, group_id: int, peer_id: int) -> bool:
@@ -290,22 +318,26 @@ class MultiRaftHost(ReadyLoop):
     def _follow_activity(self, group: Group) -> None:
         """If the node has gone quiet or woken up, stop or resume its ticks and update the store heartbeats."""
         node = group.node
-        if (node.state.activity is not _AWAKE) is group.hibernating or group.removed:
+        is_quiet = node.state.activity is not _AWAKE
+        if is_quiet is group.hibernating or group.removed:
             return
-        group.hibernating = not group.hibernating
-        if not group.hibernating:
+        group.hibernating = is_quiet
+        if not is_quiet:
             self._awake[group.group_id] = group
             self._liveness.wake(group.group_id)
             return
+
+        # From now on, store heartbeats watch the followers of a leader, or the leader of a follower.
         state = node.state
-        others = [i for i in state.progress if i != state.id] if state.leader == state.id else [state.leader]
+        leads = state.leader == state.id
+        others = [peer_id for peer_id in state.progress if peer_id != state.id] if leads else [state.leader]
         processes = {peer_id: self._process_of(group.group_id, peer_id) for peer_id in others}
         known = {peer_id: process for peer_id, process in processes.items() if process is not None}
         if len(known) < len(others):  # Store heartbeats cannot cover a peer whose process is unknown.
             group.hibernating = False
             node.wake()
             return
-        if state.leader == state.id:
+        if leads:
             self._liveness.add_quiet_leader(group.group_id, state.term, state.id, known)
         else:
             self._liveness.add_quiet_follower(group.group_id, state.term, state.leader, state.id, known[state.leader])
@@ -320,6 +352,7 @@ class MultiRaftHost(ReadyLoop):
 
     # -- messages between processes ------------------------------------------------------------------------------------
     def _on_process_message(self, from_node: int, content: bytes) -> None:
+        """Handle a message that concerns the whole process. Its first byte says what it is."""
         confirmed: Sequence[_Read] = ()
         refused: Sequence[_Read] = ()
         try:
@@ -335,6 +368,8 @@ class MultiRaftHost(ReadyLoop):
                 self._on_store_heartbeat(from_node, content)
         except Corruption:
             self.messages_rejected += 1
+
+        # The reads run outside the block above, because an error of theirs is no fault of the message.
         try:
             self._refuse(refused)
             for read in confirmed:
@@ -343,6 +378,7 @@ class MultiRaftHost(ReadyLoop):
             self._fail(error)
 
     def _is_in_term(self, group_id: int, member_id: int, term: int) -> bool:
+        """Answer one item of a leadership check: has this member stayed in the term of the leader that asks?"""
         group = self._groups.get(group_id)
         return group is not None and group.node.state.term == term and group.node.state.id == member_id
 
@@ -407,6 +443,8 @@ class MultiRaftHost(ReadyLoop):
         node, checks = group.node, self._checks
         if self.syncs.is_slow:
             self._hurry((group_id,))
+        # One check between two processes confirms the leaders of many groups. A read that it cannot cover takes Raft's
+        # own round of heartbeats.
         if self._shared_checks and (index := node.read_point()):
             checked = checks.add(group_id, node.state, partial(self._index_checked, group, ReadState(index, context)))
             if checks.has_questions:
@@ -455,6 +493,7 @@ class MultiRaftHost(ReadyLoop):
             self._mark(group)
 
     def tell_commit(self, group_id: int) -> None:
+        """Send the group's commit index to its followers now, instead of with the next entries."""
         group = self._find(group_id)
         group.node.tell_commit()
         self._mark(group)
@@ -475,6 +514,7 @@ class MultiRaftHost(ReadyLoop):
 
     # -- MessageSink --------------------------------------------------------------------------------------------------
     def receive(self, from_node: int, messages: list[GroupMessage]) -> None:
+        """Step the groups with a batch of messages from the process `from_node`."""
         if self._stopped or self.failure is not None:
             return
         self._liveness.heard(from_node)
@@ -483,6 +523,7 @@ class MultiRaftHost(ReadyLoop):
             self._hurry(group_id for group_id, message in messages if group_id and message.type in URGENT_TYPES)
 
     def _on_unrouted(self, from_node: int, group_id: int, message: Message) -> Group | None:
+        """Handle a message for no running group. Return the group if its owner has just started it."""
         if group_id == PROCESS_GROUP_ID:
             self._on_process_message(from_node, message.context)
             return None
@@ -497,6 +538,7 @@ class MultiRaftHost(ReadyLoop):
         self._step(self._find(group_id), message)
 
     def undelivered(self, node_id: int, messages: list[GroupMessage]) -> None:
+        """Handle messages that could not be sent. Each leader that has lost appends goes back to probing."""
         if self._stopped:
             return
         self._refuse(self._checks.give_up(node_id))
@@ -510,6 +552,7 @@ class MultiRaftHost(ReadyLoop):
 
     # -- the rare parts of a cycle -------------------------------------------------------------------------------------
     def _add_questions(self, early: dict[int, list[GroupMessage]]) -> None:
+        """Add the waiting leadership checks to the messages that leave before the sync."""
         for node_id, question in self._checks.take_questions():
             early.setdefault(node_id, []).append(_between_processes(node_id, question))
 
@@ -530,8 +573,10 @@ class MultiRaftHost(ReadyLoop):
         group.callbacks.on_soft_state(soft_state)
 
     def _report_leader(self, group: Group) -> None:
+        """Record in the history that the group has lost its leader, or has a new one."""
         state, before = group.node.state, group.leader
-        group.leader, group.timed = state.leader, 0
+        group.leader = state.leader
+        group.timed = 0  # The time of a commit across an election would distort `usual_commit_s`.
         if state.leader == before:
             return
         if not state.leader:
@@ -541,6 +586,7 @@ class MultiRaftHost(ReadyLoop):
         self.history.elected(group.group_id, state, self._process_of(group.group_id, state.leader) or 0)
 
     def _send_snapshot(self, group: Group, message: Message) -> None:
+        """Start the transfer of a snapshot. Raft is told the outcome even of a failure, or it would wait forever."""
         node_id = self._process_of(group.group_id, message.to)
         peer_id = message.to
 
@@ -569,6 +615,7 @@ class MultiRaftHost(ReadyLoop):
             if sync:
                 self._apply_early()
                 if self.syncs.is_slow:
+                    # Another thread syncs, so that this one can serve heartbeats and reads. The cycle stays open.
                     self.syncs.begin(self.raftlog.sync, partial(self._saved, items))
                     return
                 self.syncs.run(self.raftlog.sync)
@@ -578,6 +625,7 @@ class MultiRaftHost(ReadyLoop):
         self._saved(items, None)
 
     def _saved(self, items: list[SaveItem], error: BaseException | None) -> None:
+        """Finish the cycle whose write has ended, or stop the host if it has failed."""
         if self._stopped:
             return
         if error is not None:
@@ -596,6 +644,7 @@ class MultiRaftHost(ReadyLoop):
             self._scheduler.call_soon(self._guarded, self._serve_urgent)
 
     def _serve_urgent(self) -> None:
+        """Send the heartbeats and answer the reads of the groups that were passed to `_hurry`."""
         group_ids, self._urgent = self._urgent, set()
         outgoing: dict[int, list[GroupMessage]] = {}
         for group_id in group_ids:
@@ -624,9 +673,11 @@ class MultiRaftHost(ReadyLoop):
         return group
 
     def _before_step(self, group: Group, message: Message) -> None:
+        """Prepare a quiet group for a message."""
         node = group.node
         if node.state.leader not in (node.id, message.sender):
-            # The sender is not the leader. The response depends on how long the leader's process has been silent.
+            # The sender may be a candidate. A follower refuses votes while its leader seems alive, and a quiet one has
+            # counted no ticks, so it must first learn how long the leader's process has been silent.
             node.wake(self._liveness.unheard_ticks(group.group_id))
 
     def _step_failed(self, group: Group, error: BaseException) -> bool:

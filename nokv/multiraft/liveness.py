@@ -3,16 +3,16 @@
 Pure: it takes ticks and store heartbeats, and returns what the host must send and which groups to wake. It
 tracks the quiet groups that this process shares with each other process, and when it last heard from each.
 
-Groups are hashed into 64 buckets. For each bucket, a heartbeat carries two XORs of 64-bit digests of (group, term, leader,
-member): one over the quiet groups that the sender leads and the receiver follows, and one for the reverse. The receiver
-compares them with its own. A quiet group wakes up in two cases:
+Groups are hashed into 64 buckets. For each bucket, a heartbeat carries two XORs of 64-bit digests of (group, term,
+leader, member): one over the quiet groups that the sender leads and the receiver follows, and one for the reverse. The
+receiver compares them with its own. A quiet group wakes up in two cases:
 
 - The other process is silent for `silent_ticks`. Followers then wake and hold an election, and a leader wakes if it no
   longer hears a quorum.
 - A bucket disagrees for `disagree_ticks`. Both sides then wake their groups in that bucket.
 
 The second case covers a live process whose replica has restarted, was removed without notice, or is awake because it
-missed the message to go quiet. The delay is needed because heartbeats that are in flight while a group changes disagree
+missed the message to go quiet. The delay is needed because heartbeats in flight while a group changes disagree
 briefly. Safety does not depend on any of this, so an accidental XOR match (2**-64) only delays an election.
 
 A heartbeat is the `context` of a MsgHeartbeat for group 0. docs/internals/formats/raft_message.md has the layout.
@@ -34,11 +34,15 @@ BUCKETS = 64
 HEARTBEAT_VERSION = 1
 _LAYOUT = struct.Struct(f"<B{2 * BUCKETS}Q")
 _MASK = (1 << 64) - 1
+_LONG_AGO = -(1 << 30)
 
 
 @dataclass(slots=True)
 class StoreHeartbeat:
-    """A store heartbeat: for each bucket, the digests of the quiet groups that the sender leads and follows."""
+    """For each bucket, the digests of the quiet groups that the sender leads and follows.
+
+    Stores send this to each other. It is unrelated to the heartbeat that a store sends to the coordinators.
+    """
 
     leading: Sequence[int]
     following: Sequence[int]
@@ -60,6 +64,7 @@ def decode_heartbeat(data: bytes) -> StoreHeartbeat:
 
 def digest(group_id: int, term: int, leader_id: int, member_id: int) -> int:
     """Return a non-zero 64-bit digest that is the same on every machine."""
+    # Large odd multipliers and shifts spread each input over all bits. The digests are sent, so these must not change.
     mixed = (
         group_id * 0x9E3779B97F4A7C15
         + term * 0xC2B2AE3D27D4EB4F
@@ -87,11 +92,11 @@ class _Link:
 
     def __init__(self, now: int) -> None:
         self.heard = now
-        self.covered_groups_at = now - (1 << 30)  # the tick of its last heartbeat that covered any group
-        self.silent = False
-        self.leading = [0] * BUCKETS
+        self.covered_groups_at = _LONG_AGO  # the tick of its last heartbeat that covered any group
+        self.silent = False  # True once its silence has been reported, so that it is reported only once
+        self.leading = [0] * BUCKETS  # for each bucket, the XOR of the digests of the groups led from here
         self.following = [0] * BUCKETS
-        self.agreed_leading = [now] * BUCKETS
+        self.agreed_leading = [now] * BUCKETS  # for each bucket, the last tick at which both sides agreed
         self.agreed_following = [now] * BUCKETS
         self.groups: dict[int, _QuietGroup] = {}
 
@@ -113,8 +118,8 @@ class _QuietGroup:
 class Verdict:
     """The result of one tick.
 
-    `heartbeats` must be sent. `wake` lists the groups whose leader's process has fallen silent. `doubt` lists the groups led
-    from here that have a follower on such a process.
+    `heartbeats` has (process, content) for each store heartbeat to send. `wake` lists the groups whose leader's process
+    has fallen silent. `doubt` lists the groups led from here that have a follower on such a process.
     """
 
     heartbeats: list[tuple[int, bytes]] = field(default_factory=list)
@@ -123,6 +128,8 @@ class Verdict:
 
 
 class StoreLiveness:
+    """The quiet groups of one process, and what it has heard from the processes that share them. Times are ticks."""
+
     def __init__(
         self, *, silent_ticks: int = 10, store_heartbeat_ticks: int = 2, disagree_ticks: int | None = None
     ) -> None:
@@ -184,9 +191,7 @@ class StoreLiveness:
                 self._links.pop(process, None)
 
     def unheard_ticks(self, group_id: int) -> int:
-        """Return the ticks since a heartbeat last confirmed the leader of a quiet follower, or since it went
-        quiet if later.
-        """
+        """Return the ticks since the leader of a quiet follower was last confirmed, or since it went quiet if later."""
         group = self._quiet_groups.get(group_id)
         if group is None or group.leads:
             return 0
@@ -214,13 +219,14 @@ class StoreLiveness:
         link.silent = False
         if any(heartbeat.leading) or any(heartbeat.following):
             link.covered_groups_at = self.now
-        return self._disagreeing(link, link.leading, heartbeat.following, link.agreed_leading, leads=True) + (
-            self._disagreeing(link, link.following, heartbeat.leading, link.agreed_following, leads=False)
-        )
+        # What this process leads, the other must follow, and the reverse.
+        led = self._disagreeing(link, link.leading, heartbeat.following, link.agreed_leading, leads=True)
+        return led + self._disagreeing(link, link.following, heartbeat.leading, link.agreed_following, leads=False)
 
     def _disagreeing(
         self, link: _Link, ours: list[int], theirs: Sequence[int], agreed: list[int], *, leads: bool
     ) -> list[int]:
+        """Note in `agreed` which buckets match now, and return the groups of those that have long differed."""
         stale: set[int] = set()
         for bucket in range(BUCKETS):
             if ours[bucket] == theirs[bucket]:
@@ -230,9 +236,9 @@ class StoreLiveness:
         if not stale:
             return []
         return [
-            one.group_id
-            for one in link.groups.values()
-            if one.leads is leads and one.bucket in stale and self.now - one.since > self.disagree_ticks
+            group.group_id
+            for group in link.groups.values()
+            if group.leads is leads and group.bucket in stale and self.now - group.since > self.disagree_ticks
         ]
 
     def _owes_heartbeat(self, link: _Link) -> bool:
@@ -247,8 +253,8 @@ class StoreLiveness:
             if link.groups:
                 if not link.silent and self.now - link.heard >= self.silent_ticks + grace_ticks(process):
                     link.silent = True
-                    for one in link.groups.values():
-                        (verdict.doubt if one.leads else verdict.wake).append(one.group_id)
+                    for group in link.groups.values():
+                        (verdict.doubt if group.leads else verdict.wake).append(group.group_id)
             elif not self._owes_heartbeat(link):
                 del self._links[process]
                 continue
@@ -261,9 +267,9 @@ class StoreLiveness:
         for link in self._links.values():
             for leads, sums in ((True, link.leading), (False, link.following)):
                 expected = [0] * BUCKETS
-                for one in link.groups.values():
-                    assert self._quiet_groups[one.group_id] is one
-                    for _, other, value in one.digests:
-                        if other is link and one.leads is leads:
-                            expected[one.bucket] ^= value
+                for group in link.groups.values():
+                    assert self._quiet_groups[group.group_id] is group
+                    for _, other, value in group.digests:
+                        if other is link and group.leads is leads:
+                            expected[group.bucket] ^= value
                 assert sums == expected

@@ -1,7 +1,14 @@
 """The durable logs of all Raft groups in this process, stored as typed records in the engine's write-ahead log.
 
-This module tracks each group's entries and the WAL segments that hold them. The engine's Wal handles segments,
-checksums and syncing. It is not thread-safe. docs/internals/formats/raft_log.md has the layout.
+Each write to a group must be synced before it is acknowledged. With a file for each group, a process would need one
+sync per group, so all groups append to one shared log, as in TiKV's Raft Engine. The engine's Wal handles segments,
+checksums and syncing. This module keeps each group's live entries in memory, so that the WAL is read only at a restart,
+and tracks the segments that hold them. It is not thread-safe. docs/internals/formats/raft_log.md has the layout.
+
+A shared log can only grow at its end and be freed in whole segments at its start. So a group replaces entries by
+appending others with the same indexes, and truncates its log by appending a *mark*, a record that names the entry after
+which the log starts. The invariant is that the retained segments always suffice to rebuild every group: they have its
+newest mark, its newest hard state and all of its live entries.
 
 Saving: the records of all groups in one Ready cycle are written with at most one sync. Responses may be sent only after
 that.
@@ -28,6 +35,7 @@ An owner that keeps applied data in the engine, such as a store, must follow the
 from __future__ import annotations
 
 import dataclasses
+import enum
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Protocol
@@ -55,7 +63,11 @@ RETAINER = "raft"
 REWRITE_SHARE = 4  # One byte may be rewritten for this many appended bytes.
 REWRITE_CREDIT_BYTES = 1 << 20  # the initial allowance for rewrites
 REWRITE_STEP_BYTES = 4 << 20  # No more is rewritten at a time, unless a single log is longer.
-NOWHERE = -1
+# The age of a long log, in multiples of `rewrite_lag_segments`, at which its owner should truncate it, and at which it
+# is rewritten if the owner has not.
+LONG_LOG_TRUNCATE_LAGS = 2
+LONG_LOG_REWRITE_LAGS = 3
+NOWHERE = -1  # in place of a segment's number
 
 SaveItem = tuple[int, HardState | None, list[Entry], SnapshotMetadata | None]
 """The part of one Ready to persist: (group id, changed hard state, new entries, installed snapshot's metadata)."""
@@ -80,16 +92,27 @@ class WalPort(Protocol):
     def active_segment(self) -> int: ...
 
 
+class _Replayed(enum.Enum):
+    """How much of a group's history recovery has seen.
+
+    If the group's oldest records were in freed segments, the remaining ones may start anywhere, and may have gaps among
+    entries that a later mark discards.
+    """
+
+    UNANCHORED = enum.auto()  # No mark leads up to the entries. If that is still so at the end, the group is damaged.
+    ANCHORED = enum.auto()  # The entries start directly after a mark, but a harmless gap may still follow.
+    COMPLETE = enum.auto()  # Everything since a reset or a checkpoint is there, so any gap is damage.
+
+
 class GroupLog(LiveLog):
     """The log of one group, with all live entries in memory. It is a `raft.LogStorage`, created by `RaftLog.group`."""
 
     __slots__ = (
         "_conf_state",
-        "_connected",
         "_log",
         "_mark_segment",
         "_newest_mark",
-        "_whole",
+        "_replayed",
         "group_id",
         "is_partly_rewritten",
         "snapshot_source",
@@ -107,14 +130,10 @@ class GroupLog(LiveLog):
         """True if recovery has found a checkpoint that only some of the live entries follow."""
         self._hard_state = HardState()
         self._conf_state = ConfState()
-        # These are False only during recovery. If a group's oldest records were in freed segments, the remaining ones
-        # may start anywhere and have gaps that a later mark makes irrelevant. `_whole` means that such gaps are no
-        # longer possible. `_connected` means that the live entries start directly after a mark.
-        self._whole = True
-        self._connected = True
-        self._newest_mark: tuple[int, int] | None = None
-        self._mark_segment = 0
-        self._state_segment = NOWHERE
+        self._replayed = _Replayed.COMPLETE
+        self._newest_mark: tuple[int, int] | None = None  # (index, term) of a mark that may anchor later entries
+        self._mark_segment = 0  # the segment of the newest mark
+        self._state_segment = NOWHERE  # the segment of the newest hard state
 
     # -- raft.LogStorage ----------------------------------------------------------------------------------------------
     def initial_state(self) -> tuple[HardState, ConfState]:
@@ -156,7 +175,8 @@ class GroupLog(LiveLog):
 
     def stale_index(self) -> int:
         """Return the index up to which a long log should be truncated so that it need not be rewritten, or else 0."""
-        if self.live_bytes <= REWRITE_STEP_BYTES or self.oldest_segment() >= (limit := self._log.segment_behind(2)):
+        limit = self._log.segment_behind(LONG_LOG_TRUNCATE_LAGS)
+        if self.live_bytes <= REWRITE_STEP_BYTES or self.oldest_segment() >= limit:
             return 0
         recent = next((start for start, segment in self._runs if segment >= limit), self.last_index() + 1)
         return max(recent - 1, self.first_index() + 1)  # If only the mark is old, any truncation replaces it.
@@ -172,6 +192,7 @@ class GroupLog(LiveLog):
         it or has a different term there raises Corruption, and the group must not start.
         """
         if from_snapshot and (index > self.last_index() or index < self._offset or self.term(index) != term):
+            # Finish the installation. The vote is kept unless the snapshot brings a later term.
             if index < self._offset:
                 raise self._corrupt(f"the log starts after {self._offset}, the data ends at {index}")
             metadata = SnapshotMetadata(index, term, conf_state if conf_state is not None else self._conf_state)
@@ -211,8 +232,8 @@ class GroupLog(LiveLog):
     def oldest_segment(self) -> int:
         """Return the oldest segment that is needed to recover this group."""
         oldest = self._mark_segment
-        if self._state_segment != NOWHERE and self._state_segment < oldest:
-            oldest = self._state_segment
+        if self._state_segment != NOWHERE:
+            oldest = min(oldest, self._state_segment)
         for _, segment in self._runs:
             if segment < oldest:
                 oldest = segment
@@ -222,14 +243,18 @@ class GroupLog(LiveLog):
         """Replay one record during recovery. An inconsistency sets `damaged`, so that other groups can continue."""
         if op == OP_ENTRIES:
             self._replay_entries(entries)
-        elif op == OP_COMPACTED and not self._whole and metadata is not None:
+        elif op == OP_COMPACTED and self._replayed is not _Replayed.COMPLETE and metadata is not None:
             self._replay_partial_mark(metadata)
         elif metadata is not None:
             self.set_mark(op, metadata)
+
+        # A checkpoint is followed by a copy of all live entries. It is unfinished until that copy reaches the last one.
         if op == OP_CHECKPOINT:
             self.is_partly_rewritten = bool(self._entries)
         elif entries and entries[-1].index == self.last_index():
             self.is_partly_rewritten = False
+
+        # Raft never lowers its term or commit index, and never changes a vote within a term.
         if state is not None:
             if state.term < self._hard_state.term:
                 self.damage(f"the term goes back from {self._hard_state.term} to {state.term}")
@@ -240,6 +265,7 @@ class GroupLog(LiveLog):
             self._hard_state = state
 
     def _replay_entries(self, entries: list[Entry]) -> None:
+        """Replay a record of entries, which must be consecutive and must not leave a gap in a complete log."""
         for previous, entry in itertools.pairwise(entries):
             if entry.index != previous.index + 1 or entry.term < previous.term:
                 self.damage(f"entry {entry.index} of term {entry.term} follows {previous.index} of {previous.term}")
@@ -248,15 +274,18 @@ class GroupLog(LiveLog):
             return
         first = entries[0].index
         hole = first > self.last_index() + 1
-        restarts = not self._connected and (not self._entries or first <= self._offset)
-        if not self._whole and (hole or restarts):
-            # Some of the group's records were in freed segments, so its log restarts here.
+        restarts = self._replayed is _Replayed.UNANCHORED and (not self._entries or first <= self._offset)
+        if self._replayed is not _Replayed.COMPLETE and (hole or restarts):
+            # Some of the group's records were in freed segments, so its log restarts here. Unless the newest mark
+            # reaches these entries, the term before them stays unknown until a later mark names it.
             self._clear()
-            self._connected = self._newest_mark is not None and first <= self._newest_mark[0] + 1
-            if self._connected and self._newest_mark is not None:
-                self._offset, self._term = self._newest_mark
-            else:
-                self._offset, self._term = first - 1, 0
+            self._replayed = _Replayed.UNANCHORED
+            self._offset, self._term = first - 1, 0
+            if self._newest_mark is not None:
+                mark_index, mark_term = self._newest_mark
+                if first <= mark_index + 1:
+                    self._replayed = _Replayed.ANCHORED
+                    self._offset, self._term = mark_index, mark_term
         elif hole:
             self.damage(f"entries {self.last_index() + 1} to {first - 1} are missing")
             return
@@ -269,16 +298,16 @@ class GroupLog(LiveLog):
         self._newest_mark = (index, metadata.term)
         if self._entries and index < self._offset:
             return  # A later mark must reach the entries. Those in between were live at the time, but no longer are.
-        if self._entries and index == self._offset and not self._connected:
+        if self._entries and index == self._offset and self._replayed is _Replayed.UNANCHORED:
             self._term = metadata.term
         elif self._offset < index <= self.last_index() and self.term(index) != metadata.term:
             self.damage(f"entry {index} has a different term from the mark that follows it")
-        self._connected = True
+        self._replayed = _Replayed.ANCHORED
         self.set_mark(OP_COMPACTED, metadata)
 
     def check_recovered(self) -> None:
         """After the last record, mark the group as damaged if its log is incomplete or inconsistent."""
-        if not self._connected:
+        if self._replayed is _Replayed.UNANCHORED:
             self.damage(f"no mark leads up to entry {self._offset + 1}: older segments are missing")
         elif self._hard_state.commit > self.last_index():
             self.damage(f"the log ends at {self.last_index()}, before the commit index {self._hard_state.commit}")
@@ -288,16 +317,16 @@ class GroupLog(LiveLog):
     def set_mark(self, op: int, metadata: SnapshotMetadata) -> None:
         """Make the log start after `metadata.index`."""
         index = metadata.index
-        keeps = op != OP_RESET and self._connected and self._offset <= index <= self.last_index()
-        if keeps and self.term(index) == metadata.term:
+        # The entries after the mark stay only if the log has the marked entry, which proves that they follow it.
+        may_keep = op != OP_RESET and self._replayed is not _Replayed.UNANCHORED
+        if may_keep and self._offset <= index <= self.last_index() and self.term(index) == metadata.term:
             self._forget(0, index - self._offset)
             self._offset = index
             self._drop_runs_before(index + 1)
         else:
             self._clear()
-        self._connected = True
         if op != OP_COMPACTED:
-            self._whole = True
+            self._replayed = _Replayed.COMPLETE
         self._offset, self._term = index, metadata.term
         self._conf_state = metadata.conf_state
         if op == OP_RESET and self._hard_state.commit < index:
@@ -305,30 +334,34 @@ class GroupLog(LiveLog):
 
     def append(self, entries: list[Entry]) -> None:
         """Add `entries`, replacing any conflicting suffix of the log. The caller has ruled out a gap."""
+        # 1. Leave out the entries that a mark has discarded already.
         skip = self._offset + 1 - entries[0].index
         if skip > 0:
             entries = entries[skip:]
             if not entries:
                 return
+
+        # 2. Leave out those that the log has, as after a rewrite, and truncate it only at the first different term.
         position = entries[0].index - self._offset - 1
-        mine = self._entries
-        if position < len(mine):
+        live = self._entries
+        if position < len(live):
             same = 0
-            limit = min(len(entries), len(mine) - position)
-            while same < limit and mine[position + same].term == entries[same].term:
+            limit = min(len(entries), len(live) - position)
+            while same < limit and live[position + same].term == entries[same].term:
                 same += 1
             if same == len(entries):
                 return
             entries = entries[same:]
             position += same
-            if position < len(mine):
+            if position < len(live):
                 if entries[0].index <= self._hard_state.commit:
                     raise self._corrupt(f"entry {entries[0].index} is committed and cannot change")
-                self._forget(position, len(mine))
-        mine.extend(entries)
+                self._forget(position, len(live))
+        live.extend(entries)
         self.live_bytes += _size(entries)
 
     def _forget(self, start: int, end: int) -> None:
+        """Drop the live entries at the list positions [start, end)."""
         self.live_bytes -= _size(self._entries[start:end])
         del self._entries[start:end]
 
@@ -345,33 +378,35 @@ class GroupLog(LiveLog):
         last = min(last, end)
         if first > last:
             return
-        if runs and runs[-1][1] == segment and runs[-1][0] <= first and last == end:
-            return  # In the common case, the last run just grows.
+        if runs and last == end:
+            last_run_start, last_run_segment = runs[-1]
+            if last_run_segment == segment and last_run_start <= first:
+                return  # In the common case, the last run just grows.
         kept = [(start, where) for start, where in runs if start < first]
+        kept.append((first, segment))
         if last < end:
             # Older entries were rewritten, and those after `last` stay where they were.
-            after = [(start, where) for start, where in runs if start <= last + 1]
-            kept.append((first, segment))
-            if after:
-                kept.append((last + 1, after[-1][1]))
+            segments_up_to_next = [where for start, where in runs if start <= last + 1]
+            if segments_up_to_next:
+                kept.append((last + 1, segments_up_to_next[-1]))
             kept.extend((start, where) for start, where in runs if start > last + 1)
-        else:
-            kept.append((first, segment))
         self._runs = kept
 
     def _drop_runs_before(self, first: int) -> None:
-        runs = self._runs
-        while len(runs) > 1 and runs[1][0] <= first:
-            del runs[0]
+        """Forget where the entries before `first` are stored. The run that contains `first` then starts there."""
+        begun = [segment for start, segment in self._runs if start <= first]
+        later = [(start, segment) for start, segment in self._runs if start > first]
         if first > self.last_index():
-            runs.clear()
-        elif runs and runs[0][0] < first:
-            runs[0] = (first, runs[0][1])
+            self._runs = []
+        elif begun:
+            self._runs = [(first, begun[-1]), *later]
 
     def mark_at(self, segment: int) -> None:
+        """Record that the newest mark is stored in `segment`."""
         self._mark_segment = segment
 
     def state_at(self, segment: int) -> None:
+        """Record that the newest hard state is stored in `segment`."""
         self._state_segment = segment
 
     def set_hard_state(self, hard_state: HardState) -> None:
@@ -379,9 +414,10 @@ class GroupLog(LiveLog):
 
     def begin_partial(self) -> None:
         """Note that the group's earliest records are no longer in the WAL."""
-        self._whole = self._connected = False
+        self._replayed = _Replayed.UNANCHORED
 
     def damage(self, message: str) -> None:
+        """Mark the group as damaged. The first finding is kept, because later ones may only follow from it."""
         if self.damaged is None:
             self.damaged = self._corrupt(message)
 
@@ -423,8 +459,9 @@ class RaftLog:
 
     @classmethod
     def open(cls, wal: WalPort, *, rewrite_lag_segments: int = 4) -> RaftLog:
-        """Replay all Raft records. A corrupt WAL raises Corruption, but an inconsistent group is only
-        marked damaged.
+        """Replay all Raft records.
+
+        A corrupt WAL raises Corruption, but an inconsistent group is only marked as damaged.
         """
         log = cls(wal, rewrite_lag_segments=rewrite_lag_segments)
         for position, record_type, payload in wal.replay(RECORD_TYPES):
@@ -440,23 +477,23 @@ class RaftLog:
     # -- groups -------------------------------------------------------------------------------------------------------
     def group(self, group_id: int) -> GroupLog:
         """Return the group's log, creating an empty one if needed. Raises Corruption if the group is damaged."""
-        found = self._groups.get(group_id)
-        if found is None:
-            found = self._groups[group_id] = GroupLog(self, group_id)
-        if found.damaged is not None:
-            raise found.damaged
-        return found
+        group = self._groups.get(group_id)
+        if group is None:
+            group = self._groups[group_id] = GroupLog(self, group_id)
+        if group.damaged is not None:
+            raise group.damaged
+        return group
 
     def has_group(self, group_id: int) -> bool:
         """Return True if anything is stored for the group, even if it is damaged."""
-        found = self._groups.get(group_id)
-        return found is not None and (found.stored or found.damaged is not None)
+        group = self._groups.get(group_id)
+        return group is not None and (group.stored or group.damaged is not None)
 
     def group_ids(self) -> list[int]:
         return sorted(group_id for group_id in self._groups if self.has_group(group_id))
 
     def damaged(self) -> dict[int, Corruption]:
-        return {i: g.damaged for i, g in sorted(self._groups.items()) if g.damaged is not None}
+        return {group_id: log.damaged for group_id, log in sorted(self._groups.items()) if log.damaged is not None}
 
     # -- writing ------------------------------------------------------------------------------------------------------
     def save(self, items: Iterable[SaveItem], *, sync: bool) -> None:
@@ -467,6 +504,7 @@ class RaftLog:
         records_before = self.records
         items, position = list(items), 0
         while position < len(items):
+            # Compiled code saves the items that only extend a log, and stops at the first one that does more.
             position, records, size = append_plain(
                 items, position, self._groups, CODEC.encode_entries, self._wal.append
             )
@@ -488,7 +526,9 @@ class RaftLog:
         """Save an item of any kind, such as a snapshot, a group's first record, or entries that replace others."""
         group = self.group(group_id)
         if metadata is None and not group.stored:
-            metadata = SnapshotMetadata(0, 0, group.initial_state()[1])
+            # A group's first record is always a reset, by which recovery knows that no earlier record is missing.
+            _, conf_state = group.initial_state()
+            metadata = SnapshotMetadata(0, 0, conf_state)
         if metadata is not None:
             group.mark_at(self._append(*CODEC.encode_mark(OP_RESET, group_id, metadata)))
             group.set_mark(OP_RESET, metadata)
@@ -502,7 +542,7 @@ class RaftLog:
             segments.append(self._append(record_type, payload))
         if entries:
             group.append(entries)
-            # all are attributed to the oldest segment
+            # The records may span segments. Naming the oldest for all entries keeps every one of them.
             group.record_segment(entries[0].index, entries[-1].index, segments[0])
         if hard_state is not None:
             group.set_hard_state(hard_state)
@@ -523,6 +563,7 @@ class RaftLog:
         self.syncs += 1
 
     def write_mark(self, group: GroupLog, op: int, metadata: SnapshotMetadata) -> None:
+        """Append a mark without a sync, and make the group's log start after it."""
         position = self._wal.append(*CODEC.encode_mark(op, group.group_id, metadata))
         self.records += 1
         group.set_mark(op, metadata)
@@ -543,7 +584,7 @@ class RaftLog:
     # -- retention ----------------------------------------------------------------------------------------------------
     def oldest_needed(self) -> int | None:
         """Return the oldest WAL segment that any group needs, or None if nothing is stored."""
-        return min((g.oldest_segment() for g in self._groups.values() if g.stored), default=None)
+        return min((group.oldest_segment() for group in self._groups.values() if group.stored), default=None)
 
     def segment_behind(self, lags: int) -> int:
         """Return the segment that is `lags` times `rewrite_lag_segments` older than the active one."""
@@ -555,7 +596,10 @@ class RaftLog:
         This is called when a segment fills up. It is also called when the first group is stored, because the engine
         frees segments that are not retained, for example when it closes.
         """
-        limit, before, finished = self.segment_behind(1), self.rewritten_bytes, True
+        # 1. Rewrite the lagging groups, the oldest first, as far as the allowance and the size of one step permit.
+        limit = self.segment_behind(1)
+        rewritten_before = self.rewritten_bytes
+        finished = True
         lagging = [
             group
             for group in self._groups.values()
@@ -563,14 +607,18 @@ class RaftLog:
         ]
         for group in sorted(lagging, key=GroupLog.oldest_segment):
             credit = REWRITE_CREDIT_BYTES + self.appended_bytes // REWRITE_SHARE - self.rewritten_bytes
-            awaits_cut = group.live_bytes > REWRITE_STEP_BYTES and group.oldest_segment() >= self.segment_behind(3)
-            if group.live_bytes > credit or awaits_cut:
+            is_long = group.live_bytes > REWRITE_STEP_BYTES
+            awaits_truncation = is_long and group.oldest_segment() >= self.segment_behind(LONG_LOG_REWRITE_LAGS)
+            if group.live_bytes > credit or awaits_truncation:
                 break  # This group pins the segments that rewriting the others would free.
-            if (done := self.rewritten_bytes - before) and done + group.live_bytes > REWRITE_STEP_BYTES:
+            step_bytes = self.rewritten_bytes - rewritten_before
+            if step_bytes and step_bytes + group.live_bytes > REWRITE_STEP_BYTES:
                 finished = False  # The next save continues.
                 break
             self._rewrite(group)
         self._maintained_segment = self._wal.active_segment if finished else NOWHERE
+
+        # 2. Release the segments that no group needs.
         oldest = self.oldest_needed()
         if any(group.damaged for group in self._groups.values()):
             oldest = 0  # Keep all segments for diagnosis until `remove` is called.
@@ -580,6 +628,7 @@ class RaftLog:
         self.retain(RETAINER, oldest)
 
     def _rewrite(self, group: GroupLog) -> None:
+        """Append a checkpoint of the group and a copy of its live entries, so that it needs no older segment."""
         metadata, hard_state, entries = group.live()
         records = [CODEC.encode_mark(OP_CHECKPOINT, group.group_id, metadata, hard_state)]
         records.extend(CODEC.encode_entries(group.group_id, None, entries))
@@ -591,10 +640,11 @@ class RaftLog:
         group.mark_at(positions[0].segment)
         group.state_at(positions[0].segment)
         if entries:
-            group.record_segment(entries[0].index, entries[-1].index, positions[min(1, len(positions) - 1)].segment)
+            group.record_segment(entries[0].index, entries[-1].index, positions[1].segment)
 
     # -- recovery -----------------------------------------------------------------------------------------------------
     def _replay(self, segment: int, record_type: int, payload: bytes) -> None:
+        """Apply one record of the WAL to its group, and note that `segment` holds it."""
         group_id, op, metadata, hard_state, entries = CODEC.decode_record(record_type, payload)
         if op == OP_REMOVED:
             self._groups.pop(group_id, None)

@@ -35,6 +35,8 @@ DIRECT_BYTES_MAX = 256 << 10
 """The limits for sending without queueing. Anything larger is split into batches and obeys flow control."""
 SLOW_BYTES_PER_S = 256 << 10
 """A link that is slower than this is treated as broken."""
+DOUBLINGS_MAX = 16
+"""The backoff has reached its maximum long before this. The limit only keeps the number from growing forever."""
 _REFUSED = f"{StatusCode.FAILED_PRECONDITION.name}: "
 
 
@@ -57,9 +59,9 @@ class PeerStream:
         self._report_undelivered = report_undelivered
         self._rng = rng
         self._loop = asyncio.get_running_loop()
-        self.queue: deque[tuple[GroupMessage, int]] = deque()
+        self.queue: deque[tuple[GroupMessage, int]] = deque()  # each message with its size
         self.queued_bytes = 0
-        self.sending_bytes = 0
+        self.sending_bytes = 0  # the size of the batch that is being written or retried
         self.address: str | None = None
         self.channel: Channel | None = None
         self.call: Any = None
@@ -68,8 +70,8 @@ class PeerStream:
         self.logged_refusal = ""  # the refusal that was logged last
         self.silent = False  # True after logging that the process does not answer
         self.dropped = 0
-        self.last_batch: list[GroupMessage] = []
-        self.writing = False
+        self.last_batch: list[GroupMessage] = []  # reported as undelivered if the other process ends the stream
+        self.writing = False  # True while `_send` dials or writes, and so handles a failure of the stream itself
         self.wake = asyncio.Event()
         self.end_backoff = asyncio.Event()  # ends a backoff early
         self._endings: set[asyncio.Task[None]] = set()
@@ -82,10 +84,11 @@ class PeerStream:
             return True
         options, refused = self._endpoint.options, []
         for item in messages:
-            size = message_bytes(item[1])
-            if len(self.queue) >= options.queue_messages_max or (
-                self.queued_bytes + size > options.queue_bytes_max and self.queue
-            ):
+            _, message = item
+            size = message_bytes(message)
+            # An empty queue takes a message of any size, or a large one could never be sent.
+            is_too_large = self.queue and self.queued_bytes + size > options.queue_bytes_max
+            if is_too_large or len(self.queue) >= options.queue_messages_max:
                 refused.append(item)
             else:
                 self.queue.append((item, size))
@@ -99,6 +102,7 @@ class PeerStream:
         return False
 
     def _send_now(self, messages: list[GroupMessage]) -> bool:
+        """Write a small batch to the open stream without waking the task. Return False if it must be queued."""
         if len(messages) > DIRECT_MESSAGES_MAX:
             return False
         try:
@@ -121,19 +125,21 @@ class PeerStream:
         self.last_batch = batch
 
     def _take(self) -> list[GroupMessage]:
+        """Remove the next batch from the queue: as many messages as the limits allow, but at least one."""
         batch: list[GroupMessage] = []
         size = entries = 0
         while self.queue and len(batch) < BATCH_MESSAGES_MAX:
             item, item_size = self.queue[0]
+            _, message = item
             if batch and (
                 size + item_size > self._endpoint.options.batch_bytes_max
-                or entries + len(item[1].entries) > BATCH_ENTRIES_MAX
+                or entries + len(message.entries) > BATCH_ENTRIES_MAX
             ):
                 break
             self.queue.popleft()
             self.queued_bytes -= item_size
             size += item_size
-            entries += len(item[1].entries)
+            entries += len(message.entries)
             batch.append(item)
         return batch
 
@@ -163,6 +169,7 @@ class PeerStream:
                     self.sending_bytes = 0
 
     async def _send(self, batch: list[GroupMessage], payload: bytes) -> None:
+        """Write one batch, connecting first if necessary. After the last retry, drop it and the whole queue."""
         endpoint, options, counters = self._endpoint, self._endpoint.options, self._endpoint.counters
         message = encode_raft_batch(endpoint.node_id, self.node_id, payload)
         for attempt in range(options.retries_max + 1):
@@ -173,15 +180,15 @@ class PeerStream:
             if attempt:
                 counters["retries"] += 1
             counters["sends"] += 1
-            fresh = self.call is None
+            must_dial = self.call is None
             self.writing = True
             try:
                 async with asyncio.timeout(options.send_timeout_s + len(payload) / SLOW_BYTES_PER_S):
-                    if fresh:
+                    if must_dial:
                         await self._dial()
                     await self.call.write(message)
             except FAILURES as error:
-                if fresh:
+                if must_dial:
                     counters["dial_failures"] += 1
                 self._count_failure(reason_of(error))
                 # A failed channel would apply its own backoff. Using a new channel leaves the delay to `_back_off`.
@@ -244,10 +251,11 @@ class PeerStream:
             await channel.close(None)
 
     async def _back_off(self) -> None:
+        """Wait before the next attempt, twice as long after each consecutive failure."""
         options = self._endpoint.options
-        doubling = min(self.consecutive_failures - 1, 16)
-        delay = min(options.backoff_max_s, options.backoff_initial_s * (1 << max(doubling, 0)))
-        delay *= 0.5 + self._rng.random() / 2
+        doublings = min(self.consecutive_failures - 1, DOUBLINGS_MAX)
+        delay = min(options.backoff_max_s, options.backoff_initial_s * (1 << max(doublings, 0)))
+        delay *= 0.5 + self._rng.random() / 2  # The jitter keeps the processes from retrying in step.
         self.end_backoff.clear()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(delay):

@@ -104,8 +104,9 @@ class RaftTransport:
 
     # -- addresses and blocking ----------------------------------------------------------------------------------------
     def set_peer(self, node_id: int, address: str | None) -> None:
-        """Override the address of a node, or use `resolve` again if it is None. A stream to the old address
-        is closed.
+        """Override the address of a node, or use `resolve` again if it is None.
+
+        A stream to the old address is closed.
         """
         endpoint = self.endpoint
         if address is None:
@@ -139,6 +140,7 @@ class RaftTransport:
 
     # -- Network ------------------------------------------------------------------------------------------------------
     def send(self, node_id: int, messages: list[GroupMessage]) -> bool:
+        """Queue messages for a process. Return False if they leave only when the event loop runs again."""
         endpoint = self.endpoint
         if endpoint.closed:
             return True
@@ -154,10 +156,10 @@ class RaftTransport:
             stream = self._streams[node_id] = PeerStream(endpoint, node_id, self._report_undelivered, self._rng)
         if stream.queued_bytes + stream.sending_bytes > CONGESTED_BYTES:
             # A group's appends must arrive in order, so they stay on one stream. Other messages may overtake them.
-            urgent = [item for item in messages if item[1].type is not MessageType.APP]
+            urgent = [(group_id, message) for group_id, message in messages if message.type is not MessageType.APP]
             if urgent:
                 self._urgent_stream(node_id).put(urgent)
-                messages = [item for item in messages if item[1].type is MessageType.APP]
+                messages = [(group_id, message) for group_id, message in messages if message.type is MessageType.APP]
         return not messages or stream.put(messages)
 
     def send_snapshot(
@@ -196,12 +198,13 @@ class RaftTransport:
     async def serve_step(self, requests: AsyncIterator[_Batch], context: Any, metadata: Any = ()) -> Any:
         """Serve a Step call, which is a stream of batches from one process."""
         endpoint = self.endpoint
-        known = False
+        is_accepted = False
         async for from_node, to_node, payload in requests:
-            if not known and (reason := endpoint.refusal(from_node, metadata)):
+            # The caller's identity is in the call's metadata, so it is checked once, with the first batch.
+            if not is_accepted and (reason := endpoint.refusal(from_node, metadata)):
                 endpoint.counters["rejected_batches"] += 1
                 await context.abort(grpc.StatusCode.FAILED_PRECONDITION, reason)
-            known = True
+            is_accepted = True
             if endpoint.closed:
                 await context.abort(grpc.StatusCode.UNAVAILABLE, "closing")
             if to_node != endpoint.node_id:
@@ -219,6 +222,7 @@ class RaftTransport:
                 endpoint.counters["blocked_messages"] += len(messages)
                 continue
             self._take(from_node, messages)
+            # Later batches are delivered straight from the connection, without waking this task.
             context.take_directly(partial(self._take_directly, from_node))
         return raft_pb2.RaftBatchAck()
 
@@ -234,10 +238,11 @@ class RaftTransport:
         endpoint = self.endpoint
         if endpoint.closed or from_node in endpoint.blocked:
             return False
-        if batch[0] != from_node or batch[1] != endpoint.node_id:
+        sender, receiver, payload = batch
+        if sender != from_node or receiver != endpoint.node_id:
             return False
         try:
-            messages = decode_messages(batch[2])
+            messages = decode_messages(payload)
         except Corruption:
             return False
         self._take(from_node, messages)

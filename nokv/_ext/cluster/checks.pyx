@@ -24,7 +24,7 @@ ITEMS_MAX = 2048                        # Further reads go into another check.
 
 cdef enum:
     PROBE_TICKS = 20                    # The processes are ranked again after this many ticks, if there are reads.
-    OVERDUE_TICKS = 2                   # A check is given up at its second tick, so that it has had at least one whole tick.
+    OVERDUE_TICKS = 2                   # A check is given up at its second tick, so it has had at least one whole tick.
     HEAD_BYTES = 9                      # the kind and the number
     ITEM_BYTES = 24                     # group, member and term
 
@@ -85,7 +85,7 @@ cdef class _Check:
 
     cdef tuple processes
     cdef uint64_t tick
-    cdef list reads, items
+    cdef list reads, items              # for each read, `items` has a tuple with one packed item for each process
     cdef dict unanswered                # the packed items that were sent to each process that has not answered yet
 
     def __cinit__(self, tuple processes, uint64_t tick):
@@ -105,7 +105,7 @@ cdef class LeaderChecks:
     cdef list _ranked                   # the processes that answer, the fastest first
     cdef set _probed
     cdef list _probes                   # the processes whose probe is not sent yet
-    cdef Py_ssize_t _probes_answered
+    cdef Py_ssize_t _probes_answered    # in this round of probes, which is the rank of the next process that answers
     cdef dict _plans                    # by group
     cdef dict _open                     # the check that takes the next read, by its processes
     cdef list _unsent
@@ -133,6 +133,7 @@ cdef class LeaderChecks:
         return True
 
     cdef _Plan _plan(self, group_id, leader):
+        """Choose the fastest processes that form a quorum with the leader, and probe any that are not known yet."""
         membership, term = leader.membership, leader.term
         if membership.is_joint or leader.id not in membership.incoming:
             return _Plan(membership, term)
@@ -168,7 +169,7 @@ cdef class LeaderChecks:
         Numbers begin again after a restart. An answer from before confirms nothing, because its terms are older.
         """
         number, items = decode_check(answer)
-        if not number:
+        if not number:  # Probes have the number 0.
             self._rank(process)
         cdef _Check check = self._sent.get(number)
         if check is None or process not in check.unanswered:
@@ -180,6 +181,7 @@ cdef class LeaderChecks:
         return check.reads, refused
 
     cdef list _take_refused(self, _Check check, process, items):
+        """Remove and return the reads of `check` whose item is missing from `items`, the answer of `process`."""
         agreed = {items[at:at + ITEM_BYTES] for at in range(0, len(items), ITEM_BYTES)}
         column, pairs = check.processes.index(process), list(zip(check.reads, check.items, strict=True))
         check.reads = [read for read, asked in pairs if asked[column] in agreed]
@@ -187,6 +189,7 @@ cdef class LeaderChecks:
         return [read for read, asked in pairs if asked[column] not in agreed]
 
     cdef _rank(self, process):
+        """Place a process that has answered a probe behind those that have answered theirs earlier."""
         ranked = [other for other in self._ranked if other != process]
         ranked.insert(self._probes_answered, process)
         self._probes_answered += 1

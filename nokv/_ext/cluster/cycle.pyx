@@ -11,10 +11,19 @@ Python, and is called here once per group and stage. Everything that is rare is 
     _leader_changed(group, soft_state)           a Ready has a new leader or role
     _install(group, ready)                       a Ready has a snapshot; returns True if it is installed
     _send_snapshot(group, message)
-    _start_fast_ticks()                              the first thrifty leader has become busy
+    _start_fast_ticks()                          the first thrifty leader has become busy
     _add_questions(early)                        leadership checks are waiting to be sent
     _save(items, sync)                           writes the log, may call `_apply_early`, and then calls `_finish`
     _fail(error)
+
+A group with work is *dirty*. One cycle is in flight at a time, and takes all dirty groups through three stages:
+
+    run_cycle    collect each group's Ready, and send the messages that need not wait for the sync
+    _persist     write all Readies to the log with at most one sync
+    _finish      send the other messages, apply the committed entries, and advance the nodes
+
+Groups that become dirty meanwhile wait for the next cycle. A callback may remove a group at any stage, so each stage
+checks `removed` again.
 """
 
 cimport cython
@@ -29,7 +38,7 @@ cdef object READ_INDEX = MessageType.READ_INDEX
 cdef object AWAKE = Activity.AWAKE
 
 cdef enum:
-    COMMITS_AVERAGED = 16
+    COMMITS_AVERAGED = 16       # The newest commit has one part in this many of `usual_commit_s`.
 
 
 @cython.final
@@ -41,14 +50,14 @@ cdef class Group:
     cdef public bint hibernating    # It is quiet and registered with StoreLiveness, so it is not ticked.
     cdef public object leader       # the leader that was last logged
     cdef public object held         # a Ready that waits for its snapshot to be installed
-    cdef public bint installed
+    cdef public bint installed      # True once the snapshot of `held` is installed
     cdef public uint64_t timed      # the index of the entry whose commit is being timed, or 0
     cdef int64_t timed_from_ns
     cdef object state
     cdef list proposals
     cdef dict processes             # member -> its process, as the owner has named it; a member never moves
     cdef dict senders               # member -> the process that it last sent a message from
-    cdef bint dirty
+    cdef bint dirty                 # True while it is listed for the next cycle
     cdef bint has_ready             # True if the node is known to have a Ready
     cdef bint thrifty
     cdef bint applied_early         # True if the committed entries of the Ready in flight were applied before its sync
@@ -83,7 +92,7 @@ cdef class ReadyLoop:
     cdef public object raftlog, failure, _network, _scheduler, _lease_clock
     cdef readonly dict _groups
     cdef readonly dict _busy        # thrifty leaders that have appended entries since their last pause
-    cdef readonly dict _fast_ticking     # those that have done so since the last fast tick, or still wait for a commit
+    cdef readonly dict _fast_ticking    # those that have done so since the last fast tick, or still wait for a commit
     cdef public bint _fast_tick_is_scheduled
     cdef readonly list _dirty
     cdef public bint _appended      # True if a thrifty leader has appended entries since the last fast tick
@@ -95,7 +104,7 @@ cdef class ReadyLoop:
     cdef object node_of, checks, observe_commit
     cdef list batch                 # (group, Ready) of the cycle in flight
     cdef dict late                  # process -> the messages that wait for this cycle's sync
-    cdef readonly list _early       # those of them whose committed entries do not depend on this cycle's sync
+    cdef readonly list _early       # (group, committed entries) of the leaders that may apply before this cycle's sync
     cdef bint in_flight, scheduled
     cdef bint caller_runs_cycle     # True while the caller runs the next cycle itself
 
@@ -132,6 +141,7 @@ cdef class ReadyLoop:
         self.mark(group)
 
     def _receive(self, from_node, list messages not None):
+        """Step each group with its messages from the process `from_node`."""
         cdef Group group
         now_ns = self._lease_clock()
         self.messages_received += len(messages)
@@ -173,6 +183,7 @@ cdef class ReadyLoop:
             self.mark_if_due(group)
 
     cdef inline int mark_if_due(self, Group group) except -1:
+        """Mark the group if it has a Ready, or has gone quiet. Most ticks and many messages cause neither."""
         if not group.dirty:
             group.has_ready = group.node.has_ready()
             if group.has_ready or group.state.activity is not AWAKE:
@@ -183,6 +194,7 @@ cdef class ReadyLoop:
         self.mark(group)
 
     cdef int mark(self, Group group) except -1:
+        """List the group for the next cycle, and make sure that there will be one."""
         if group.hibernating:
             self._follow_activity(group)
         if not group.dirty:
@@ -252,15 +264,20 @@ cdef class ReadyLoop:
             self._persist()
 
     cdef object take_ready(self, Group group):
+        """Return the group's Ready for this cycle, or None if it has none or is waiting for a snapshot."""
         cdef list proposals, entries
         cdef bint has_ready = group.has_ready
         group.has_ready = False
+
+        # 1. A Ready with a snapshot is held until the owner has installed the data. No other may overtake it.
         if group.held is not None:
             if not group.installed:
                 return None
             ready, group.held = group.held, None
             self.snapshots_installed += 1
             return ready
+
+        # 2. Append all queued proposals at once, so that they share their messages.
         if group.proposals:
             proposals, group.proposals = group.proposals, []
             try:
@@ -271,6 +288,9 @@ cdef class ReadyLoop:
                 group.callbacks.on_dropped(proposals)
         if not (has_ready or group.node.has_ready()):
             return None
+
+        # 3. Take the Ready. A leader with new entries times one commit at a time, and needs fast ticks if it is
+        # thrifty.
         ready = group.node.ready()
         if ready.soft_state is not None:
             self._leader_changed(group, ready.soft_state)
@@ -353,6 +373,7 @@ cdef class ReadyLoop:
                 sync = sync or ready.must_sync
             if group.leads and ready.soft_state is None:
                 committed = ready.committed_entries
+                # Committed entries that precede this Ready's new ones were synced by an earlier cycle.
                 if committed and not (entries and committed[len(committed) - 1].index >= entries[0].index):
                     early.append((group, committed))
         self._early = early if sync and not installs else []
@@ -362,7 +383,7 @@ cdef class ReadyLoop:
             self._finish()
 
     def _apply_early(self):
-        """Let leaders apply entries that earlier cycles have made durable, so that their callers do not wait for this sync."""
+        """Let leaders apply the entries that are durable already, so that their callers need not wait for this sync."""
         cdef Group group
         cdef list committed, early = self._early
         self._early = []
@@ -372,6 +393,7 @@ cdef class ReadyLoop:
                 self.time_commit(group, committed)
 
     cdef inline int time_commit(self, Group group, list committed) except -1:
+        """Record the time of the commit if the timed entry is among the `committed` ones."""
         cdef double took_s
         if group.timed and <uint64_t>committed[len(committed) - 1].index >= group.timed:
             took_s = (<int64_t>self._lease_clock() - group.timed_from_ns) / 1e9
@@ -407,6 +429,8 @@ cdef class ReadyLoop:
                     self._follow_activity(group)
                 if ready.read_states:
                     group.callbacks.on_read_states(ready.read_states)
+
+                # Advancing may have caused new work. For example, a leader's own durable entries may now commit.
                 if not group.dirty:
                     group.has_ready = group.node.has_ready()
                     if group.has_ready or group.proposals:

@@ -9,7 +9,7 @@ from nokv.raft.errors import Compacted, LogUnavailable
 from nokv.raft.storage import limit_size
 
 cdef enum:
-    OVERHEAD = 64
+    OVERHEAD = 64       # the bytes that an entry counts in `live_bytes` besides its data
 
 ENTRY_BYTES = OVERHEAD
 
@@ -21,10 +21,10 @@ cdef class LiveLog:
     cdef public uint64_t _offset, _term     # index and term of the entry before the first live one
     cdef public list _runs                  # (first index, segment) of each run of entries, in index order
     cdef public object _hard_state
-    cdef public int64_t _state_segment
+    cdef public int64_t _state_segment      # the segment of the newest hard state
     cdef public int64_t live_bytes
-    cdef public bint stored
-    cdef public object damaged
+    cdef public bint stored                 # True once the WAL has a record of this group
+    cdef public object damaged              # the Corruption that recovery has found, or None
 
     def __cinit__(self):
         self._entries = []
@@ -88,6 +88,7 @@ def append_plain(list items not None, Py_ssize_t start, dict groups not None, en
             log._entries.extend(entries)
             for entry in entries:
                 log.live_bytes += OVERHEAD + len(entry.data)
+            # Usually the last run, a pair of (first index, segment), just grows, and nothing needs to be recorded.
             run = log._runs[len(log._runs) - 1] if log._runs else None
             if run is None or run[1] != first_segment or run[0] > entries[0].index:
                 log.record_segment(entries[0].index, log._last(), first_segment)

@@ -12,7 +12,7 @@ from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes
 from cpython.long cimport PyLong_AsLongAndOverflow
 from cpython.object cimport Py_TYPE, PyTypeObject
 from cpython.ref cimport PyObject, Py_INCREF, Py_XDECREF
-from libc.stdint cimport uint8_t, uint32_t, uint64_t
+from libc.stdint cimport UINT64_MAX, uint8_t, uint32_t, uint64_t
 from libc.string cimport memcpy
 
 from nokv._ext.base.codec cimport (
@@ -36,12 +36,17 @@ cdef enum:                      # the fields of an Entry
     ENTRY_TERM, ENTRY_INDEX, ENTRY_KIND, ENTRY_DATA, ENTRY_FIELDS
 
 cdef enum:                      # the fields of a Message
-    MESSAGE_TYPE, MESSAGE_TO, MESSAGE_SENDER, MESSAGE_TERM, MESSAGE_LOG_TERM, MESSAGE_INDEX, MESSAGE_ENTRIES, MESSAGE_COMMIT
-    MESSAGE_VOTE, MESSAGE_SNAPSHOT, MESSAGE_REJECT, MESSAGE_REJECT_HINT, MESSAGE_CONTEXT, MESSAGE_RESPONSES, MESSAGE_FIELDS
+    MESSAGE_TYPE, MESSAGE_TO, MESSAGE_SENDER, MESSAGE_TERM, MESSAGE_LOG_TERM, MESSAGE_INDEX, MESSAGE_ENTRIES
+    MESSAGE_COMMIT, MESSAGE_VOTE, MESSAGE_SNAPSHOT, MESSAGE_REJECT, MESSAGE_REJECT_HINT, MESSAGE_CONTEXT
+    MESSAGE_RESPONSES, MESSAGE_FIELDS
 
 cdef enum:
     VERSION = 1
     BATCH_HEADER = 12           # version, 3 zero bytes, crc32c of the rest, count
+    CHECKSUM_OFFSET = 4
+    COUNT_OFFSET = 8            # The checksum covers everything from here on.
+    MESSAGE_BYTES_MIN = 9       # the type, the flags and seven varints
+    ENTRY_BYTES_MIN = 4         # the kind and three varints
     PAYLOAD_MAX = 67108864      # 64 MiB: one message batch or one log record
     DATA_MAX = 33554432         # 32 MiB: one entry, one snapshot's data
     ENTRY_HEADER_MAX = 32       # three varints and the kind fit into this
@@ -92,9 +97,14 @@ ENTRY_DATA_MAX = DATA_MAX
 SNAPSHOT_DATA_MAX = DATA_MAX
 
 
-# -- a growing bytes object: what is written is what the caller gets, with no copy at the end --------------------------
+# -- encoding ----------------------------------------------------------------------------------------------------------
 @cython.final
 cdef class Out:
+    """A bytes object that grows as it is written, and that `finish` returns without a copy.
+
+    CPython resizes a bytes object only if it has a single reference, so this class holds it as a raw pointer.
+    """
+
     cdef PyObject* object
     cdef uint8_t* data
     cdef size_t used
@@ -113,15 +123,14 @@ cdef class Out:
     cdef int start(self, size_t capacity) except -1:
         fresh = PyBytes_FromStringAndSize(NULL, capacity)
         self.object = <PyObject*>fresh
-        # the reference that `fresh` holds goes away at the end of this function: keep one of our own, and make it the
-        # only one before the first resize
         self.data = <uint8_t*>PyBytes_AS_STRING(fresh)
         self.capacity = capacity
         self.used = 0
-        take_reference(self.object)
+        Py_INCREF(fresh)    # The reference of `fresh` ends with this function, which leaves ours as the only one.
         return 0
 
     cdef inline int room(self, size_t n) except -1:
+        """Make room for `n` more bytes. This may move `data`."""
         return 0 if self.capacity - self.used >= n else self.grow(n)
 
     cdef int grow(self, size_t n) except -1:
@@ -144,13 +153,6 @@ cdef class Out:
         self.capacity = 0
         self.used = 0
         return result
-
-
-cdef extern from *:
-    """
-    static void nokv_take_reference(PyObject *object) { Py_INCREF(object); }
-    """
-    void take_reference "nokv_take_reference"(PyObject* object)
 
 
 cdef inline int put_byte(Out out, int value) except -1:
@@ -195,14 +197,14 @@ cdef inline int number_of(object member) except -1:
     return <int>value
 
 
-cdef inline uint64_t numeric(object value, str field) except? 18446744073709551615:
+cdef inline uint64_t numeric(object value, str field) except? UINT64_MAX:
     """Convert the usual number without a `try`, which would cost more than the conversion."""
     cdef int overflow
     cdef long number = PyLong_AsLongAndOverflow(value, &overflow) if type(value) is int else -1
     return <uint64_t>number if number >= 0 else unusual_numeric(value, field)
 
 
-cdef uint64_t unusual_numeric(object value, str field) except? 18446744073709551615:
+cdef uint64_t unusual_numeric(object value, str field) except? UINT64_MAX:
     try:
         return value
     except (OverflowError, TypeError):
@@ -210,10 +212,11 @@ cdef uint64_t unusual_numeric(object value, str field) except? 18446744073709551
 
 
 cdef int put_entries(Out out, _Slotted fields, object entries) except -1:
+    """Write a count, and then the term, index, kind and data of each entry. Room is made once for each entry."""
     cdef uint64_t term, index
     cdef size_t size
     cdef int kind
-    cdef uint8_t* at
+    cdef uint8_t* position
     put_number(out, <uint64_t>len(entries))
     for entry in entries:
         term = numeric(fields.get(entry, ENTRY_TERM), "entry.term")
@@ -222,13 +225,13 @@ cdef int put_entries(Out out, _Slotted fields, object entries) except -1:
         data = fields.get(entry, ENTRY_DATA)
         size = data_size(data, DATA_MAX, "entry.data")
         out.room(ENTRY_HEADER_MAX + size)
-        at = out.data + out.used
-        at += put_varint(at, term)
-        at += put_varint(at, index)
-        at[0] = <uint8_t>kind
-        at += 1 + put_varint(at + 1, size)
-        memcpy(at, PyBytes_AS_STRING(data), size)
-        out.used = <size_t>(at - out.data) + size
+        position = out.data + out.used
+        position += put_varint(position, term)
+        position += put_varint(position, index)
+        position[0] = <uint8_t>kind
+        position += 1 + put_varint(position + 1, size)
+        memcpy(position, PyBytes_AS_STRING(data), size)
+        out.used = <size_t>(position - out.data) + size
     return 0
 
 
@@ -285,7 +288,7 @@ cdef class Input:
     cdef object error(self, str field):
         return Corruption(f"{self.what}: {field} at byte {self.r.pos - self.start} of {self.view.len}")
 
-    cdef uint64_t number(self, str field) except? 18446744073709551615:
+    cdef uint64_t number(self, str field) except? UINT64_MAX:
         cdef uint64_t value = 0
         if not read_varint(&self.r, &value):
             raise self.error(field)
@@ -308,7 +311,7 @@ cdef class Input:
             raise self.error(field + " (too long)")
         return PyBytes_FromStringAndSize(<const char*>p, <Py_ssize_t>size)
 
-    cdef uint64_t count(self, uint64_t limit, uint64_t item_bytes, str field) except? 18446744073709551615:
+    cdef uint64_t count(self, uint64_t limit, uint64_t item_bytes, str field) except? UINT64_MAX:
         """Read a count of items, and check that the remaining bytes can hold `item_bytes` for each."""
         cdef uint64_t n = self.number(field)
         if n > limit or n > left(&self.r) // item_bytes:
@@ -338,11 +341,11 @@ cdef class _Slotted:
         self.cls, self.names = cls, tuple(cls.__slots__)
         if len(self.names) != count or count > MESSAGE_FIELDS:
             raise TypeError(f"{cls.__name__} has {len(self.names)} fields, not {count}")
-        for at, name in enumerate(self.names):
+        for position, name in enumerate(self.names):
             slot = getattr(cls, name)
             if not isinstance(slot, MemberDescriptorType) or slot.__objclass__ is not cls:
                 raise TypeError(f"{slot!r} is not a slot of {cls.__name__}")
-            self.offsets[at] = slot_offset(slot)
+            self.offsets[position] = slot_offset(slot)
 
     cdef inline PyObject** slot(self, object item, int field) noexcept:
         return <PyObject**>(<char*><PyObject*>item + self.offsets[field])
@@ -396,6 +399,7 @@ cdef class RaftCodec:
         if len(messages) > MESSAGES_MAX:
             raise ValueError(f"raft codec: {len(messages)} messages, at most {MESSAGES_MAX} in one batch")
         out.limit = min(bytes_max, <size_t>PAYLOAD_MAX) + ENTRY_HEADER_MAX
+        # The sizes passed to `start` are only first guesses, which spare most batches and records a resize.
         out.start(448 if len(messages) == 1 else 128 * len(messages) + 64)
         out.used = BATCH_HEADER
         for group_id, message in messages:
@@ -404,6 +408,8 @@ cdef class RaftCodec:
                 raise ValueError(f"raft codec: {message.type!r} does not travel between processes")
             if fields.get(message, MESSAGE_RESPONSES):
                 raise ValueError("raft codec: responses do not travel between processes")
+
+            # Fields that are usually empty are written only if their flag is set.
             flags = 0
             if fields.get(message, MESSAGE_REJECT):
                 flags |= FLAG_REJECT
@@ -417,6 +423,7 @@ cdef class RaftCodec:
                 flags |= FLAG_REJECT_HINT
             if fields.get(message, MESSAGE_VOTE):
                 flags |= FLAG_VOTE
+
             put_byte(out, kind)
             put_byte(out, flags)
             put_number(out, numeric(group_id, "group_id"))
@@ -442,9 +449,11 @@ cdef class RaftCodec:
                 put_entries(out, self.entry_class, fields.get(message, MESSAGE_ENTRIES))
         if out.used > min(bytes_max, <size_t>PAYLOAD_MAX):
             raise ValueError(f"raft codec: {out.used} bytes, at most {min(bytes_max, <size_t>PAYLOAD_MAX)} in one batch")
+
+        # The header comes last, because it has the checksum.
         put_fixed32(out.data, VERSION)
-        put_fixed32(out.data + 8, <uint32_t>len(messages))
-        put_fixed32(out.data + 4, crc32c(0, out.data + 8, out.used - 8))
+        put_fixed32(out.data + COUNT_OFFSET, <uint32_t>len(messages))
+        put_fixed32(out.data + CHECKSUM_OFFSET, crc32c(0, out.data + COUNT_OFFSET, out.used - COUNT_OFFSET))
         return out.finish()
 
     def decode_messages(self, data):
@@ -460,11 +469,11 @@ cdef class RaftCodec:
             raise source.error("batch larger than the limit")
         if get_fixed32(source.start) != VERSION:
             raise source.error(f"unknown version {get_fixed32(source.start)}")
-        if get_fixed32(source.start + 4) != crc32c(0, source.start + 8, size - 8):
+        if get_fixed32(source.start + CHECKSUM_OFFSET) != crc32c(0, source.start + COUNT_OFFSET, size - COUNT_OFFSET):
             raise source.error("checksum mismatch")
-        n = get_fixed32(source.start + 8)
+        n = get_fixed32(source.start + COUNT_OFFSET)
         source.r.pos = source.start + BATCH_HEADER
-        if n > MESSAGES_MAX or n > left(&source.r) // 9:
+        if n > MESSAGES_MAX or n > left(&source.r) // <size_t>MESSAGE_BYTES_MIN:
             raise source.error("message count")
         for i in range(n):
             found.append(self._message(source, &entries))
@@ -473,6 +482,7 @@ cdef class RaftCodec:
         return found
 
     cdef object _message(self, Input source, uint64_t* entries_total):
+        """Decode one (group_id, Message). `entries_total` counts the entries of the whole batch, to limit them."""
         cdef int kind = source.byte("message.type")
         cdef int flags = source.byte("message.flags")
         cdef uint64_t reject_hint = 0, vote = 0, n, i
@@ -501,6 +511,8 @@ cdef class RaftCodec:
         cdef list entries = []
         if flags & FLAG_ENTRIES:
             entries = self._entries(source, entries_total)
+
+        # These must be in the order of the MESSAGE_ constants, which is that of the class's slots.
         cdef tuple values = (
             message_type, to, sender, term, log_term, index, entries, commit, vote, snapshot,
             bool(flags & FLAG_REJECT), reject_hint, context, [],
@@ -511,7 +523,7 @@ cdef class RaftCodec:
         return group_id, message
 
     cdef list _entries(self, Input source, uint64_t* total):
-        cdef uint64_t n = source.count(ENTRIES_MAX - total[0], 4, "entry count")
+        cdef uint64_t n = source.count(ENTRIES_MAX - total[0], ENTRY_BYTES_MIN, "entry count")
         cdef uint64_t i
         cdef int kind
         cdef list found = []
@@ -583,7 +595,7 @@ cdef class RaftCodec:
         return records
 
     def encode_mark(self, int op, group_id, metadata, hard_state=None):
-        """Return the record (type, payload) that starts a group's log after `metadata.index`: a reset, compaction or checkpoint."""
+        """Return the record (type, payload) of a reset, compaction or checkpoint at `metadata.index`."""
         cdef Out out = Out()
         if op < C_OP_RESET or op > C_OP_CHECKPOINT:
             raise ValueError(f"raft codec: {op} is not a mark")
@@ -606,7 +618,7 @@ cdef class RaftCodec:
         return TYPE_REMOVED, out.finish()
 
     def decode_record(self, int record_type, data):
-        """Return (group_id, op, metadata or None, hard state or None, entries). The WAL has already verified the checksum."""
+        """Return (group_id, op, metadata or None, hard state or None, entries). The WAL has a checksum."""
         cdef Input source = Input(data, "raft log record")
         cdef int op, flags
         cdef uint64_t entries_total = 0

@@ -38,16 +38,16 @@ __all__ = [
 ]
 
 NODE_BITS = 40
-"""The low bits of a peer id are the node id. The higher bits count how often the node has restarted with an
-empty log.
-"""
+"""The low bits of a peer id are the node id. The higher bits count how often the node has rejoined."""
 
 
 def node_of(peer_id: int) -> int:
+    """Return the node id of the member that has, or once had, this peer id."""
     return peer_id & ((1 << NODE_BITS) - 1)
 
 
 def next_peer_id(peer_id: int) -> int:
+    """Return the peer id that the same node gets when it rejoins."""
     return peer_id + (1 << NODE_BITS)
 
 
@@ -135,6 +135,8 @@ class Report:
 
 @dataclass(frozen=True, slots=True)
 class Judgement:
+    """How a member starts. `reason` explains a verdict that keeps it from voting, and `floor` applies to RUN."""
+
     verdict: Verdict
     reason: str = ""
     floor: Floor = NO_FLOOR
@@ -156,18 +158,22 @@ def judge(me: LocalMember, reports: Sequence[Report], others: Collection[int]) -
     missing = sorted(set(others) - {report.node_id for report in reports})
     if me.last_index:
         return _judge_log(me, reports, others, missing)
+
     never_ran = not (me.peer_id or me.copied or newest_incarnation(me, reports))
     if never_ran and any(report.founders.get(me.node_id) == me.directory for report in known):
         return Judgement(Verdict.FOUND)  # Another founder started first, and recorded this directory.
     if known:
-        entries = [r.roots[me.node_id] for r in known if me.node_id in r.roots]
-        if any(not entry.address for entry in entries) or not (
-            entries or any(me.node_id in report.members for report in known)
-        ):
+        # The cluster exists, so this member must not found another. It may rejoin only if the cluster lists it.
+        entries = [report.roots[me.node_id] for report in known if me.node_id in report.roots]
+        was_removed = any(not entry.address for entry in entries)
+        is_listed = entries or any(me.node_id in report.members for report in known)
+        if was_removed or not is_listed:
             best = max(known, key=lambda report: report.last_index)
             name = f"cluster {best.cluster_id}" if best.cluster_id else "the cluster"
             return Judgement(Verdict.REFUSE, f"{name} has the {me.noun}s {sorted(best.members)}, and not {me.node_id}")
         return Judgement(Verdict.REJOIN, "its directory is empty, and the others have a log")
+
+    # No member that has answered has a log. A silent one might, so founding needs all of them.
     if missing:
         silent = _names(me, missing)
         return Judgement(Verdict.WAIT, f"the first start needs every {me.noun}: {silent} did not answer yet")
@@ -182,10 +188,13 @@ def _is_copy(me: LocalMember, reports: Sequence[Report]) -> bool:
 
 
 def _majority(others: Collection[int]) -> int:
+    """Return the size of a majority of `others` and this member together."""
     return (len(others) + 1) // 2 + 1
 
 
 def _judge_log(me: LocalMember, reports: Sequence[Report], others: Collection[int], missing: list[int]) -> Judgement:
+    """Decide how a member that has a log starts. `missing` has the members that did not answer."""
+    # 1. One report is enough to prove that this member was removed or replaced, or has lost entries.
     for report in reports:
         entry = report.roots.get(me.node_id)
         if entry is not None and not entry.address and entry.peer_id >= me.peer_id:
@@ -196,11 +205,16 @@ def _judge_log(me: LocalMember, reports: Sequence[Report], others: Collection[in
         if match > me.last_index:
             text = f"its log ends at entry {me.last_index}, and it has acknowledged entry {match}"
             return Judgement(Verdict.REJOIN, text)
+
+    # 2. A directory that no member knows as outdated may run once a majority has had the chance to say so.
     majority = _majority(others)
     if not _is_copy(me, reports):
         if len(reports) + 1 >= majority:
             return Judgement(Verdict.RUN)
         return Judgement(Verdict.WAIT, f"no majority can be reached: {_names(me, missing)} did not answer")
+
+    # 3. An old copy is rebuilt if the others can do without it. It votes only if all members are there, and too few of
+    # them are current to elect a leader.
     all_have_logs = not missing and not any(report.empty for report in reports)
     if any(report.leads or report.knows_leader for report in reports):
         return Judgement(Verdict.REJOIN, "its directory was copied or restored, and may lack what it acknowledged")
@@ -211,8 +225,11 @@ def _judge_log(me: LocalMember, reports: Sequence[Report], others: Collection[in
 
 
 def _floor(me: LocalMember, reports: Sequence[Report]) -> Floor:
-    log_term, index = max([(me.last_term, me.last_index), *((r.last_term, r.last_index) for r in reports)])
-    return Floor(log_term, index, max(me.term, *(r.term for r in reports)))
+    """Return the end of the most up-to-date log, and the highest term, among this member and the reports."""
+    log_term, index = max(
+        [(me.last_term, me.last_index), *((report.last_term, report.last_index) for report in reports)]
+    )
+    return Floor(log_term, index, max(me.term, *(report.term for report in reports)))
 
 
 def _names(me: LocalMember, nodes: Sequence[int]) -> str:

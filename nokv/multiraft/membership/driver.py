@@ -40,14 +40,18 @@ __all__ = ["ANNOUNCE_S", "ASK_S", "Member", "MembershipDriver", "random_id"]
 log = logging.getLogger("nokv.multiraft")
 
 ASK_S = 1.0
+"""The initial timeout for asking another member. After timeouts it grows, by at most the factor ASK_GROWTH_MAX."""
 ASK_GROWTH_MAX = 4
 ANNOUNCE_S = 0.2
 """The interval at which a server calls `uninformed`."""
 RENEW_S = 60.0
 """A running member takes a new incarnation at this interval, so that a copy of its directory soon counts as old."""
 REMIND_S = 1.0
+"""The interval at which a member that does not know this incarnation is asked again."""
 REMEMBERED_MAX = 64
+"""Maximum number of other members whose incarnations are stored. The one that changed longest ago is dropped."""
 DIRECTORY_ID_MAX = 64
+"""A longer directory id from another member is ignored."""
 
 
 def random_id(rng: random.Random) -> str:
@@ -100,11 +104,11 @@ class MembershipDriver:
 
     def load(self) -> bool:
         """Read `record` from the directory. Return False if the directory has none. Raises Corruption."""
-        found = read_member(self._workdir, self._files)
-        if found is not None:
+        record = read_member(self._workdir, self._files)
+        if record is not None:
             self._known = read_incarnations(self._workdir, self._files)
-            self.record = replace(found, copied=self._known.behind)
-        return found is not None
+            self.record = replace(record, copied=self._known.behind)
+        return record is not None
 
     def save(self, record: MemberRecord) -> None:
         """Durably replace `record`. From then on the directory no longer counts as a copy."""
@@ -145,7 +149,9 @@ class MembershipDriver:
     def begin(self) -> None:
         """Durably take a new incarnation. Call this before the member takes part in Raft."""
         self._store(replace(self._known, own=max(self._known.own, self._newest) + 1, behind=self.record.copied))
-        self.takes_part, self._informed, self._remind_at_s = True, set(), 0.0
+        self.takes_part = True
+        self._informed = set()
+        self._remind_at_s = 0.0
 
     @property
     def may_have_original(self) -> bool:
@@ -168,7 +174,7 @@ class MembershipDriver:
         if not incarnation or node_id == self._node_id or not 0 < len(directory) <= DIRECTORY_ID_MAX:
             return
         if directory != known_directory or incarnation > known:
-            kept = [item for item in others.items() if item[0] != node_id][1 - REMEMBERED_MAX :]
+            kept = [(other, seen) for other, seen in others.items() if other != node_id][-(REMEMBERED_MAX - 1) :]
             self._store_if_possible(replace(self._known, others=dict([*kept, (node_id, entry)])))
 
     def answered(self, report: Report, directory: str, announced: int) -> None:
@@ -181,6 +187,7 @@ class MembershipDriver:
         """Return the members to ask now, because they do not know this incarnation yet."""
         if not self.takes_part or now_s < self._remind_at_s:
             return []
+        # The first call only starts the timer, because `begin` has just taken an incarnation.
         if self._renew_at_s is None or now_s >= self._renew_at_s:
             if self._renew_at_s is not None and others:
                 self._store_if_possible(replace(self._known, own=self._known.own + 1))

@@ -1,4 +1,4 @@
-"""Tests of `StoreLiveness`, which lets idle groups stay quiet: silent processes, disagreement and the heartbeat format."""
+"""Tests of `StoreLiveness`, which lets idle groups stay quiet: silent processes, disagreement and the encoding."""
 
 from __future__ import annotations
 
