@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from nokv.coordinator.scheduler import Scheduler
 from tests.sim.cluster.moves import CASES, MOVE_MUTANTS, MoveSim
 from tests.sim.seeds import first_found
 from tests.sim.values import Violation
@@ -30,6 +31,18 @@ def test_a_client_without_a_coordinator_keeps_a_route_that_a_lagging_replica_ref
 @pytest.mark.long(ci=True)
 def test_a_move_that_meets_a_join_can_be_tried_again() -> None:
     MoveSim(799000733).run()
+
+
+def test_a_broken_invariant_of_the_operations_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+    begin = Scheduler._begin
+
+    def begin_twice(*arguments, **options) -> None:
+        begin(*arguments, **options)
+        begin(*arguments, **options)  # This replaces the pending operation, which therefore never ends.
+
+    monkeypatch.setattr(Scheduler, "_begin", begin_twice)
+    with pytest.raises(Violation, match="an operation was lost"):
+        MoveSim(0).run()
 
 
 @pytest.mark.long(ci=False)
