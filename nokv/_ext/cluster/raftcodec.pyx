@@ -12,7 +12,7 @@ from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes
 from cpython.long cimport PyLong_AsLongAndOverflow
 from cpython.object cimport Py_TYPE, PyTypeObject
 from cpython.ref cimport PyObject, Py_INCREF, Py_XDECREF
-from libc.stdint cimport UINT64_MAX, uint8_t, uint32_t, uint64_t
+from libc.stdint cimport uint8_t, uint32_t, uint64_t
 from libc.string cimport memcpy
 
 from nokv._ext.base.codec cimport (
@@ -197,14 +197,14 @@ cdef inline int number_of(object member) except -1:
     return <int>value
 
 
-cdef inline uint64_t numeric(object value, str field) except? UINT64_MAX:
+cdef inline uint64_t numeric(object value, str field) except? 0xFFFFFFFFFFFFFFFF:
     """Convert the usual number without a `try`, which would cost more than the conversion."""
     cdef int overflow
     cdef long number = PyLong_AsLongAndOverflow(value, &overflow) if type(value) is int else -1
     return <uint64_t>number if number >= 0 else unusual_numeric(value, field)
 
 
-cdef uint64_t unusual_numeric(object value, str field) except? UINT64_MAX:
+cdef uint64_t unusual_numeric(object value, str field) except? 0xFFFFFFFFFFFFFFFF:
     try:
         return value
     except (OverflowError, TypeError):
@@ -288,7 +288,7 @@ cdef class Input:
     cdef object error(self, str field):
         return Corruption(f"{self.what}: {field} at byte {self.r.pos - self.start} of {self.view.len}")
 
-    cdef uint64_t number(self, str field) except? UINT64_MAX:
+    cdef uint64_t number(self, str field) except? 0xFFFFFFFFFFFFFFFF:
         cdef uint64_t value = 0
         if not read_varint(&self.r, &value):
             raise self.error(field)
@@ -311,7 +311,7 @@ cdef class Input:
             raise self.error(field + " (too long)")
         return PyBytes_FromStringAndSize(<const char*>p, <Py_ssize_t>size)
 
-    cdef uint64_t count(self, uint64_t limit, uint64_t item_bytes, str field) except? UINT64_MAX:
+    cdef uint64_t count(self, uint64_t limit, uint64_t item_bytes, str field) except? 0xFFFFFFFFFFFFFFFF:
         """Read a count of items, and check that the remaining bytes can hold `item_bytes` for each."""
         cdef uint64_t n = self.number(field)
         if n > limit or n > left(&self.r) // item_bytes:
