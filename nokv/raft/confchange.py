@@ -4,6 +4,14 @@ A configuration has two voter sets, of which the second is empty outside joint c
 `learners_next`: outgoing voters that become learners when the joint configuration ends. A simple change affects at most
 one voter. Any other goes through a joint configuration, in which both halves must agree (thesis, section 4.3).
 
+The reason is that members switch to a new configuration at different times. If the voters went from {1, 2, 3} straight
+to {1, 2, 3, 4, 5}, then 1 and 2 could elect a leader under the old configuration while 3, 4 and 5 elect another under
+the new one. With only one voter added or removed, every old majority shares a member with every new one (section 4.1).
+In a joint configuration, each decision includes a majority of both, so it overlaps with either side.
+
+A new member should join as a learner. As a voter with an empty log it would raise the quorum at once, but could not
+help to commit anything until it has caught up (section 4.2.1).
+
 The encoding (docs/internals/formats/conf_change.md) is a version byte (1), a transition byte, a varint count of
 changes, a kind byte and a varint node id for each change, the context with a varint length, and a little-endian CRC-32
 of all that. Empty data encodes the empty ConfChangeV2, which leaves the joint configuration.
@@ -146,6 +154,7 @@ def decode_conf_change(kind: EntryKind, data: bytes) -> ConfChange | ConfChangeV
 
 
 def _decode_v2(data: bytes) -> ConfChangeV2:
+    """Decode the layout that the module describes. The checksum is verified before any length is trusted."""
     if not data:
         return ConfChangeV2()
     if len(data) < _ENCODED_BYTES_MIN:
@@ -267,6 +276,7 @@ class Changer:
 
     # -- helpers -------------------------------------------------------------------------------------------------------
     def _change_members(self, changes: tuple[SingleChange, ...]) -> None:
+        """Apply `changes` to the incoming voters and the learners. UPDATE changes nothing that Raft knows of."""
         for change in changes:
             node_id = change.node_id
             if node_id == NO_NODE:
@@ -281,6 +291,7 @@ class Changer:
             raise ConfChangeError("the change would leave the group without a voter")
 
     def _make_voter(self, node_id: int) -> None:
+        """Add a voter, or promote a learner. A promoted member keeps its progress."""
         config = self._config
         if node_id not in self._progress:
             self._start_tracking(node_id, is_learner=False)
@@ -291,6 +302,7 @@ class Changer:
         config.incoming.add(node_id)
 
     def _make_learner(self, node_id: int) -> None:
+        """Add a learner, or demote a voter. A demoted member keeps its progress."""
         config = self._config
         progress = self._progress.get(node_id)
         if progress is None:
@@ -299,6 +311,7 @@ class Changer:
             return
         if progress.is_learner:
             return
+        # Removing the voter may also drop its progress, so that is put back.
         self._remove(node_id)
         self._progress[node_id] = progress = progress.copy()
         if node_id in config.outgoing:

@@ -41,6 +41,7 @@ class RaftConfig:
     election_ticks: int = 10
     """A follower campaigns after a random time without a leader, of between this many ticks and twice as many."""
     heartbeat_ticks: int = 2
+    """The interval of a leader's heartbeats. It should be so short that several can be lost without an election."""
     applied: int = 0
     """The last index that was applied before this start. Entries up to it are not returned for applying again."""
     pre_vote: bool = True
@@ -88,8 +89,11 @@ class RaftConfig:
     reads_ask_quorum: bool = False
     """Confirm leadership for a read with only a minimal quorum. If it does not respond by the next tick, ask all."""
     disable_proposal_forwarding: bool = False
+    """A follower raises ProposalDropped instead of passing a proposal on to the leader."""
     disable_conf_change_validation: bool = False
+    """The leader appends every proposed membership change. The driver must then allow only one valid one at a time."""
     step_down_on_removal: bool = False
+    """A leader becomes a follower when it applies its own removal or demotion."""
     vote_floor: tuple[int, int, int] = (0, 0, 0)
     """(log term, index, term) for a member that may have lost data.
 

@@ -130,7 +130,11 @@ class RaftCore:
         self._restart(hard_state, conf_state)
 
     def _restart(self, hard_state: HardState, conf_state: ConfState) -> None:
-        """Resume from the stored state. Raises LogLost if the log ends before the commit index."""
+        """Resume from the stored state. Raises LogLost if the log ends before the commit index.
+
+        Raft needs only the term, the vote and the log to survive a crash (thesis, section 3.8). The commit index could
+        be learned again, but the state machine may be ahead of the stored one, and must not apply anything twice.
+        """
         state, log, config = self.state, self.state.log, self.state.config
         self.changes.restore(conf_state)
 
@@ -225,7 +229,11 @@ class RaftCore:
 
     # -- one message ---------------------------------------------------------------------------------------------------
     def step(self, message: Message) -> None:
-        """Handle a message or a local request. Raises ProposalDropped if a proposal cannot reach a leader."""
+        """Handle a message or a local request. Raises ProposalDropped if a proposal cannot reach a leader.
+
+        A message may be old, duplicated or out of order, so no handler assumes that it answers the latest request. Each
+        one checks the message against the current state, and ignores it if it brings nothing new.
+        """
         state = self.state
         if state.activity is not _AWAKE and self.quiescence.is_woken_by(message):
             self.wake()
@@ -248,6 +256,7 @@ class RaftCore:
         elif kind is _STORAGE_APPLY_RESP:
             self._applied(message.entries)
         elif kind in _VOTES:
+            # A leader or candidate answers too. In its own term it refuses, because it has voted for itself.
             self.elections.handle_vote(message)
         elif state.role is _LEADER:
             self._step_leader(message)
@@ -263,6 +272,7 @@ class RaftCore:
         if kind is _PROP:
             self.replication.handle_proposal(message)
         elif kind is _READ_INDEX:
+            # A read is work too, so it keeps the group from going quiet.
             state.idle_ticks = 0
             if message.sender != NO_NODE and state.config.skip_bcast_commit:
                 # The follower that forwarded this read cannot serve it before it knows that the read index is
@@ -283,6 +293,7 @@ class RaftCore:
                 )
         elif kind is _APP_RESP:
             if message.reject:
+                # A rejection still proves that the member is alive, and follows this leader.
                 progress.recent_active = True
                 self.replication.handle_rejected(message, progress)
             else:
@@ -310,6 +321,8 @@ class RaftCore:
         elif kind is _READ_INDEX or kind is _TRANSFER_LEADER:
             self._forward_to_leader(message)
         elif kind is _READ_INDEX_RESP:
+            # The leader has confirmed a read that this member forwarded. The driver serves it from the local data once
+            # it has applied the index, which spreads the cost of reads over the members (thesis, section 6.4).
             state.read_states.append(ReadState(message.index, message.context))
         elif kind is _FORGET_LEADER:
             self.elections.forget_leader()
@@ -335,6 +348,7 @@ class RaftCore:
     def _follow(self, message: Message) -> None:
         """Handle a message that only the leader of this term sends."""
         if message.type is _APP:
+            # The response says whether the logs match, and so also tells the leader that this member is alive.
             self.replication.handle_append(message)
         elif message.type is _HEARTBEAT:
             # No check of the log is needed, because the leader limits this index to what this member has acknowledged.
@@ -377,7 +391,13 @@ class RaftCore:
         return True
 
     def _in_lease(self) -> bool:
-        """Return True if a current leader may be relying on this member not to vote."""
+        """Return True if a current leader may be relying on this member not to vote.
+
+        A member that was removed from the group gets no heartbeats, and keeps campaigning with ever higher terms. If
+        the others answered, each attempt would depose their leader. So a member ignores candidates while it has heard
+        from a leader within the minimum election timeout (thesis, section 4.2.3). That delays no real election, because
+        no follower times out earlier.
+        """
         state = self.state
         if state.promised:
             return True
@@ -418,6 +438,7 @@ class RaftCore:
         """Pass a proposal on to the leader. Raises ProposalDropped if there is none, or if forwarding is off."""
         state = self.state
         if state.leader == NO_NODE:
+            # The election may take long or fail, so the proposer is told at once instead of being queued.
             self._drop_without_leader()
         if state.config.disable_proposal_forwarding:
             if state.logger is not None:
@@ -458,6 +479,7 @@ class RaftCore:
         self.applied_to(snapshot.metadata.index, 0)
 
     def _applied(self, entries: list[Entry]) -> None:
+        """Note that the apply thread has applied `entries`, which frees their share of both size limits."""
         if entries:
             self.applied_to(entries[-1].index, sum(map(entry_size_bytes, entries)))
             self.replication.reduce_uncommitted(entries)
@@ -472,7 +494,11 @@ class RaftCore:
             self._leave_joint()
 
     def _leave_joint(self) -> None:
-        """Propose the entry that leaves the joint configuration."""
+        """Propose the entry that leaves the joint configuration.
+
+        Joint consensus takes two entries (thesis, section 4.3). Once the first is committed, no leader can be elected
+        by the old voters alone, so it is safe to let the new ones decide by themselves.
+        """
         state = self.state
         # It has not been proposed yet, or pending_conf_index would be higher. The entry is empty, so no size limit can
         # reject it. A leader transfer can, and then the next leader proposes it.
@@ -501,5 +527,7 @@ class RaftCore:
                 if state.config.step_down_on_removal:
                     self.elections.become_follower(state.term, NO_NODE)
             elif conf_state.voters:
+                # The quorums have changed, so the commit index and the pending reads may advance without any new
+                # response.
                 self.replication.membership_changed()
         return conf_state

@@ -55,7 +55,12 @@ class Elections:
 
     # -- the election timeout ------------------------------------------------------------------------------------------
     def tick(self) -> None:
-        """Handle a tick on a member that is not the leader."""
+        """Handle a tick on a member that is not the leader.
+
+        Each message of the leader and each granted vote resets `election_elapsed`. A member therefore campaigns only if
+        it has seen neither a leader nor a promising candidate for its whole timeout. A candidate times out in the same
+        way, which is how a split vote ends.
+        """
         state = self._state
         state.election_elapsed += 1
         overdue_ticks = state.election_elapsed - self.timeout_ticks
@@ -106,6 +111,7 @@ class Elections:
 
         if logger is not None:
             logger.info(f"member {state.id} seeks election for term {state.term + 1}")
+        # A pre-vote names the term that this member would enter, although it does not enter it yet.
         state.election_cause = ElectionCause(state.term + 1, transfer, reason)
         # A transfer needs no pre-vote, because the old leader is alive and has asked for the election.
         if state.config.pre_vote and not transfer:
@@ -156,14 +162,22 @@ class Elections:
             state.send(self._with_commit(request))
 
     def _with_commit(self, message: Message) -> Message:
-        """Add the commit index to a message of an election. `reject_hint` carries the term of that entry."""
+        """Add the commit index to a message of an election. `reject_hint` carries the term of that entry.
+
+        Without a leader nothing else spreads the commit index. Members could then disagree forever on whether a
+        membership change has taken effect, and so on whose votes count (`RaftConfig.commit_in_votes`).
+        """
         if self._state.config.commit_in_votes:
             log = self._state.log
             message.commit, message.reject_hint = log.committed, log.term_or_zero(log.committed)
         return message
 
     def _learn_commit(self, message: Message) -> None:
-        """Commit the entry that the sender has committed, if this log has it."""
+        """Commit the entry that the sender has committed, if this log has it.
+
+        This is safe although the sender is no leader. An entry with the same index and term is the same entry, and a
+        committed entry is committed for every member.
+        """
         state = self._state
         if state.role is _LEADER or not state.log.maybe_commit(message.reject_hint, message.commit):
             return
@@ -176,6 +190,7 @@ class Elections:
         result = self._count(message)
         if result is VoteResult.WON:
             if state.role is _PRE_CANDIDATE:
+                # A quorum would vote for this member, so the real election is worth a new term.
                 self._become_candidate()
                 self._request_votes(_VOTE, state.term)
             else:
@@ -204,7 +219,11 @@ class Elections:
         return state.membership.vote_result(self._votes)
 
     def check_quorum(self) -> None:
-        """Step down unless a quorum was active during the last election timeout, and reset the activity flags."""
+        """Step down unless a quorum was active during the last election timeout, and reset the activity flags.
+
+        Safety does not need this, because a leader without a quorum can commit nothing. But the followers that still
+        hear it refuse to vote for any other member, and its clients would wait forever (thesis, section 6.2).
+        """
         state = self._state
         active = {node_id: progress.recent_active for node_id, progress in state.progress.items()}
         if state.membership.vote_result(active) is not VoteResult.WON:
@@ -223,7 +242,12 @@ class Elections:
 
     # -- the voter -----------------------------------------------------------------------------------------------------
     def handle_vote(self, message: Message) -> None:
-        """Handle a MsgVote or MsgPreVote, in any role."""
+        """Handle a MsgVote or MsgPreVote, in any role.
+
+        The caller has compared the terms. For a MsgVote this member is therefore in the candidate's term, and its vote
+        was cleared if that term is new. A pre-vote is judged by the same rules, so that it predicts the real election,
+        but leaves no trace.
+        """
         state = self._state
         # Learners vote too. A learner that is asked must be a voter in a newer configuration that it has not seen yet.
         granted = self._can_vote(message) and state.log.is_up_to_date(message.log_term, message.index)
@@ -238,6 +262,7 @@ class Elections:
 
         answer = _VOTE_ANSWER[message.type]
         if not granted:
+            # A refusal carries this member's term, from which an outdated candidate learns the current one.
             state.send(self._with_commit(Message(answer, to=message.sender, term=state.term, reject=True)))
             self._learn_commit(message)
             return
@@ -306,6 +331,8 @@ class Elections:
     def _become_pre_candidate(self) -> None:
         # A pre-vote changes neither the term nor the vote.
         state = self._state
+        # A pre-vote changes neither the term nor the vote, so there is nothing to sync, and a failed one disturbs no
+        # other member. Forgetting the leader lets this member grant the pre-votes of others.
         self._enter(_PRE_CANDIDATE)
         self._votes = {}
         state.leader = NO_NODE
@@ -313,6 +340,7 @@ class Elections:
             state.logger.info(f"member {state.id} is a pre-candidate in term {state.term}")
 
     def _become_candidate(self) -> None:
+        """Enter the next term and vote for this member. The next Ready makes both durable."""
         state = self._state
         self._begin(state.term + 1, _CANDIDATE)
         state.vote = state.id
@@ -320,6 +348,11 @@ class Elections:
             state.logger.info(f"member {state.id} is a candidate in term {state.term}")
 
     def _become_leader(self) -> None:
+        """Take over after winning the election.
+
+        The new leader has every committed entry, but does not know which of its entries are committed. It never removes
+        or rewrites any of them. It finds out by committing an entry of its own term, which commits all earlier ones.
+        """
         state = self._state
         self._begin(state.term, _LEADER)
         state.leader = state.id
@@ -338,6 +371,8 @@ class Elections:
         """Enter `term` in `role`, and discard all state from being a leader or candidate."""
         state, config = self._state, self._state.config
         self._enter(role)
+        # The vote is cleared only in a new term. Within a term it must stay, even if a candidate or leader steps down,
+        # or this member could vote twice.
         if state.term != term:
             state.term = term
             state.vote = NO_NODE
@@ -355,6 +390,7 @@ class Elections:
         self._replication.reset()
 
     def _enter(self, role: NodeRole) -> None:
+        """Change the role. A transition that ROLE_TRANSITIONS does not list is a bug."""
         state = self._state
         if (state.role, role) not in ROLE_TRANSITIONS:
             raise InvariantError(f"a member cannot go from the role {state.role.name} to {role.name}")

@@ -3,6 +3,9 @@
 Each heartbeat carries the time at which the leader sent it. A follower responds with a promise not to vote for
 a given duration. Once a quorum has promised, no other leader can be elected until the promises expire.
 
+This is the thesis's alternative to a round of heartbeats for each read (section 6.4.1). It saves a round trip, but
+unlike the rest of Raft it is safe only while the clocks run at nearly the same rate.
+
 The leader measures a promise on its own clock from when it sent the heartbeat, and shortens it by the allowed clock
 drift. The follower measures it on its own clock from when the heartbeat arrived, which is later. Readings of different
 clocks are never compared, so the clocks need not be synchronized.
@@ -50,12 +53,15 @@ class ReadLease:
         """Record the promise in a heartbeat response, whose `index` is the duration in nanoseconds."""
         if answer.index and len(answer.context) == _TIMED_CONTEXT_BYTES:
             sent_ns = int.from_bytes(answer.context[_SENT_TIME_OFFSET:], "big")
+            # If the follower's clock runs faster by the allowed drift, its promise ends this early on the leader's.
             until_ns = sent_ns + answer.index * 100 // (100 + self._state.config.clock_drift_percent)
             self._until[answer.sender] = max(until_ns, self._until.get(answer.sender, 0))
 
     def valid(self) -> bool:
         """Return True if a read may be answered now without a quorum round. A leader transfer voids the lease."""
         state = self._state
+        # The members vote for the target of a transfer despite their promises. A MsgTimeoutNow may arrive arbitrarily
+        # late, so once one was sent, the lease stays void for the rest of the term.
         if not self._until or state.transfer_sent or state.lead_transferee != NO_NODE:
             return False
         # The lease lasts until the latest time that a quorum has promised. That is the same calculation as for the

@@ -8,6 +8,16 @@
 `offset` is the first index that is not known to be stable. Unstable entries below `in_progress` have been handed out in
 a Ready and are being written. applied <= applying <= committed <= last_index always holds. An unstable snapshot
 replaces everything in storage.
+
+Raft cannot wait for the disk in the middle of a step, so new entries first go into the *unstable* part, in memory. They
+can be read and sent from there at once. A Ready hands them to the driver, and when the driver reports them as written,
+they are dropped from this part and read from storage instead.
+
+The two parts may overlap, because a new leader can replace entries that are stored already. The unstable part then
+starts at the first replaced index, and hides the stored entries from there on until the driver has overwritten them.
+
+Entries up to `committed` never change. A leader that contradicts one proves that some member has lost data, which Raft
+assumes never to happen. This module then raises LogLost instead of guessing which side is right.
 """
 
 from __future__ import annotations
@@ -173,7 +183,10 @@ class RaftLog:
         return self.term(index), index
 
     def term(self, index: int) -> int:
-        """Return the term of an entry. Raises Compacted or LogUnavailable outside [first_index - 1, last_index]."""
+        """Return the term of an entry. Raises Compacted or LogUnavailable outside [first_index - 1, last_index].
+
+        The term of the last compacted entry is kept, because an append of the first live entry has to name it.
+        """
         unstable = self.unstable
         if index < unstable.offset and unstable.snapshot is None:
             return self.storage.term(index)
@@ -196,7 +209,11 @@ class RaftLog:
             return False
 
     def is_up_to_date(self, last_term: int, last_index: int) -> bool:
-        """Return True if a log with this last entry is at least as up to date as this one (paper, section 5.4.1)."""
+        """Return True if a log with this last entry is at least as up to date as this one (paper, section 5.4.1).
+
+        The term decides before the length. A longer log with an earlier last term has only more entries of a deposed
+        leader, and may lack what a later leader has committed.
+        """
         our_term, our_index = self.last_id()
         return last_term > our_term or (last_term == our_term and last_index >= our_index)
 
@@ -239,7 +256,7 @@ class RaftLog:
         return self.unstable.snapshot or self.storage.snapshot()
 
     def has_conf_change(self, lo: int, hi: int, page_size: int) -> bool:
-        """Return True if [lo, hi) contains a configuration change."""
+        """Return True if [lo, hi) contains a configuration change. It reads `page_size` bytes at a time."""
         while lo < hi:
             page = self.slice(lo, hi, page_size)
             for entry in page:
@@ -262,6 +279,7 @@ class RaftLog:
 
         Returns None if this log does not contain that previous entry.
         """
+        # This is Raft's consistency check. If the previous entry matches, then so do all entries before it.
         try:
             if self.term(prev_index) != prev_term:
                 return None
@@ -280,6 +298,7 @@ class RaftLog:
         # Skip the entries that this log has already, and truncate only at a real conflict. A delayed or duplicated
         # message must not remove later entries, which this member may have acknowledged (paper, figure 2).
         if conflict := self.find_conflict(entries):
+            # Uncommitted entries may be replaced, because no member has applied them. Committed ones may not.
             if conflict <= self.committed:
                 raise LogLost(
                     f"entry {conflict} conflicts with a committed entry (committed {self.committed})", diverged=True
@@ -361,7 +380,11 @@ class RaftLog:
 
     # -- handing out work to the driver --------------------------------------------------------------------------------
     def has_next(self, allow_unstable: bool) -> bool:
-        """Return True if anything remains to be handed out for saving or applying."""
+        """Return True if anything remains to be handed out for saving or applying.
+
+        An entry can be committed by the other members before it is stable here. With `allow_unstable` it may be handed
+        out for applying in the Ready that saves it, because that driver saves before it applies.
+        """
         unstable = self.unstable
         if unstable.in_progress < unstable.offset + len(unstable.entries):
             return True
@@ -390,6 +413,7 @@ class RaftLog:
         return entries
 
     def pause_applying(self, paused: bool, /) -> None:
+        """Stop or resume handing out committed entries. Replication and commits go on meanwhile."""
         self._applying_paused = paused
 
     def take_stable_committed(self) -> list[Entry]:

@@ -19,6 +19,8 @@ __all__ = ["MembershipChanges"]
 
 
 class MembershipChanges:
+    """Admits changes into the leader's log, and switches a member to the configuration that results."""
+
     __slots__ = ("_state", "_superseded")
 
     def __init__(self, state: MemberState) -> None:
@@ -49,12 +51,14 @@ class MembershipChanges:
             # The caller that waits for this index still gets an answer.
             entries[position] = Entry(0, 0)
         else:
+            # This is the index that the entry is about to get. No other change is admitted until it is applied.
             state.pending_conf_index = state.log.last_index() + position + 1
 
     def _refusal(self, leaves_joint: bool) -> str:
         """Return the reason why a membership change is not allowed now, or "" if it is."""
         state = self._state
         pending, applied = state.pending_conf_index, state.log.applied
+        # Two changes in flight could together change two voters, and the old and new quorums need then not overlap.
         if pending > applied:
             return f"the log may hold another change up to entry {pending}, and is applied only up to {applied}"
         if state.membership.is_joint and not leaves_joint:
@@ -88,6 +92,7 @@ class MembershipChanges:
         return changer.apply(change)
 
     def _switch_to(self, membership: Configuration, progress: ProgressMap) -> ConfState:
+        """Make `membership` the one by which this member counts votes and commits."""
         state = self._state
         state.membership = membership
         state.progress = progress

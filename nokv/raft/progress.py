@@ -4,6 +4,10 @@
     REPLICATE   `match` is known, so appends are pipelined up to the in-flight limits on messages and bytes
     SNAPSHOT    the needed entries are compacted, so a snapshot is in flight and nothing else is sent
 
+Waiting for each response before sending more would limit a member to one batch for each round trip. Sending without
+waiting is wasteful while the leader does not know where the logs agree, because one rejection dooms all messages behind
+it. So the leader probes until an append is accepted, and then pipelines until one is rejected (thesis, section 10.2.2).
+
 The transitions are:
 
     PROBE --accepted--> REPLICATE --rejected, unreachable--> PROBE
@@ -49,7 +53,11 @@ PROGRESS_TRANSITIONS: dict[tuple[ProgressState, ProgressState], str] = {
 
 
 class Inflights:
-    """The sliding window of unacknowledged MsgApp, with the last index and the size of each."""
+    """The sliding window of unacknowledged MsgApp, with the last index and the size of each.
+
+    It keeps the leader from flooding the transport's queue for a slow member, where the messages would be dropped.
+    Responses are cumulative, so a lost one does no harm: the next one frees its message too.
+    """
 
     __slots__ = ("_window", "bytes", "bytes_max", "full", "messages_max")
 
@@ -187,6 +195,7 @@ class Progress:
             return False
         self.match = index
         self.silent_ticks = 0
+        # `next` may be behind, if the leader has gone back to probing while this response was on its way.
         if self.next <= index:
             self.next = index + 1
         self.flow_paused = False
@@ -217,9 +226,11 @@ class Progress:
 
     @property
     def is_paused(self) -> bool:
+        """True if the leader must send no MsgApp to this member for now."""
         return self.flow_paused or self.state is _SNAPSHOT
 
     def __str__(self) -> str:
+        """Describe the progress in the format of etcd-io/raft, which its test scripts compare."""
         text = f"{self.state.label} match={self.match} next={self.next}"
         if self.is_learner:
             text += " learner"

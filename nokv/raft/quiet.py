@@ -4,11 +4,11 @@ A leader goes quiet when it has been idle for `quiet_after_ticks` and every memb
 announces this with a MsgHeartbeat that names its last entry, and each member that has applied exactly that log goes
 quiet too. A quiet member ignores ticks, so there are no heartbeats and no election timeouts. Any activity wakes it.
 
-Safety does not depend on this, because a quiet member behaves like progress whose ticks are delayed. A read lease still
+Safety does not depend on this, because a quiet member behaves like one whose ticks are delayed. A read lease still
 expires by the clock. For liveness, the driver must call `RawNode.wake` when the leader's process has been silent for an
 election timeout or no longer confirms the group (`nokv/multiraft/liveness.py`).
 
-This follows CockroachDB's quiescence and TiKV's hibernated regions, with progress heartbeat per pair of processes.
+This follows CockroachDB's quiescence and TiKV's hibernated regions, with one heartbeat per pair of processes.
 """
 
 from __future__ import annotations
@@ -132,7 +132,11 @@ class Quiescence:
         return message.type is not _HEARTBEAT or (message.log_term, message.index) != state.log.last_id()
 
     def wake(self, unheard_ticks: int) -> None:
-        """Wake this member if it is quiet. The leader has not been heard from for `unheard_ticks` local ticks."""
+        """Wake this member if it is quiet. The leader has not been heard from for `unheard_ticks` local ticks.
+
+        A follower that began its election timeout only now would add a whole timeout to the outage, after the driver
+        has already waited that long for the leader's process.
+        """
         state = self._state
         if state.activity is _AWAKE:
             return
@@ -149,7 +153,7 @@ class Quiescence:
         state.heartbeat_elapsed = state.config.heartbeat_ticks - 1  # The next tick sends heartbeats.
         for node_id, progress in state.progress.items():
             if node_id != state.id:
-                progress.recent_active = False  # A quorum must respond within progress election timeout.
+                progress.recent_active = False  # A quorum must respond within one election timeout.
 
     def _enter(self, activity: Activity) -> None:
         state = self._state

@@ -1,4 +1,11 @@
-"""Configurations, and the commit index and vote result of a majority or of both halves of a joint configuration."""
+"""Configurations, and the commit index and vote result of a majority or of both halves of a joint configuration.
+
+All of Raft's safety rests on one fact: any two quorums have a member in common. That member stops a second leader in a
+term, because it has voted already, and stops a candidate without a committed entry, because it has the entry.
+
+An empty set of voters agrees to everything. A configuration that is not joint can therefore be treated as a joint one
+with an empty second half.
+"""
 
 from __future__ import annotations
 
@@ -42,6 +49,7 @@ def majority_vote(voters: Collection[int], votes: Mapping[int, bool]) -> VoteRes
     if yes >= quorum:
         return VoteResult.WON
     if yes + missing >= quorum:
+        # The members that have not answered could still make a majority.
         return VoteResult.PENDING
     return VoteResult.LOST
 

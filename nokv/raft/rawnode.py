@@ -191,7 +191,11 @@ class RawNode:
     # `now_ns` is the driver's clock, read after the message or request arrived. Only groups with read leases need it
     # (lease.py).
     def tick(self, now_ns: int = 0) -> None:
-        """Advance the logical clock by one tick."""
+        """Advance the logical clock by one tick.
+
+        All timeouts are counted in ticks, so the driver chooses the time scale. Ticks that come late or not at all only
+        delay heartbeats and elections, and never affect safety.
+        """
         self.state.now_ns = now_ns
         self.core.tick()
 
@@ -346,6 +350,7 @@ class RawNode:
     def has_ready(self) -> bool:
         """Return True if `ready` would return any work."""
         state = self.state
+        # A leader's `own_appends` need no check, because they always come with entries to save.
         if state.messages or state.after_append or state.read_states:
             return True
         log, previous = state.log, self._previous_hard_state
@@ -356,7 +361,11 @@ class RawNode:
         return log.has_next(not self._async)
 
     def ready(self) -> Ready:
-        """Return the next batch of work. The caller must carry out all of it."""
+        """Return the next batch of work. The caller must carry out all of it.
+
+        The work is handed over, not copied, so a Ready that the driver drops is not offered again. A driver that cannot
+        save one must stop this member, as if it had crashed.
+        """
         if self._saving or self._applying or self._on_advance:
             raise UsageError("ready() was called before advance() of the previous Ready")
         state, previous = self.state, self._previous_hard_state
@@ -409,7 +418,11 @@ class RawNode:
         return ready
 
     def advance(self, ready: Ready) -> None:
-        """Acknowledge that everything in `ready` has been persisted, sent and applied."""
+        """Acknowledge that everything in `ready` has been persisted, sent and applied.
+
+        This may cause new work. A leader's own copy may complete a quorum, and a candidate's own vote may elect it, so
+        the driver should ask `has_ready` again.
+        """
         if self._async:
             raise UsageError("advance() does not exist with async_storage_writes")
         state, core, term = self.state, self.core, self._previous_hard_state.term
@@ -456,7 +469,11 @@ class RawNode:
         return urgent, read_states
 
     def put_back(self, index: int) -> None:
-        """Before `advance`: take back the committed entries from `index` on. They come again after `resume`."""
+        """Before `advance`: take back the committed entries from `index` on. They come again after `resume`.
+
+        This lets a driver put off an entry that it cannot apply yet, without blocking its thread. The member keeps
+        voting and replicating meanwhile.
+        """
         assert self._applying, "only the entries of the Ready in flight can be put back"
         self._applying = [entry for entry in self._applying if entry.index < index]
         self.state.log.applying = index - 1
@@ -467,6 +484,7 @@ class RawNode:
         self.state.log.pause_applying(False)
 
     def status(self) -> RaftStatus:
+        """Return a copy of the member's state, which later steps do not change."""
         state = self.state
         progress = {}
         if state.role is NodeRole.LEADER:
@@ -526,6 +544,7 @@ class RawNode:
         return message
 
     def _storage_apply(self, entries: list[Entry]) -> Message:
+        """Build the message that asks the apply thread to apply `entries`, and then to report them as applied."""
         return Message(
             MessageType.STORAGE_APPLY,
             to=LOCAL_APPLY_THREAD,

@@ -75,12 +75,15 @@ class ReadIndex:
     def _start(self, message: Message) -> None:
         """Answer a read at once if no other leader can exist, and otherwise add it to a round of heartbeats."""
         state = self._state
+        # Every write that was acknowledged before this read arrived is at or below this index, provided that no other
+        # leader has been elected. The rest of this method establishes that.
         commit = state.log.committed
         alone = state.membership.is_singleton and state.id in state.membership.incoming
         if alone or self.lease.valid():
             self._answer(message, commit)
             return
         rounds = self.rounds
+        # Only heartbeats that leave after the read has arrived can confirm it. An open round's have not left yet.
         if not rounds.open:
             context = rounds.begin()
             if context is None:
@@ -114,10 +117,15 @@ class ReadIndex:
 
     # -- rounds of heartbeats ------------------------------------------------------------------------------------------
     def broadcast_heartbeat(self) -> None:
+        """Send a heartbeat to every member, which keeps it from campaigning and tells it the commit index."""
         self._send_heartbeats(self.rounds.newest_context(), self._state.progress)
 
     def _choose(self) -> Iterable[int]:
-        """Return the members that the next read round should ask."""
+        """Return the members that the next read round should ask.
+
+        Any quorum confirms a read, so with `reads_ask_quorum` the other members are spared the message. If one of the
+        chosen does not answer, `overdue` has all members asked at the next tick.
+        """
         state = self._state
         membership, progress = state.membership, state.progress
         if not state.config.reads_ask_quorum or membership.is_joint or state.id not in membership.incoming:
@@ -153,7 +161,11 @@ class ReadIndex:
             progress.sent_commit = commit
 
     def acknowledge(self, message: Message) -> None:
-        """Handle a heartbeat response."""
+        """Handle a heartbeat response, which shows that its sender was still in this term after the heartbeat left.
+
+        A newer leader would need the vote of some member of each quorum. So once a quorum has answered a round, no
+        newer leader existed when that round's reads arrived.
+        """
         self._silent.discard(message.sender)
         if not message.context:
             return

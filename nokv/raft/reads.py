@@ -36,7 +36,7 @@ class ReadRounds:
     """Maximum number of unconfirmed rounds.
 
     At the limit, the oldest round is discarded if it has no reads. Otherwise no new round starts, and a read that needs
-    pending is dropped and retried by its caller.
+    one is dropped and retried by its caller.
     """
 
     def __init__(self, own_id: int) -> None:

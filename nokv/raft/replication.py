@@ -89,7 +89,11 @@ class Replication:
         self.propose([Entry(0, 0, entry.kind, entry.data) for entry in message.entries], message.sender)
 
     def propose(self, entries: list[Entry], proposer_id: int) -> None:
-        """Append new entries, which become part of the log, and send them to the members. Raises ProposalDropped."""
+        """Append new entries, which become part of the log, and send them to the members. Raises ProposalDropped.
+
+        A dropped proposal is in no log, so its caller can safely retry it. An accepted one may still be lost, if
+        this leader is deposed before a quorum has it.
+        """
         state = self._state
         state.idle_ticks = 0
         if not entries:
@@ -136,7 +140,11 @@ class Replication:
             self.tell_commit((proposer_id,), state.log.last_index())
 
     def append(self, entries: list[Entry]) -> None:
-        """Give new entries the current term and the next indexes, and append them."""
+        """Give new entries the current term and the next indexes, and append them.
+
+        A leader only ever extends its log, and a term has one leader. An index and a term therefore identify one entry
+        in the whole group, on which every comparison of logs relies.
+        """
         state = self._state
         unstable, term = state.log.unstable, state.term
         index = unstable.offset + len(unstable.entries) - 1
@@ -214,10 +222,15 @@ class Replication:
                 self._send_append(node_id, progress, even_if_empty=False)
 
     def tell_commit(self, members: Iterable[int], index: int) -> None:
-        """Arrange for `members` to be told immediately when the entries up to `index` commit."""
+        """Arrange for `members` to be told immediately when the entries up to `index` commit.
+
+        With `skip_bcast_commit` a follower normally learns of a commit only with a later message. That is fine unless a
+        caller on that follower is waiting to see the entry applied.
+        """
         state = self._state
         for node_id in members:
             if node_id != state.id and (progress := state.progress.get(node_id)) is not None:
+                # `_tell_waiting` sends the commit index each time it advances, until it has reached this entry.
                 progress.awaited = max(progress.awaited, index)
         self._tell_waiting()
 
@@ -233,7 +246,11 @@ class Replication:
                 self._commit_is_awaited = True
 
     def _send_append(self, to: int, progress: Progress, *, even_if_empty: bool) -> bool:
-        """Send a MsgApp with the next entries, or a MsgSnap if these are compacted. False if nothing was sent."""
+        """Send a MsgApp with the next entries, or a MsgSnap if these are compacted. Return False if nothing was sent.
+
+        A MsgApp without entries is useful too, and `even_if_empty` allows it. It carries the commit index, and its
+        response says whether the member's log matches at `next - 1`.
+        """
         if progress.flow_paused or progress.state is _SNAPSHOT:
             return False
         state, first, inflights = self._state, progress.next, progress.inflights
@@ -245,6 +262,7 @@ class Replication:
             previous_term = log.term(first - 1)
             entries = [] if pipelined and inflights.full else log.entries(first, state.config.max_size_per_msg)
         except Compacted:
+            # The entries, or the term of the one before them, are gone, so only a snapshot can bring the member up.
             return self._snapshots.send(to, progress)
         if not entries and not even_if_empty:
             return False
@@ -275,7 +293,12 @@ class Replication:
 
     # -- leader: responses and the commit index ------------------------------------------------------------------------
     def handle_accepted(self, sender: int, index: int, progress: Progress) -> None:
-        """Handle a response saying that the member has durably stored all entries up to `index`."""
+        """Handle a response saying that the member has durably stored all entries up to `index`.
+
+        The response is of the current term, so the member's log equals this leader's up to `index`. That stays true
+        however late the response arrives, because a member removes entries only if they conflict with its leader's. The
+        leader's own appends come here too, once they are durable.
+        """
         state = self._state
         log = state.log
         progress.recent_active = True
@@ -298,6 +321,7 @@ class Replication:
             if sender != state.id:
                 progress.inflights.free_to(index)
         elif progress.state is _PROBE:
+            # The probe has found a point at which the logs agree, so pipelining can begin there.
             progress.become_replicate()
         elif progress.match + 1 >= log.first_index():
             # The member has applied a snapshot, and the log has every entry after it.
@@ -312,6 +336,7 @@ class Replication:
         # member only when that member applies it.
         send_commit_now = not state.config.skip_bcast_commit or state.pending_conf_index > log.applied
         if index > log.committed and self._advance_commit():
+            # This may be the first commit of the term, for which reads have been waiting.
             self._reads.start_waiting()
             if self.thrift.busy:
                 self.thrift.note_commit()
@@ -347,9 +372,15 @@ class Replication:
     def _advance_commit(self) -> bool:
         """Commit the highest index that a quorum has stored, and return True if the commit index has advanced.
 
-        That entry must be of the current term. An entry of an earlier term can still be overwritten although it is on a
-        majority, because a member without it may win with a later last term (thesis, section 3.6.2). Such entries
-        commit together with the first entry of this term.
+        That entry must be of the current term. Entries of earlier terms commit only together with it, because they can
+        still be overwritten although they are on a majority (thesis, section 3.6.2). With five members:
+
+        - A leads term 2, and copies its entry at index 2 only to B.
+        - E wins term 3 with the votes of C and D, and writes another entry at index 2 only to its own log.
+        - A wins term 4 and copies its old entry to C. It is now on a majority, but must not be applied yet.
+        - E wins term 5, because its last term, 3, is later than those of B, C and D. It overwrites the entry.
+
+        Once A has also copied an entry of term 4 to B and C, they would refuse E their votes.
         """
         state = self._state
         progress, membership = state.progress, state.membership
@@ -360,11 +391,21 @@ class Replication:
             for node_id in membership.incoming:
                 matches.append(progress[node_id].match)
             matches.sort()
+            # In ascending order, the members from this position on are the smallest majority.
             index = matches[(len(matches) - 1) // 2]
         return index > state.log.committed and state.log.maybe_commit(state.term, index)
 
     def handle_rejected(self, message: Message, progress: Progress) -> None:
-        """Handle a response saying that the member's log does not match at the entry before those sent."""
+        """Handle a response saying that the member's log does not match at the entry before those sent.
+
+        Going back one entry for each round trip would be correct, but slow for a member that has a long tail from a
+        deposed leader. Terms never decrease along a log, so both sides can skip what cannot match. For example, if the
+        leader's entries 1 to 6 have the terms 1 1 4 4 4 6 and the member's have 1 1 2 2 3 3:
+
+        - The member rejects the append after entry 6 of term 6, and hints at its own entry 6, of term 3.
+        - None of its earlier entries can have a term above 3, so the leader skips its entries of the terms 6 and 4.
+        - The next append follows entry 2, and is accepted.
+        """
         state, logger = self._state, self._state.logger
         if logger is not None:
             logger.debug(
@@ -388,6 +429,7 @@ class Replication:
         """Note that the member is alive, resume sending to it, and count it towards the pending reads."""
         progress.recent_active = True
         progress.silent_ticks = 0
+        # A probe or its response may have been lost. Allowing one more for each heartbeat retries it without a timer.
         progress.flow_paused = False
         # Everything in flight may have been lost, and this append will show that. It is empty if the window is full.
         if progress.match < self._state.log.last_index() or progress.state is _PROBE:
@@ -395,7 +437,10 @@ class Replication:
         self._reads.acknowledge(message)
 
     def handle_unreachable(self, message: Message, progress: Progress) -> None:
-        """Switch the member to probing, because the messages in flight were probably lost."""
+        """Switch the member to probing, because the messages in flight were probably lost.
+
+        This is only an optimization. Without it the leader would fill the window with appends that must be rejected.
+        """
         # The next commit may need a member that was spared.
         self.thrift.spared = ()
         if progress.state is _REPLICATE:
@@ -461,6 +506,11 @@ class Replication:
             self._send_append(target, progress, even_if_empty=True)
 
     def _send_timeout_now(self, target: int) -> None:
+        """Tell the target of a transfer to campaign at once, without a pre-vote.
+
+        Its log is complete and it starts before any other member times out, so it normally wins. This leader steps down
+        when it sees the target's higher term.
+        """
         # From now on the target may be elected at any time, even during this leader's lease.
         state = self._state
         state.transfer_sent = True
@@ -469,7 +519,11 @@ class Replication:
 
     # -- follower ------------------------------------------------------------------------------------------------------
     def handle_append(self, message: Message) -> None:
-        """Append the leader's entries if this log has the entry before them, and otherwise hint where to try next."""
+        """Append the leader's entries if this log has the entry before them, and otherwise hint where to try next.
+
+        The response names the last entry that this message has verified, not the end of the log. Later entries may be
+        left over from another leader, and must not count towards a commit. It leaves only after the sync.
+        """
         state, log = self._state, self._state.log
         if message.index < log.committed:
             # The message is old. Committed entries never change, so the leader can continue after them.

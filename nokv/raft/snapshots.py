@@ -56,7 +56,11 @@ class Snapshots:
         return True
 
     def handle_status(self, message: Message, progress: Progress) -> None:
-        """Handle the driver's report of whether the snapshot reached the member."""
+        """Handle the driver's report of whether the snapshot reached the member.
+
+        A snapshot that has arrived may not be installed yet, so even a success leaves `match` as it is. Only the
+        member's own response raises it.
+        """
         if progress.state is not ProgressState.SNAPSHOT:
             return
         if message.reject:
@@ -85,6 +89,7 @@ class Snapshots:
         """Replace the log and the membership with the snapshot. Return False if this member does not need it."""
         state, metadata = self._state, snapshot.metadata
         log, logger = state.log, state.logger
+        # The message is old or duplicated. Restoring it would take back entries that may have been applied.
         if metadata.index <= log.committed:
             if logger is not None:
                 logger.info(f"member {state.id} needs no snapshot at entry {metadata.index}, which it has committed")
@@ -107,6 +112,8 @@ class Snapshots:
                 )
             log.commit_to(metadata.index)
             return False
+        # The log ends before the snapshot or conflicts with it, so none of its entries after the commit index can be
+        # needed. The membership is replaced too, because the entries that changed it will never be applied here.
         log.restore(snapshot)
         self._changes.supersede(conf_state)
         if logger is not None:

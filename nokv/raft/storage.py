@@ -30,7 +30,10 @@ def entry_size_bytes(entry: Entry) -> int:
 
 
 def limit_size(entries: list[Entry], max_size: int) -> list[Entry]:
-    """Return the longest prefix of `entries` that fits in `max_size` bytes, but at least one entry."""
+    """Return the longest prefix of `entries` that fits in `max_size` bytes, but at least one entry.
+
+    Without that exception, one entry above the limit would stop replication forever.
+    """
     if len(entries) < 2:
         return entries
 

@@ -40,6 +40,8 @@ LOCAL_APPLY_THREAD = (1 << 64) - 2
 
 
 class EntryKind(enum.IntEnum):
+    """The kind of an entry. Raft does not look into the data of a NORMAL one, and the others change the members."""
+
     NORMAL = 0
     CONF_CHANGE = 1
     CONF_CHANGE_V2 = 2
@@ -91,6 +93,8 @@ class Activity(enum.IntEnum):
 
 
 class NodeRole(enum.IntEnum):
+    """A member's role in its current term. A pre-candidate is still asking whether it could win the next one."""
+
     FOLLOWER = 0
     CANDIDATE = 1
     LEADER = 2
@@ -137,7 +141,11 @@ class Entry:
 
 @dataclass(slots=True)
 class HardState:
-    """The state that must survive a crash, in addition to the log."""
+    """The state that must survive a crash, in addition to the log.
+
+    `term` and `vote` keep a member from voting twice in a term, and must be synced before it answers. `commit` only
+    spares it from learning that index again, and may lag.
+    """
 
     term: int = 0
     vote: int = NO_NODE
@@ -154,7 +162,10 @@ class SoftState:
 
 @dataclass(slots=True)
 class ConfState:
-    """The membership of a group. In a joint configuration, `voters_outgoing` is the old set of voters."""
+    """The membership of a group, in the form in which it is stored and sent. See `quorum.Configuration`.
+
+    In a joint configuration, `voters_outgoing` is the old set of voters.
+    """
 
     voters: tuple[int, ...] = ()
     learners: tuple[int, ...] = ()
