@@ -155,12 +155,11 @@ class RaftCore:
 
         # The role is not stored. Even a former leader starts as a follower, and must win a new term to lead again.
         self.elections.become_follower(state.term, NO_NODE)
-        if state.logger is not None:
-            last_term, last_index = log.last_id()
-            state.logger.info(
-                f"member {state.id} starts in term {state.term}: its log ends at entry {last_index} of term "
-                f"{last_term}, is committed up to {log.committed}, and is applied up to {log.applied}"
-            )
+        last_term, last_index = log.last_id()
+        state.logger.info(
+            f"member {state.id} starts in term {state.term}: its log ends at entry {last_index} of term "
+            f"{last_term}, is committed up to {log.committed}, and is applied up to {log.applied}"
+        )
 
     def check(self) -> None:
         """Assert the invariants that hold between any two calls."""
@@ -287,10 +286,7 @@ class RaftCore:
             pass  # This applies only to followers.
         elif (progress := state.progress.get(message.sender)) is None:
             # All remaining types concern one member. This one may have been removed since the message was sent.
-            if state.logger is not None:
-                state.logger.debug(
-                    f"member {state.id} ignores {kind.label} from {message.sender}, which is not a member"
-                )
+            state.logger.debug(f"member {state.id} ignores {kind.label} from {message.sender}, which is not a member")
         elif kind is _APP_RESP:
             if message.reject:
                 # A rejection still proves that the member is alive, and follows this leader.
@@ -367,14 +363,13 @@ class RaftCore:
     def _step_higher_term(self, message: Message) -> bool:
         """Advance to the message's term, unless that would disrupt a leader. Return False to ignore the message."""
         kind = message.type
-        state, logger = self.state, self.state.logger
+        state = self.state
         if kind in _VOTES and message.context != CAMPAIGN_TRANSFER and self._in_lease():
             # The leader is still active, so the sender must have lost contact with it (thesis, section 4.2.3).
-            if logger is not None:
-                logger.info(
-                    f"member {state.id} does not answer member {message.sender}, which wants votes for term "
-                    f"{message.term}, because the leader of term {state.term} may still be alive"
-                )
+            state.logger.info(
+                f"member {state.id} does not answer member {message.sender}, which wants votes for term "
+                f"{message.term}, because the leader of term {state.term} may still be alive"
+            )
             return False
 
         # A pre-vote, and a granted response to it, carry a future term that no member has entered yet.
@@ -383,10 +378,9 @@ class RaftCore:
 
         # Any other message proves that its term has begun. The sender is known to lead that term only if it has sent
         # something that only leaders send.
-        if logger is not None:
-            logger.info(
-                f"member {state.id} leaves term {state.term}, because member {message.sender} is in term {message.term}"
-            )
+        state.logger.info(
+            f"member {state.id} leaves term {state.term}, because member {message.sender} is in term {message.term}"
+        )
         self.elections.become_follower(message.term, message.sender if kind in _FROM_LEADER else NO_NODE)
         return True
 
@@ -409,7 +403,7 @@ class RaftCore:
     def _step_lower_term(self, message: Message) -> None:
         """Handle a message of an earlier term. Most are dropped, but some senders must be told of the newer term."""
         kind = message.type
-        state, logger = self.state, self.state.logger
+        state = self.state
         if kind in _FROM_LEADER and kind is not _SNAP and (state.config.check_quorum or state.config.pre_vote):
             # The sender led an earlier term. With pre-vote or check-quorum it ignores this member's campaigns, so it
             # would never learn the newer term and this member would stay isolated. The response carries that term.
@@ -419,16 +413,16 @@ class RaftCore:
             self.elections.log_vote(message, granted=False)
             state.send(Message(_PRE_VOTE_RESP, to=message.sender, term=state.term, reject=True))
         elif kind is _STORAGE_APPEND_RESP:
-            if message.index and logger is not None:
+            if message.index:
                 # A later term may have replaced these entries, so this does not prove that the current ones are stable.
-                logger.info(
+                state.logger.info(
                     f"member {state.id} does not count a write from term {message.term} as durable, because term "
                     f"{state.term} may have replaced its entries"
                 )
             if message.snapshot is not None:
                 self._applied_snapshot(message.snapshot)  # A snapshot is committed state, which is valid in any term.
-        elif logger is not None:
-            logger.info(
+        else:
+            state.logger.info(
                 f"member {state.id} discards {kind.label} from member {message.sender}, because it is from term "
                 f"{message.term} and the current term is {state.term}"
             )
@@ -441,27 +435,24 @@ class RaftCore:
             # The election may take long or fail, so the proposer is told at once instead of being queued.
             self._drop_without_leader()
         if state.config.disable_proposal_forwarding:
-            if state.logger is not None:
-                state.logger.info(
-                    f"member {state.id} refuses a proposal, because member {state.leader} leads and forwarding is off"
-                )
+            state.logger.info(
+                f"member {state.id} refuses a proposal, because member {state.leader} leads and forwarding is off"
+            )
             raise ProposalDropped
         message.to = state.leader
         state.send(message)
 
     def _drop_without_leader(self) -> NoReturn:
         state = self.state
-        if state.logger is not None:
-            state.logger.info(f"member {state.id} refuses a proposal, because it knows no leader in term {state.term}")
+        state.logger.info(f"member {state.id} refuses a proposal, because it knows no leader in term {state.term}")
         raise ProposalDropped
 
     def _forward_to_leader(self, message: Message) -> None:
         """Pass a read or a transfer request on to the leader, or drop it if there is none."""
         state = self.state
         if state.leader == NO_NODE:
-            if state.logger is not None:
-                what = "a read" if message.type is _READ_INDEX else "a request to change the leader"
-                state.logger.info(f"member {state.id} discards {what}, because it knows no leader in term {state.term}")
+            what = "a read" if message.type is _READ_INDEX else "a request to change the leader"
+            state.logger.info(f"member {state.id} discards {what}, because it knows no leader in term {state.term}")
             return
         message.to = state.leader
         state.send(message)
@@ -505,13 +496,11 @@ class RaftCore:
         try:
             self.step(Message(_PROP, sender=state.id, entries=[Entry(0, 0, EntryKind.CONF_CHANGE_V2)]))
         except ProposalDropped as error:
-            if state.logger is not None:
-                state.logger.debug(
-                    f"member {state.id} cannot propose the end of the joint membership {state.membership}: {error}"
-                )
+            state.logger.debug(
+                f"member {state.id} cannot propose the end of the joint membership {state.membership}: {error}"
+            )
         else:
-            if state.logger is not None:
-                state.logger.info(f"member {state.id} proposes the end of the joint membership {state.membership}")
+            state.logger.info(f"member {state.id} proposes the end of the joint membership {state.membership}")
 
     def apply_conf_change(self, change: ConfChangeV2) -> ConfState:
         """Apply a committed membership change. If it is invalid, raise ConfChangeError and change nothing."""

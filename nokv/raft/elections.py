@@ -84,33 +84,30 @@ class Elections:
     # -- the candidate -------------------------------------------------------------------------------------------------
     def campaign(self, *, transfer: bool = False, reason: bytes = b"") -> None:
         """Start an election if this member is eligible. `transfer` means that the leader has asked for it."""
-        state, logger = self._state, self._state.logger
+        state = self._state
         if state.role is _LEADER:
-            if logger is not None:
-                logger.debug(f"member {state.id} needs no election, because it leads already")
+            state.logger.debug(f"member {state.id} needs no election, because it leads already")
             return
         if not self._is_promotable():
-            if logger is not None:
-                logger.warning(
-                    f"member {state.id} cannot be elected, because it is not a voter or is still catching up"
-                )
+            state.logger.warning(
+                f"member {state.id} cannot be elected, because it is not a voter or is still catching up"
+            )
             return
         # A candidate votes for itself, which would break its promise. A leader that hands over has given up its lease,
         # and a sole voter has no other leader to protect.
         if state.promised and not transfer and not state.membership.is_singleton:
-            if logger is not None:
-                logger.info(f"member {state.id} postpones its election, because it has promised the leader not to vote")
+            state.logger.info(
+                f"member {state.id} postpones its election, because it has promised the leader not to vote"
+            )
             return
         if self._has_unapplied_conf_change():
             # This member would count votes under an outdated configuration.
-            if logger is not None:
-                logger.warning(
-                    f"member {state.id} postpones its election until it has applied a change of the membership"
-                )
+            state.logger.warning(
+                f"member {state.id} postpones its election until it has applied a change of the membership"
+            )
             return
 
-        if logger is not None:
-            logger.info(f"member {state.id} seeks election for term {state.term + 1}")
+        state.logger.info(f"member {state.id} seeks election for term {state.term + 1}")
         # A pre-vote names the term that this member would enter, although it does not enter it yet.
         state.election_cause = ElectionCause(state.term + 1, transfer, reason)
         # A transfer needs no pre-vote, because the old leader is alive and has asked for the election.
@@ -123,16 +120,14 @@ class Elections:
 
     def handle_timeout_now(self, message: Message) -> None:
         """Handle the leader's request that this member take over."""
-        state, logger = self._state, self._state.logger
+        state = self._state
         if state.role is not _FOLLOWER:
-            if logger is not None:
-                logger.debug(
-                    f"member {state.id} ignores the request of member {message.sender} to take over, because it is not "
-                    "a follower"
-                )
+            state.logger.debug(
+                f"member {state.id} ignores the request of member {message.sender} to take over, because it is not "
+                "a follower"
+            )
             return
-        if logger is not None:
-            logger.info(f"member {state.id} is asked by member {message.sender} to take over as the leader")
+        state.logger.info(f"member {state.id} is asked by member {message.sender} to take over as the leader")
         self.campaign(transfer=True, reason=message.context)
 
     def _has_unapplied_conf_change(self) -> bool:
@@ -153,11 +148,10 @@ class Elections:
                 # A member's own vote, like any other, counts only once it is durable.
                 state.send(Message(_VOTE_ANSWER[kind], to=node_id, term=term))
                 continue
-            if state.logger is not None:
-                state.logger.info(
-                    f"member {state.id} asks member {node_id} for a {_ballot(kind)} in term {term}; its log ends at "
-                    f"entry {last_index} of term {last_term}"
-                )
+            state.logger.info(
+                f"member {state.id} asks member {node_id} for a {_ballot(kind)} in term {term}; its log ends at "
+                f"entry {last_index} of term {last_term}"
+            )
             request = Message(kind, to=node_id, term=term, index=last_index, log_term=last_term, context=context)
             state.send(self._with_commit(request))
 
@@ -208,14 +202,13 @@ class Elections:
         """Record a member's response, and return the result so far. Only its first response counts."""
         state, kind, sender = self._state, message.type, message.sender
         self._votes.setdefault(sender, not message.reject)
-        if state.logger is not None:
-            votes = [vote for node_id, vote in self._votes.items() if node_id in state.membership.voters]
-            granted = sum(votes)
-            verdict = "is denied" if message.reject else "gets"
-            state.logger.info(
-                f"member {state.id} {verdict} the {_ballot(kind)} of member {sender}, and now has {granted} for it and "
-                f"{len(votes) - granted} against it"
-            )
+        votes = [vote for node_id, vote in self._votes.items() if node_id in state.membership.voters]
+        granted = sum(votes)
+        verdict = "is denied" if message.reject else "gets"
+        state.logger.info(
+            f"member {state.id} {verdict} the {_ballot(kind)} of member {sender}, and now has {granted} for it and "
+            f"{len(votes) - granted} against it"
+        )
         return state.membership.vote_result(self._votes)
 
     def check_quorum(self) -> None:
@@ -227,10 +220,9 @@ class Elections:
         state = self._state
         active = {node_id: progress.recent_active for node_id, progress in state.progress.items()}
         if state.membership.vote_result(active) is not VoteResult.WON:
-            if state.logger is not None:
-                state.logger.warning(
-                    f"member {state.id} stops leading, because no majority has answered for an election timeout"
-                )
+            state.logger.warning(
+                f"member {state.id} stops leading, because no majority has answered for an election timeout"
+            )
             state.lost_quorum_term = state.term
             self.become_follower(state.term, NO_NODE)
 
@@ -292,8 +284,6 @@ class Elections:
 
     def log_vote(self, message: Message, granted: bool) -> None:
         state = self._state
-        if state.logger is None:
-            return
         last_term, last_index = state.log.last_id()
         verdict = "gives" if granted else "denies"
         state.logger.info(
@@ -307,16 +297,14 @@ class Elections:
         state = self._state
         if state.config.read_mode is ReadMode.LEASE:
             # A member without a leader would vote, but the leader may be serving reads on its promise not to.
-            if state.logger is not None:
-                state.logger.error(
-                    f"member {state.id} cannot forget its leader, because the leader serves reads from a lease"
-                )
+            state.logger.error(
+                f"member {state.id} cannot forget its leader, because the leader serves reads from a lease"
+            )
             return
         if state.leader != NO_NODE:
-            if state.logger is not None:
-                state.logger.info(
-                    f"member {state.id} no longer counts on member {state.leader} as the leader of term {state.term}"
-                )
+            state.logger.info(
+                f"member {state.id} no longer counts on member {state.leader} as the leader of term {state.term}"
+            )
             state.leader = NO_NODE
 
     # -- roles ---------------------------------------------------------------------------------------------------------
@@ -325,8 +313,7 @@ class Elections:
         state = self._state
         self._begin(term, _FOLLOWER)
         state.leader = leader
-        if state.logger is not None:
-            state.logger.info(f"member {state.id} is a follower in term {state.term}")
+        state.logger.info(f"member {state.id} is a follower in term {state.term}")
 
     def _become_pre_candidate(self) -> None:
         # A pre-vote changes neither the term nor the vote.
@@ -336,16 +323,14 @@ class Elections:
         self._enter(_PRE_CANDIDATE)
         self._votes = {}
         state.leader = NO_NODE
-        if state.logger is not None:
-            state.logger.info(f"member {state.id} is a pre-candidate in term {state.term}")
+        state.logger.info(f"member {state.id} is a pre-candidate in term {state.term}")
 
     def _become_candidate(self) -> None:
         """Enter the next term and vote for this member. The next Ready makes both durable."""
         state = self._state
         self._begin(state.term + 1, _CANDIDATE)
         state.vote = state.id
-        if state.logger is not None:
-            state.logger.info(f"member {state.id} is a candidate in term {state.term}")
+        state.logger.info(f"member {state.id} is a candidate in term {state.term}")
 
     def _become_leader(self) -> None:
         """Take over after winning the election.
@@ -364,8 +349,7 @@ class Elections:
         state.pending_conf_index = state.log.last_index()
         # Entries of earlier terms commit only through an entry of this term, so append one (paper, section 8).
         self._replication.append([Entry(0, 0)])
-        if state.logger is not None:
-            state.logger.info(f"member {state.id} is the leader of term {state.term}")
+        state.logger.info(f"member {state.id} is the leader of term {state.term}")
 
     def _begin(self, term: int, role: NodeRole) -> None:
         """Enter `term` in `role`, and discard all state from being a leader or candidate."""

@@ -43,11 +43,10 @@ class MembershipChanges:
             except ConfChangeError as error:
                 refusal = str(error)
         if refusal and not state.config.disable_conf_change_validation:
-            if state.logger is not None:
-                state.logger.info(
-                    f"member {state.id} refuses to change the membership {state.membership} "
-                    f"({describe_conf_change(change)}): {refusal}"
-                )
+            state.logger.info(
+                f"member {state.id} refuses to change the membership {state.membership} "
+                f"({describe_conf_change(change)}): {refusal}"
+            )
             # The caller that waits for this index still gets an answer.
             entries[position] = Entry(0, 0)
         else:
@@ -96,8 +95,7 @@ class MembershipChanges:
         state = self._state
         state.membership = membership
         state.progress = progress
-        if state.logger is not None:
-            state.logger.info(f"member {state.id} now has the membership {membership}")
+        state.logger.info(f"member {state.id} now has the membership {membership}")
         own = progress.get(state.id)
         state.is_learner = own is not None and own.is_learner
         return membership.conf_state()

@@ -87,10 +87,7 @@ class ReadIndex:
         if not rounds.open:
             context = rounds.begin()
             if context is None:
-                if state.logger is not None:
-                    state.logger.warning(
-                        f"member {state.id} discards a read, because too many already wait for a majority"
-                    )
+                state.logger.warning(f"member {state.id} discards a read, because too many already wait for a majority")
                 return
             self._send_heartbeats(context, self._choose())
         rounds.add(message, commit)

@@ -102,11 +102,9 @@ class Replication:
             raise ProposalDropped  # This leader has been removed, so its own copy would not count.
         if state.lead_transferee != NO_NODE:
             # The target of a transfer must catch up with the log, so the log must stop growing (thesis, section 3.10).
-            if state.logger is not None:
-                state.logger.debug(
-                    f"member {state.id} refuses a proposal, because it is handing over to member "
-                    f"{state.lead_transferee}"
-                )
+            state.logger.debug(
+                f"member {state.id} refuses a proposal, because it is handing over to member {state.lead_transferee}"
+            )
             raise ProposalDropped
 
         # 1. Validate membership changes, and bound the uncommitted log, which would grow forever without a quorum.
@@ -119,11 +117,10 @@ class Replication:
         config, uncommitted = state.config, self._uncommitted_bytes
         # A single proposal is always allowed, or a large one could never succeed.
         if size and uncommitted and uncommitted + size > config.max_uncommitted_entries_size:
-            if state.logger is not None:
-                state.logger.warning(
-                    f"member {state.id} refuses a proposal, because {uncommitted:,} bytes of entries already wait for "
-                    "a majority"
-                )
+            state.logger.warning(
+                f"member {state.id} refuses a proposal, because {uncommitted:,} bytes of entries already wait for "
+                "a majority"
+            )
             raise ProposalDropped
         self._uncommitted_bytes = uncommitted + size
 
@@ -306,11 +303,10 @@ class Replication:
         if index > last_index:
             # The follower has committed entries that this leader never had, so some member has lost data. The next
             # MsgApp will reveal that to the follower, but it could not be built if this index were accepted.
-            if state.logger is not None:
-                state.logger.warning(
-                    f"member {state.id} ignores that member {sender} has entry {index}, because its own log ends at "
-                    f"{last_index}; some member has lost data"
-                )
+            state.logger.warning(
+                f"member {state.id} ignores that member {sender} has entry {index}, because its own log ends at "
+                f"{last_index}; some member has lost data"
+            )
             return
 
         # 1. Record the progress. A response that brings none is a duplicate or was overtaken, unless the member is
@@ -325,10 +321,9 @@ class Replication:
             progress.become_replicate()
         elif progress.match + 1 >= log.first_index():
             # The member has applied a snapshot, and the log has every entry after it.
-            if state.logger is not None:
-                state.logger.debug(
-                    f"member {state.id} sends entries to member {sender} again, which has applied its snapshot"
-                )
+            state.logger.debug(
+                f"member {state.id} sends entries to member {sender} again, which has applied its snapshot"
+            )
             progress.become_probe()
             progress.become_replicate()
 
@@ -356,8 +351,7 @@ class Replication:
 
         # 4. The target of a transfer can win an election as soon as it has the whole log.
         if sender == state.lead_transferee and progress.match == last_index:
-            if state.logger is not None:
-                state.logger.info(f"member {state.id} tells member {sender}, which has caught up, to take over")
+            state.logger.info(f"member {state.id} tells member {sender}, which has caught up, to take over")
             self._send_timeout_now(sender)
 
     def has_unsent_commit(self) -> bool:
@@ -406,20 +400,18 @@ class Replication:
         - None of its earlier entries can have a term above 3, so the leader skips its entries of the terms 6 and 4.
         - The next append follows entry 2, and is accepted.
         """
-        state, logger = self._state, self._state.logger
-        if logger is not None:
-            logger.debug(
-                f"member {state.id} learns that the log of member {message.sender} differs at entry {message.index}, "
-                f"and may agree up to entry {message.reject_hint} of term {message.log_term}"
-            )
+        state = self._state
+        state.logger.debug(
+            f"member {state.id} learns that the log of member {message.sender} differs at entry {message.index}, "
+            f"and may agree up to entry {message.reject_hint} of term {message.log_term}"
+        )
         next_probe = message.reject_hint
         if message.log_term:
             # The follower has skipped its entries with higher terms. Skip the leader's entries above the term that it
             # reports.
             next_probe, _ = state.log.find_conflict_by_term(message.reject_hint, message.log_term)
         if progress.maybe_decrease(message.index, next_probe):
-            if logger is not None:
-                logger.debug(f"member {state.id} goes back to entry {progress.next} for member {message.sender}")
+            state.logger.debug(f"member {state.id} goes back to entry {progress.next} for member {message.sender}")
             # The messages in flight follow the rejected one, so they will be rejected too.
             if progress.state is _REPLICATE:
                 progress.become_probe()
@@ -446,11 +438,10 @@ class Replication:
         if progress.state is _REPLICATE:
             progress.become_probe()
         state = self._state
-        if state.logger is not None:
-            state.logger.debug(
-                f"member {state.id} cannot reach member {message.sender}, whose log is known to agree up to entry "
-                f"{progress.match}"
-            )
+        state.logger.debug(
+            f"member {state.id} cannot reach member {message.sender}, whose log is known to agree up to entry "
+            f"{progress.match}"
+        )
 
     def membership_changed(self) -> None:
         """Recompute the commit index and pending reads for the new quorums, and contact any new members."""
@@ -473,26 +464,21 @@ class Replication:
         The leader stops accepting proposals, brings the target's log up to date, and tells it to campaign. A request
         for another target replaces the transfer in progress, so one for the leader itself cancels it.
         """
-        state, logger = self._state, self._state.logger
+        state = self._state
         target, previous = message.sender, state.lead_transferee
         if progress.is_learner:
-            if logger is not None:
-                logger.debug(f"member {state.id} cannot hand over to member {target}, which is a learner")
+            state.logger.debug(f"member {state.id} cannot hand over to member {target}, which is a learner")
             return
         if previous != NO_NODE:
             if previous == target:
-                if logger is not None:
-                    logger.info(f"member {state.id} is handing over to member {target} already")
+                state.logger.info(f"member {state.id} is handing over to member {target} already")
                 return
             state.lead_transferee = NO_NODE
-            if logger is not None:
-                logger.info(f"member {state.id} stops handing over to member {previous}")
+            state.logger.info(f"member {state.id} stops handing over to member {previous}")
         if target == state.id:
-            if logger is not None:
-                logger.debug(f"member {state.id} is asked to hand over to itself, and goes on leading")
+            state.logger.debug(f"member {state.id} is asked to hand over to itself, and goes on leading")
             return
-        if logger is not None:
-            logger.info(f"member {state.id} begins to hand over to member {target} in term {state.term}")
+        state.logger.info(f"member {state.id} begins to hand over to member {target} in term {state.term}")
 
         # The transfer gets one election timeout from now.
         state.election_elapsed = 0
@@ -500,8 +486,7 @@ class Replication:
         state.transfer_reason = message.context
         if progress.match == state.log.last_index():
             self._send_timeout_now(target)
-            if logger is not None:
-                logger.info(f"member {state.id} tells member {target}, which has the whole log, to take over")
+            state.logger.info(f"member {state.id} tells member {target}, which has the whole log, to take over")
         else:
             self._send_append(target, progress, even_if_empty=True)
 
@@ -539,11 +524,10 @@ class Replication:
                 state.after_append.append(Message(_APP_RESP, message.sender, state.id, state.term, 0, last_new))
             return
 
-        if state.logger is not None:
-            state.logger.debug(
-                f"member {state.id} refuses entries from member {message.sender}, because they follow entry "
-                f"{message.index} of term {message.log_term}, which its log does not have"
-            )
+        state.logger.debug(
+            f"member {state.id} refuses entries from member {message.sender}, because they follow entry "
+            f"{message.index} of term {message.log_term}, which its log does not have"
+        )
         # Entries with a higher term than the leader's cannot match, so the hint skips whole terms (paper, section 5.3).
         hint_index, hint_term = log.find_conflict_by_term(min(message.index, log.last_index()), message.log_term)
         state.send(

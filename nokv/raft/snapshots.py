@@ -26,31 +26,29 @@ class Snapshots:
     # -- leader --------------------------------------------------------------------------------------------------------
     def send(self, to: int, progress: Progress) -> bool:
         """Send a MsgSnap with the newest snapshot. Return False if none can be sent yet."""
-        state, logger = self._state, self._state.logger
+        state = self._state
         # A snapshot is expensive, and one for a member that is down would be out of date when the member returns.
         if not progress.recent_active:
-            if logger is not None:
-                logger.debug(f"member {state.id} sends member {to} no snapshot until it answers again")
+            state.logger.debug(f"member {state.id} sends member {to} no snapshot until it answers again")
             return False
         try:
             snapshot = state.log.snapshot()
         except SnapshotTemporarilyUnavailable:
-            if logger is not None:
-                logger.debug(f"member {state.id} has no snapshot ready for member {to} yet")
+            state.logger.debug(f"member {state.id} has no snapshot ready for member {to} yet")
             return False
         metadata = snapshot.metadata
         if metadata.index == 0:
             raise InvariantError("storage gave an empty snapshot for a log that was compacted")
         if to not in _members_of(metadata.conf_state):
             # The snapshot predates the member's addition, so the member would refuse it. A newer one will be created.
-            if logger is not None:
-                logger.debug(f"member {state.id} needs a newer snapshot, because member {to} joined after the last one")
-            return False
-        if logger is not None:
-            logger.debug(
-                f"member {state.id} sends member {to} a snapshot at entry {metadata.index} of term {metadata.term}, "
-                f"because its log begins at entry {state.log.first_index()}"
+            state.logger.debug(
+                f"member {state.id} needs a newer snapshot, because member {to} joined after the last one"
             )
+            return False
+        state.logger.debug(
+            f"member {state.id} sends member {to} a snapshot at entry {metadata.index} of term {metadata.term}, "
+            f"because its log begins at entry {state.log.first_index()}"
+        )
         progress.become_snapshot(metadata.index)
         state.send(Message(MessageType.SNAP, to=to, snapshot=snapshot))
         return True
@@ -66,12 +64,11 @@ class Snapshots:
         if message.reject:
             progress.pending_snapshot = 0  # Otherwise probing would start after a snapshot that never arrived.
         progress.become_probe()
-        logger = self._state.logger
-        if logger is not None:
-            outcome = "failed" if message.reject else "arrived"
-            logger.debug(
-                f"member {self._state.id} probes member {message.sender} again, because its snapshot has {outcome}"
-            )
+        state = self._state
+        outcome = "failed" if message.reject else "arrived"
+        state.logger.debug(
+            f"member {state.id} probes member {message.sender} again, because its snapshot has {outcome}"
+        )
         # Replication resumes with the member's MsgAppResp after a success, or with the next heartbeat after a failure.
         progress.flow_paused = True
 
@@ -88,38 +85,34 @@ class Snapshots:
     def _restore(self, snapshot: RaftSnapshot) -> bool:
         """Replace the log and the membership with the snapshot. Return False if this member does not need it."""
         state, metadata = self._state, snapshot.metadata
-        log, logger = state.log, state.logger
+        log = state.log
         # The message is old or duplicated. Restoring it would take back entries that may have been applied.
         if metadata.index <= log.committed:
-            if logger is not None:
-                logger.info(f"member {state.id} needs no snapshot at entry {metadata.index}, which it has committed")
+            state.logger.info(f"member {state.id} needs no snapshot at entry {metadata.index}, which it has committed")
             return False
         if state.role is not NodeRole.FOLLOWER:
             raise InvariantError(f"{state.role.label} was given a snapshot: only a follower's log may be replaced")
         conf_state = metadata.conf_state
         if state.id not in _members_of(conf_state):
-            if logger is not None:
-                logger.warning(
-                    f"member {state.id} refuses a snapshot whose membership does not include it: {conf_state}"
-                )
+            state.logger.warning(
+                f"member {state.id} refuses a snapshot whose membership does not include it: {conf_state}"
+            )
             return False
         if log.matches(metadata.index, metadata.term):
             # This member already has these entries and perhaps later ones, so it keeps its log.
-            if logger is not None:
-                logger.info(
-                    f"member {state.id} keeps its log, which has entry {metadata.index} of the snapshot already, and "
-                    "commits up to that entry"
-                )
+            state.logger.info(
+                f"member {state.id} keeps its log, which has entry {metadata.index} of the snapshot already, and "
+                "commits up to that entry"
+            )
             log.commit_to(metadata.index)
             return False
         # The log ends before the snapshot or conflicts with it, so none of its entries after the commit index can be
         # needed. The membership is replaced too, because the entries that changed it will never be applied here.
         log.restore(snapshot)
         self._changes.supersede(conf_state)
-        if logger is not None:
-            logger.info(
-                f"member {state.id} replaces its log with a snapshot at entry {metadata.index} of term {metadata.term}"
-            )
+        state.logger.info(
+            f"member {state.id} replaces its log with a snapshot at entry {metadata.index} of term {metadata.term}"
+        )
         return True
 
     def applied(self, snapshot: RaftSnapshot) -> None:

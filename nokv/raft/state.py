@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from nokv.errors import InvariantError
-from nokv.raft.config import RaftConfig
+from nokv.raft.config import RaftConfig, RaftLogger
 from nokv.raft.log import RaftLog
 from nokv.raft.progress import ProgressMap
 from nokv.raft.quorum import Configuration
@@ -29,6 +29,14 @@ class ElectionCause(NamedTuple):
     term: int = 0
     is_transfer: bool = False
     reason: bytes = b""
+
+
+class _NoLogger:
+    """Discards log lines. They are still formatted, so nothing logs on the path of a successful write or read."""
+
+    def debug(self, text: str, /) -> None: ...
+
+    info = warning = error = debug
 
 
 class MemberState:
@@ -71,7 +79,7 @@ class MemberState:
     def __init__(self, config: RaftConfig, storage: LogStorage) -> None:
         self.id = config.id
         self.config = config
-        self.logger = config.logger
+        self.logger: RaftLogger = config.logger if config.logger is not None else _NoLogger()
         self.log = RaftLog(storage, config.logger, config.max_committed_size_per_ready or config.max_size_per_msg)
         self.term = 0
         self.vote = NO_NODE
