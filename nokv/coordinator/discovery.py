@@ -34,9 +34,10 @@ COORDINATORS_MAX = 16
 
 
 class Discovery:
-    """`root_addresses` is the list of the coordinator's `RootClient`, and is changed in place.
+    """Follows the addresses of the meta-roots and coordinators, for one coordinator.
 
-    `roots` and `coordinators` are the configured addresses. `folder` records what is learned, for the next start.
+    `root_addresses` is the list of the coordinator's `RootClient`, and is changed in place. `roots` and `coordinators`
+    are the configured addresses. `folder` records what is learned, for the next start.
     """
 
     def __init__(

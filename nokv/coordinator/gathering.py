@@ -54,12 +54,12 @@ def gather_steps(
     expected = {store_id: float(percent) for store_id, percent in cpu_percent.items()}
     ranked = sorted(loads, key=lambda store_id: (-loads[store_id], store_id))
     targets = ranked[: ranked.index(source)]
-    for one in sorted(led, key=lambda one: (-one.load, one.region.region_id)):
-        cost = cpu_percent[source] * one.load / loads[source]
+    for busy in sorted(led, key=lambda busy: (-busy.load, busy.region.region_id)):
+        cost = cpu_percent[source] * busy.load / loads[source]
         for target in targets:
-            if len(steps) < limit and expected[target] + cost <= GATHERED_PERCENT and voter_on(one.region, target):
+            if len(steps) < limit and expected[target] + cost <= GATHERED_PERCENT and voter_on(busy.region, target):
                 expected[target] += cost
                 reason = f"store {target} leads more load, and uses only {cpu_percent[target]} % of its processor"
-                steps.append(handover(one.region, source, target, reason))
+                steps.append(handover(busy.region, source, target, reason))
                 break
     return steps

@@ -28,7 +28,7 @@ class Holds:
 
     def __init__(self) -> None:
         self._buckets: dict[tuple[int, str], tuple[int, int]] = {}  # (bucket, owner) -> (timestamp, end of the hold)
-        self._oldest: tuple[int, int] | None = None
+        self._oldest: tuple[int, int] | None = None  # the value with the lowest timestamp, which may have ended
 
     def add(self, bucket: int, timestamp: int, until_ns: int, owner: str) -> None:
         key = (bucket, owner)
@@ -36,7 +36,7 @@ class Holds:
             key = (bucket, "")
         oldest, known_until_ns = self._buckets.get(key, (timestamp, 0))
         held = self._buckets[key] = (min(oldest, timestamp), max(known_until_ns, until_ns))
-        if self._oldest is None or held[0] <= self._oldest[0]:
+        if self._oldest is None or held[0] <= self._oldest[0]:  # These are the timestamps.
             self._oldest = held
 
     def include(self, other: Holds) -> None:
@@ -44,7 +44,7 @@ class Holds:
             self.add(bucket, *held, owner)
 
     def release(self, owner: str) -> None:
-        self._buckets = {key: held for key, held in self._buckets.items() if key[1] != owner}
+        self._buckets = {(bucket, other): held for (bucket, other), held in self._buckets.items() if other != owner}
         self._oldest = min(self._buckets.values(), default=None)
 
     def oldest(self, now_ns: int) -> int | None:
@@ -54,11 +54,13 @@ class Holds:
         return None if self._oldest is None else self._oldest[0]
 
     def drop_ended(self, now_ns: int) -> None:
-        self._buckets = {key: held for key, held in self._buckets.items() if held[1] > now_ns}
+        self._buckets = {key: (oldest, end_ns) for key, (oldest, end_ns) in self._buckets.items() if end_ns > now_ns}
         self._oldest = min(self._buckets.values(), default=None)
 
 
 class Positions:
+    """The holds of watchers, by key range. A range may be widened, which only keeps more versions than needed."""
+
     def __init__(self) -> None:
         self._ranges: dict[KeyRange, Holds] = {}
 
@@ -77,18 +79,18 @@ class Positions:
 
     def current(self, now_ns: int) -> list[RangeHistory]:
         """Return the oldest position in each range. The ranges may overlap."""
-        found = []
+        positions = []
         for bounds, holds in list(self._ranges.items()):
             if (oldest := holds.oldest(now_ns)) is None:
                 del self._ranges[bounds]
             else:
-                found.append(RangeHistory(*bounds, oldest))
-        return found
+                positions.append(RangeHistory(*bounds, oldest))
+        return positions
 
     def _join_neighbours(self) -> None:
         """Halve the number of ranges. Those whose keys have the shortest common prefix stay apart."""
         ranges = sorted(self._ranges)
-        neighbours = sorted(pairwise(ranges), key=lambda pair: _common_bytes(pair[0][0], pair[1][0]))
+        neighbours = sorted(pairwise(ranges), key=lambda pair: _common_bytes(*pair))
         stay_apart = {right for _, right in neighbours[: RANGES_MAX // 2]}
         groups: list[list[KeyRange]] = []
         for bounds in ranges:
@@ -105,6 +107,8 @@ class Positions:
         self._ranges = joined
 
 
-def _common_bytes(one: bytes, other: bytes) -> int:
-    shorter = min(len(one), len(other))
-    return next((at for at in range(shorter) if one[at] != other[at]), shorter)
+def _common_bytes(left: KeyRange, right: KeyRange) -> int:
+    """Return the length of the common prefix of the two ranges' first keys."""
+    (left_key, _), (right_key, _) = left, right
+    shorter = min(len(left_key), len(right_key))
+    return next((offset for offset in range(shorter) if left_key[offset] != right_key[offset]), shorter)

@@ -106,9 +106,11 @@ def transitions(state: RegionCatalog) -> Iterator[Transition]:
             ended.transition_id, kind_of(ended.transition_id), ended.region_id, ended.phase, ended.revision
         )
     pending: list[Transition] = []
-    for one in state.pending.values():
-        kind = "remove-peer" if one.removal else "add-peer"
-        pending.append(Transition(one.transition_id, kind, one.region_id, TransitionPhase.PLANNED, target=one.target))
+    for plan in state.pending.values():
+        kind = "remove-peer" if plan.removal else "add-peer"
+        pending.append(
+            Transition(plan.transition_id, kind, plan.region_id, TransitionPhase.PLANNED, target=plan.target)
+        )
     for region_id, planned in state.pending_ranges.items():
         if region_id == planned.region_id:
             kind = "merge" if planned.merge else "split"
@@ -126,9 +128,10 @@ def kind_of(transition_id: str) -> str:
 
 def source_of_merge(change: Transition) -> int:
     """Return the id of the region that a merge removes, or 0 if `change` is not a merge."""
-    kind, _, rest = change.transition_id.partition("/")
-    source = rest.split("/")[1:2] if kind == "merge" else []
-    return int(source[0]) if source and source[0].isdecimal() else 0
+    match change.transition_id.split("/"):
+        case ["merge", _target, source, *_] if source.isdecimal():  # as `events.merge_id` builds it
+            return int(source)
+    return 0
 
 
 def union(one: Region, two: Region) -> tuple[bytes, bytes]:

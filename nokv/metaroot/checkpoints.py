@@ -20,7 +20,7 @@ from nokv.metaroot.wire import Checkpoint, decode_checkpoint
 __all__ = ["CheckpointFiles", "FoundCheckpoint"]
 
 KEEP = 2
-_NAME = re.compile(r"(checkpoint|installed)-(\d{20})\.ckpt")
+_NAME = re.compile(r"(checkpoint|installed)-(?P<index>\d{20})\.ckpt")
 
 
 @dataclass(slots=True)
@@ -44,8 +44,8 @@ class CheckpointFiles:
         """Return (index, name) of the files that are not known to be damaged, newest first."""
         if not self._files.exists(self._directory):
             return []
-        found = [(int(m[2]), m[0]) for m in map(_NAME.fullmatch, self._files.listdir(self._directory)) if m]
-        return sorted((pair for pair in found if pair[1] not in self._bad), reverse=True)
+        names = [name for name in self._files.listdir(self._directory) if name not in self._bad]
+        return sorted(((int(match["index"]), name) for name in names if (match := _NAME.fullmatch(name))), reverse=True)
 
     def load(self) -> tuple[FoundCheckpoint | None, list[Corruption]]:
         """Return the newest valid checkpoint, if any, and the errors found in newer files.
@@ -95,8 +95,6 @@ class CheckpointFiles:
         self._files.sync_dir(self._directory)
 
     def compactable_index(self) -> int:
-        """Return the index up to which the log may be compacted: that of the second newest file, or 0 if
-        there is none.
-        """
-        names = self._names()
-        return names[KEEP - 1][0] if len(names) >= KEEP else 0
+        """Return the index up to which the log may be compacted: that of the second newest file, or else 0."""
+        indexes = [index for index, _ in self._names()]
+        return indexes[KEEP - 1] if len(indexes) >= KEEP else 0

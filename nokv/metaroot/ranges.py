@@ -15,6 +15,7 @@ from nokv.region import Region
 __all__ = ["RangeIndex"]
 
 BLOCK_MAX = 1024
+"""Maximum number of regions in a block. A fuller block is split in half."""
 
 
 class RangeIndex:
@@ -34,9 +35,9 @@ class RangeIndex:
 
     def load(self, regions: Iterable[Region]) -> None:
         """Replace the contents of the index with `regions`, which may be in any order."""
-        ordered = sorted((r.start_key, r.region_id) for r in regions)
+        ordered = sorted((region.start_key, region.region_id) for region in regions)
         step = BLOCK_MAX // 2
-        blocks = [ordered[at : at + step] for at in range(0, len(ordered), step)]
+        blocks = [ordered[first : first + step] for first in range(0, len(ordered), step)]
         self._starts = [[start for start, _ in block] for block in blocks]
         self._ids = [[region_id for _, region_id in block] for block in blocks]
         self._firsts = [block[0] for block in self._starts]
@@ -59,9 +60,9 @@ class RangeIndex:
             return
         block = max(0, bisect_right(self._firsts, start) - 1)
         starts, ids = self._starts[block], self._ids[block]
-        at = bisect_left(starts, start)
-        starts.insert(at, start)
-        ids.insert(at, region.region_id)
+        position = bisect_left(starts, start)
+        starts.insert(position, start)
+        ids.insert(position, region.region_id)
         self._firsts[block] = starts[0]
         if len(starts) > BLOCK_MAX:
             half = BLOCK_MAX // 2
@@ -72,9 +73,9 @@ class RangeIndex:
     def remove(self, region: Region) -> None:
         block = bisect_right(self._firsts, region.start_key) - 1
         starts, ids = self._starts[block], self._ids[block]
-        at = bisect_left(starts, region.start_key)
-        assert ids[at] == region.region_id
-        del starts[at], ids[at]
+        position = bisect_left(starts, region.start_key)
+        assert ids[position] == region.region_id
+        del starts[position], ids[position]
         self._count -= 1
         if starts:
             self._firsts[block] = starts[0]
@@ -86,8 +87,8 @@ class RangeIndex:
         block = bisect_right(self._firsts, key) - 1
         if block < 0:
             return None
-        at = bisect_right(self._starts[block], key) - 1
-        region = self._regions[self._ids[block][at]]
+        position = bisect_right(self._starts[block], key) - 1
+        region = self._regions[self._ids[block][position]]
         return region if region.contains(key) else None
 
     def overlapping(self, start_key: bytes, end_key: bytes) -> Iterator[Region]:
@@ -96,14 +97,14 @@ class RangeIndex:
         The index must not be changed during the iteration.
         """
         block = max(0, bisect_right(self._firsts, start_key) - 1)
-        at = max(0, bisect_right(self._starts[block], start_key) - 1) if self._firsts else 0
+        position = max(0, bisect_right(self._starts[block], start_key) - 1) if self._firsts else 0
         while block < len(self._ids):
             ids = self._ids[block]
-            while at < len(ids):
-                region = self._regions[ids[at]]
+            while position < len(ids):
+                region = self._regions[ids[position]]
                 if end_key and region.start_key >= end_key:
                     return
                 if not region.end_key or start_key < region.end_key:
                     yield region
-                at += 1
-            block, at = block + 1, 0
+                position += 1
+            block, position = block + 1, 0

@@ -104,6 +104,7 @@ class RecordLog:
         self._records.extend(records)
         if records:
             first, last = records[0].token.revision, records[-1].token.revision
+            # Fold at fixed revisions, so that the result does not depend on how the records were batched.
             due = last - last % self._fold_every
             if due >= first:
                 self._fold(due - self.unfolded)
@@ -118,12 +119,12 @@ class RecordLog:
         first = self.first_revision
         if from_revision < first:
             raise NotFound(f"revision {from_revision} is no longer kept; the oldest is {first}")
-        at = bisect_left(self._records, from_revision, self._head, key=lambda r: r.token.revision)
-        return self._records[at : at + limit]
+        position = bisect_left(self._records, from_revision, self._head, key=lambda record: record.token.revision)
+        return self._records[position : position + limit]
 
     def _fold(self, boundary: int) -> None:
         """Discard the superseded records with revisions up to `boundary`."""
-        end = bisect_left(self._records, boundary + 1, self._head, key=lambda r: r.token.revision)
+        end = bisect_left(self._records, boundary + 1, self._head, key=lambda record: record.token.revision)
         old = self._records[self._head : end]
         newest = {_superseding(record): record for record in old}
 

@@ -91,6 +91,8 @@ class LeaderHistory:
 
 
 class _StepLogger:
+    """A `RaftLogger` that logs every line at the level `debug`. `LeaderHistory` logs what operators need."""
+
     def __init__(self, group_id: int) -> None:
         self._group_id = group_id
 

@@ -131,9 +131,7 @@ class Network(Protocol):
         done: Callable[[bool], None],
         /,
     ) -> None:
-        """Stream a MsgSnap and its files. `done` is called once, later, with True if the receiver accepted
-        everything.
-        """
+        """Stream a MsgSnap and its files. `done` is called once, later, with True if the receiver accepted it."""
         ...
 
 

@@ -24,6 +24,7 @@ def needed_index(state: MemberState, first_index: int, exported_index: int | Non
     needs = []
     for member_id, progress in state.progress.items():
         if member_id != state.id and _is_served(progress):
+            # Unless the member follows the log, `match` may be far too low, and `next` is the better estimate.
             index = progress.match if progress.state is ProgressState.REPLICATE else progress.next - 1
             if index + 1 >= first_index:
                 needs.append(index)

@@ -42,10 +42,11 @@ class IncomingFiles:
                 self._on_closed(self._name)
             self._name, self._file = name, self._files.create(os.path.join(self._directory, name))
             self.written[name] = 0, 0
-        rest = view = memoryview(data)
-        if len(view) >= UNCACHED_BYTES:
-            rest = view[write_uncached(self._file, view[: len(view) - len(view) % UNCACHED_BYTES]) :]
-        write_all(self._file, rest)
+        view = memoryview(data)
+        # Only whole blocks can bypass the page cache. Whatever is left takes an ordinary write.
+        whole_bytes = len(view) - len(view) % UNCACHED_BYTES
+        written_bytes = write_uncached(self._file, view[:whole_bytes]) if whole_bytes else 0
+        write_all(self._file, view[written_bytes:])
         size, checksum = self.written[name]
         self.written[name] = size + len(view), crc32c(data, checksum)
 

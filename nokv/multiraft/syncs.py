@@ -22,6 +22,7 @@ the loop's thread. It returns a function that blocks until `work` has ended."""
 SLOW_S = 0.005
 """Syncs that usually take this long run on another thread. On a busy machine, a fast disk seems to take a few ms."""
 SAMPLES = 5
+"""The number of recent syncs by which the disk is judged."""
 
 
 class LogSyncs:
@@ -38,8 +39,11 @@ class LogSyncs:
 
     @property
     def usual_s(self) -> float:
-        """The second shortest of the latest times. The longer ones may include waits for a processor or the GIL, and
-        the shortest sync may have had nothing to write."""
+        """The second shortest of the latest times.
+
+        The longer ones may include waits for a processor or the GIL, and the shortest sync may have had nothing to
+        write.
+        """
         return sorted(self._latest_s)[1]
 
     def run(self, sync: Callable[[], None]) -> None:
