@@ -7,13 +7,15 @@ revision equals that of the meta-roots, much as a client of etcd rebuilds a pref
 
 Three rules follow from that, and from callers that must retry after a lost answer:
 
-- Applying is deterministic. This module does no IO and reads no clock, so every replica reaches the same verdict on an
-  entry. An event is checked when it is applied, because other entries may commit between its proposal and its turn.
+- Applying is deterministic, so every replica reaches the same verdict on an entry. An event is checked when it is
+  applied, because other entries may commit between its proposal and its turn.
 - A batch is atomic. `RootState.apply` either accepts all of its events, or raises and changes nothing. A copy of the
   catalog for each batch would be too slow, so each change of a collection records how to undo it, and the other fields
   are restored from a `summary`. `validate` uses the same rollback for a dry run.
 - An event that is already in effect is no error and takes no revision, which makes it safe to repeat an append. Each
   handler returns ALREADY for such an event and NEW for a change, and raises if the event contradicts the state.
+
+Pure: it does no IO and reads no clock.
 
 This file handles the events about the cluster, stores, allocators and the lease. `region_events.py` handles regions.
 

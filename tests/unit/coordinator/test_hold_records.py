@@ -3,7 +3,7 @@
 from random import Random
 
 from nokv.client.hold import HOLD_MS, SNAPSHOT_HOLD_MS
-from nokv.coordinator import holders
+from nokv.coordinator import hold_records
 from nokv.coordinator.hold_records import HoldRecords
 from nokv.coordinator.safepoint import BUCKET_BITS, SafePoint
 from nokv.timestamps import compose
@@ -31,7 +31,7 @@ def test_an_open_snapshot_is_listed_apart_from_closed_ones():
 
 
 def test_a_flood_of_readers_does_not_hide_a_snapshot(monkeypatch):
-    monkeypatch.setattr(holders, "RECORDS_MAX", 3)
+    monkeypatch.setattr(hold_records, "RECORDS_MAX", 3)
     known = HoldRecords()
     for number in range(10):
         known.hold(f"reader-{number}", 1, HOLD_MS, 0, renewal=False)
