@@ -10,14 +10,13 @@ This module is the public API. Importing it loads only the error classes, and ev
 
 from __future__ import annotations
 
-import sys
 from typing import TYPE_CHECKING, Any
 
 from nokv._source import package_folder
 
 __path__ = [package_folder(__path__[0])]  # before anything else is loaded from it
 
-from nokv._moved import FormerNames
+from nokv import _moved  # noqa: F401  (it keeps the former names of packages importable)
 from nokv._version import __version__ as __version__
 from nokv.errors import (
     AmbiguousTimestamp,
@@ -54,8 +53,6 @@ from nokv.errors import (
     UsageError,
     WrongCluster,
 )
-
-sys.meta_path.append(FormerNames())
 
 if TYPE_CHECKING:
     from nokv import aio, api

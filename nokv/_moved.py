@@ -16,13 +16,15 @@ PRESENT_NAMES = {
     "nokv.operator": "nokv.maintenance",
     "nokv.promotion": "nokv.local.promote",
 }
+"""The present name of each package. `nokv.promotion` still exists, so only the modules that it lacks get here."""
 
 
 class FormerNames:
     """An import finder and loader that gives a module under its former name.
 
-    It is the last entry of `sys.meta_path`, so it sees only the imports that would otherwise fail. A former package is
-    empty, so each of its modules is also found here. Both names then refer to one module, with one set of classes.
+    It follows Python's own finders in `sys.meta_path`, so it sees only the imports that those cannot satisfy. A former
+    package is empty, so each of its modules is also found here. Both names then refer to one module, with one set of
+    classes.
     """
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
@@ -39,5 +41,9 @@ class FormerNames:
         """Let the import system create a placeholder, which `exec_module` replaces."""
 
     def exec_module(self, placeholder: ModuleType) -> None:
+        """Put the real module into `sys.modules`, from which the import system takes its result."""
         assert placeholder.__spec__ is not None
         sys.modules[placeholder.__name__] = import_module(placeholder.__spec__.loader_state)
+
+
+sys.meta_path.append(FormerNames())

@@ -1,6 +1,9 @@
 """Modules that have moved can still be imported under the names that they had in a release."""
 
 import importlib
+import pickle
+import subprocess
+import sys
 
 import pytest
 
@@ -25,3 +28,17 @@ def test_a_module_that_never_existed_is_reported_by_its_own_name(name):
     with pytest.raises(ModuleNotFoundError) as raised:
         importlib.import_module(name)
     assert raised.value.name == name
+
+
+def test_a_pickle_that_names_a_former_module_loads():
+    from nokv.maintenance.leader import Waiter
+
+    assert pickle.loads(b"cnokv.operator.leader\nWaiter\n.") is Waiter  # noqa: S301
+
+
+def test_reloading_the_package_adds_no_finder():
+    program = (
+        "import importlib, sys, nokv; before = list(sys.meta_path); importlib.reload(nokv);"
+        "assert sys.meta_path == before"
+    )
+    subprocess.run([sys.executable, "-c", program], check=True)

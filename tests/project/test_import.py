@@ -53,7 +53,7 @@ def _loaded(*arguments: str, environment: str = "") -> tuple[set[str], set[str]]
 def test_import_loads_the_errors_and_no_more() -> None:
     assert (
         _run("import sys, nokv; print(*sorted(m for m in sys.modules if m.startswith('nokv.')))")
-        == "nokv._source nokv._version nokv.errors"
+        == "nokv._moved nokv._source nokv._version nokv.errors"
     )
     complete = "set(nokv.__all__) <= set(dir(nokv)) and all(hasattr(nokv, name) for name in nokv.__all__)"
     assert _run(f"import nokv; print({complete})") == "True"
@@ -103,7 +103,7 @@ def test_version_help_and_completion_load_no_engine() -> None:
     for arguments, environment in ((["--version"], ""), (["--help"], ""), ([], complete)):
         modules, folders = _loaded(*arguments, environment=environment)
         assert not modules & HEAVY, (arguments, modules & HEAVY)
-        assert folders == {"_source", "_version", "errors", "cli", "env"}, arguments
+        assert folders == {"_moved", "_source", "_version", "errors", "cli", "env"}, arguments
 
 
 def test_get_on_a_directory_loads_the_engine_alone(tmp_path: Path) -> None:
@@ -123,7 +123,8 @@ async def test_one_call_to_a_cluster_loads_the_client_alone() -> None:
                 _loaded, *arguments, "--coordinator", cluster.coordinator_address
             )
             assert "grpc" not in modules, arguments
-            light = {"_ext", "_platform", "_source", "_version", "cli", "engine", "errors", "literal", "timestamps"}
+            light = {"_ext", "_moved", "_platform", "_source", "_version"}
+            light |= {"cli", "engine", "errors", "literal", "timestamps"}
             assert folders == light | {"api", "client", "env", "keyspace", "keytext", "pb", "region", "rpc"}, arguments
     finally:
         await cluster.stop()
