@@ -12,6 +12,7 @@ transfer that was lost or applied twice is therefore found by the next read that
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
+from functools import cached_property
 from itertools import accumulate
 from typing import Any
 
@@ -21,6 +22,11 @@ __all__ = ["check"]
 
 
 def check(records: list[Record]) -> Finding | None:
+    """Return the earliest read that shows an impossible balance, or None if there is none."""
+    if not records:
+        return None
+
+    # 1. Sort the records by their kind.
     opened: Record | None = None
     transfers: list[Record] = []
     reads: list[Record] = []
@@ -40,8 +46,9 @@ def check(records: list[Record]) -> Finding | None:
             case other:
                 malformed(record, f'"op" is open, transfer or read, not {other!r}')
     if opened is None:
-        malformed(records[0], 'no line says {"op": "open", "accounts": {...}}') if records else None
-        return None
+        malformed(records[0], 'no line says {"op": "open", "accounts": {...}}')
+
+    # 2. Book each transfer on its two accounts.
     accounts = _accounts(opened)
     flows = {name: _Flow(amount) for name, amount in accounts.items()}
     for transfer in transfers:
@@ -49,9 +56,9 @@ def check(records: list[Record]) -> Finding | None:
             if transfer.fields[side] not in flows:
                 malformed(transfer, f"account {transfer.fields[side]!r} was never opened")
             flows[transfer.fields[side]].add(transfer, sign * transfer.fields["amount"])
-    for flow in flows.values():
-        flow.close()
-    for read in sorted(reads, key=lambda each: each.ret or 0.0):
+
+    # 3. Check the reads, in the order of their returns.
+    for read in sorted(reads, key=lambda record: record.ret or 0.0):
         why = _wrong(_accounts(read), sum(accounts.values()), flows, read)
         if why:
             return Finding(read.line, why, around(records, read))
@@ -72,42 +79,59 @@ def _check_transfer(record: Record) -> None:
         malformed(record, '"from" and "to" are names of accounts')
 
 
+class _Totals:
+    """Amounts at points in time, as prefix sums so that a read can be checked quickly. Add all before the first sum."""
+
+    def __init__(self) -> None:
+        self.events: list[tuple[float, float]] = []  # (time, amount)
+
+    @cached_property
+    def _index(self) -> tuple[list[float], list[float]]:
+        self.events.sort()
+        return [time for time, _ in self.events], [0, *accumulate(amount for _, amount in self.events)]
+
+    def until(self, time: float, *, inclusive: bool) -> float:
+        times, sums = self._index
+        return sums[bisect_right(times, time) if inclusive else bisect_left(times, time)]
+
+
 class _Flow:
-    """The transfers of one account, as prefix sums over time so that a read can be checked quickly."""
+    """The transfers of one account. Debits have negative amounts."""
 
     def __init__(self, opening: float) -> None:
         self.opening = opening
-        self._calls: tuple[list[tuple[float, float]], list[tuple[float, float]]] = ([], [])  # (out, in)
-        self._returns: tuple[list[tuple[float, float]], list[tuple[float, float]]] = ([], [])
-        self._sums: list[tuple[list[float], list[float]]] = []
+        self._debits_called, self._debits_returned = _Totals(), _Totals()
+        self._credits_called, self._credits_returned = _Totals(), _Totals()
 
     def add(self, transfer: Record, amount: float) -> None:
-        gets = amount > 0
-        self._calls[gets].append((transfer.call, amount))
+        called = self._credits_called if amount > 0 else self._debits_called
+        returned = self._credits_returned if amount > 0 else self._debits_returned
+        called.events.append((transfer.call, amount))
         if transfer.ret is not None:
-            self._returns[gets].append((transfer.ret, amount))
-
-    def close(self) -> None:
-        for events in (*self._calls, *self._returns):
-            events.sort()
-            self._sums.append(([time for time, _ in events], [0, *accumulate(amount for _, amount in events)]))
+            returned.events.append((transfer.ret, amount))
 
     def between(self, read: Record) -> tuple[float, float]:
-        """Return the lowest and the highest balance that this read may show."""
+        """Return the lowest and the highest balance that this read may show.
+
+        It may see each transfer that was called until its return, and must see each that returned before its call.
+        """
         assert read.ret is not None
-        lost_called, got_called = (sums[bisect_right(times, read.ret)] for times, sums in self._sums[:2])
-        lost_surely, got_surely = (sums[bisect_left(times, read.call)] for times, sums in self._sums[2:])
-        return self.opening + lost_called + got_surely, self.opening + lost_surely + got_called
+        possible_debits = self._debits_called.until(read.ret, inclusive=True)
+        possible_credits = self._credits_called.until(read.ret, inclusive=True)
+        certain_debits = self._debits_returned.until(read.call, inclusive=False)
+        certain_credits = self._credits_returned.until(read.call, inclusive=False)
+        return self.opening + possible_debits + certain_credits, self.opening + certain_debits + possible_credits
 
 
-def _wrong(found: dict[str, Any], total: float, flows: dict[str, _Flow], read: Record) -> str:
-    if missing := [name for name in flows if name not in found]:
+def _wrong(balances: dict[str, Any], total: float, flows: dict[str, _Flow], read: Record) -> str:
+    """Return why the balances of this read are impossible, or "" if they are possible."""
+    if missing := [name for name in flows if name not in balances]:
         return f"the read does not show account {missing[0]!r}"
-    if (held := sum(found.values())) != total:
+    if (held := sum(balances.values())) != total:
         return f"the accounts hold {held:,}, and were opened with {total:,}"
     for name, flow in flows.items():
         least, most = flow.between(read)
-        if not least <= found[name] <= most:
+        if not least <= balances[name] <= most:
             span = f"{least:,}" if least == most else f"{least:,} to {most:,}"
-            return f"account {name!r} holds {found[name]:,}; with all transfers until then it holds {span}"
+            return f"account {name!r} holds {balances[name]:,}; with all transfers until then it holds {span}"
     return ""

@@ -3,22 +3,20 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import count
 
 __all__ = ["cycle"]
 
 STARTS_MAX = 64
+"""Maximum number of nodes from which a short cycle is searched."""
 
 
 def cycle(edges: Sequence[Mapping[int, object]]) -> list[int] | None:
     """Return the nodes of a cycle in order, preferring a short one, or None if the graph has no cycle."""
-    left = _on_cycles(edges)
-    best: list[int] | None = None
-    for start in sorted(left)[:STARTS_MAX]:
-        found = _shortest(edges, left, start)
-        if found is not None and (best is None or len(found) < len(best)):
-            best = found
-    return best
+    component = _on_cycles(edges)
+    cycles = (_shortest(edges, component, start) for start in sorted(component)[:STARTS_MAX])
+    return min(filter(None, cycles), key=len, default=None)
 
 
 def _on_cycles(edges: Sequence[Mapping[int, object]]) -> set[int]:
@@ -26,51 +24,48 @@ def _on_cycles(edges: Sequence[Mapping[int, object]]) -> set[int]:
 
     If there are several, the one with the smallest node is returned. This is Tarjan's algorithm, without recursion.
     """
-    order = [0] * len(edges)
-    low = [0] * len(edges)
-    stacked = [False] * len(edges)
-    stack: list[int] = []
-    place = [0] * len(edges)  # each node's position in the stack
-    count = 0
+    order = [0] * len(edges)  # counts the nodes as they are reached; 0 before that
+    low = [0] * len(edges)  # the lowest order on the stack that each node is known to reach
+    stack: list[int] = []  # the reached nodes whose component is not complete yet
+    positions: dict[int, int] = {}  # of the nodes in the stack
+    work: list[tuple[int, Iterator[int]]] = []  # the path from the root, with each node's remaining edges
+    counter = count(1)
     best: set[int] = set()
+
+    def reach(node: int) -> None:
+        order[node] = low[node] = next(counter)
+        positions[node] = len(stack)
+        stack.append(node)
+        work.append((node, iter(edges[node])))
+
     for root in range(len(edges)):
-        if order[root]:
-            continue
-        count += 1
-        order[root] = low[root] = count
-        place[root] = len(stack)
-        stack.append(root)
-        stacked[root] = True
-        work = [(root, iter(edges[root]))]
+        if not order[root]:
+            reach(root)
         while work:
             node, following = work[-1]
             for other in following:
                 if not order[other]:
-                    count += 1
-                    order[other] = low[other] = count
-                    place[other] = len(stack)
-                    stack.append(other)
-                    stacked[other] = True
-                    work.append((other, iter(edges[other])))
+                    reach(other)
                     break
-                if stacked[other]:
+                if other in positions:
                     low[node] = min(low[node], order[other])
-            else:
+            else:  # All edges of the node have been followed.
                 work.pop()
                 if work:
-                    low[work[-1][0]] = min(low[work[-1][0]], low[node])
-                if low[node] == order[node]:
-                    members = stack[place[node] :]
-                    del stack[place[node] :]
+                    parent, _ = work[-1]
+                    low[parent] = min(low[parent], low[node])
+                if low[node] == order[node]:  # It reaches no earlier node, so it forms a component with those above it.
+                    members = stack[positions[node] :]
+                    del stack[positions[node] :]
                     for member in members:
-                        stacked[member] = False
+                        del positions[member]
                     if len(members) > 1 and (not best or min(members) < min(best)):
                         best = set(members)
     return best
 
 
-def _shortest(edges: Sequence[Mapping[int, object]], left: set[int], start: int) -> list[int] | None:
-    """Return the shortest cycle through `start` that uses only the nodes in `left`, or None."""
+def _shortest(edges: Sequence[Mapping[int, object]], allowed: set[int], start: int) -> list[int] | None:
+    """Return the shortest cycle through `start` that uses only the nodes in `allowed`, or None."""
     before: dict[int, int] = {}
     queue = deque([start])
     while queue:
@@ -81,7 +76,7 @@ def _shortest(edges: Sequence[Mapping[int, object]], left: set[int], start: int)
                 while path[-1] != start:
                     path.append(before[path[-1]])
                 return path[::-1]
-            if other in left and other not in before:
+            if other in allowed and other not in before:
                 before[other] = node
                 queue.append(other)
     return None

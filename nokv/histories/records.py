@@ -39,11 +39,8 @@ class Finding:
 
 
 def read_records(lines: Iterable[str]) -> list[Record]:
-    found = []
-    for number, text in enumerate(lines, 1):
-        if text.strip():
-            found.append(_record(number, text.strip()))
-    return found
+    """Parse the lines that are not blank. Raise UsageError, naming the line, if one is malformed."""
+    return [_record(number, text.strip()) for number, text in enumerate(lines, 1) if text.strip()]
 
 
 def _record(number: int, text: str) -> Record:
@@ -70,6 +67,7 @@ def malformed(record: Record, what: str) -> NoReturn:
 
 
 def needed(record: Record, name: str) -> Any:
+    """Return a field of the record. Raise UsageError if it is missing."""
     if name not in record.fields:
         malformed(record, f'"{name}" is missing')
     return record.fields[name]
@@ -84,8 +82,8 @@ def said(record: Record) -> tuple[int, str]:
 def around(records: Sequence[Record], middle: Record) -> list[tuple[int, str]]:
     """Return the lines of operations that overlap `middle` or ended just before it, in the order of their calls."""
     end = middle.ret if middle.ret is not None else float("inf")
-    together = [each for each in records if each.call <= end and (each.ret is None or each.ret >= middle.call)]
-    before = [each for each in records if each.ret is not None and each.ret < middle.call]
-    before.sort(key=lambda each: each.ret or 0.0)
-    near = {id(each): each for each in (*before[-AROUND_MAX // 2 :], *together[:AROUND_MAX], middle)}
-    return [said(each) for each in sorted(near.values(), key=lambda each: (each.call, each.line))]
+    together = [other for other in records if other.call <= end and (other.ret is None or other.ret >= middle.call)]
+    before = [other for other in records if other.ret is not None and other.ret < middle.call]
+    before.sort(key=lambda other: other.ret or 0.0)
+    near = {id(other): other for other in (*before[-AROUND_MAX // 2 :], *together[:AROUND_MAX], middle)}
+    return [said(other) for other in sorted(near.values(), key=lambda other: (other.call, other.line))]

@@ -26,6 +26,7 @@ INFINITY = float("inf")
 
 
 def check(records: list[Record]) -> Finding | None:
+    """Return the violation with the lowest line number, or None if every key is linearizable."""
     keys: dict[Hashable, list[Record]] = {}
     for record in records:
         kind = needed(record, "op")
@@ -33,13 +34,15 @@ def check(records: list[Record]) -> Finding | None:
             malformed(record, f'"op" is get, put or delete, not {kind!r}')
         if kind == "put" or (kind == "get" and record.ret is not None):
             needed(record, "value")
+        # A failed operation and a get without an answer say nothing about the key.
         if not record.failed and (kind != "get" or record.ret is not None):
             keys.setdefault(_frozen(needed(record, "key")), []).append(record)
-    found = [finding for history in keys.values() if (finding := _check_key(history)) is not None]
-    return min(found, key=lambda finding: finding.line, default=None)
+    findings = [finding for history in keys.values() if (finding := _check_key(history)) is not None]
+    return min(findings, key=lambda finding: finding.line, default=None)
 
 
 def _frozen(value: Any) -> Hashable:
+    """Return a JSON value in a form that can be the key of a dict."""
     return value if isinstance(value, (str, int, type(None))) else json.dumps(value, sort_keys=True)
 
 
@@ -47,33 +50,31 @@ def _check_key(history: list[Record]) -> Finding | None:
     wrong = _impossible(history)
     if wrong is None:
         return None
-    key = json.dumps(wrong.fields["key"])
-    if wrong.fields["op"] == "get":
-        value = json.dumps(wrong.fields["value"])
-        what = f"no order of events explains that key {key} is read as {value}"
-        if value != "null" and not any(
-            r.fields["op"] == "put" and r.fields["value"] == wrong.fields["value"] for r in history
-        ):
-            what = f"key {key} is read as {value}, which was never put"
+    key, kind = json.dumps(wrong.fields["key"]), wrong.fields["op"]
+    if kind == "get":
+        value = wrong.fields["value"]
+        was_put = any(record.fields["op"] == "put" and record.fields["value"] == value for record in history)
+        if value is None or was_put:
+            what = f"no order of events explains that key {key} is read as {json.dumps(value)}"
+        else:
+            what = f"key {key} is read as {json.dumps(value)}, which was never put"
     else:
-        what = (
-            f"no order of events explains this {wrong.fields['op']} of key {key}, and what was read before it returned"
-        )
+        what = f"no order of events explains this {kind} of key {key}, and what was read before it returned"
     return Finding(wrong.line, what, around(history, wrong))
 
 
 def _impossible(history: list[Record]) -> Record | None:
     """Return the earliest-returning operation that cannot be explained together with those before it, or None."""
-    puts = [_frozen(r.fields["value"]) for r in history if r.fields["op"] == "put"]
-    if any(r.fields["op"] == "delete" for r in history) or len(set(puts)) < len(puts) or None in puts:
+    puts = [_frozen(record.fields["value"]) for record in history if record.fields["op"] == "put"]
+    has_deletes = None in puts or any(record.fields["op"] == "delete" for record in history)
+    if has_deletes or len(set(puts)) < len(puts):  # A read then does not identify the write that it saw.
         stuck = search([_operation(record) for record in history], register_step, None)
         return None if stuck is None else history[stuck.number]
     if _explained(history, INFINITY):
         return None
     ends = sorted((record for record in history if record.ret is not None), key=lambda record: record.ret or 0.0)
     # A history that is inconsistent at some time stays inconsistent, so bisection finds the first such time.
-    at = bisect_left(ends, True, key=lambda record: not _explained(history, record.ret or 0.0))
-    return ends[at]
+    return ends[bisect_left(ends, True, key=lambda record: not _explained(history, record.ret or 0.0))]
 
 
 def _operation(record: Record) -> Operation:
@@ -91,6 +92,7 @@ def _explained(history: Sequence[Record], until: float) -> bool:
     value. If all operations of a value overlap, the value needs only one instant, which must not be within another
     value's interval.
     """
+    # 1. Find the interval of each value. None stands for the missing key, which was "put" before all time.
     first_return: dict[Hashable, float] = {None: -INFINITY}
     last_call: dict[Hashable, float] = {None: -INFINITY}
     put_call: dict[Hashable, float] = {None: -INFINITY}
@@ -111,14 +113,19 @@ def _explained(history: Sequence[Record], until: float) -> bool:
             return False
         first_return[value] = min(first_return.get(value, INFINITY), ret)
         last_call[value] = max(last_call.get(value, put_call[value]), call)
-    long = sorted((first_return[v], last_call[v]) for v in first_return if first_return[v] < last_call[v])
-    if any(following[0] < before[1] for before, following in pairwise(long)):
+
+    # 2. The intervals that a value must fill do not overlap.
+    intervals = ((first_return[value], last_call[value]) for value in first_return)
+    filled = sorted((start, end) for start, end in intervals if start < end)
+    if any(next_start < end for (_, end), (next_start, _) in pairwise(filled)):
         return False
-    starts = [start for start, _ in long]
+
+    # 3. Each other value has an instant outside of those.
+    starts, ends = [start for start, _ in filled], [end for _, end in filled]
     for value, end in first_return.items():
         begin = last_call[value]
         if begin <= end and value is not None:
-            at = bisect_left(starts, begin) - 1
-            if at >= 0 and end < long[at][1]:
+            earlier = bisect_left(starts, begin) - 1
+            if earlier >= 0 and end < ends[earlier]:
                 return False
     return True
