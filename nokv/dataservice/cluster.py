@@ -1,4 +1,4 @@
-"""Transactions on a cluster. One event loop.
+"""Runs the transactions of the service on a cluster. It belongs to one event loop.
 
 They are optimistic, so a key that is written all the time could keep one from ever committing. A transaction that has
 lost therefore *claims* its keys: this server's later writes of them wait until it has ended. Claims only prevent
@@ -24,7 +24,7 @@ from nokv.pb import data_pb2 as pb
 __all__ = ["ClusterTransactions"]
 
 UNCLAIMED_ATTEMPTS = 2
-"""With only one, `run` would not try a commit by value."""
+"""The attempts before a transaction claims its keys. With only one, `run` would not try a commit by value."""
 TURN_S = 15.0
 """A call waits at most this long for earlier claims, so that their timeouts do not add up during an outage."""
 
@@ -77,14 +77,14 @@ class ClusterTransactions:
                     del self._claims[key]
 
     async def _attempt(self, request: pb.TxnRequest, families: Mapping[str, Any], txn: Any) -> list[int]:
-        checked = [(condition.family, condition.key) for condition in request.conditions]
-        versioned = [(one.family, one.key) for one in request.conditions if one.HasField("version_equals")]
+        """Return the positions of the conditions that do not hold in `txn`. If there are none, add the writes."""
+        conditions = request.conditions
+        checked = [(check.family, check.key) for check in conditions]
+        versioned = [(check.family, check.key) for check in conditions if check.HasField("version_equals")]
         kept = [(write.family, write.key) for write in request.writes if write.keep_ttl]
         values = await self._read(txn, checked + kept)
         versions = await _by_family(txn._version_tokens, versioned, families)
-        failed = [
-            at for at, key in enumerate(checked) if not holds(request.conditions[at], values[key], versions.get(key))
-        ]
+        failed = [i for i, key in enumerate(checked) if not holds(conditions[i], values[key], versions.get(key))]
         if failed:
             return failed
         stored = [key for key in kept if values[key] is not None]
@@ -104,11 +104,11 @@ async def _by_family(
     ask: Callable[[list[bytes], Any], Awaitable[list[int | None]]], wanted: list[FamilyKey], families: Mapping[str, Any]
 ) -> dict[FamilyKey, int | None]:
     """Return the result of `ask(keys, family)` for each key, with one call for each family."""
-    found: dict[FamilyKey, int | None] = {}
+    results: dict[FamilyKey, int | None] = {}
     for name, group in itertools.groupby(sorted(set(wanted)), itemgetter(0)):
         keys = list(group)
-        found.update(zip(keys, await ask([key for _, key in keys], families[name]), strict=True))
-    return found
+        results.update(zip(keys, await ask([key for _, key in keys], families[name]), strict=True))
+    return results
 
 
 def _keys_of(items: Iterable[pb.Condition | pb.Write]) -> set[FamilyKey]:

@@ -48,6 +48,8 @@ class DirectoryTransactions:
         """Return at once, because other writes do not disturb these transactions."""
 
     def _apply(self, db: DB, request: pb.TxnRequest, families: Mapping[str, Any]) -> list[int]:
+        """Build the batch from a snapshot, and write it if that state still holds. Otherwise start again."""
+
         def check() -> None:
             if (request.conditions or expiries) and self._state(db, request, families) != ([], expiries):
                 raise _Changed
@@ -74,12 +76,13 @@ class DirectoryTransactions:
             return []
 
     def _state(self, db: DB, request: pb.TxnRequest, families: Mapping[str, Any]) -> _State:
+        """Check the conditions, and read the expiry times to keep, in one snapshot."""
         failed: list[int] = []
         counted: set[FamilyKey] = set()
         size = 0
         with db.snapshot() as snapshot:
             views = {name: _view_of(snapshot, family) for name, family in families.items()}
-            for at, condition in enumerate(request.conditions):
+            for position, condition in enumerate(request.conditions):
                 view, key = views[condition.family], condition.key
                 by_version = condition.HasField("version_equals")
                 value, version = get_versioned(db, view, key) if by_version else (view.get(key), None)
@@ -88,7 +91,7 @@ class DirectoryTransactions:
                     size += len(value)
                     self._check_size(size)
                 if not holds(condition, value, version):
-                    failed.append(at)
+                    failed.append(position)
             kept = ((write.family, write.key) for write in request.writes if write.keep_ttl)
             return failed, {(name, key): _expiry_of(views[name], key) for name, key in kept}
 

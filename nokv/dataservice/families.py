@@ -1,4 +1,4 @@
-"""Finds the families that requests name. One event loop."""
+"""Finds the families that requests name. It belongs to one event loop."""
 
 from __future__ import annotations
 

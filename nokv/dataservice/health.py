@@ -1,4 +1,4 @@
-"""Tells load balancers whether the database can be read. One event loop."""
+"""Tells load balancers whether the database can be read. It belongs to one event loop."""
 
 from __future__ import annotations
 
@@ -44,8 +44,8 @@ class Health:
     async def check(self) -> str:
         """Read from the database, and update the status. Return the problem, or "" if there is none."""
         problem = await self._read()
-        if self._is_serving == bool(problem):
-            self._is_serving = not problem
+        was_serving, self._is_serving = self._is_serving, not problem
+        if self._is_serving != was_serving:
             logger.warning("%s", f"not serving: {problem}" if problem else "serving again")
             status = HealthCheckResponse.NOT_SERVING if problem else HealthCheckResponse.SERVING
             await self._servicer.set(self._service, status)

@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import aclosing, contextmanager
 from dataclasses import replace
 from functools import lru_cache, partial
+from itertools import islice
 from typing import Any, NamedTuple
 
 from nokv.errors import NotAllowed
@@ -47,6 +48,7 @@ class Caller(NamedTuple):
         return f"{name} ({self.role or 'unknown role'}) at {self.peer}" if name else self.peer
 
     def refused(self, what: str, role: Role) -> None:
+        """Log that this caller was refused `what`, which requires `role`."""
         logger.warning("%s, asked by %s: refused, it needs the role %s", what, self, role)
 
     def lacks(self, what: str, role: Role) -> str:
@@ -135,10 +137,11 @@ def _shown(value: Any) -> str:
         return repr(value)[:REQUEST_CHARS_MAX]
     if hasattr(value, "ListFields"):
         return f"({', '.join(_field(field, inner) for field, inner in value.ListFields())})"
-    items = [_shown(item) for item, _ in zip(value, range(ITEMS_MAX), strict=False)]
+    items = [_shown(item) for item in islice(value, ITEMS_MAX)]
     return f"[{', '.join(items)}{', ...' if len(value) > ITEMS_MAX else ''}]"
 
 
 def _field(field: Any, value: Any) -> str:
+    """Format a field as name=value. The value of an enum is shown by its name."""
     named = field.enum_type.values_by_number.get(value) if field.enum_type and isinstance(value, int) else None
     return f"{field.name}={named.name if named else _shown(value)}"

@@ -29,9 +29,7 @@ def founded_ms(cluster_id: str) -> int:
 
 
 class ClusterId:
-    """The cluster id, or "" until it is known. A process's servers and channels share it, and any thread
-    may read it.
-    """
+    """The cluster id, or "" until it is known. A process's servers and channels share it. Any thread may read it."""
 
     __slots__ = ("value",)
 
@@ -39,9 +37,7 @@ class ClusterId:
         self.value = value
 
     def learn(self, cluster_id: str) -> None:
-        """Record an id from the rooted log or a coordinator. Raises WrongCluster if a different one is
-        already known.
-        """
+        """Record an id from the rooted log or a coordinator. Raise WrongCluster if a different one is known."""
         if cluster_id and cluster_id != self.value:
             if self.value:
                 raise WrongCluster(f"that is cluster {cluster_id}; this process belongs to cluster {self.value}")

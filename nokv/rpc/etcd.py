@@ -67,12 +67,11 @@ class EtcdStub:
     def __getattr__(self, name: str) -> Any:
         if name not in METHODS:
             raise AttributeError(f"etcd has no method {name}")
-        method, kinds = METHODS[name], ("unary", "stream")
-        make = getattr(self._channel, f"{kinds[method.request_streaming]}_{kinds[method.response_streaming]}")
-        call = make(
-            method.path,
-            request_serializer=method.request.SerializeToString,
-            response_deserializer=method.response.FromString,
-        )
-        setattr(self, name, call)
+        method = METHODS[name]
+        requests = "stream" if method.request_streaming else "unary"
+        responses = "stream" if method.response_streaming else "unary"
+        make = getattr(self._channel, f"{requests}_{responses}")
+        serialize, deserialize = method.request.SerializeToString, method.response.FromString
+        call = make(method.path, request_serializer=serialize, response_deserializer=deserialize)
+        setattr(self, name, call)  # so that the next use does not get here
         return call

@@ -14,7 +14,7 @@ from typing import Any
 
 from nokv.literal import printable
 from nokv.rpc.roles import UNIT_PREFIX, Role
-from nokv.rpc.tls import RENEW_DAYS, expiry_text
+from nokv.rpc.tls import DAY_S, RENEW_DAYS, expiry_text
 
 __all__ = ["client_expiries", "note_client"]
 
@@ -35,7 +35,8 @@ def note_client(certificate: Mapping[str, Any], peer: str) -> None:
     name = printable(dict(subject).get("commonName", "")[:NAME_CHARS_MAX])
     host = peer.removeprefix("ipv4:").removeprefix("ipv6:").rpartition(":")[0]
     end_s = int(ssl.cert_time_to_seconds(certificate["notAfter"]))
-    if _ends.pop((name, host), 0) != end_s and (left_s := end_s - time.time()) < RENEW_DAYS * 86400:
+    is_new = _ends.pop((name, host), 0) != end_s  # The entry is inserted again below, as the newest.
+    if is_new and (left_s := end_s - time.time()) < RENEW_DAYS * DAY_S:
         logger.warning("the certificate of the client %s at %s %s", name, host, expiry_text(left_s))
     _ends[name, host] = end_s
     if len(_ends) > CLIENTS_MAX:
@@ -47,5 +48,5 @@ def client_expiries() -> dict[tuple[str, str], int]:
 
     A certificate that expired over a day ago is left out, because its client may well be gone for good.
     """
-    oldest_s = time.time() - 86400
+    oldest_s = time.time() - DAY_S
     return {client: end_s for client, end_s in _ends.items() if end_s > oldest_s}

@@ -10,6 +10,7 @@ from nokv._ext.rpc.metering import BOUNDS_S, SLOW_S, Histogram
 __all__ = ["BOUNDS_S", "COMMITS", "FSYNCS", "PEER_ROUND_TRIPS", "REQUESTS", "Histogram", "request_ended"]
 
 _WAITS_BY_DESIGN = ("v3lockpb.", "v3electionpb.", "nokv.v1.Admin/")
+"""The methods that are not logged when they are slow, by the beginning of their path after its first slash."""
 
 FSYNCS, COMMITS, PEER_ROUND_TRIPS = Histogram(), Histogram(), Histogram()
 REQUESTS: defaultdict[str, Histogram] = defaultdict(Histogram)

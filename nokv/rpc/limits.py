@@ -14,8 +14,9 @@ RESERVED_CONNECTIONS = 64
 
 @dataclass(slots=True)
 class Limits:
-    """Limits and their counters. Servers with the same object share `connections_max`; `streams_max` is per
-    connection.
+    """The limits of a process, and their counters.
+
+    Servers with the same object share `connections_max`. `streams_max` applies to each connection.
     """
 
     connections_max: int = CONNECTIONS_MAX

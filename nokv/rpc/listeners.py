@@ -23,28 +23,32 @@ def open_listeners(host: str, port: int) -> list[socket.socket]:
     The host "*" means all addresses of IPv4 and IPv6. So does "::", as in gRPC and Go, except that it leaves IPv4 to
     another server that has the port there. Each family has its own socket, so IPv4 clients keep their IPv4 addresses.
     """
-    found = _resolve(None if host == "*" else host)
-    implied = _resolve("0.0.0.0") if any(sockaddr[0] == "::" for *_, sockaddr in found) and host != "*" else []
+    named = _resolve(None if host == "*" else host)
+    implies_ipv4 = host != "*" and any(sockaddr[0] == "::" for *_, sockaddr in named)
+    implied = _resolve("0.0.0.0") if implies_ipv4 else []
+    # The port that the kernel picks for the first address may be taken on another. The last attempt raises its error.
     for _ in range(PORTS_TRIED - 1 if port == 0 else 0):
         try:
-            return _bind_all(found, implied, port)
+            return _bind_all(named, implied, port)
         except OSError as error:
             if error.errno != errno.EADDRINUSE:
                 raise
-    return _bind_all(found, implied, port)
+    return _bind_all(named, implied, port)
 
 
 def _resolve(host: str | None) -> list[Any]:
     return list(dict.fromkeys(socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)))
 
 
-def _bind_all(found: list[Any], implied: list[Any], port: int) -> list[socket.socket]:
+def _bind_all(named: list[Any], implied: list[Any], port: int) -> list[socket.socket]:
+    """Listen on one port of all the addresses that this machine has. Those in `implied` may fail on a fixed port."""
     bound: list[socket.socket] = []
     missing = OSError(errno.EADDRNOTAVAIL, "the name has no address")
-    for entry in (*found, *implied):
+    for entry in (*named, *implied):
         family, kind, protocol, _, (host, _, *scope) = entry
         try:
-            bound.append(_bind(family, kind, protocol, (host, bound[0].getsockname()[1] if bound else port, *scope)))
+            shared_port = bound[0].getsockname()[1] if bound else port
+            bound.append(_bind(family, kind, protocol, (host, shared_port, *scope)))
         except OSError as error:
             if error.errno in _MISSING:
                 missing = error

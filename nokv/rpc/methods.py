@@ -11,11 +11,11 @@ __all__ = ["method"]
 
 def method(channel: Any, file: Any, service: str, name: str) -> Any:
     """Return the callable that a stub of `service` has as `name`. `file` is the generated module's DESCRIPTOR."""
-    found = file.services_by_name[service].methods_by_name[name]
-    kinds = ("unary", "stream")
-    make = getattr(channel, f"{kinds[found.client_streaming]}_{kinds[found.server_streaming]}")
-    return make(
-        f"/{found.containing_service.full_name}/{name}",
-        request_serializer=GetMessageClass(found.input_type).SerializeToString,
-        response_deserializer=GetMessageClass(found.output_type).FromString,
+    descriptor = file.services_by_name[service].methods_by_name[name]
+    requests = "stream" if descriptor.client_streaming else "unary"
+    responses = "stream" if descriptor.server_streaming else "unary"
+    return getattr(channel, f"{requests}_{responses}")(
+        f"/{descriptor.containing_service.full_name}/{name}",
+        request_serializer=GetMessageClass(descriptor.input_type).SerializeToString,
+        response_deserializer=GetMessageClass(descriptor.output_type).FromString,
     )

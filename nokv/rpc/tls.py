@@ -33,6 +33,7 @@ from nokv.errors import NotSupported, NotTrusted, UsageError
 __all__ = [
     "CA_FILE",
     "CERTIFICATE_FILE",
+    "DAY_S",
     "KEY_FILE",
     "RENEW_DAYS",
     "URGENT_DAYS",

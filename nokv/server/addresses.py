@@ -40,10 +40,10 @@ def is_loopback_host(host: str) -> bool:
 def loopback_behind(host: str) -> str:
     """Return the address behind a name other than localhost that resolves only to loopback, and otherwise ""."""
     try:
-        found = [str(info[4][0]) for info in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)]
+        hosts = [str(sockaddr[0]) for *_, sockaddr in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)]
     except (OSError, UnicodeError):  # The attempt to listen on it reports that.
         return ""
-    return found[0] if not is_loopback_host(host) and all(map(is_loopback_host, found)) else ""
+    return hosts[0] if not is_loopback_host(host) and all(map(is_loopback_host, hosts)) else ""
 
 
 def loopback_warning(host: str) -> str:
@@ -78,12 +78,9 @@ def is_own_interface(host: str) -> bool:
 def check_listen(address: str, insecure: bool, option: str = "--addr") -> None:
     """Raise UsageError for a plain-text address other than loopback, unless `insecure` allows it."""
     if not is_loopback(address, option) and not insecure:
-        raise UsageError(
-            f"refusing to listen on {address} in plain text: any client that reaches it could read and write",
-            hint="--tls-dir DIR, or listen on 127.0.0.1, or pass --insecure-listen on a trusted network"
-            if option == "--addr"
-            else "listen on 127.0.0.1, or pass --insecure-listen on a trusted network",
-        )
+        message = f"refusing to listen on {address} in plain text: any client that reaches it could read and write"
+        hint = "listen on 127.0.0.1, or pass --insecure-listen on a trusted network"
+        raise UsageError(message, hint=f"--tls-dir DIR, or {hint}" if option == "--addr" else hint)
 
 
 def advertised_address(listen: str, advertise: str | None, peers: Iterable[str] = ()) -> str:
@@ -106,9 +103,8 @@ def advertised_address(listen: str, advertise: str | None, peers: Iterable[str] 
         with contextlib.suppress(OSError, UnicodeError), socket.socket(family, socket.SOCK_DGRAM) as probe:
             probe.connect(target)  # This only selects a route, and sends nothing.
             host = probe.getsockname()[0]
-            found = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-            logger.warning(
-                "listening on %s and advertising %s; --advertise-addr chooses another address", listen, found
-            )
-            return found
+            chosen = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+            message = "listening on %s and advertising %s; --advertise-addr chooses another address"
+            logger.warning(message, listen, chosen)
+            return chosen
     raise UsageError(f"others cannot call {listen}", hint="add --advertise-addr HOST:PORT")

@@ -40,18 +40,19 @@ def configurable(section: str) -> Callable[[_C], _C]:
     """Decorate a click command: give its options their environment variables, and add `--config-file`."""
     assert section in SECTIONS
 
+    prefix = f"NOKV_{section.upper().replace('-', '_')}_"
+
     def decorate(command: _C) -> _C:
         options = [parameter for parameter in command.params if isinstance(parameter, click.Option)]
         for option in options:
             earlier = [option.envvar] if isinstance(option.envvar, str) else list(option.envvar or ())
-            option.envvar = [f"NOKV_{section}_{option.opts[0][2:]}".upper().replace("-", "_"), *earlier]
+            option.envvar = [prefix + option.opts[0][2:].upper().replace("-", "_"), *earlier]  # without the dashes
         by_key = {flag[2:]: option for option in options for flag in option.opts if flag.startswith("--")}
 
         def load(context: click.Context, _option: click.Parameter, path: str | None) -> None:
             if path is not None and not context.resilient_parsing:
                 context.default_map = _defaults(Path(path), section, by_key)
 
-        prefix = f"NOKV_{section.upper().replace('-', '_')}_"
         command.params.append(
             click.Option(
                 ["--config-file"],
@@ -69,6 +70,7 @@ def configurable(section: str) -> Callable[[_C], _C]:
 
 
 def _defaults(path: Path, section: str, by_key: dict[str, click.Option]) -> dict[str, Any]:
+    """Return the values that the file gives the options of this server. Its table overrides the shared keys."""
     document = _read(path)
     values = {}
     for key, value in document.items():
@@ -123,5 +125,6 @@ def _is_path(key: str, option: click.Option, text: str) -> bool:
 
 
 def _unknown(path: Path, key: str, known: list[str], otherwise: str) -> UsageError:
+    """Return the error for an unknown key. Its hint is a similar key, or else `otherwise`."""
     near = difflib.get_close_matches(key, known, n=1, cutoff=0.8)
     return UsageError(f"{path}: {key!r} is not known here", hint=f"did you mean {near[0]}?" if near else otherwise)

@@ -13,18 +13,19 @@ __all__ = ["Cooldowns"]
 
 WORK_S = 0.004
 COOLDOWN_S = 0.001
+"""After each WORK_S of work, the loop is idle for this long, in which a waiting thread can take the GIL."""
 
 
 class Cooldowns:
     """Makes long work pause at intervals. The work calls `take` between its steps."""
 
-    _cooled_down_s: float | None = None
+    _working_since_s: float | None = None
 
     async def take(self) -> None:
         """Sleep if WORK_S have passed since the last sleep, or since the first call. Otherwise do not yield."""
         clock = asyncio.get_running_loop().time
-        if self._cooled_down_s is None:
-            self._cooled_down_s = clock()
-        elif clock() - self._cooled_down_s >= WORK_S:
+        if self._working_since_s is None:
+            self._working_since_s = clock()
+        elif clock() - self._working_since_s >= WORK_S:
             await asyncio.sleep(COOLDOWN_S)  # This waits for no event. It only leaves the loop idle.
-            self._cooled_down_s = clock()
+            self._working_since_s = clock()

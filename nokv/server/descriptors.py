@@ -29,7 +29,9 @@ def room_for_connections(wanted: int) -> int:
         except (ValueError, OSError):
             continue
         files = limit
-    allowed = min(wanted, max(files - max(OWN_FILES, files // 8), files // 2))
+    # The server keeps an eighth for itself, or OWN_FILES if that is more, but never more than half.
+    reserved = max(OWN_FILES, files // 8)
+    allowed = min(wanted, max(files - reserved, files // 2))
     if allowed < wanted:
         logger.warning("the limit of %d open files (ulimit -n) allows only %d clients", files, allowed)
     return allowed

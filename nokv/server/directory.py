@@ -25,7 +25,7 @@ def private_directory(path: str | os.PathLike[str] | None) -> Iterator[None]:
         return
     with contextlib.suppress(FileExistsError):
         make_private_directory(local_path(path))
-    mask = os.umask(0o077)
+    mask = os.umask(0o077)  # The mask can be read only by setting it.
     os.umask(mask | 0o007)
     try:
         yield

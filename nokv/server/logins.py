@@ -17,6 +17,8 @@ NAME_CHARS_MAX = 64
 
 
 class RefusedLogins:
+    """Logs the refused logins of one server, with at most LINES_PER_PERIOD_MAX lines in each PERIOD_S."""
+
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
         self._period_end_s = clock()

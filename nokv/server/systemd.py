@@ -20,6 +20,7 @@ def notify(*lines: str) -> None:
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
             sender.setblocking(False)
             message = "\n".join(" ".join(line.split()) for line in lines).encode(errors="replace")
+            # A leading @ stands for a zero byte, which names a socket in Linux's abstract namespace.
             sender.sendto(message, "\0" + path[1:] if path.startswith("@") else path)
     except OSError as error:
         logger.warning("NOTIFY_SOCKET %s cannot be reached: %s", path, error)
@@ -30,4 +31,4 @@ def watchdog_interval_s() -> float | None:
     micros, pid = os.environ.get("WATCHDOG_USEC", ""), os.environ.get("WATCHDOG_PID", "")
     if not (micros.isascii() and micros.isdigit() and int(micros)) or pid not in ("", str(os.getpid())):
         return None
-    return int(micros) / 3e6
+    return int(micros) / 3e6  # three times per timeout, in seconds

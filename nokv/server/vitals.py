@@ -20,6 +20,9 @@ __all__ = ["vitals"]
 
 _HELP = {name: text for name, (_, text) in SECTIONS["Every server"].items()}
 
+_Series = dict[tuple[str, ...], latencies.Histogram]
+"""Histograms by the values of their labels."""
+
 
 def vitals(options: DaemonOptions) -> Iterator[Metric]:
     """Yield the common metrics. Call this on the server's event loop."""
@@ -35,18 +38,7 @@ def vitals(options: DaemonOptions) -> Iterator[Metric]:
             disk = shutil.disk_usage(options.workdir)
             gauges |= {"nokv_disk_free_bytes": disk.free, "nokv_disk_size_bytes": disk.total}
     if options.identities:
-        ends: dict[str, int] = {}
-        for label, tls in {"own": options.tls, **options.other_tls}.items():
-            if tls is not None:
-                material, ca = tls.material(), "ca" if label == "own" else f"{label}-ca"
-                ends |= {label: material.expires_at_s, ca: material.ca_expires_at_s}
-        known = {which: end_s for which, end_s in ends.items() if end_s}
-        yield _labelled("nokv_tls_certificate_expiry_timestamp_seconds", "certificate", known)
-        name = "nokv_tls_client_certificate_expiry_timestamp_seconds"
-        clients = GaugeMetricFamily(name, _HELP[name], labels=["client", "host"])
-        for client, end_s in client_expiries().items():
-            clients.add_metric(client, end_s)
-        yield clients
+        yield from _certificate_expiries(options)
         starts = (tls.material().starts_at_s for tls in options.identities)
         gauges["nokv_tls_certificate_start_timestamp_seconds"] = max(starts)
         gauges["nokv_tls_reload_failed"] = any(tls.reload_error for tls in options.identities)
@@ -57,13 +49,29 @@ def vitals(options: DaemonOptions) -> Iterator[Metric]:
         ("nokv_calls_refused_total", limits.refused_calls),
     ):
         yield CounterMetricFamily(name, _HELP[name], count)
-    by_method: dict[tuple[str, ...], latencies.Histogram] = {
-        (path[1:],): found for path, found in latencies.REQUESTS.items()
-    }
+    by_method: _Series = {(path.removeprefix("/"),): histogram for path, histogram in latencies.REQUESTS.items()}
     yield _histogram("nokv_request_duration_seconds", by_method, "method")
     yield _histogram("nokv_fsync_duration_seconds", {(): latencies.FSYNCS})
     yield _histogram("nokv_commit_duration_seconds", {(): latencies.COMMITS})
     yield _histogram("nokv_peer_round_trip_seconds", {(): latencies.PEER_ROUND_TRIPS})
+
+
+def _certificate_expiries(options: DaemonOptions) -> Iterator[Metric]:
+    """Yield when the certificates of this process expire, and when those of its clients do."""
+    ends: dict[str, int] = {}
+    for label, tls in {"own": options.tls, **options.other_tls}.items():
+        if tls is not None:
+            material = tls.material()
+            ends[label] = material.expires_at_s
+            ends["ca" if label == "own" else f"{label}-ca"] = material.ca_expires_at_s
+    known = {label: end_s for label, end_s in ends.items() if end_s}
+    yield _labelled("nokv_tls_certificate_expiry_timestamp_seconds", "certificate", known)
+
+    name = "nokv_tls_client_certificate_expiry_timestamp_seconds"
+    clients = GaugeMetricFamily(name, _HELP[name], labels=["client", "host"])
+    for client, end_s in client_expiries().items():
+        clients.add_metric(client, end_s)
+    yield clients
 
 
 def _labelled(name: str, label: str, values: dict[str, int]) -> Metric:
@@ -73,9 +81,10 @@ def _labelled(name: str, label: str, values: dict[str, int]) -> Metric:
     return family
 
 
-def _histogram(name: str, series: dict[tuple[str, ...], latencies.Histogram], *labels: str) -> Metric:
+def _histogram(name: str, series: _Series, *labels: str) -> Metric:
     family = HistogramMetricFamily(name, _HELP[name], labels=labels)
     bounds = [*map(str, latencies.BOUNDS_S), "+Inf"]
-    for values, found in series.items():
-        family.add_metric(values, list(zip(bounds, itertools.accumulate(found.counts), strict=True)), found.sum_s)
+    for values, histogram in series.items():
+        buckets = list(zip(bounds, itertools.accumulate(histogram.counts), strict=True))
+        family.add_metric(values, buckets, histogram.sum_s)
     return family

@@ -137,7 +137,7 @@ class Channel:
         if self._dialling is not None:
             self._dialling.cancel()
             await asyncio.gather(self._dialling, return_exceptions=True)
-        conns = [*self._old, *([self._conn] if self._conn is not None else [])]
+        conns = [conn for conn in (*self._old, self._conn) if conn is not None]
         for conn in conns:
             for stream in list(conn.core.streams.values()):
                 stream.handler.on_failure(ErrorCode.CANCEL, "the channel was closed")
@@ -190,7 +190,7 @@ class Channel:
     async def wait_for_slot(self) -> Connection:
         """Wait for a connection that can take another call. Raises RpcError if connecting fails."""
         while (conn := await self._connected()) is not self.available():
-            if conn.alive:
+            if conn.alive:  # It is at the server's limit. A dead one is replaced in the next round instead.
                 waiter = asyncio.get_running_loop().create_future()
                 self._waiting.append(waiter)
                 try:
@@ -332,7 +332,7 @@ class _Call:
         self._resends = 0
         self._unprocessed = True  # the server has surely not executed the call
         self._cancelled_here = False
-        self._take: Callable[[Any], bool] | None = None
+        self._take: Callable[[Any], bool] | None = None  # see `take_directly`
         conn = channel.available()
         if conn is not None:
             self._begin(conn)
@@ -341,6 +341,7 @@ class _Call:
 
     # -- starting the call ---------------------------------------------------------------------------------------------
     async def _connect(self) -> None:
+        """Wait for a connection, after a pause if the call was rejected repeatedly, and begin the call on it."""
         try:
             if self._resends > 1:
                 await asyncio.sleep(RESEND_PAUSE_S * 2 ** (self._resends - 2))
@@ -601,6 +602,7 @@ class _Call:
             self._drained.set_result(None)
 
     def on_failure(self, code: int, why: str) -> None:
+        """End the call after a reset or a lost connection, or resend it if the server has surely not executed it."""
         if self._status is not None:  # A server may reset a call that it has already answered.
             self.on_end()
             return

@@ -53,10 +53,11 @@ def encode_headers(headers: Headers) -> bytes:
     """Encode headers as HPACK literals without indexing. Raises UnicodeEncodeError if one is not ASCII."""
     out = bytearray()
     for pair in headers:
-        out.append(0)
+        out.append(0)  # a literal with a new name (RFC 7541, 6.2.2)
         for text in pair:
             raw = text.encode("ascii")
             size = len(raw)
+            # A length has seven bits. If all are set, the remainder follows in base 128 (RFC 7541, 5.1).
             if size < 127:
                 out.append(size)
             else:

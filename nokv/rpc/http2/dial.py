@@ -57,6 +57,7 @@ async def dial(
 
 
 def _discard(attempt: asyncio.Task[Connection]) -> None:
+    """Close the connection of an attempt that has succeeded although it is no longer needed."""
     if not attempt.cancelled() and attempt.exception() is None:
         attempt.result().abort()
 
@@ -89,7 +90,9 @@ async def _attempt(
     message_bytes_max: int,
     on_lost: Callable[[Connection], None],
 ) -> Connection:
-    loop, decided = asyncio.get_running_loop(), asyncio.Event()
+    """Connect to one numeric address of the host `name`, and wait for the server's SETTINGS."""
+    loop = asyncio.get_running_loop()
+    decided = asyncio.Event()  # SETTINGS or GOAWAY has arrived, or the connection was lost
 
     def lost(conn: Connection) -> None:
         decided.set()

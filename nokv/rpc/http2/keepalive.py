@@ -18,7 +18,9 @@ CHECK_S = 1.0
 """The interval between checks of a connection that is waiting for its peer."""
 UNACKNOWLEDGED_MS_MAX = 5_000
 SILENT_S_MAX = 60
+"""The kernel begins to probe a connection that has been idle for this long."""
 REPEATS_MIN = 3
+"""Minimum number of retransmissions or probes before a machine counts as unreachable."""
 ANSWER_MS = 500
 """The time allowed for the latest retransmission to be acknowledged."""
 _TCP_INFO = struct.Struct("=2xBB20xI16xI8xI")
@@ -31,8 +33,8 @@ def watch(connection: Any) -> None:
     for option, value in (
         ("TCP_KEEPIDLE", SILENT_S_MAX),
         ("TCP_KEEPALIVE", SILENT_S_MAX),  # macOS's name for it
-        ("TCP_KEEPINTVL", 5),
-        ("TCP_KEEPCNT", 3),
+        ("TCP_KEEPINTVL", 5),  # the seconds between two probes
+        ("TCP_KEEPCNT", 3),  # the number of unanswered probes that ends the connection
     ):
         if hasattr(socket, option):
             connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)
@@ -50,7 +52,8 @@ def is_unreachable(connection: Any) -> bool:
 
 def has_unacknowledged_data(connection: Any) -> bool:
     """Return True while the kernel waits for the other machine to acknowledge data or a probe."""
-    return any(_tcp_info(connection)[:3])
+    retransmits, probes, unacknowledged, _, _ = _tcp_info(connection)
+    return bool(retransmits or probes or unacknowledged)
 
 
 def _tcp_info(connection: Any) -> tuple[int, ...]:
