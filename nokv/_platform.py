@@ -22,6 +22,7 @@ def path_of_descriptor(descriptor: int) -> str:
     if sys.platform == "darwin":
         import fcntl
 
+        # The call fills a buffer of MAXPATHLEN bytes with a C string.
         return os.fsdecode(fcntl.fcntl(descriptor, fcntl.F_GETPATH, bytes(1024)).partition(b"\0")[0])
     return os.readlink(f"/proc/self/fd/{descriptor}")
 
@@ -32,6 +33,6 @@ def resident_bytes() -> int:
         return 0
     try:
         with open("/proc/self/statm", "rb") as statm:
-            return int(statm.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+            return int(statm.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")  # The second field counts those pages.
     except OSError:  # A sandbox may hide /proc.
         return 0

@@ -25,9 +25,9 @@ def package_folder(folder: str) -> str:
         return folder
     source = os.path.realpath(os.path.dirname(folder))
     spec = PathFinder.find_spec("nokv", [entry for entry in sys.path if os.path.realpath(entry or ".") != source])
-    for found in (spec.submodule_search_locations or ()) if spec is not None else ():
-        if _is_built(found):
-            return found
+    for installed in (spec.submodule_search_locations or ()) if spec is not None else ():
+        if _is_built(installed):
+            return installed
     raise ImportError(
         f"{folder} is NoKV's source, and its extensions are not built for this Python: "
         f"run `pip install .` or `make build` in {source}"

@@ -78,6 +78,7 @@ class Hint(str):
         loses_data: bool = False,
     ) -> Self:
         assert condition or not loses_data
+        # The command is split before it is filled in, so an argument with a space stays one word.
         unused = iter(arguments)
         words = tuple(word.format(*(next(unused) for _ in range(word.count("{}")))) for word in command.split())
         line = shlex.join(["nokv", *words, *_options(needs, target)])
@@ -130,6 +131,7 @@ def aimed(hints: Iterable[Hint], target: Target) -> list[Hint]:
 
 
 def _options(needs: Needs, target: Target) -> list[str]:
+    """Return the options and their values with which a command is told `target`."""
     is_implied = target.implies_tls_dir and needs is Needs.CLUSTER
     values = {"--db": target.db, "--tls-dir": "" if is_implied else target.tls_dir}
     return [word for option in needs.value.split() if values[option] for word in (option, values[option])]

@@ -11,8 +11,10 @@ def compose(physical: int, logical: int = 0) -> int:
 
 
 def physical_ms(timestamp: int) -> int:
+    """Return the Unix time in milliseconds that a timestamp contains."""
     return timestamp >> LOGICAL_BITS
 
 
 def logical(timestamp: int) -> int:
+    """Return the counter that orders the timestamps of one millisecond."""
     return timestamp & ((1 << LOGICAL_BITS) - 1)

@@ -4,6 +4,7 @@ __all__ = ["varint"]
 
 
 def varint(value: int) -> bytes:
+    """Encode `value` as protobuf does: the high bit of a byte says that another byte follows."""
     if value < 0 or value >> 64:
         raise ValueError(f"{value} does not fit 64 bits")
     out = bytearray()

@@ -47,11 +47,13 @@ class Opening:
 
     async def _open(self) -> AsyncDB:
         host = Host(self._threads)
+        # A cancellation cannot stop the thread. So whichever comes second, the end of the open or the cancellation,
+        # closes the directory.
         mutex = threading.Lock()
         opened: list[DB] = []
         abandoned = False
 
-        def make() -> DB:
+        def open_on_thread() -> DB:
             db = open_db(self._path, **self._options)
             with mutex:
                 opened.append(db)
@@ -59,9 +61,9 @@ class Opening:
                     db.close()
             return db
 
-        made = host.submit(make)
+        future = host.submit(open_on_thread)
         try:
-            db = await outcome(made)
+            db = await outcome(future)
         except asyncio.CancelledError:
             with mutex:
                 abandoned = True

@@ -66,6 +66,7 @@ class Host:
         return await asyncio.wrap_future(self.submit(function, *args, **kwargs))
 
     async def close(self, last: Callable[[], None]) -> None:
+        """Wait for the calls that have begun, and then call `last` on a thread. A second call waits for the first."""
         if self.closing is None:
             closer = ThreadPoolExecutor(1, "nokv-aio-close")
 
@@ -86,14 +87,15 @@ def threaded(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[A
     It calls the method of that name of the handle `_target`, on a thread of `_host`."""
 
     async def call(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        found: T = await self._host.call(getattr(self._target, method.__name__), *args, **kwargs)
-        return found
+        result: T = await self._host.call(getattr(self._target, method.__name__), *args, **kwargs)
+        return result
 
     signature = inspect.signature(method)
-    own, *others = signature.parameters.values()
-    if not any(each.kind is each.POSITIONAL_ONLY for each in others):  # compiled methods show `self, /`
-        signature = signature.replace(parameters=[own.replace(kind=own.POSITIONAL_OR_KEYWORD), *others])
-    call.__name__, call.__doc__, vars(call)["__signature__"] = method.__name__, method.__doc__, signature
+    receiver, *others = signature.parameters.values()
+    if not any(other.kind is other.POSITIONAL_ONLY for other in others):  # compiled methods show `self, /`
+        signature = signature.replace(parameters=[receiver.replace(kind=receiver.POSITIONAL_OR_KEYWORD), *others])
+    call.__name__, call.__doc__ = method.__name__, method.__doc__
+    vars(call)["__signature__"] = signature
     return cast("Callable[Concatenate[Any, P], CoroutineType[Any, Any, T]]", call)
 
 

@@ -78,6 +78,7 @@ class AsyncWatcher:
 
 
 def _wake(waits: dict[asyncio.Event, asyncio.AbstractEventLoop]) -> None:
+    """Wake the waiting tasks. Any thread may call this."""
     for event, loop in waits.copy().items():
         with contextlib.suppress(RuntimeError):  # The loop was closed while the task waited.
             loop.call_soon_threadsafe(event.set)

@@ -55,4 +55,5 @@ def __getattr__(name: str) -> Any:
         raise AttributeError(f"module 'nokv.api' has no attribute {name!r}")
     from nokv.api import changes, protocols, stats
 
-    return getattr({"Change": changes, "TypedChange": changes, "Stats": stats}.get(name, protocols), name)
+    module = {"Change": changes, "TypedChange": changes, "Stats": stats}.get(name, protocols)
+    return getattr(module, name)

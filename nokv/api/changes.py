@@ -16,8 +16,9 @@ V = TypeVar("V")
 
 @dataclass(slots=True)
 class Change:
-    """A put, a delete (`value` is None), or a range delete, which removes `key` <= k < `end`. An `end` of None means
-    that there is no upper bound."""
+    """A put, a delete (`value` is None), or a range delete, which removes `key` <= k < `end`.
+
+    An `end` of None means that there is no upper bound."""
 
     kind: str  # "put", "delete" or "delete_range"
     key: bytes
@@ -75,14 +76,14 @@ class _Decoding(Generic[K, V]):
 
     def _decoded(self, change: Change) -> TypedChange[K, V]:
         view = self._view
-        if change.kind == "delete_range":
-            key, end = self._bound_of(change.key), None if change.end is None else self._bound_of(change.end)
-        else:
-            key, end = view._key_of(change.key), None
+        is_range = change.kind == "delete_range"
+        key = self._bound_of(change.key) if is_range else view._key_of(change.key)
+        end = self._bound_of(change.end) if is_range and change.end is not None else None
         value = None if change.value is None else view._value_at(change.key, change.value)
         return TypedChange(change.kind, key, value, change.sequence, end, change, view.key_bytes)
 
     def _bound_of(self, data: bytes) -> Any:
+        """Decode a bound of a range delete if it is exactly the encoding of a key, and otherwise return its bytes."""
         try:
             key = self._view._key_of(data)
             return key if self._view.key_bytes(key) == data else data

@@ -49,6 +49,7 @@ class Declared:
         """Return the fields that must be preserved if this part is a record of the class `kind`."""
         if kind not in self._fields:
             encoded = (*self._encoded, *(getattr(kind, "model_config", {}).get("json_encoders") or ()))
+            # A field whose type is a TypeVar takes the arguments of the generic class, such as the int of Box[int].
             self._fields[kind] = {
                 name: Declared(self._arguments() if isinstance(hints[0], typing.TypeVar) else hints, encoded)
                 for name, hints in _field_hints(kind).items()
@@ -67,7 +68,7 @@ def _unwrapped(annotation: Any) -> Iterator[Any]:
             yield from _unwrapped(argument)
     elif isinstance(annotation, typing.NewType):
         yield from _unwrapped(annotation.__supertype__)
-    elif hasattr(annotation, "__value__"):
+    elif hasattr(annotation, "__value__"):  # the alias of a `type` statement
         yield from _unwrapped(annotation.__value__)
     else:
         yield annotation
@@ -82,7 +83,7 @@ def _annotations(kind: type) -> dict[str, Any]:
 
 def _field_hints(kind: Any) -> dict[str, list[Any]]:
     """Return the type and the metadata of each field, except those that the class excludes or does not compare."""
-    if hasattr(kind, "model_fields"):
+    if hasattr(kind, "model_fields"):  # pydantic
         fields = kind.model_fields.items()
         hints = {name: [field.annotation, *field.metadata] for name, field in fields if not field.exclude}
         return hints | {"model_extra": [Any]}
@@ -90,7 +91,7 @@ def _field_hints(kind: Any) -> dict[str, list[Any]]:
         names = [field.name for field in dataclasses.fields(kind) if field.compare]
     elif hasattr(kind, "__attrs_attrs__"):
         names = [field.name for field in kind.__attrs_attrs__ if field.eq]
-    else:
+    else:  # msgspec
         names = kind.__struct_fields__
     annotations = _annotations(kind)
     return {name: [annotations.get(name, Any)] for name in names}
@@ -105,6 +106,7 @@ def _is_serializer(hint: Any) -> bool:
 
 
 def _has_serializer_method(kind: type, field: str) -> bool:
+    """Return True if a pydantic model serializes this field, or itself as a whole, with a method of its own."""
     decorators = getattr(kind, "__pydantic_decorators__", None)
     if decorators is None:
         return False

@@ -46,6 +46,7 @@ def addition(by: Any) -> Addition:
 
 
 def _is_number(item: Any) -> bool:
+    """Return True for a finite real number that is not a bool."""
     if type(item) is int:
         return True
     from numbers import Number
@@ -73,12 +74,12 @@ def _to_decimal(number: object) -> bytes:
 def python_scalar(item: Any) -> Any:
     """Return the object of a standard type that is equal to a scalar of numpy. Anything else is returned as it is."""
     numpy = sys.modules.get("numpy")
-    if numpy is None or not isinstance(item, numpy.generic) or item.dtype.kind == "V":
+    if numpy is None or not isinstance(item, numpy.generic) or item.dtype.kind == "V":  # "V" is a record
         return item
     if item.dtype.char in "gG":  # `item()` of a long double is a long double
         shorter = float(item) if item.dtype.char == "g" else complex(item)
         return shorter if shorter == item else item
-    if item.dtype.kind not in "mM":
+    if item.dtype.kind not in "mM":  # neither a timedelta64 nor a datetime64
         return item.item()
     for time in (item, item.astype(f"{item.dtype.kind}8[us]")):  # `item()` of nanoseconds is an int
         if time == item and not isinstance(time.item(), int):
@@ -117,8 +118,10 @@ def converted(value: Any, convert: Callable[[Any], Any]) -> Any:
     from copy import copy
 
     record = copy(value)  # Unlike `replace`, this runs no `__post_init__` again.
+    # Both functions also work on a frozen record.
     assign = sys.modules["msgspec"].structs.force_setattr if hasattr(kind, "__struct_fields__") else object.__setattr__
     for name in names:
-        if (plain := converted(item := getattr(value, name, None), convert)) is not item:
-            assign(record, name, plain)
+        item = getattr(value, name, None)
+        if (replacement := converted(item, convert)) is not item:
+            assign(record, name, replacement)
     return record

@@ -1,6 +1,6 @@
 """The arguments `ttl` and `ttl_ms`, and the warning for a `ttl` that is a bare number.
 
-Such a number means milliseconds. A programmer who means seconds loses data, and no error tells of it.
+Such a number means milliseconds. A programmer who means seconds loses data, and gets no error.
 """
 
 import sys
@@ -35,7 +35,7 @@ def milliseconds(ttl: Ttl, ttl_ms: int | None) -> int | None:
 
 
 def _warn(ttl: int) -> None:
-    """Warn at the innermost frame of the program. For a call that is a task of its own, that runs the event loop.
+    """Warn at the innermost frame of the program. If the call is a task of its own, that frame runs the event loop.
 
     By default, Python shows a DeprecationWarning only for `__main__`. The warning therefore counts as one of that
     module, unless a filter names the module that made the call. Filters by category or text apply as usual."""

@@ -231,9 +231,10 @@ class _Items(ItemsView[K, V]):
         if not isinstance(item, tuple) or len(item) != 2:
             return False
         view = self._mapping
-        stored = view._key_if_possible(item[0])
+        key, value = item
+        stored = view._key_if_possible(key)
         data = None if stored is None else view.raw.get(stored)
-        return stored is not None and data is not None and bool(view._value_at(stored, data) == item[1])
+        return stored is not None and data is not None and bool(view._value_at(stored, data) == value)
 
 
 class _Values(ValuesView[V]):

@@ -8,6 +8,9 @@ from nokv.errors import UsageError
 
 __all__ = ["byte_count", "seconds"]
 
+NUMBER_CHARS_MAX = 20
+"""This is enough for any size of 64 bits, and keeps the float finite."""
+
 _FACTORS = {"": 1, "b": 1}
 for _power, _letter in enumerate("kmgt", 1):
     _FACTORS |= {f"{_letter}b": 1000**_power, f"{_letter}ib": 1024**_power}
@@ -17,12 +20,13 @@ def byte_count(size: Any, name: str) -> Any:
     """Return the number of bytes that a text such as "1.5 GB" stands for. Any other object is returned unchecked."""
     if not isinstance(size, str):
         return size
-    number = size.strip().lower().rstrip("bikmgt")
-    factor = _FACTORS.get(size.strip().lower().removeprefix(number))
-    if factor is None or not number.rstrip().replace(".", "", 1).isdecimal() or len(number) > 20:
-        raise UsageError(
-            f"{name}={size!r} is not a size", hint='give a number of bytes, or text such as "1GB" or "64MiB"'
-        )
+    text = size.strip().lower()
+    number = text.rstrip("bikmgt")  # the letters of the units
+    factor = _FACTORS.get(text.removeprefix(number))
+    is_decimal = number.rstrip().replace(".", "", 1).isdecimal()
+    if factor is None or not is_decimal or len(number) > NUMBER_CHARS_MAX:
+        hint = 'give a number of bytes, or text such as "1GB" or "64MiB"'
+        raise UsageError(f"{name}={size!r} is not a size", hint=hint)
     return round(float(number) * factor)
 
 

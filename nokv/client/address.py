@@ -57,13 +57,14 @@ def locate(address: AddressLike, *, names_are_paths: bool = False) -> Address | 
 def _path_in(text: str, names_are_paths: bool) -> str | None:
     """Return the path that `text` stands for, or None if it should be read as the address of servers."""
     if (path := directory_of(text)) is not None:
+        # With `names_are_paths`, a folder whose name really begins with "file:" is meant if it exists.
         return local_path(text if names_are_paths and os.path.isdir(text) else path)
-    if ":" in text and re.fullmatch(r"[a-z]+://.+|[^/]+:\d+", text):
+    if ":" in text and re.fullmatch(r"[a-z]+://.+|[^/]+:\d+", text):  # a URL, or HOST:PORT
         return None
     if names_are_paths or text.startswith(("/", "./", "../", "~/")) or os.path.isdir(expand_home(text)):
         return local_path(text)
     if ":" in text or "," in text or not text.strip():
-        return None
+        return None  # It was probably meant as a list of servers, so `parse_address` should report what is wrong.
     if "/" in text:
         return local_path(text)
     raise UsageError(
@@ -74,9 +75,12 @@ def _path_in(text: str, names_are_paths: bool) -> str | None:
 
 def directory_of(address: str | Sequence[str]) -> str | None:
     """Return the path in "file:PATH" or "file://PATH", or None for any other address, such as a host named file."""
-    if not isinstance(address, str) or not address.startswith("file:") or address[5:].split(",")[0].isdigit():
+    if not isinstance(address, str) or not address.startswith("file:"):
         return None
-    if not (path := address[5:].removeprefix("//")):
+    after_scheme = address.removeprefix("file:")
+    if after_scheme.split(",")[0].isdigit():  # the port of a host
+        return None
+    if not (path := after_scheme.removeprefix("//")):
         raise UsageError(f"{address!r} names no directory", hint="file:data, or file:///var/lib/data")
     return path
 
@@ -86,16 +90,17 @@ def parse_address(addresses: str | Sequence[str]) -> Address:
     from nokv.client.arguments import coordinator_addresses
 
     text = (addresses if isinstance(addresses, str) else ",".join(addresses)).strip()
-    scheme, named, rest = text.partition("://")
-    if not named:
+    scheme, separator, servers = text.partition("://")
+    if not separator:
         return Address("nokv", coordinator_addresses(text))
     if scheme not in SCHEMES:
         raise UsageError(f"{scheme[:40]}:// is not a kind of server", hint=", ".join(f"{s}://" for s in SCHEMES))
-    first, *others = rest.split(f",{scheme}://")
-    hosts = [host.strip().rstrip("/") for part in (first, *others) for host in part.rpartition("@")[2].split(",")]
+    # Each part is [LOGIN@]HOST,HOST. Only the login of the first one counts.
+    parts = [part.rpartition("@") for part in servers.split(f",{scheme}://")]
+    hosts = [host.strip().rstrip("/") for _, _, listed in parts for host in listed.split(",")]
     if any("/" in host for host in hosts):
         raise UsageError("an address has one scheme and no path", hint=f"{scheme}://HOST:PORT,HOST:PORT")
-    login = first.rpartition("@")[0]
+    login, _, _ = parts[0]
     if login and not scheme.startswith("etcd"):
         raise UsageError(f"{scheme}:// takes no user name")
     return Address(scheme, coordinator_addresses(hosts), login)

@@ -54,6 +54,7 @@ if TYPE_CHECKING:
 __all__ = ["AsyncClient", "AsyncClusterClient", "AsyncClusterFamily", "AsyncWrites"]
 
 ATTEMPTS_MAX = 1000
+"""The default limit on the attempts of `run`, and of the methods that use a transaction."""
 KIND_DELETE, KIND_PUT, KIND_EXPIRING_PUT, KIND_RANGE_DELETE = range(4)  # docs/internals/formats/wal.md
 EXPIRY_BYTES = 8  # before the value of an expiring put, in a batch
 
@@ -92,9 +93,8 @@ class AsyncWrites(AsyncReads):
     ) -> Any:
         """Return the value of `key`, or `default` if it is missing."""
         follower = self.reads_from_follower if read is None else from_follower(read)
-        value = await self.backend.get(
-            self._space.wrap(key if type(key) is bytes else as_bytes(key)), timeout_s, follower
-        )
+        raw = self._space.wrap(key if type(key) is bytes else as_bytes(key))
+        value = await self.backend.get(raw, timeout_s, follower)
         return default if value is None else value
 
     async def get_versioned(self, key: Buffer, *, timeout_s: Timeout = None) -> tuple[bytes | None, int]:
@@ -311,6 +311,7 @@ class AsyncWrites(AsyncReads):
             from nokv.client.counters import Counters
 
             backend.counters = Counters()
+        # Increments share a transaction only if they have the same key and the same timeout.
         return await backend.counters.increment(
             (space.wrap(key), backend.deadlines.timeout(timeout_s)),
             lambda txn: txn.increment(key, added, ttl_ms=ttl_ms, family=space),
@@ -318,13 +319,7 @@ class AsyncWrites(AsyncReads):
         )
 
     async def touch(
-        self,
-        key: Buffer,
-        *,
-        ttl: Ttl = None,
-        ttl_ms: int | None = None,
-        sync: object = None,
-        timeout_s: Timeout = None,
+        self, key: Buffer, *, ttl: Ttl = None, ttl_ms: int | None = None, sync: object = None, timeout_s: Timeout = None
     ) -> bool:
         """Give `key` a new time to live, or none if neither is given. Return False if it is missing."""
         key, ttl_ms = copied(key), milliseconds(ttl, ttl_ms)
@@ -349,9 +344,8 @@ class AsyncWrites(AsyncReads):
 
         self.backend.deadlines.check_open()
         after = check_sequence(after)
-        return AsyncClusterWatcher(
-            ChangeFeed(self.backend, family_of(self.backend, family), as_bytes(prefix, "prefix"), after)
-        )
+        feed = ChangeFeed(self.backend, family_of(self.backend, family), as_bytes(prefix, "prefix"), after)
+        return AsyncClusterWatcher(feed)
 
     async def _atomically(
         self, step: Callable[[AsyncClusterTransaction, Keyspace], Awaitable[_T]], timeout_s: Timeout = None

@@ -25,6 +25,7 @@ __all__ = [
 
 STEP_VALUE_MAX = 8 << 20
 SMALL_KEYS_MAX, SMALL_BYTES_MAX = 64, 32 << 10
+"""The limits of `is_small`."""
 ReadFrom = Literal["leader", "follower"]
 Versions = Literal["counted", "unique"]
 Write = tuple[bytes, bytes | None]  # a value of None deletes the key
@@ -70,7 +71,8 @@ def are_unique(versions: Versions) -> bool:
 def key_range(start: bytes | None, end: bytes | None, prefix: bytes | None) -> tuple[bytes, bytes]:
     """Return the bounds of a scan as a `Backend` takes them, where an empty upper bound means that there is none."""
     first, last = scan_range(start, end, prefix)
-    return (first + b"\0",) * 2 if is_empty(first, last) else (first, last or b"")
+    # The bounds of an empty range must not be empty themselves, which would mean all keys.
+    return (first + b"\0", first + b"\0") if is_empty(first, last) else (first, last or b"")
 
 
 def coordinator_addresses(coordinators: str | Sequence[str]) -> tuple[str, ...]:

@@ -34,34 +34,35 @@ def read_description(folder: str) -> dict[str, Any]:
         data = file.read()
     try:
         description: dict[str, Any] = json.loads(decode_text(data, path))
-        found = description["format"]
+        its_format = description["format"]
     except NoKVError:
         raise
     except (ValueError, KeyError, TypeError) as error:
         raise UsageError(f"{path} is not a cluster description: {error}") from None
-    if found != FORMAT:
-        raise UsageError(f"{path}: format {found} is not {FORMAT}", hint="use the matching nokv")
+    if its_format != FORMAT:
+        raise UsageError(f"{path}: format {its_format} is not {FORMAT}", hint="use the matching nokv")
     return description
 
 
 def coordinators_in(description: dict[str, Any], folder: str) -> tuple[str, ...]:
     """Return the addresses of the coordinators that `folder` describes. Raise UsageError if it has none."""
     try:
-        if "outside" in description:
-            found = tuple(map(str, description["outside"]["coordinators"]))
+        if "outside" in description:  # a cluster on other machines
+            addresses = tuple(map(str, description["outside"]["coordinators"]))
         else:
-            found = tuple(str(each["address"]) for each in description["processes"] if each["role"] == "coordinator")
+            processes = description["processes"]
+            addresses = tuple(str(process["address"]) for process in processes if process["role"] == "coordinator")
     except (KeyError, TypeError) as error:
         raise UsageError(f"{os.path.join(folder, DESCRIPTION)} is not a cluster description: {error}") from None
-    if not found:
+    if not addresses:
         raise UsageError(f"the cluster in {folder} has no coordinator", hint="for etcd, connect to etcd://HOST:PORT")
-    return found
+    return addresses
 
 
 def client_tls_dir(description: dict[str, Any], folder: str) -> str | None:
     """Return the folder of the clients' certificate, or None without TLS. A relative path starts at `folder`."""
     if "outside" in description:
-        own = description["outside"].get("tls_dir")
-        return os.path.normpath(os.path.join(folder, str(own))) if own else None
+        tls_dir = description["outside"].get("tls_dir")
+        return os.path.normpath(os.path.join(folder, str(tls_dir))) if tls_dir else None
     authority = description.get("tls_dir")
     return os.path.join(str(authority), CLIENT) if authority else None

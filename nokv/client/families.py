@@ -53,7 +53,8 @@ async def _change(backend: Backend, edit: Callable[[Catalog], Keyspace | None], 
     """Commit an edit of the catalog, and return the result. `edit` returns the family to drop with it, if any."""
 
     async def attempt() -> Catalog:
-        began_s, hold = backend.deadlines.now(), await backend.begin(deadline)
+        began_s = backend.deadlines.now()
+        hold = await backend.begin(deadline)
         catalog = await read_catalog(backend, hold.timestamp, deadline)
         known = set(catalog.ids)
         dropped = edit(catalog)

@@ -91,9 +91,12 @@ def unwrap_conflict(backend: Backend, error: Conflict) -> None:
     """Replace the raw keys that `error` names by the keys of their family."""
     raw, end, space = error.first, error.end, backend.plain
     if space is PLAIN and in_area(raw):
+        # Only the family's id matters for unwrapping, and the raw key contains it.
         space = Keyspace("", int.from_bytes(raw[len(RESERVED) : PREFIX_BYTES], "big"))
     error.first = space.unwrap(raw)
-    error.end = None if end is None or end == space.bounds(b"", b"")[1] else space.unwrap(end)
+    _, family_end = space.bounds(b"", b"")
+    error.end = None if end is None or end == family_end else space.unwrap(end)
+    # The message shows the beginning of the key too.
     error.args = (error.args[0].replace(repr(raw[:64]), repr(error.first[:64])), *error.args[1:])
 
 

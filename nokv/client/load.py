@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 
 __all__ = ["ClientTimer", "ClusterLoad"]
 
+DELETED_AT_ONCE = 256
+
 
 class ClientTimer:
     """A `StreamTracer` that times the operations of `client`, which must not have made a call yet.
@@ -36,10 +38,11 @@ class ClientTimer:
     def reset(self) -> None:
         self.whole, self.away = Passed(), Passed()
 
-    def submitted(self, address: str, group: RegionCommands) -> None:
-        commands = group.commands
-        count = check_writes(commands, b"", b"") if group.write else len(unpack_reads(commands, b"", b"")[0])
-        self._sent[address, group.request_id] = count, now()
+    def submitted(self, address: str, request: RegionCommands) -> None:
+        """Note when a request leaves, and how many operations it has."""
+        commands = request.commands
+        count = check_writes(commands, b"", b"") if request.write else len(unpack_reads(commands, b"", b"")[0])
+        self._sent[address, request.request_id] = count, now()
 
     def received(self, address: str, replies: list[RegionReply]) -> None:
         arrived = now()
@@ -62,8 +65,8 @@ class ClusterLoad:
 
     async def clear(self) -> None:
         """Delete every key."""
-        for at in range(0, len(self._keys), 256):
-            await asyncio.gather(*(self._client.delete(key) for key in self._keys[at : at + 256]))
+        for start in range(0, len(self._keys), DELETED_AT_ONCE):
+            await asyncio.gather(*(self._client.delete(key) for key in self._keys[start : start + DELETED_AT_ONCE]))
 
     async def run(self, operation: str, callers: int, seconds: float, timer: ClientTimer | None = None) -> list[float]:
         """Run the load, and return the seconds that each operation took. Raise if one fails or reads a wrong value."""

@@ -24,6 +24,7 @@ class RangeRead:
         self._hash = blake2b()
 
     def add(self, key: bytes, value: bytes) -> None:
+        """Add a pair to the digest. The lengths keep different pairs from giving the same bytes."""
         self.count += 1
         self._hash.update(b"%d %d " % (len(key), len(value)) + key)
         self._hash.update(value)

@@ -192,12 +192,16 @@ class StoreStream:
         since = self._clock.now()
         began = since + self._clock.paused_s
         pending = self._waiting[self._last_id] = _Pending(future, began, since, deadline, silence_s, doubt_s, waits)
+
+        # Bring the shared timer forward if this request is due before it.
         due = began + (silence_s if silence_s < doubt_s else doubt_s)
         if deadline < self._timer_due or due < self._timer_due:
             if self._timer is not None:
                 self._timer.cancel()
             self._timer_due = min(deadline, due)
             self._timer = self._loop.call_at(self._timer_due, self._start_timers)
+
+        # Only a request that is alone is written at once. Others gather until the stream's task runs.
         if more or len(self._waiting) > 1 or not self._send_now(pending, request):
             self._queue.append(request)
             self._wake.set()
@@ -318,7 +322,7 @@ class StoreStream:
             await self._learn_unread(call)
         except TimeoutError:
             reason = f"no connection within {self._connect_timeout_s:g} s"
-        except ConnectionError as error:
+        except ConnectionError as error:  # A handshake of our own shows whether a certificate is the cause.
             untrusted = await in_own_thread(partial(refusal, self.address, self._tls, "failed to connect"))
             reason = f"{untrusted}; {untrusted.hint}" if untrusted is not None else str(error)
         except RpcError as error:
@@ -449,8 +453,7 @@ class StoreStream:
                 continue  # its caller has given up
             results = reply.results
             if reply.more or pending.parts is not None:
-                if pending.parts is None:
-                    pending.parts = []
+                pending.parts = pending.parts or []
                 pending.parts.append(results)
                 if reply.more:
                     continue
@@ -539,9 +542,8 @@ class StorePool:
         if stream.connected:
             self._connect_timeouts_s.pop(address, None)
         else:
-            self._connect_timeouts_s[address] = min(
-                self._connect_timeouts_s.get(address, CONNECT_TIMEOUT_S) * 2, TIMEOUT_S_MAX
-            )
+            timeout_s = self._connect_timeouts_s.get(address, CONNECT_TIMEOUT_S)
+            self._connect_timeouts_s[address] = min(2 * timeout_s, TIMEOUT_S_MAX)
         if stream.lost:
             self._channels.lost(address)
 

@@ -35,6 +35,7 @@ class WaitClock:
         self._is_sparse = False  # True from a start after more than an idle tick until the timer fires or stops
 
     def now(self) -> float:
+        """Return the time of the loop less all pauses so far, and keep the timer running."""
         self._was_read = True
         now_s = self._loop_time()
         if now_s > self._runs_until_s:
@@ -55,10 +56,12 @@ class WaitClock:
         is_sparse = self._timer is None and now_s - self._stopped_s > TICK_S
         self._stop(now_s)
         self._is_sparse = is_sparse
-        self._timer, self._runs_until_s = loop.call_at(now_s + TICK_S, self._tick), now_s + 2 * TICK_S
+        self._timer = loop.call_at(now_s + TICK_S, self._tick)
+        self._runs_until_s = now_s + 2 * TICK_S
         return now_s
 
     def _stop(self, now_s: float) -> None:
+        """Cancel the timer. If it is overdue, the program has blocked the loop, and that time counts as a pause."""
         if self._timer is not None:
             self._timer.cancel()
             self.paused_s += max(now_s - self._runs_until_s, 0)

@@ -34,7 +34,7 @@ def unanswered(reason: str) -> Indeterminate:
 
 
 class Doubt:
-    """Applies that rule to a write whose deciding step is repeated until it is answered.
+    """Tracks whether a write may have happened, while its deciding step is repeated until it is answered.
 
     While an attempt is unanswered, an error that leaves the `with` block becomes Indeterminate. Only a Conflict
     proves that the earlier attempt has failed too."""
@@ -54,7 +54,7 @@ class Round:
     """Runs the requests of one attempt concurrently. After a permanent failure no further request begins."""
 
     def __init__(self) -> None:
-        self.again: list[int] = []
+        self.again: list[int] = []  # the positions of the items that need another attempt
         self.causes: list[Again] = []
         self.failures: list[NoKVError] = []
         self._limiter = asyncio.Semaphore(GROUPS_UNDER_WAY_MAX)
@@ -87,7 +87,8 @@ class Overtaking:
         from nokv.mvcc.locks import decode_lock  # most programs never meet a lock
 
         assert isinstance(error.lock, tuple)
-        key, start_ts = error.lock[0], decode_lock(error.lock[1]).start_ts
+        key, record = error.lock
+        start_ts = decode_lock(record).start_ts
         return self._first.setdefault(key, start_ts) != start_ts
 
 

@@ -51,6 +51,7 @@ class Deadlines:
         self.timeout(None)  # raises unless the default is positive
 
     def now(self) -> float:
+        """Return the time of the event loop. The threads of blocking callers may call this too."""
         if self._is_monotonic or self.loop_thread:
             return time.monotonic()
         clock = asyncio.get_running_loop().time  # Finding the loop costs a system call in Python 3.11.
@@ -101,13 +102,13 @@ class Deadlines:
         if earlier is not None and isinstance(cause, Unavailable) and self.now() >= deadline - TIMER_SLACK_S:
             raise earlier if isinstance(earlier, KeyLocked) else self.too_late(cause, earlier) from cause
         pause_s = 0.0 if at_once else backoff.next_s()
-        latest = deadline - min(pause_s, RETRY_S_MIN)
+        latest = deadline - min(pause_s, RETRY_S_MIN)  # the last time at which the next attempt may begin
         if self.now() + pause_s < latest:
             await self.on_loop()
             await asyncio.sleep(pause_s)
             if self.now() < latest:  # a busy event loop may wake the caller late
                 return
-        if isinstance(cause, KeyLocked):
+        if isinstance(cause, KeyLocked):  # The lock tells the caller more than a timeout would.
             raise cause
         raise self.too_late(cause) from cause
 

@@ -32,7 +32,7 @@ class FollowerReads:
     def __init__(self, pool: StorePool, randrange: Callable[[int], int]) -> None:
         self._pool = pool
         self._randrange = randrange
-        self._left_out: dict[tuple[int, int], tuple[float, float]] = {}  # (region, store) -> (until, for how long)
+        self._cooldowns: dict[tuple[int, int], tuple[float, float]] = {}  # (region, store) -> (until, for how long)
         self._fixed: dict[int, int] = {}  # region -> the newest timestamp that its leader has served
 
     def fixed(self, region_id: int, timestamp: int) -> None:
@@ -50,7 +50,7 @@ class FollowerReads:
         for peer in region.peers:
             address = route.addresses.get(peer.store_id)
             if peer.role is PeerRole.VOTER and peer.store_id != route.leader.store_id and address:
-                until, _ = self._left_out.get((region.region_id, peer.store_id), (0.0, 0.0))
+                until, _ = self._cooldowns.get((region.region_id, peer.store_id), (0.0, 0.0))
                 if until <= now:
                     candidates.append((peer.store_id, address))
         return candidates[self._randrange(len(candidates))] if candidates else None
@@ -66,7 +66,7 @@ class FollowerReads:
         request.answer_bytes_max, request.follower = answer_bytes, True
         request.read_ts, request.ts_reached = read_ts, read_ts != 0  # the leader has already served this timestamp
         stream = self._pool.stream(address)
-        place = region.region_id, store_id
+        replica_id = region.region_id, store_id
         try:
             # Half of the time is left for the leader.
             reply, results = await stream.submit(request, deadline=deadline, silence_s=min(SILENCE_S, left / 2))
@@ -74,17 +74,18 @@ class FollowerReads:
             stream.forget(request.request_id)
             raise
         except (Busy, Silent, StreamBroken):
-            self._leave_out(place)
+            self._start_cooldown(replica_id)
             return None
         if reply.error and error_of(reply):
-            self._leave_out(place)
+            self._start_cooldown(replica_id)
             return None
-        self._left_out.pop(place, None)
+        self._cooldowns.pop(replica_id, None)
         return reply, results
 
-    def _leave_out(self, place: tuple[int, int]) -> None:
+    def _start_cooldown(self, replica_id: tuple[int, int]) -> None:
+        """Avoid the follower of a (region, store) for LEFT_OUT_S, or for twice as long as the last time."""
         now = asyncio.get_running_loop().time()
-        until, pause_s = self._left_out.get(place, (0.0, LEFT_OUT_S / 2))
+        until, pause_s = self._cooldowns.get(replica_id, (0.0, LEFT_OUT_S / 2))
         if until <= now:  # otherwise this failure belongs to a request from before the pause
             pause_s = min(2 * pause_s, LEFT_OUT_MAX_S)
-            self._left_out[place] = (now + pause_s, pause_s)
+            self._cooldowns[replica_id] = (now + pause_s, pause_s)

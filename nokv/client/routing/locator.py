@@ -58,7 +58,7 @@ class Locator:
             except Unavailable as error:
                 self._cache.restore()  # The stores serve without a coordinator, and refuse an outdated route.
                 if isinstance(error, DeadlineExceeded) and backoff.cause is None:
-                    raise
+                    raise  # No earlier attempt has a cause that would say more.
                 cause = error
             await self._deadlines.pause(backoff, deadline, cause)
 

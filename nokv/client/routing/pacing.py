@@ -53,7 +53,8 @@ class Pacing:
 
         It takes none if another of its stores is silent, because its time then says nothing about the paced ones.
         """
-        addresses, pool = self._leaders_of(keys) if self.stores else [], self._sender.pool
+        pool = self._sender.pool
+        addresses = self._leaders_of(keys) if self.stores else []
         others = [address for address in addresses if address not in self.stores]
         with contextlib.ExitStack() as stack:
             if all(address and not pool.stream(address).is_stalled(STALLED_S) for address in others):
@@ -76,8 +77,8 @@ class PacedStore:
         self._throttle = Throttle(address, write=True)
         self._throttle.answered(0, 0, 0)  # The store is known to be overloaded, and refusals should say so.
         self._loop = asyncio.get_running_loop()
-        self._held_s = self._loop.time()
-        self._commits = 0
+        self._held_s = self._loop.time()  # when a transaction last had to wait
+        self._commits = 0  # the number that are under way
 
     @property
     def is_needed(self) -> bool:
@@ -102,6 +103,7 @@ class PacedStore:
 
     @contextlib.contextmanager
     def committing(self) -> Iterator[None]:
+        """Take room for one commit, without waiting. Its time beyond USUAL_S counts as a wait at the store."""
         began_s = self._clock.now()
         with self._throttle.overtaken(SIZE):
             self._commits += 1

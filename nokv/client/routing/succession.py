@@ -48,7 +48,7 @@ class Succession:
         self._cache = cache
         self._new_request = new_request
         self._closed = False
-        self._rounds: dict[tuple[int, int], asyncio.Task[bool]] = {}
+        self._rounds: dict[tuple[int, int], asyncio.Task[bool]] = {}  # by region id and silent store
         self._hand_overs: dict[int, asyncio.Task[None]] = {}  # by the store that is out of reach
         self._hand_overs_begun = 0
 
@@ -92,15 +92,17 @@ class Succession:
             task.cancel()
 
     async def _hand_over(self, request: kv_pb2.HandOverRequest, address: str, other_address: str) -> None:
+        """Send `request` to the other store, if that one can be reached and the one at `address` cannot."""
         now = asyncio.get_running_loop().time
         began = now()
         reaches = self._pool.reaches
         if await reaches(other_address, 2 * ASK_S) and not await reaches(address, REACH_S + 3 * (now() - began)):
             with contextlib.suppress(NoKVError):  # The store is down, or the cluster or our role does not allow it.
                 await self._pool.call(other_address, "HandOver", request, ASK_S)
-        await asyncio.sleep(REACH_S)
+        await asyncio.sleep(REACH_S)  # While this task runs, `get_around` starts no other for the store.
 
     async def _round(self, route: Route, store_id: int) -> bool:
+        """Ask each other voter once. Return True if one names another leader, and otherwise False after a pause."""
         for other, address in route.candidates():
             leader = await self._leader_at(route, other, address) if other != store_id else None
             if leader is not None and leader.store_id != store_id:

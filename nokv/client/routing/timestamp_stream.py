@@ -1,7 +1,7 @@
 """The stream on which a busy client gets its timestamps. A message costs a coordinator a fraction of a call.
 
-The stream reports no failure of its own. Its requests are then repeated as calls, which find out what is wrong. One
-event loop.
+The stream reports no failure of its own. Its requests are then repeated as calls, which find out what is wrong. It
+belongs to one event loop.
 """
 
 from __future__ import annotations
@@ -69,6 +69,7 @@ class TimestampStream:
         self.end()
 
     def _take(self, response: pb.TsoResponse) -> bool:
+        """Answer the oldest request. Return True, which tells `take_directly` that the response is consumed."""
         self._heard_s = self._loop.time()
         if self._answers and not (answer := self._answers.popleft()).done():
             answer.set_result(response)

@@ -1,4 +1,4 @@
-"""The attempts of `run`. Those that may be repeated read without a timestamp, and their commit compares values."""
+"""The attempts of `run`. All but the last may be lazy: they read without a timestamp, and commit by value."""
 
 from __future__ import annotations
 
@@ -74,6 +74,7 @@ class Attempts:
             self._turn.leave()
 
     def _next(self) -> AsyncClusterTransaction:
+        """Create the transaction of the next attempt."""
         self._left -= 1
         lazy = self._lazy and self._left > 0
         self._last = AsyncClusterTransaction(self._backend, self._timeout_s, self._isolation, lazy=lazy)
@@ -100,6 +101,7 @@ class Attempts:
 
     # -- between two attempts -----------------------------------------------------------------------------------------
     def _pause(self, _error: Conflict) -> None:
+        """Wait in the queue of the key that was in conflict, or else back off."""
         if not self._turn.wait(self._lost_on()):
             time.sleep(self._pause_s())
 

@@ -50,16 +50,7 @@ from nokv.client.txn.ranges import RangeLocks
 from nokv.client.txn.reads import Reader
 from nokv.client.txn.steps import Steps, commit_ts_of
 from nokv.errors import Conflict, Corruption, InvariantError, KeyLocked, NoKVError, Overloaded
-from nokv.mvcc.requests import (
-    CommitAtOnce,
-    CommitLocks,
-    Forget,
-    Heartbeat,
-    Prewrite,
-    RollBack,
-    Step,
-    digest_of,
-)
+from nokv.mvcc.requests import CommitAtOnce, CommitLocks, Forget, Heartbeat, Prewrite, RollBack, Step, digest_of
 from nokv.mvcc.steps import Answer, Mutation, Outcome
 
 __all__ = ["Committer"]
@@ -109,13 +100,13 @@ class Committer:
         self._commit = commit
         self._writes = commit.writes
         self._expiries = commit.expiries
-        self._values = commit.values
+        self._values = commit.values  # None unless it commits by value
         self._start_ts = commit.hold.timestamp
-        self._after_ts = sender.seen_ts
+        self._after_ts = sender.seen_ts  # a commit by value gets a timestamp above this one
         self._has_read = commit.has_read
         self._reads = commit.reads or None
         self._ranges = ranges
-        self._parallel = False
+        self._parallel = False  # the commit happens with its last lock
         self._checked_ts = 0
         self._doubt = Doubt()
         self._overtaking = Overtaking()
@@ -130,7 +121,8 @@ class Committer:
             try:
                 await self._choose_protocol(first, deadline)
             except Conflict as error:
-                # A conflict of timestamps lasts, so it refuses an unanswered attempt too. The two other kinds do not.
+                # A newer write stays newer, so it also refuses an earlier attempt that is still unanswered. That is
+                # not so if values were compared, or if the step was too old (see `_fence`).
                 may_still_commit = self._doubt.unsure and (self._values is not None or is_too_old(error))
                 if not may_still_commit or not await self._fence(deadline):
                     raise

@@ -11,27 +11,30 @@ from nokv.mvcc.locks import SCAN_LOCK_OWNERS, Lock, decode_lock
 
 __all__ = ["lock_owners", "scan_locks"]
 
+TS_BYTES = 8  # of a timestamp, big-endian
+
 
 async def scan_locks(sender: Sender, limit: int) -> list[tuple[bytes, Lock]]:
     """Return the first `limit` locks in key order. The regions are read one after another, not at one timestamp."""
-    found: list[tuple[bytes, Lock]] = []
+    locks: list[tuple[bytes, Lock]] = []
     low = b""
 
     async def read(route: Route) -> bytes:
-        commands = pack_scan(low, b"", limit - len(found), locks=True)
-        answer = await sender.attempt(route, commands, write=False, read_ts=0, deadline=deadline)
-        (result,) = results_of(answer[1], 1)
+        commands = pack_scan(low, b"", limit - len(locks), locks=True)
+        _, packed = await sender.attempt(route, commands, write=False, read_ts=0, deadline=deadline)
+        (result,) = results_of(packed, 1)
+        # A page that has no pairs although more follow would never advance.
         if not isinstance(result, tuple) or (result[1] and not result[0]):
             raise Corruption("a scan of locks was answered with something else")
         pairs, more = result
-        found.extend((key, decode_lock(record)) for key, record in pairs)
+        locks.extend((key, decode_lock(record)) for key, record in pairs)
         return pairs[-1][0] + b"\0" if more else route.region.end_key
 
     while True:
         deadline = sender.deadlines.deadline(None)
         low = await sender.at(low, read, deadline)
-        if not low or len(found) >= limit:
-            return found
+        if not low or len(locks) >= limit:
+            return locks
 
 
 async def lock_owners(sender: Sender) -> set[int]:
@@ -44,11 +47,11 @@ async def lock_owners(sender: Sender) -> set[int]:
 
     async def read(route: Route) -> bytes:
         commands = pack_reads([(low, b"", 0, SCAN_LOCK_OWNERS)])
-        answer = await sender.attempt(route, commands, write=False, read_ts=0, deadline=deadline)
-        (result,) = results_of(answer[1], 1)
+        _, packed = await sender.attempt(route, commands, write=False, read_ts=0, deadline=deadline)
+        (result,) = results_of(packed, 1)
         if not isinstance(result, bytes):
             raise NotSupported(f"the leader of region {route.region.region_id} is too old to list its range locks")
-        owners.update(int.from_bytes(result[at : at + 8], "big") for at in range(0, len(result), 8))
+        owners.update(int.from_bytes(result[start : start + TS_BYTES]) for start in range(0, len(result), TS_BYTES))
         return route.region.end_key
 
     while True:

@@ -79,6 +79,7 @@ class ReadPoint:
         self._backend.unfixed.pop(self.fix, None)
 
     async def _request(self) -> Hold:
+        """Get the timestamp once. Concurrent and later callers get the same hold, or the same error."""
         if self._lock is None:
             self._lock = asyncio.Lock()
         async with self._lock:
@@ -96,7 +97,8 @@ class ReadPoint:
     async def _ask(self, take: Callable[[float], Awaitable[Hold]]) -> Hold:
         """Call `take`. In the background, call it once more if the program has blocked the loop past its deadline."""
         deadlines = self._backend.deadlines
-        self.requested_s, deadline = self.clock(), deadlines.deadline(self._timeout_s)
+        self.requested_s = self.clock()
+        deadline = deadlines.deadline(self._timeout_s)
         try:
             return await take(deadline)
         except Unavailable:

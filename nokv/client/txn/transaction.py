@@ -202,10 +202,11 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         """Return the milliseconds until `key` expires, or None if it does not. Raise NotFound if it is missing."""
         if await self.get(key, family=family) is None:
             raise missing_key(key)
-        point, expiry = self._check(), await self._expiry_of(as_bytes(key), family)
+        point = self._check()
+        expiry = await self._expiry_of(as_bytes(key), family)
         if expiry is None:
             return None
-        if expiry > 0:
+        if expiry > 0:  # a Unix time; see `_writes`
             return max(expiry - self.now_ms(), 1)
         age_ms = int((point.clock() - self._created_s) * 1000)
         return max(-expiry - age_ms, 1)
@@ -221,7 +222,8 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
 
     async def _stored_expiries(self, keys: list[bytes], family: FamilyLike) -> list[int | None]:
         """Return the Unix times in milliseconds at which values that have been read expire. The commit checks them."""
-        hold, raw = await self._check().hold(), (await self.keyspace(family)).wrap_keys(keys)
+        hold = await self._check().hold()
+        raw = (await self.keyspace(family)).wrap_keys(keys)
         expiries = await self.backend.expiries_of(raw, hold, self._deadline())
         if self._reads is not None:
             self._reads.expiries.update((key, expiries.get(key)) for key in raw)
@@ -229,7 +231,8 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
 
     async def _version_tokens(self, keys: list[bytes], family: FamilyLike) -> list[int]:
         """Return the unique versions of keys that have been read, for `nokv grpc`. The commit checks them."""
-        hold, raw = await self._check().hold(), (await self.keyspace(family)).wrap_keys(keys)
+        hold = await self._check().hold()
+        raw = (await self.keyspace(family)).wrap_keys(keys)
         tokens = await self.backend.version_tokens_of(raw, hold, self._deadline())
         if self._reads is not None:
             self._reads.version_tokens.update(tokens)
@@ -327,7 +330,7 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
             expires_at_ms = self._expiry(milliseconds(ttl, ttl_ms))
         if type(key) is not bytes or type(value) is not bytes:
             key, value = as_bytes(key), as_bytes(value, "value")
-        if len(key) + len(value) > WRITE_KEY_MAX:
+        if len(key) + len(value) > WRITE_KEY_MAX:  # A smaller pair is below every limit, which saves the call.
             check_step_sizes([(key, value)])
         self._pending(self._name(family), 1).write(key, value, expires_at_ms or None)
 
@@ -395,7 +398,7 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
             pending.write(key, value, expiry)
 
     def _pending(self, name: str, operations: int) -> PendingWrites:
-        """Return the buffer of a family, to which the caller adds this many operations."""
+        """Return the buffer of a family, to which the caller adds this many operations. A batch counts them."""
         pending = self._writes.get(name)
         if pending is None:
             pending = self._writes[name] = PendingWrites()
