@@ -358,7 +358,9 @@ class StoreNode:
     def _connect(self, mode: str) -> None:
         """Create the parts that talk to the coordinators and to other stores."""
         store, control = self.store, self.control
-        self._stale_peers = StalePeerChecker(store, self._peers, control, self._tasks)
+        self._stale_peers = StalePeerChecker(
+            store.storage, store.replicas, store.new_replicas, store.host, self._peers, control, self._tasks
+        )
         store.new_replicas.on_unknown_peer = self._stale_peers.on_unknown_peer
         self.operations = RegionOperations(store, control, self._peers, self._tasks)
         self.link = ControlLink(

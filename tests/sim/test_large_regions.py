@@ -10,7 +10,7 @@ import pytest
 
 from nokv.errors import DeadlineExceeded
 from nokv.pb import admin_pb2
-from nokv.raftstore.operations.joiner import REST_CHECKS, WRITTEN_CHECKS
+from nokv.raftstore.operations.joiner import COOLDOWN_CHECKS, WRITTEN_CHECKS
 from nokv.raftstore.operations.merger import Merger
 from nokv.raftstore.options import StoreOptions
 from nokv.raftstore.topology import exports
@@ -189,7 +189,7 @@ def test_a_join_that_has_timed_out_is_tried_again_after_a_rest(monkeypatch) -> N
     monkeypatch.setattr(Merger, "merge", time_out_once)
     LargeRegion().play(script)
     first, second = attempts
-    assert second - first == pytest.approx(REST_CHECKS * OPTIONS.join_after_s / WRITTEN_CHECKS, rel=0.1)
+    assert second - first == pytest.approx(COOLDOWN_CHECKS * OPTIONS.join_after_s / WRITTEN_CHECKS, rel=0.1)
 
 
 @pytest.mark.long(ci=True)

@@ -125,10 +125,7 @@ class StoreIdClaim:
         if not storage.meta.format_v3():
             storage.meta.save_format_v3()
             storage.db._set_table_format(None)
-        if record.v4 and not storage.meta.format_v4():
-            storage.meta.save_format_v4()
-        if record.v5 and not storage.meta.format_v5():
-            storage.meta.save_format_v5()
+        storage.meta.learn_formats(v4=record.v4, v5=record.v5)
         self.done = self.allowed = True
         self.waits_for = ""
         for replica in lost:

@@ -14,10 +14,12 @@ from collections.abc import Sequence
 
 from nokv.errors import NoKVError
 from nokv.raftstore.hosting.router import Router
+from nokv.raftstore.meta.other_stores import OtherStores
 from nokv.raftstore.peer_stores import PeerStores
 from nokv.raftstore.replica.leadership import hand_over
 from nokv.raftstore.replica.timestamp_gate import TimestampGate
-from nokv.raftstore.store import RegionStore
+from nokv.raftstore.replica.timestamps import HeardTimestamps
+from nokv.raftstore.runtime import Runtime
 from nokv.timestamps import physical_ms
 
 __all__ = ["CutOffLeaders", "hand_over_all"]
@@ -43,10 +45,22 @@ def hand_over_all(router: Router, targets: Sequence[int], reason: str) -> None:
 
 
 class CutOffLeaders:
-    """`interval_s` is the interval of the heartbeats, each of which brings a timestamp."""
+    """Watches whether this store gets timestamps. `interval_s` is the interval of the heartbeats, which bring them."""
 
-    def __init__(self, store: RegionStore, gate: TimestampGate, peers: PeerStores, interval_s: float) -> None:
-        self._store = store
+    def __init__(
+        self,
+        router: Router,
+        other_stores: OtherStores,
+        timestamps: HeardTimestamps,
+        gate: TimestampGate,
+        peers: PeerStores,
+        runtime: Runtime,
+        interval_s: float,
+    ) -> None:
+        self._router = router
+        self._other_stores = other_stores
+        self._timestamps = timestamps
+        self._runtime = runtime
         self._gate = gate
         self._peers = peers
         self._interval_s = interval_s
@@ -62,8 +76,9 @@ class CutOffLeaders:
             self._forget_questions()
 
     def _is_cut_off(self) -> bool:
-        silence_s = self._store.timestamps.silence_ns() / 1e9
-        if silence_s > SILENT_HEARTBEATS * self._interval_s and self._store.leaders.led():
+        """Return True if the last request for a timestamp has failed. After a long silence, make such a request."""
+        silence_s = self._timestamps.silence_ns() / 1e9
+        if silence_s > SILENT_HEARTBEATS * self._interval_s and self._router.leaders.led():
             self._gate.probe()
         return self._gate.unreachable
 
@@ -71,27 +86,34 @@ class CutOffLeaders:
         if not self._is_cut_off():
             self._forget_questions()
             return
-        store, led = self._store, self._store.leaders.led()
-        others = {peer.store_id for mine in led for peer in mine.region.peers} - {store.storage.store_id}
-        for store_id in sorted(others - self._questions.keys()):
+        connected = await self._connected_stores()
+
+        # After an outage of the coordinators, one store is the first to reach them. The others get time to follow.
+        now_ns, wait_ns = self._runtime.now_ns(), max(self._interval_s, RECONNECT_S) * 1e9
+        for store_id in connected:
+            self._connected_ns.setdefault(store_id, now_ns)
+        targets = sorted(store_id for store_id in connected if now_ns - self._connected_ns[store_id] >= wait_ns)
+        if targets and self._gate.unreachable:
+            # Clients that cannot reach the new leader may send the leaderships back, so the choice has to vary.
+            first = self._runtime.randrange(len(targets))
+            hand_over_all(self._router, targets[first:] + targets[:first], "this store reaches no coordinator")
+
+    async def _connected_stores(self) -> list[int]:
+        """Ask the other members of the regions led here, and return the stores that have heard a later timestamp."""
+        members = {peer.store_id for leader in self._router.leaders.led() for peer in leader.region.peers}
+        for store_id in sorted(members - {self._router.store_id} - self._questions.keys()):
             self._questions[store_id] = asyncio.create_task(self._heard_by(store_id))
         if not self._questions:
-            return
+            return []
+
         # A silent store must not hold up the others, so its question stays open for a later check.
         await asyncio.wait(self._questions.values(), timeout=self._interval_s / CHECKS_PER_HEARTBEAT)
-        heard = {one: self._questions.pop(one).result() for one, task in list(self._questions.items()) if task.done()}
-        later_ms = physical_ms(store.timestamps.newest) + self._interval_s * 1000
-        connected = {store_id for store_id, timestamp in heard.items() if physical_ms(timestamp) > later_ms}
-        # After an outage of the coordinators, one store is the first to reach them. The others get time to follow.
-        now_ns, wait_ns = store.runtime.now_ns(), max(self._interval_s, RECONNECT_S) * 1e9
-        settled = sorted(one for one in connected if now_ns - self._connected_ns.setdefault(one, now_ns) >= wait_ns)
-        if settled and self._gate.unreachable:
-            # Clients that cannot reach the new leader may send the leaderships back, so the choice has to vary.
-            first = store.runtime.randrange(len(settled))
-            hand_over_all(store.router, settled[first:] + settled[:first], "this store reaches no coordinator")
+        answered = [store_id for store_id, question in self._questions.items() if question.done()]
+        later_ms = physical_ms(self._timestamps.newest) + self._interval_s * 1000
+        return [store_id for store_id in answered if physical_ms(self._questions.pop(store_id).result()) > later_ms]
 
     async def _heard_by(self, store_id: int) -> int:
-        address = self._store.storage.other_stores.address_of(store_id)
+        address = self._other_stores.address_of(store_id)
         try:
             return await self._peers.heard_timestamp(address) if address else 0
         except NoKVError as error:

@@ -15,8 +15,12 @@ from nokv.control import StoreReport
 from nokv.errors import MemberRefused, NoKVError
 from nokv.raftstore.control.reporting import LeaderReports
 from nokv.raftstore.control_port import CONTROL_TIMEOUT_S, ControlPort
+from nokv.raftstore.hosting.leaders import Leaders
+from nokv.raftstore.hosting.loads import RegionLoads
+from nokv.raftstore.hosting.sizes import RegionSizes
 from nokv.raftstore.operations.runner import OperationRunner
-from nokv.raftstore.store import RegionStore
+from nokv.raftstore.replica.timestamps import HeardTimestamps
+from nokv.raftstore.storage import Storage
 from nokv.region import Store
 from nokv.timestamps import compose
 
@@ -24,7 +28,7 @@ __all__ = ["Heartbeats"]
 
 logger = logging.getLogger("nokv.raftstore")
 
-BEATS_MISSED_MAX = 5
+MISSED_MAX = 5
 """A warning is logged after this many consecutive heartbeats have failed."""
 UNDATED_NS_MAX = 10_000_000_000
 """A store reports a problem if its heartbeats bring no timestamp for this long. A take-over of the lease is shorter."""
@@ -42,10 +46,15 @@ class Heartbeats:
 
     def __init__(
         self,
-        store: RegionStore,
+        storage: Storage,
+        leaders: Leaders,
+        sizes: RegionSizes,
+        loads: RegionLoads,
+        timestamps: HeardTimestamps,
         control: ControlPort,
         operations: OperationRunner,
         *,
+        now_ns: Callable[[], int],
         interval_s: float,
         allowed: Callable[[], bool],
         report: Callable[[], StoreReport],
@@ -55,16 +64,19 @@ class Heartbeats:
         """Set once the meta-root has registered this store. No event is published before that."""
         self.failures = 0
         self.last_error = ""
-        self._store = store
+        self._storage = storage
+        self._leaders = leaders
+        self._sizes = sizes
+        self._loads = loads
+        self._timestamps = timestamps
+        self._now_ns = now_ns
         self._control = control
         self._operations = operations
         self._interval_s = interval_s
         self._allowed = allowed
         self._report = report
         self._refused = refused
-        self._leader_reports = LeaderReports(
-            store.sizes.of, load_of=store.loads.of, is_measured=store.sizes.is_measured
-        )
+        self._leader_reports = LeaderReports(sizes.of, load_of=loads.of, is_measured=sizes.is_measured)
         self._views: frozenset[str] = frozenset()  # the view ids of the coordinators that have received every report
         self._known_addresses: object = None
         self._missed = 0  # consecutive failed heartbeats
@@ -77,13 +89,10 @@ class Heartbeats:
 
     @property
     def problem(self) -> str:
-        """A message if the heartbeats do not reach a lease holder, otherwise "". Gets and puts are served anyway."""
-        if self._missed >= BEATS_MISSED_MAX:
+        """A message if the heartbeats do not reach a leaseholder, otherwise "". Gets and puts are served anyway."""
+        if self._missed >= MISSED_MAX:
             return f"no coordinator takes the heartbeats of this store: {self.last_error}"
-        if (
-            self._undated_since_ns is not None
-            and self._store.runtime.now_ns() - self._undated_since_ns > UNDATED_NS_MAX
-        ):
+        if self._undated_since_ns is not None and self._now_ns() - self._undated_since_ns > UNDATED_NS_MAX:
             return "this store gets no timestamps, because none of the coordinators that it reaches holds the lease"
         return ""
 
@@ -92,7 +101,7 @@ class Heartbeats:
             self._soon.clear()
             try:
                 async with asyncio.timeout(CONTROL_TIMEOUT_S):  # not wait_for: in 3.11 it may swallow a cancellation
-                    await self._beat()
+                    await self._send()
                 self._answered()
             except MemberRefused as error:
                 self._refused(error)
@@ -109,46 +118,60 @@ class Heartbeats:
         self.failures += 1
         self.last_error = str(error) or type(error).__name__
         self._missed += 1
-        if self._missed == BEATS_MISSED_MAX:
+        if self._missed == MISSED_MAX:
             logger.warning("%s; it goes on serving", self.problem)
 
     def _answered(self) -> None:
-        if self._missed >= BEATS_MISSED_MAX:
+        if self._missed >= MISSED_MAX:
             logger.info("a coordinator takes the heartbeats of this store again")
         self._missed, self.last_error = 0, ""
 
-    async def _beat(self) -> None:
-        store, control = self._store, self._control
+    async def _send(self) -> None:
+        """Send one heartbeat of the store, act on the answer, and then report the regions that have changed."""
+        storage, control = self._storage, self._control
         if not self._allowed():
             return
         if not self.registered.is_set():
-            await control.put_store(Store(store.storage.store_id, store.storage.address))
+            await control.put_store(Store(storage.store_id, storage.address))
             self.registered.set()
-        led, report, asked_ns = store.leaders.led(), self._report(), store.runtime.now_ns()
-        state = (store.leaders.changes, store.sizes.changes, store.loads.changes)
+
+        # These are read before the call, so that a change during the call is reported by the next heartbeat.
+        led = self._leaders.led()
+        report = self._report()
+        asked_ns = self._now_ns()
+        change_counts = (self._leaders.changes, self._sizes.changes, self._loads.changes)
         timestamp, operations = await control.store_heartbeat(report)
-        if timestamp > CLOCK_LAG_TS:
-            store.timestamps.heard(timestamp - CLOCK_LAG_TS, asked_ns)
-            store.timestamps.heard_fence(timestamp - CLOCK_LAG_TS, control.timestamp_fence)
-            self._undated_since_ns = None
-        elif self._undated_since_ns is None:
-            self._undated_since_ns = asked_ns
-        store.timestamps.safe_point = max(store.timestamps.safe_point, control.safe_point)
-        store.timestamps.range_safe_points = control.range_safe_points
-        if control.addresses is not self._known_addresses:
-            self._known_addresses = control.addresses
-            store.storage.other_stores.learn_addresses(dict(control.addresses))
-        for store_id, incarnation in sorted(control.lost_starts.items()):
-            store.storage.other_stores.learn_start(store_id, incarnation)
-        if control.format_v4 and not store.storage.meta.format_v4():
-            store.storage.meta.save_format_v4()
-        if control.format_v5 and not store.storage.meta.format_v5():
-            store.storage.meta.save_format_v5()
+        self._learn_timestamps(timestamp, asked_ns)
+        self._learn_cluster()
         self._operations.reported(len(report.outcomes))
         self._operations.run(operations)
+
+        # A coordinator that has restarted has a new view, which knows none of the earlier reports.
         if not self._views.issuperset(control.views.values()):
             self._leader_reports.repeat()
-        for reports in self._leader_reports.due(led, state):
+        for reports in self._leader_reports.due(led, change_counts):
             await control.region_heartbeat(reports)
             self._leader_reports.told(reports)
         self._views = frozenset(control.views.values())
+
+    def _learn_timestamps(self, timestamp: int, asked_ns: int) -> None:
+        """Record the timestamp and the safe points of an answer. Only a leaseholder's answer has a timestamp."""
+        timestamps, control = self._timestamps, self._control
+        if timestamp > CLOCK_LAG_TS:
+            timestamps.heard(timestamp - CLOCK_LAG_TS, asked_ns)
+            timestamps.heard_fence(timestamp - CLOCK_LAG_TS, control.timestamp_fence)
+            self._undated_since_ns = None
+        elif self._undated_since_ns is None:
+            self._undated_since_ns = asked_ns
+        timestamps.safe_point = max(timestamps.safe_point, control.safe_point)
+        timestamps.range_safe_points = control.range_safe_points
+
+    def _learn_cluster(self) -> None:
+        """Record what the last answer says about the other stores, and about the formats that are on."""
+        storage, control = self._storage, self._control
+        if control.addresses is not self._known_addresses:
+            self._known_addresses = control.addresses
+            storage.other_stores.learn_addresses(dict(control.addresses))
+        for store_id, incarnation in sorted(control.lost_starts.items()):
+            storage.other_stores.learn_start(store_id, incarnation)
+        storage.meta.learn_formats(v4=control.format_v4, v5=control.format_v5)

@@ -1,6 +1,7 @@
 """Connects one store to the control plane: its identity, its heartbeats and its events.
 
-The data path does not depend on this module. Everything runs on one event loop.
+`ControlLink` assembles the other modules of this folder, and hands each the parts of the store that it uses. The data
+path does not depend on this module. Everything runs on one event loop.
 """
 
 from __future__ import annotations
@@ -57,12 +58,18 @@ class ControlLink:
         self._interval_ns = int(interval_s * 1e9)
         self._count_at_ns = 0
         self._processor = ProcessorUse(store.runtime.now_ns, store.runtime.busy_clock)
-        self._counted = (-1, 0)  # a value of `leaders.changes`, and the number of hosted regions at that time
+        self._region_count = 0
+        self._counted_at_changes = -1  # the value of `leaders.changes` when the hosted regions were last counted
         claim = self.claim = StoreIdClaim(store.storage, store.replicas, control, peers, new_token)
         heartbeats = self.heartbeats = Heartbeats(
-            store,
+            store.storage,
+            store.leaders,
+            store.sizes,
+            store.loads,
+            store.timestamps,
             control,
             operations.runner,
+            now_ns=store.runtime.now_ns,
             interval_s=interval_s,
             allowed=lambda: claim.allowed,
             report=self._report,
@@ -71,10 +78,22 @@ class ControlLink:
         store.timestamps.ask = store.events.on_leadership = operations.runner.on_end = heartbeats.soon
         self._gate = TimestampGate(control, store.timestamps.heard, store.runtime.now_ns, store.runtime.lease_clock)
         store.timestamps.gate = self._gate
-        self._cut_off = CutOffLeaders(store, self._gate, peers, interval_s)
+        self._cut_off = CutOffLeaders(
+            store.router, store.storage.other_stores, store.timestamps, self._gate, peers, store.runtime, interval_s
+        )
         self._rebuilder = ReplicaRebuilder(store.storage, store.replicas, control, peers, store.size_limits)
-        self.catch_up = CatchUpMonitor(store, peers)
-        self.registrar = Registrar(store, claim, heartbeats, cluster, refused)
+        self.catch_up = CatchUpMonitor(
+            store.storage, store.replicas.catching_up, store.snapshots, peers, store.runtime.now_ns
+        )
+        self.registrar = Registrar(
+            store.storage,
+            claim,
+            heartbeats,
+            cluster,
+            renewal_s=store.runtime.options.start_renewal_s,
+            on_allowed=self._start_replicas,
+            refused=refused,
+        )
 
     def start(self, tasks: StoreTasks, transport: RaftTransport) -> None:
         tasks.loop(self._gate.run())
@@ -102,27 +121,33 @@ class ControlLink:
             raise PreconditionFailed("the coordinator's rooted log does not have the latest start of this store")
         await self._control.meet_coordinator(coordinator_id, address)
 
+    def _start_replicas(self) -> None:
+        """Start the replicas that have waited for the claim, and publish their descriptors."""
+        self._store.trust(self.claim.removed)
+        self._store.outbox.add_descriptors(self._store.hosted())
+
     def _report(self) -> StoreReport:
         """Build the store report for the next heartbeat."""
         store = self._store
-        if self._counted[0] != store.leaders.changes:
-            self._counted = (store.leaders.changes, len(store.hosted()))
+        if self._counted_at_changes != store.leaders.changes:
+            self._counted_at_changes = store.leaders.changes
+            self._region_count = len(store.hosted())
         if store.runtime.now_ns() >= self._count_at_ns:  # Counting costs a sync, and heartbeats may come in bursts.
             self._count_at_ns = store.runtime.now_ns() + self._interval_ns // 2
             self.claim.count_heartbeat(store.host.syncs)
         free_bytes, size_bytes = disk_space(store.storage.files, store.storage.db.path)
         limits = store.size_limits()
         return StoreReport(
-            Store(store.storage.store_id, self._store.storage.address),
-            region_count=self._counted[1],
+            Store(store.storage.store_id, store.storage.address),
+            region_count=self._region_count,
             leader_count=len(store.leaders.led()),
-            used_bytes=self._store.storage.db.table_bytes(),
+            used_bytes=store.storage.db.table_bytes(),
             mode=self.mode,
             outcomes=tuple(self._operations.runner.outcomes()),
             incarnation=self.incarnation,
             problems=tuple(self._rebuilder.problems()),
             labels=self._labels,
-            drains=self._store.storage.drains,
+            drains=store.storage.drains,
             part_bytes=limits.part_bytes if limits.part_bytes < limits.join_bytes else 0,
             cpu_percent=self._processor.percent(),
             operations_per_s=store.loads.total(),

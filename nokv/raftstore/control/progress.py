@@ -9,14 +9,17 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from nokv.control import CatchUpProgress
 from nokv.errors import NoKVError
 from nokv.raftstore.data.outdated import key_ranges, without
 from nokv.raftstore.data.sizes import region_size
+from nokv.raftstore.hosting.catching_up import CatchingUp
 from nokv.raftstore.peer_stores import PeerStores
-from nokv.raftstore.store import RegionStore
+from nokv.raftstore.storage import Storage
+from nokv.raftstore.topology.snapshots import RegionSnapshots
 from nokv.region import Region
 
 __all__ = ["CatchUpMonitor"]
@@ -33,14 +36,24 @@ class _Start:
 
 
 class CatchUpMonitor:
-    def __init__(self, store: RegionStore, peers: PeerStores) -> None:
+    def __init__(
+        self,
+        storage: Storage,
+        catching_up: CatchingUp,
+        snapshots: RegionSnapshots,
+        peers: PeerStores,
+        now_ns: Callable[[], int],
+    ) -> None:
         self.progress = CatchUpProgress()
-        self._store = store
+        self._storage = storage
+        self._catching_up = catching_up
+        self._snapshots = snapshots
+        self._now_ns = now_ns
         self._peers = peers
 
     async def run(self) -> None:
         """Run forever, and keep `progress` up to date."""
-        snapshots, now_ns = self._store.snapshots, self._store.runtime.now_ns
+        snapshots, now_ns = self._snapshots, self._now_ns
         start = _Start(now_ns(), snapshots.installed_bytes)
         while True:
             await asyncio.sleep(CHECK_S)
@@ -52,14 +65,13 @@ class CatchUpMonitor:
 
     def _is_behind(self) -> bool:
         """Return True if a replica of this store lags or is rebuilt. One that is merely moved here does not count."""
-        store = self._store
-        if store.storage.gaps.awaited or store.storage.lost or store.replicas.catching_up.regions():
+        if self._storage.gaps.awaited or self._storage.lost or self._catching_up.regions():
             return True
-        return bool(store.snapshots.replacements())  # A store that was only cut off has not restarted.
+        return bool(self._snapshots.replacements())  # A store that was only cut off has not restarted.
 
     async def _owed_bytes(self) -> int:
-        others = self._store.storage.other_stores
-        addresses = [others.address_of(one) for one in others.ids() if one != self._store.storage.store_id]
+        others = self._storage.other_stores
+        addresses = [others.address_of(one) for one in others.ids() if one != self._storage.store_id]
         return sum(await asyncio.gather(*map(self._owed_by, filter(None, addresses))))
 
     async def _owed_by(self, address: str) -> int:
@@ -69,14 +81,14 @@ class CatchUpMonitor:
         except NoKVError as error:
             logger.debug("the store at %s sends no snapshots now: %s", address, error)
             return 0
-        return int(answer.snapshot_bytes_owed.get(self._store.storage.store_id, 0))
+        return int(answer.snapshot_bytes_owed.get(self._storage.store_id, 0))
 
     def _measure(self, start: _Start, owed_bytes: int) -> CatchUpProgress:
-        snapshots = self._store.snapshots
+        snapshots = self._snapshots
         arrived_bytes = snapshots.arrived_bytes()  # A leader counts a snapshot in full until it is installed.
         done_bytes = snapshots.installed_bytes - start.installed_bytes + arrived_bytes
         left_bytes = max(owed_bytes - arrived_bytes, 1) + self._bytes_behind_first_part()
-        elapsed_s = (self._store.runtime.now_ns() - start.at_ns) / 1e9
+        elapsed_s = (self._now_ns() - start.at_ns) / 1e9
         left_s = math.ceil(elapsed_s * left_bytes / done_bytes) if done_bytes else 0
         return CatchUpProgress(done_bytes, left_bytes, left_s)
 
@@ -85,6 +97,6 @@ class CatchUpMonitor:
 
         Their leaders cannot count them yet, because this store ignores those parts until the first is installed.
         """
-        pairs = self._store.snapshots.replacements()
+        pairs = self._snapshots.replacements()
         rest = without(key_ranges(present for present, _ in pairs), key_ranges(coming for _, coming in pairs))
-        return sum(region_size(self._store.storage.db, Region(0, *keys), quick=True).used_bytes for keys in rest)
+        return sum(region_size(self._storage.db, Region(0, *keys), quick=True).used_bytes for keys in rest)

@@ -16,7 +16,7 @@ from nokv.multiraft.transport import RaftTransport
 from nokv.raftstore.control.claim import StoreIdClaim
 from nokv.raftstore.control.heartbeats import Heartbeats
 from nokv.raftstore.control_port import CONTROL_TIMEOUT_S
-from nokv.raftstore.store import RegionStore
+from nokv.raftstore.storage import Storage
 from nokv.rpc.cluster import ClusterId
 
 __all__ = ["Registrar"]
@@ -29,22 +29,31 @@ RETRY_S = 0.5
 
 
 class Registrar:
-    """Runs the attempts of one store. `refused(error)` is called if another process owns the store id."""
+    """Runs the attempts of one store.
+
+    `on_allowed()` is called once, when the store may serve and vote. `refused(error)` is called if another process owns
+    the store id.
+    """
 
     def __init__(
         self,
-        store: RegionStore,
+        storage: Storage,
         claim: StoreIdClaim,
         heartbeats: Heartbeats,
         cluster: ClusterId,
+        *,
+        renewal_s: float,
+        on_allowed: Callable[[], None],
         refused: Callable[[NoKVError], None],
     ) -> None:
-        self._store = store
+        self._storage = storage
+        self._renewal_s = renewal_s
+        self._on_allowed = on_allowed
         self._claim = claim
         self._heartbeats = heartbeats
         self._cluster = cluster
         self._refused = refused
-        self._said = ""
+        self._logged_wait = ""
         self._drain_changed = asyncio.Event()
 
     async def begin(self) -> None:
@@ -62,10 +71,10 @@ class Registrar:
                     await self._try()
             except (MemberRefused, WrongCluster) as error:
                 self._refused(error)
-            for store_id in self._store.storage.other_stores.known():
+            for store_id in self._storage.other_stores.known():
                 transport.hang_up(store_id)  # the next stream announces the new incarnation
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(self._store.runtime.options.start_renewal_s):
+                async with asyncio.timeout(self._renewal_s):
                     while self._claim.is_drain_recorded or not self._claim.done:
                         await self._drain_changed.wait()
                         self._drain_changed.clear()
@@ -88,12 +97,11 @@ class Registrar:
             heartbeats.last_error = str(error) or type(error).__name__
             if not allowed:
                 await self._ask_others()
-        if claim.waits_for != self._said and not claim.allowed:
-            self._said = claim.waits_for
-            logger.warning("store %d waits: %s", self._store.storage.store_id, self._said)
+        if claim.waits_for != self._logged_wait and not claim.allowed:
+            self._logged_wait = claim.waits_for
+            logger.warning("store %d waits: %s", self._storage.store_id, self._logged_wait)
         if claim.allowed and not allowed:
-            self._store.trust(claim.removed)
-            self._store.outbox.add_descriptors(self._store.hosted())
+            self._on_allowed()
             heartbeats.soon()
         if claim.done:
             self._cluster.learn(claim.identity.cluster_id)

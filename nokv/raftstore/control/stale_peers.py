@@ -19,12 +19,15 @@ import contextlib
 import logging
 
 from nokv.errors import Busy, NoKVError, ReadOnly
+from nokv.multiraft.host import MultiRaftHost
 from nokv.raftstore.control_port import ControlPort
 from nokv.raftstore.data.outdated import key_ranges, without
+from nokv.raftstore.hosting.replicas import Replicas
 from nokv.raftstore.peer_stores import PeerStores
 from nokv.raftstore.replica.peer import StorePeer
-from nokv.raftstore.store import RegionStore
+from nokv.raftstore.storage import Storage
 from nokv.raftstore.tasks import StoreTasks
+from nokv.raftstore.topology.new_replicas import NewReplicas
 from nokv.region import Region
 
 __all__ = ["StalePeerChecker"]
@@ -38,12 +41,21 @@ ASK_TIMEOUT_S = 4.0
 
 
 class StalePeerChecker:
-    def __init__(self, store: RegionStore, peers: PeerStores, control: ControlPort, tasks: StoreTasks) -> None:
-        self._storage = store.storage
-        self._replicas = store.replicas
-        self._new_replicas = store.new_replicas
-        self._router = store.router
-        self._host = store.host
+    def __init__(
+        self,
+        storage: Storage,
+        replicas: Replicas,
+        new_replicas: NewReplicas,
+        host: MultiRaftHost,
+        peers: PeerStores,
+        control: ControlPort,
+        tasks: StoreTasks,
+    ) -> None:
+        self._storage = storage
+        self._replicas = replicas
+        self._new_replicas = new_replicas
+        self._router = replicas.router
+        self._host = host
         self._peers = peers
         self._control = control
         self._tasks = tasks
@@ -52,21 +64,27 @@ class StalePeerChecker:
         self._asking: asyncio.Task[None] | None = None
         self._unknown_peers: set[tuple[int, int]] = set()
         self._ticks = 0
-        self._awake = -1  # `group_ticks` when all replicas were last checked
+        self._checked_group_ticks = -1  # the host's `group_ticks` when all replicas were last checked
 
     # -- replicas without a leader ------------------------------------------------------------------------------------
     def tick(self) -> None:
+        """Start the questions that are due. At most one task asks at a time, so this never waits."""
+        self._ticks += 1
         leaderless = self._router.leaders.leaderless()
         self._leaderless = {peer.region_id: self._leaderless.get(peer.region_id, 0) + 1 for peer in leaderless}
         for peer in leaderless:
             if self._leaderless[peer.region_id] % LEADERLESS_TICKS_MAX == 0:
                 self._to_ask[peer.region_id] = peer
-        self._ticks += 1
-        awake = self._host.group_ticks  # a hibernated replica hears from its leader by other means
-        if self._ticks % LEADERLESS_TICKS_MAX == 0 and awake != self._awake:
-            self._awake = awake
+
+        # A replica may also know a leader from which it hears nothing. Finding those means looking at every replica,
+        # which is needless if no group has been ticked, because a quiet replica hears from its leader by other means.
+        group_ticks = self._host.group_ticks
+        if self._ticks % LEADERLESS_TICKS_MAX == 0 and group_ticks != self._checked_group_ticks:
+            self._checked_group_ticks = group_ticks
             silent = [peer for peer in self._router.all_hosted() if peer.leader is not None and peer.isolated]
             self._to_ask.update({peer.region_id: peer for peer in silent})
+
+        # The first tick after a start already looks for missing regions, because the store is not ready before that.
         checks_gaps = self._misses_regions() and self._ticks % LEADERLESS_TICKS_MAX == 1
         if (self._to_ask or checks_gaps) and (self._asking is None or self._asking.done()):
             self._asking = self._tasks.spawn(self._ask_memberships())

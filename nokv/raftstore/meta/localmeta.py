@@ -509,11 +509,12 @@ class LocalMeta:
     def save_format_v3(self) -> None:
         self._save({_FORMAT_V3_KEY: b""})
 
-    def save_format_v4(self) -> None:
-        self._save({_FORMAT_V4_KEY: b""})
-
-    def save_format_v5(self) -> None:
-        self._save({_FORMAT_V5_KEY: b""})
+    def learn_formats(self, *, v4: bool = False, v5: bool = False) -> None:
+        """Record that these formats are on, unless that is known already. A format is never turned off again."""
+        if v4 and not self.format_v4():
+            self._save({_FORMAT_V4_KEY: b""})
+        if v5 and not self.format_v5():
+            self._save({_FORMAT_V5_KEY: b""})
 
     def save_drains(self, wanted: bool) -> None:
         self._save({_DRAINS_KEY: b"" if wanted else None})

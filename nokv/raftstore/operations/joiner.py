@@ -12,18 +12,21 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from typing import NamedTuple
 
+from nokv.engine.db import DB
 from nokv.errors import Busy, DeadlineExceeded, NoKVError
 from nokv.raftstore.control_port import ControlPort
 from nokv.raftstore.data.sizes import region_size
+from nokv.raftstore.hosting.router import Router
 from nokv.raftstore.operations.merger import Merger
+from nokv.raftstore.options import SizeLimits
 from nokv.raftstore.peer_stores import PeerStores
 from nokv.raftstore.plans.catch_up import CatchUps
 from nokv.raftstore.replica.leadership import members_seen_by
 from nokv.raftstore.replica.peer import StorePeer
-from nokv.raftstore.store import RegionStore
 from nokv.raftstore.tasks import StoreTasks
 from nokv.region import SMALL_REGION_BYTES, Boundary, Region
 
@@ -33,36 +36,40 @@ logger = logging.getLogger("nokv.raftstore")
 
 IDLE_CHECKS, WRITTEN_CHECKS = 10, 3
 """A region counts as idle or as written once this many consecutive checks have found it so."""
-REST_CHECKS = 60
+COOLDOWN_CHECKS = 60
 """A merge that has timed out has held up its clients, so its regions are left out of this many checks."""
 
 
+@dataclass(eq=False, repr=False, kw_only=True)
 class Joiner:
-    def __init__(
-        self, store: RegionStore, control: ControlPort, peers: PeerStores, tasks: StoreTasks, merger: Merger
-    ) -> None:
-        self._store = store
-        self._control = control
-        self._peers = peers
-        self._tasks = tasks
-        self._merger = merger
+    """Runs the two loops that look for neighbours to merge. `split_above_ops` is the store's option of that name."""
+
+    db: DB
+    router: Router
+    catch_ups: CatchUps
+    size_limits: Callable[[], SizeLimits]
+    split_above_ops: int
+    control: ControlPort
+    peers: PeerStores
+    tasks: StoreTasks
+    merger: Merger
 
     async def merge_idle(self, after_s: float) -> None:
         """Run forever, and merge the small neighbours that have not been written or changed for `after_s`."""
-        streaks = _Streaks(IDLE_CHECKS, self._store.exports.catch_ups, written=False)
+        streaks = _Streaks(IDLE_CHECKS, self.catch_ups, written=False)
         while True:
             await asyncio.sleep(after_s / IDLE_CHECKS)
-            streaks.check(self._store.hosted())
-            size_max = min(SMALL_REGION_BYTES, self._store.size_limits().split_bytes // 4 or SMALL_REGION_BYTES)
+            streaks.check(self.router.all_hosted())
+            size_max = min(SMALL_REGION_BYTES, self.size_limits().split_bytes // 4 or SMALL_REGION_BYTES)
             await self._merge_all(streaks, size_max, "both regions are small and idle")
 
     async def join_written(self, after_s: float) -> None:
         """Run forever, and join the neighbours that have been written for `after_s`, with no copy beside them."""
-        streaks = _Streaks(WRITTEN_CHECKS, self._store.exports.catch_ups, written=True)
+        streaks = _Streaks(WRITTEN_CHECKS, self.catch_ups, written=True)
         while True:
             await asyncio.sleep(after_s / WRITTEN_CHECKS)
-            if size_max := self._store.size_limits().join_bytes:
-                streaks.check(self._store.hosted())
+            if size_max := self.size_limits().join_bytes:
+                streaks.check(self.router.all_hosted())
                 await self._merge_all(streaks, size_max, "both regions are being written")
 
     async def _merge_all(self, streaks: _Streaks, size_max: int, reason: str) -> None:
@@ -75,36 +82,38 @@ class Joiner:
                         target, total = source, 0
                     elif _is_followed_by_all(target) and streaks.is_due(source) and _may_merge(target, source):
                         await self._check_disks(source.region)
-                        await self._merger.merge(target.region_id, source.region_id, reason=reason)
+                        await self.merger.merge(target.region_id, source.region_id, reason=reason)
                         logger.info("region %d has taken in region %d: %s", target.region_id, source.region_id, reason)
                 except NoKVError as error:
                     logger.info("regions %d and %d cannot be merged now: %s", target.region_id, source.region_id, error)
                     if isinstance(error, DeadlineExceeded):
-                        streaks.rest(run)
+                        streaks.cool_down(run)
                     break
                 total += size
 
     async def _check_disks(self, source: Region) -> None:
         """Raise Busy if a replica has a slow disk, because a merge stops its source until every replica has synced."""
         try:
-            slow = source.stores() & await self._control.slow_stores()
-        except DeadlineExceeded as error:  # No client was held up, so the regions need no rest.
+            slow = source.stores() & await self.control.slow_stores()
+        except DeadlineExceeded as error:  # No client was held up, so the regions need no cooldown.
             raise Busy(str(error)) from error
         if slow:
             raise Busy(f"store {min(slow)} has a slow disk")
 
     async def _size_of(self, region: Region) -> int:
-        return (await self._tasks.in_thread(lambda: region_size(self._store.storage.db, region))).used_bytes
+        return (await self.tasks.in_thread(lambda: region_size(self.db, region))).used_bytes
 
     async def _are_busy(self, *neighbours: StorePeer) -> bool:
         """Return True if the regions have so much load that they might soon be split for it again."""
-        split_above_ops, load = self._store.runtime.options.split_above_ops, 0
-        for peer in neighbours if split_above_ops else ():
+        if not self.split_above_ops:
+            return False
+        load = 0
+        for peer in neighbours:
             if not (address := peer.address_of(peer.leader)):
                 raise Busy(f"region {peer.region_id} has no leader now")
-            async with self._peers.at(address) as leader:
+            async with self.peers.at(address) as leader:
                 load += (await leader.region_status_message(peer.region_id)).operations_per_s
-        return 2 * load > split_above_ops
+        return 2 * load > self.split_above_ops
 
 
 class _Activity(NamedTuple):
@@ -153,8 +162,8 @@ class _Streaks:
     def is_due(self, peer: StorePeer) -> bool:
         return self._counts[peer] >= self._checks and (self._written or _Activity.of(peer) == self._seen[peer])
 
-    def rest(self, peers: Sequence[StorePeer]) -> None:
-        self._counts.update(dict.fromkeys(peers, -REST_CHECKS))
+    def cool_down(self, peers: Sequence[StorePeer]) -> None:
+        self._counts.update(dict.fromkeys(peers, -COOLDOWN_CHECKS))
 
 
 def _runs(replicas: Sequence[StorePeer]) -> Iterator[list[StorePeer]]:

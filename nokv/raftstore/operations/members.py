@@ -18,11 +18,13 @@ from weakref import WeakValueDictionary
 from nokv.control import StoreOperation
 from nokv.errors import NoKVError, PreconditionFailed, Unavailable
 from nokv.raftstore.control_port import ControlPort
-from nokv.raftstore.diagnostics import TopologyOutcome
+from nokv.raftstore.diagnostics import Diagnostics, TopologyOutcome
+from nokv.raftstore.hosting.router import Router
+from nokv.raftstore.meta.other_stores import OtherStores
 from nokv.raftstore.operations.publisher import CHANGE_TIMEOUT_S, ON_REQUEST, EventPublisher
 from nokv.raftstore.peer_stores import PeerStores
 from nokv.raftstore.plans.membership import HEARD_WITHIN_S, MembershipChange, MembersMissing
-from nokv.raftstore.store import RegionStore
+from nokv.raftstore.topology.changes import RegionTopology
 from nokv.region import Peer, PeerRole, Region
 
 __all__ = ["MemberChanges"]
@@ -38,11 +40,20 @@ def _now() -> float:
 class MemberChanges:
     """Adds, promotes, swaps and removes the members of the regions that this store leads."""
 
-    def __init__(self, store: RegionStore, peers: PeerStores, ids: ControlPort, publisher: EventPublisher) -> None:
-        self._router = store.router
-        self._topology = store.topology
-        self._other_stores = store.storage.other_stores
-        self._diagnostics = store.runtime.diagnostics
+    def __init__(
+        self,
+        router: Router,
+        topology: RegionTopology,
+        other_stores: OtherStores,
+        diagnostics: Diagnostics,
+        peers: PeerStores,
+        ids: ControlPort,
+        publisher: EventPublisher,
+    ) -> None:
+        self._router = router
+        self._topology = topology
+        self._other_stores = other_stores
+        self._diagnostics = diagnostics
         self._peers = peers
         self._ids = ids
         self._publisher = publisher

@@ -13,13 +13,16 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
+from nokv.env import Clock
 from nokv.errors import Busy, DeadlineExceeded, Indeterminate, NoKVError, NotLeader, PreconditionFailed
+from nokv.raftstore.hosting.router import Router
 from nokv.raftstore.operations.publisher import CHANGE_TIMEOUT_S, ON_REQUEST, EventPublisher
 from nokv.raftstore.peer_stores import PeerStores
 from nokv.raftstore.plans.membership import HEARD_WITHIN_S, MembersMissing
 from nokv.raftstore.plans.merge import MergePlan
-from nokv.raftstore.store import RegionStore
 from nokv.raftstore.tasks import wait_until
+from nokv.raftstore.topology.changes import RegionTopology
+from nokv.raftstore.topology.merges import Merges
 from nokv.region import Region
 
 __all__ = ["Merger"]
@@ -27,14 +30,26 @@ __all__ = ["Merger"]
 LEAD_S = 3.0
 """The time limit for moving the source's leadership to this store."""
 THAW_S = 3.0
-AGAIN_S = 0.02
+"""After a failed merge, the caller waits this long for the source to serve again."""
+RETRY_S = 0.02
 
 
 class Merger:
     """Merges regions into a target that this store leads."""
 
-    def __init__(self, store: RegionStore, peers: PeerStores, publisher: EventPublisher) -> None:
-        self._store = store
+    def __init__(
+        self,
+        router: Router,
+        topology: RegionTopology,
+        merges: Merges,
+        clock: Clock,
+        peers: PeerStores,
+        publisher: EventPublisher,
+    ) -> None:
+        self._router = router
+        self._topology = topology
+        self._merges = merges
+        self._clock = clock
         self._peers = peers
         self._publisher = publisher
 
@@ -45,12 +60,11 @@ class Merger:
 
         Any error except Indeterminate means that the regions were not merged.
         """
-        store = self._store
-        store.router.leading(target_id)
-        source = store.router.find(source_id)
+        self._router.leading(target_id)
+        source = self._router.find(source_id)
         if source is None or not source.hosted:
             raise PreconditionFailed(
-                f"region {target_id} has a replica on store {store.router.store_id}, "
+                f"region {target_id} has a replica on store {self._router.store_id}, "
                 f"and region {source_id} has none there",
                 hint="only regions on the same stores can be merged: move the replicas of one of them first",
             )
@@ -60,9 +74,7 @@ class Merger:
         except NoKVError as error:
             if not isinstance(error, Indeterminate):
                 with suppress(DeadlineExceeded):  # The source's leader thaws it, now or later.
-                    await wait_until(
-                        store.runtime.clock, lambda: not store.merges.is_frozen(source_id), THAW_S, "no thaw"
-                    )
+                    await wait_until(self._clock, lambda: not self._merges.is_frozen(source_id), THAW_S, "no thaw")
             raise
 
     async def _plan(self, target_id: int, source_id: int) -> MergePlan:
@@ -72,14 +84,14 @@ class Merger:
         while True:
             try:
                 await self._lead(source_id)
-                return self._store.topology.plan_merge(target_id, source_id)
+                return self._topology.plan_merge(target_id, source_id)
             except (MembersMissing, Busy):
                 if loop.time() >= deadline:
                     raise
-            await asyncio.sleep(AGAIN_S)
+            await asyncio.sleep(RETRY_S)
 
     async def _lead(self, source_id: int) -> None:
-        store, source = self._store, self._store.router.hosted(source_id)
+        source = self._router.hosted(source_id)
         if source.is_leader:
             return
         leader = source.leader
@@ -89,8 +101,6 @@ class Merger:
         try:
             async with self._peers.at(address) as other:
                 await other.transfer_leader(source_id, source.peer_id, reason="the region is about to be merged")
-            await wait_until(
-                store.runtime.clock, lambda: source.is_leader, LEAD_S, f"region {source_id} is not led from here"
-            )
+            await wait_until(self._clock, lambda: source.is_leader, LEAD_S, f"region {source_id} is not led from here")
         except (DeadlineExceeded, NotLeader) as error:
             raise Busy(str(error)) from error

@@ -29,18 +29,48 @@ class RegionOperations:
 
     def __init__(self, store: RegionStore, control: ControlPort, peers: PeerStores, tasks: StoreTasks) -> None:
         self.publisher = EventPublisher(store.outbox, store.topology, control, store.runtime)
-        self.members = MemberChanges(store, peers, control, self.publisher)
-        self.splitter = Splitter(store, tasks, control, self.publisher)
-        self.merger = Merger(store, peers, self.publisher)
-        self._joiner = Joiner(store, control, peers, tasks, self.merger)
+        self.members = MemberChanges(
+            store.router,
+            store.topology,
+            store.storage.other_stores,
+            store.runtime.diagnostics,
+            peers,
+            control,
+            self.publisher,
+        )
+        self.splitter = Splitter(
+            db=store.storage.db,
+            router=store.router,
+            topology=store.topology,
+            catch_ups=store.exports.catch_ups,
+            sizes=store.sizes,
+            loads=store.loads,
+            size_limits=store.size_limits,
+            runtime=store.runtime,
+            tasks=tasks,
+            control=control,
+            publisher=self.publisher,
+        )
+        self.merger = Merger(store.router, store.topology, store.merges, store.runtime.clock, peers, self.publisher)
+        self._joiner = Joiner(
+            db=store.storage.db,
+            router=store.router,
+            catch_ups=store.exports.catch_ups,
+            size_limits=store.size_limits,
+            split_above_ops=store.runtime.options.split_above_ops,
+            control=control,
+            peers=peers,
+            tasks=tasks,
+            merger=self.merger,
+        )
         self.runner = OperationRunner(store.topology.transfer_leader, store.runtime.clock, change=self._change_members)
-        self._store = store
+        self._options = store.runtime.options
         self._tasks = tasks
         store.exports.divide = self._divide
 
     def start(self) -> None:
         """Start the automatic merges and splits that the options ask for."""
-        options = self._store.runtime.options
+        options = self._options
         self._tasks.loop(self.splitter.split_large())
         if options.merge_after_s:
             self._tasks.loop(self._joiner.merge_idle(options.merge_after_s))

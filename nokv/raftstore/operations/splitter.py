@@ -12,16 +12,24 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Callable
+from dataclasses import dataclass
 
+from nokv.engine.db import DB
 from nokv.errors import Busy, Indeterminate, NoKVError, NotSupported, PreconditionFailed
 from nokv.raftstore.control_port import ControlPort
 from nokv.raftstore.data.sizes import middle_key, region_size
+from nokv.raftstore.hosting.loads import RegionLoads
+from nokv.raftstore.hosting.router import Router
+from nokv.raftstore.hosting.sizes import RegionSizes
 from nokv.raftstore.operations.hotkeys import NOTED_MIN, KeyNotes, load_middle
 from nokv.raftstore.operations.publisher import CHANGE_TIMEOUT_S, ON_REQUEST, EventPublisher
-from nokv.raftstore.plans.catch_up import Copy, CopyState
+from nokv.raftstore.options import SizeLimits
+from nokv.raftstore.plans.catch_up import CatchUps, Copy, CopyState
 from nokv.raftstore.replica.peer import StorePeer
-from nokv.raftstore.store import RegionStore
+from nokv.raftstore.runtime import Runtime
 from nokv.raftstore.tasks import StoreTasks
+from nokv.raftstore.topology.changes import RegionTopology
 from nokv.region import Boundary, Region
 
 __all__ = ["Splitter"]
@@ -29,26 +37,36 @@ __all__ = ["Splitter"]
 logger = logging.getLogger("nokv.raftstore")
 
 CHECK_S = 1.0
-REST_NS = 60_000_000_000
+COOLDOWN_NS = 60_000_000_000
 """A region that could not be split is tried again after this time."""
 BUSY_CHECKS = 5
 """A region must be busy in this many consecutive checks before it is split."""
 NOTE_S = 1.0
-HOT_REST_NS = 300_000_000_000
+"""The keys of a busy region's requests are sampled for this long, to find the middle of its load."""
+HOT_COOLDOWN_NS = 300_000_000_000
 """If a split would not divide a region's load, the region is checked again after this time."""
 
 
+@dataclass(eq=False, repr=False, kw_only=True)
 class Splitter:
     """Splits the regions that this store leads, on request or automatically."""
 
-    def __init__(self, store: RegionStore, tasks: StoreTasks, ids: ControlPort, publisher: EventPublisher) -> None:
-        self._store = store
-        self._tasks = tasks
-        self._ids = ids
-        self._publisher = publisher
-        self._rests_until_ns: dict[int, int] = {}  # regions whose automatic split has failed
+    db: DB
+    router: Router
+    topology: RegionTopology
+    catch_ups: CatchUps
+    sizes: RegionSizes
+    loads: RegionLoads
+    size_limits: Callable[[], SizeLimits]
+    runtime: Runtime
+    tasks: StoreTasks
+    control: ControlPort
+    publisher: EventPublisher
+
+    def __post_init__(self) -> None:
+        self._cooldown_until_ns: dict[int, int] = {}  # regions whose automatic split has failed
         self._hot_until_ns: dict[int, int] = {}  # regions whose load cannot be divided
-        self._one = asyncio.Lock()  # a region may be both large and busy, so automatic splits run one at a time
+        self._automatic_split = asyncio.Lock()  # A region may be both large and busy, so these splits take turns.
 
     async def split(
         self,
@@ -63,19 +81,18 @@ class Splitter:
         An empty key splits the region into halves of equal size. Any error except Indeterminate means that the region
         is unchanged.
         """
-        topology = self._store.topology
-        region = topology.check_split(region_id)
+        region = self.topology.check_split(region_id)
         if not key:
-            key = await self._tasks.in_thread(lambda: middle_key(self._store.storage.db, region))
-        first_id = await self._ids.alloc_id(1 + len(region.peers))
-        split = topology.plan_split(region_id, key, first_id, boundary)
+            key = await self.tasks.in_thread(lambda: middle_key(self.db, region))
+        first_id = await self.control.alloc_id(1 + len(region.peers))
+        split = self.topology.plan_split(region_id, key, first_id, boundary)
         if split.epoch != region.epoch:
             raise Busy(f"region {region_id} has changed meanwhile")
-        await self._publisher.carry_out(split, region, timeout_s, reason)
-        children = [region for region in self._store.router.out_of(region_id) if region.region_id == split.child_id]
+        await self.publisher.carry_out(split, region, timeout_s, reason)
+        children = [region for region in self.router.out_of(region_id) if region.region_id == split.child_id]
         if not children:
             raise Indeterminate(f"region {region_id} was split, and its other part is not here any more")
-        return self._store.router.hosted(region_id).region, children[0]
+        return self.router.hosted(region_id).region, children[0]
 
     # -- dividing for a copy ------------------------------------------------------------------------------------------
     async def split_for_copy(
@@ -86,15 +103,14 @@ class Splitter:
 
     async def shrink(self, region_id: int) -> bool:
         """Halve a region until it is small enough to be copied. Return False if it cannot become that small."""
-        store = self._store
 
         def is_large() -> bool:
-            size = region_size(store.storage.db, store.router.hosted(region_id).region, quick=True)
-            return 0 < store.size_limits().part_bytes < size.used_bytes
+            size = region_size(self.db, self.router.hosted(region_id).region, quick=True)
+            return 0 < self.size_limits().part_bytes < size.used_bytes
 
         while is_large():
             try:
-                async with self._one:
+                async with self._automatic_split:
                     if is_large():
                         await self.split_for_copy(region_id)
             except (PreconditionFailed, NotSupported) as error:
@@ -104,44 +120,43 @@ class Splitter:
 
     async def divide(self, copy: Copy) -> None:
         """Shrink the region of a copy in the state DIVIDING, and try again for as long as it stays in that state."""
-        catch_ups = self._store.exports.catch_ups
         while copy.state is CopyState.DIVIDING:
             try:
                 is_small = await self.shrink(copy.region_id)
             except NoKVError as error:
-                catch_ups.division_failed(copy, self._store.runtime.now_ns(), may_retry=True)
+                self.catch_ups.division_failed(copy, self.runtime.now_ns(), may_retry=True)
                 if copy.cannot_be_divided:
                     logger.warning("region %d is replicated in one piece: %s", copy.region_id, error)
                 await asyncio.sleep(CHECK_S)
                 continue
             if is_small:
-                catch_ups.divided(copy)
+                self.catch_ups.divided(copy)
             else:
-                catch_ups.division_failed(copy, self._store.runtime.now_ns(), may_retry=False)
+                self.catch_ups.division_failed(copy, self.runtime.now_ns(), may_retry=False)
 
     # -- automatic splits ---------------------------------------------------------------------------------------------
     async def split_large(self) -> None:
         """Run forever, and halve the regions that are too large to serve, one at a time."""
         while True:
             await asyncio.sleep(CHECK_S)
-            above_bytes = self._store.size_limits().split_bytes
-            for peer in self._store.leaders.led():
-                if 0 < above_bytes < self._store.sizes.of(peer.region_id).used_bytes and self._may_grow_apart(peer):
+            above_bytes = self.size_limits().split_bytes
+            for peer in self.router.leaders.led():
+                if 0 < above_bytes < self.sizes.of(peer.region_id).used_bytes and self._may_split(peer):
                     await self._split_if_large(peer, above_bytes)
 
-    def _may_grow_apart(self, peer: StorePeer) -> bool:
+    def _may_split(self, peer: StorePeer) -> bool:
         """Return True if the region may be split automatically now.
 
         A region that is still getting its replicas, for example after a promotion, has to finish that first.
         """
         if not peer.hosted:
             return False
-        rested = self._rests_until_ns.get(peer.region_id, 0) <= self._store.runtime.now_ns()
-        return rested and peer.changes_nothing and 1 < len(peer.region.voters()) == len(peer.region.peers)
+        has_cooled_down = self._cooldown_until_ns.get(peer.region_id, 0) <= self.runtime.now_ns()
+        return has_cooled_down and peer.changes_nothing and 1 < len(peer.region.voters()) == len(peer.region.peers)
 
     async def _split_if_large(self, peer: StorePeer, above_bytes: int) -> None:
-        db, region = self._store.storage.db, peer.region
-        size = await self._tasks.in_thread(lambda: region_size(db, region))  # the cached size may be outdated
+        db, region = self.db, peer.region
+        size = await self.tasks.in_thread(lambda: region_size(db, region))  # the cached size may be outdated
         if size.used_bytes <= above_bytes:
             return
         await self._split_by_itself(peer, region, b"", Boundary.AUTOMATIC, f"{size.used_bytes // 1_000_000} MB")
@@ -151,16 +166,16 @@ class Splitter:
         checks: dict[int, int] = {}  # busy region -> the number of consecutive checks that found it busy
         while True:
             await asyncio.sleep(CHECK_S)
-            checks = {region_id: checks.get(region_id, 0) + 1 for region_id in self._store.loads.busy(above_ops)}
+            checks = {region_id: checks.get(region_id, 0) + 1 for region_id in self.loads.busy(above_ops)}
             for region_id in [region_id for region_id, seen in checks.items() if seen >= BUSY_CHECKS]:
-                peer = self._store.router.find(region_id)
+                peer = self.router.find(region_id)
                 if peer is not None and self._may_split_load(peer):
                     await self._split_load(peer)
                     checks[region_id] = 0
 
     def _may_split_load(self, peer: StorePeer) -> bool:
-        rested = self._hot_until_ns.get(peer.region_id, 0) <= self._store.runtime.now_ns()
-        return rested and self._may_grow_apart(peer)
+        has_cooled_down = self._hot_until_ns.get(peer.region_id, 0) <= self.runtime.now_ns()
+        return has_cooled_down and self._may_split(peer)
 
     async def _split_load(self, peer: StorePeer) -> None:
         region, notes = peer.region, KeyNotes()
@@ -172,9 +187,9 @@ class Splitter:
         if len(notes.keys) < NOTED_MIN:
             return  # the load has gone
         key, problem = load_middle(notes.keys)
-        operations = f"{sum(self._store.loads.of(region.region_id)):,} operations a second"
+        operations = f"{sum(self.loads.of(region.region_id)):,} operations a second"
         if problem:
-            self._hot_until_ns[region.region_id] = self._store.runtime.now_ns() + HOT_REST_NS
+            self._hot_until_ns[region.region_id] = self.runtime.now_ns() + HOT_COOLDOWN_NS
             text = "region %d has %s, and a split would not help: %s; `nokv hot` lists its busiest keys"
             logger.warning(text, region.region_id, operations, problem)
         else:
@@ -184,14 +199,14 @@ class Splitter:
         self, peer: StorePeer, region: Region, key: bytes, boundary: Boundary, what: str
     ) -> None:
         """Make an automatic split and log its result. `what` describes the region's size or load for the log."""
-        async with self._one:
-            if not self._may_grow_apart(peer) or peer.region.epoch != region.epoch:
+        async with self._automatic_split:
+            if not self._may_split(peer) or peer.region.epoch != region.epoch:
                 return
             try:
                 _, child = await self.split(region.region_id, key, boundary=boundary, reason=f"the region has {what}")
             except NoKVError as error:
-                self._rests_until_ns[region.region_id] = self._store.runtime.now_ns() + REST_NS
+                self._cooldown_until_ns[region.region_id] = self.runtime.now_ns() + COOLDOWN_NS
                 logger.warning("region %d has %s and cannot be split now: %s", region.region_id, what, error)
             else:
-                self._rests_until_ns.pop(region.region_id, None)
+                self._cooldown_until_ns.pop(region.region_id, None)
                 logger.info("region %d had %s: region %d has a part of it now", region.region_id, what, child.region_id)

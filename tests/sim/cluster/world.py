@@ -76,7 +76,7 @@ JUDGE = 61
 FIRST_CLIENT = 70
 STORES = 4
 SMALL_PARTS = StoreOptions(log_entries_max=20, log_entries_slack=4, part_bytes=1_500)
-EAGER_JOINS = {"raftstore.operations.joiner.WRITTEN_CHECKS": 1, "raftstore.operations.joiner.REST_CHECKS": 2}
+EAGER_JOINS = {"raftstore.operations.joiner.WRITTEN_CHECKS": 1, "raftstore.operations.joiner.COOLDOWN_CHECKS": 2}
 JOINING_FROM = 1_000
 """With the odd seeds from here on, the limits are so small that regions join and are divided all the time."""
 

@@ -173,10 +173,10 @@ async def test_a_promoted_region_is_left_alone_until_it_has_its_replicas(tmp_pat
     await cluster.leads(1)
     found: Splitter = cluster.nodes[1].operations.splitter
     peer = cluster.nodes[1].store.router.hosted(1)
-    assert not found._may_grow_apart(peer)
+    assert not found._may_split(peer)
     await cluster.start(2)
     await cluster.expand(2, 201)
-    await cluster.nodes[1].wait_until(lambda: found._may_grow_apart(peer), 10, "it has two voters")
+    await cluster.nodes[1].wait_until(lambda: found._may_split(peer), 10, "it has two voters")
     await cluster.close()
 
 
