@@ -44,7 +44,7 @@ CHUNK_BYTES = 60 << 10
 UNFRAMED_SEND_BYTES = 16 << 20
 UNFRAMED_WRITE_BYTES = 1 << 20
 """A sync of the log waits for the write that the disk has begun, so larger writes make it slower."""
-DISK_REST, DISK_REST_MAX_S = 1.0, 0.1
+DISK_COOLDOWN, DISK_COOLDOWN_MAX_S = 1.0, 0.1
 """Beside a log that is in use, a write is followed by a rest of this many times its length, up to the maximum."""
 
 
@@ -280,7 +280,7 @@ def _receive(
                 count(received)
             began = time.monotonic()
             if staging.write(piece.file, data):
-                time.sleep(min(DISK_REST * (time.monotonic() - began), DISK_REST_MAX_S))
+                time.sleep(min(DISK_COOLDOWN * (time.monotonic() - began), DISK_COOLDOWN_MAX_S))
 
 
 def _check_pieces(header: raft_pb2.SnapshotHeader) -> None:

@@ -1,12 +1,18 @@
 """Garbage collection: runs the sweeps of a store, and limits how far back readers may look.
 
-The coordinator names the safe point, `plans/sweeps.py` decides which keys are worth a sweep, and
-`_ext/cluster/sweep.pyx` which of their versions can go. This module runs one sweep at a time within the store's budget,
-and records the timestamp below which a region's versions may be gone.
+Every write leaves an older version behind, which is garbage once no reader can ask for it. The coordinator names the
+safe point below which that is so, `plans/sweeps.py` decides which keys are worth a sweep, and `_ext/cluster/sweep.pyx`
+decides which of their versions can go. This module does the work, under three invariants:
 
-A sweep walks commit records in steps. A background thread searches a snapshot, without the GIL, for the next key that
-has garbage. The store's thread then reads from that key again, where no write can come in between, and deletes. Every
-replica sweeps by itself, which does not change what readers see.
+1. A reader at or above a region's collected timestamp sees the same before and after a sweep, and an older reader is
+   refused. The deletes and the new collected timestamp are therefore one atomic write.
+2. No step on the store's thread grows with the data or waits for a disk.
+3. The sweeps of a store share one budget, however many regions it has, so they run one at a time.
+
+The first invariant lets every replica sweep by itself, without a Raft entry, as TiKV's GC in compactions does. For the
+second, a sweep walks the commit records in steps. A background thread searches a snapshot, without the GIL, for the
+next key that has garbage, and so brings its neighbourhood into memory. The store's thread then reads from that key
+again, where no write can come in between, and deletes.
 
 See docs/internals/execution.md.
 """
@@ -31,7 +37,7 @@ from nokv.mvcc.view import RegionView
 from nokv.raftstore.data.sizes import user_key
 from nokv.raftstore.meta.collected import collected_records
 from nokv.raftstore.meta.range_safe_points import divide, from_pieces, lowest_in
-from nokv.raftstore.plans.sweeps import MARK_NS, REST_MIN_NS, Section, SectionSweep, SweepPlan
+from nokv.raftstore.plans.sweeps import COOLDOWN_MIN_NS, MARK_NS, Section, SectionSweep, SweepPlan
 from nokv.raftstore.replica.peer import StorePeer
 from nokv.raftstore.replica.timestamps import HeardTimestamps
 from nokv.raftstore.runtime import Runtime
@@ -45,24 +51,43 @@ SEARCH_ENTRIES = 25_000
 """Limits one background step to the work of reading this many entries."""
 DELETE_ENTRIES = 5_000
 """The same limit for a step on the store's thread. That takes about a millisecond."""
-APPLY_ENTRIES, APPLY_WRITES_MAX = 20, 10_000
-"""Applying a write takes as long as reading APPLY_ENTRIES entries. A step may take as long as the last batch of writes,
-up to APPLY_WRITES_MAX of them, because an event loop that applies large batches has few iterations for steps."""
+APPLY_ENTRIES = 20
+"""Applying a write takes as long as reading this many entries."""
+APPLY_WRITES_MAX = 10_000
+"""A step may take as long as the last batch of writes, up to this many of them, because an event loop that applies
+large batches has few iterations left for steps."""
 WRITE_BYTES = 4096
 """A larger write counts as several entries of this size."""
+PROMOTED_TS = 1
+"""The timestamp of all data from before the promotion."""
 SAMPLE_KEY_BYTES = 512
 """A longer key is located by its beginning."""
+WHOLE_REGION = (b"", b"")
 
-SHARE, TOMBSTONE_SHARE = 10, 2
-"""Sweeps work for one part in SHARE of the time. Those of deleted ranges get more, because the others wait for them."""
+SHARE = 10
+"""Sweeps work for one part in SHARE of the time."""
+TOMBSTONE_SHARE = 2
+"""The same for the sweeps of deleted ranges. They get more time, because the other sweeps wait for them."""
 SAVED_NS = 2_000_000_000
 """The budget of this much time can be saved up, or spent in advance."""
-PACE, PACE_ENTRIES_MAX = 6, 250_000
-"""Each write entitles the sweeps to read PACE entries or promoted records, however long that takes. They can save up to
-the maximum."""
+PACE = 6
+"""Each write entitles the sweeps to read this many entries or promoted records, however long that takes."""
+PACE_ENTRIES_MAX = 250_000
+"""At most this many entries can be saved up in that way."""
 
-_Found = tuple[bytes | None, int, int, int, int, int]
-"""The result of `sweep`."""
+
+class _StepResult(NamedTuple):
+    """The result of one call of the compiled `sweep`."""
+
+    next_key: bytes | None
+    """The encoded key to continue at, or None at the end of the range."""
+    collected_ts: int
+    """Readers below this timestamp would miss a version that is garbage. It is 0 if the step has found no garbage."""
+    entries_seen: int
+    expires_ms: int
+    """The time at which the next value expires, or 0."""
+    entries_removed: int
+    promoted_lookups: int
 
 
 class _Budget:
@@ -72,11 +97,11 @@ class _Budget:
     """
 
     def __init__(self, now_ns: int) -> None:
-        self._rests_until_ns = now_ns - SAVED_NS
+        self._cooldown_until_ns = now_ns - SAVED_NS
         self._entries = 0
 
     def allows(self, now_ns: int) -> bool:
-        return now_ns >= self._rests_until_ns or self._entries > 0
+        return now_ns >= self._cooldown_until_ns or self._entries > 0
 
     def earn(self, writes: int) -> None:
         self._entries = min(self._entries + PACE * writes, PACE_ENTRIES_MAX)
@@ -84,7 +109,8 @@ class _Budget:
     def spend(self, entries: int, time_ns: int, now_ns: int) -> None:
         """Charge a step to both allowances, so that the larger one applies and not their sum."""
         self._entries = max(self._entries - entries, -PACE_ENTRIES_MAX)
-        self._rests_until_ns = min(max(self._rests_until_ns, now_ns - SAVED_NS) + time_ns, now_ns + SAVED_NS)
+        begins_ns = max(self._cooldown_until_ns, now_ns - SAVED_NS)
+        self._cooldown_until_ns = min(begins_ns + time_ns, now_ns + SAVED_NS)
 
 
 @dataclass(slots=True)
@@ -99,7 +125,7 @@ class _Region:
     """The time of the next look at the sections, unless a safe point passes more writes."""
 
 
-class _Part(NamedTuple):
+class _SweptRange(NamedTuple):
     """A range to sweep. A range tombstone has deleted its versions below `floor`, unless that is 0."""
 
     segment: Segment
@@ -115,11 +141,12 @@ class _Sweep:
     region: _Region
     view: RegionView
     range_safe_points: RangeSafePoints
-    found: SectionSweep | None
-    """None if it covers only the ranges of tombstones."""
-    parts: deque[_Part]
+    findings: SectionSweep | None
+    """What the sweep has learnt about its section, or None if it covers only the ranges of tombstones."""
+    ranges: deque[_SweptRange]
+    """The ranges that are still to be swept, beginning with the current one."""
     tombstones: list[bytes]
-    """The keys of the tombstones that are not needed any more when all parts are done."""
+    """The keys of the tombstones that are not needed any more when all ranges are done."""
     done: Callable[[], None] | None
     """Set if the sweep was asked for. It then covers the whole region, and ignores the budget."""
     paused_at: bytes | None = None
@@ -165,14 +192,16 @@ class GarbageCollector:
 
         def sample(count: int) -> list[bytes]:
             view = peer.applier.view
-            keys = sample_keys(batch, view.family_ids[1], count, self._writes, SAMPLE_KEY_BYTES)
+            _, write_family, _ = view.family_ids
+            keys = sample_keys(batch, write_family, count, self._writes, SAMPLE_KEY_BYTES)
             return [user_key(FAMILY_WRITE, key, view.promoted) for key in keys]
 
         writes = commands + size // WRITE_BYTES
         self._writes += writes
         self._largest_batch = max(self._largest_batch, commands)
         self._budget.earn(writes)
-        (self._regions.get(peer) or self._track(peer)).plan.written(writes, sample)
+        region = self._regions.get(peer) or self._track(peer)
+        region.plan.written(writes, sample)
 
     def split(self, parent: StorePeer, child: StorePeer) -> None:
         """Give the child what is known about its keys. It has just been opened, but has brought no new garbage."""
@@ -183,7 +212,7 @@ class GarbageCollector:
     def merged(self, target: StorePeer, source: StorePeer, source_region: Region) -> None:
         """Add what is known about the source, whose last descriptor was `source_region`, to the target."""
         lower, upper, border = self._track(target).plan, self._track(source).plan, source_region.start_key
-        if border == target.region.start_key:
+        if border == target.region.start_key:  # The source was the lower neighbour.
             lower, upper, border = upper, lower, source_region.end_key
         lower.append(upper, border)
         del self._regions[source]
@@ -194,6 +223,7 @@ class GarbageCollector:
         return sum(region.plan.writes_kept() for region in self._regions.values())
 
     def tick(self) -> None:
+        """Continue a sweep that waits for the budget, count the writes below the safe points, and begin a sweep."""
         if not self._regions and not self._unknown and self._sweep is None:
             return
         now_ns = self._runtime.now_ns()
@@ -223,11 +253,12 @@ class GarbageCollector:
         self._regions[peer] = region
         if peer in self._unknown:
             del self._unknown[peer]
-            if peer.applied.max_ts > 1:  # otherwise the cluster has never written to it
+            if peer.applied.max_ts > PROMOTED_TS:  # Otherwise the cluster has never written to it.
                 region.plan.written(1, lambda _count: [])
         return region
 
     def _follow_plan(self, peer: StorePeer, region: _Region, safe_ms: int, now_ns: int) -> None:
+        """Sweep the region's most urgent section. If none is due, stop tracking a region that has no garbage left."""
         plan, expired_ms = region.plan, min(safe_ms, _time_of(peer))
         if (section := plan.most_urgent(expired_ms, now_ns)) is not None:
             self._begin(peer, region, section)
@@ -243,7 +274,8 @@ class GarbageCollector:
     def _begin_asked(self) -> None:
         while self._asked and self._sweep is None:
             peer, done = self._asked.popleft()
-            if self._timestamps.collectable()[0] and peer.hosted:
+            safe, _ = self._timestamps.collectable()
+            if safe and peer.hosted:
                 region = self._track(peer)
                 self._begin(peer, region, region.plan.join_all(), done)
             else:
@@ -256,63 +288,76 @@ class GarbageCollector:
         """Begin to sweep a section, or the ranges of the old tombstones if `section` is None."""
         view, now_ns = peer.applier.view, self._runtime.now_ns()
         safe, named = self._timestamps.collectable()
+
+        # 1. Divide the region into pieces with one safe point each. Watchers hold some of them back.
         pieces = divide(peer.region.start_key, peer.region.end_key, named, RangeSafePoints(safe))
-        range_safe_points = RangeSafePoints(
-            named.timestamp, tuple(piece for piece in pieces if piece.after_ts < named.timestamp)
-        )
-        bounds = (b"", b"") if section is None else region.plan.bounds(section)
-        parts = deque(
-            _Part(segment, floor, piece.after_ts)
-            for piece in pieces
-            if (inside := intersection(piece.low, piece.high, *bounds)) is not None
-            for low, high, floor in view.ranges.pieces(*inside, piece.after_ts)
-            if section is not None or floor
-            for segment in view.promoted.joined_segments(low, high)
-        )
+        held_back = tuple(piece for piece in pieces if piece.after_ts < named.timestamp)
+        safe_points = RangeSafePoints(named.timestamp, held_back)
+
+        # 2. Divide those further at the borders of range tombstones and of promoted families.
+        bounds = WHOLE_REGION if section is None else region.plan.bounds(section)
+        ranges: deque[_SweptRange] = deque()
+        for piece in pieces:
+            inside = intersection(piece.low, piece.high, *bounds)
+            if inside is None:
+                continue
+            for low, high, floor in view.ranges.pieces(*inside, piece.after_ts):
+                if section is not None or floor:
+                    segments = view.promoted.joined_segments(low, high)
+                    ranges.extend(_SweptRange(segment, floor, piece.after_ts) for segment in segments)
+
+        # 3. A tombstone can go only after a sweep of all its keys, which a single section need not contain.
         tombstones = [
             key
-            for key, one in view.ranges.tombstones.items()
-            if bounds == (b"", b"") and one.commit_ts <= lowest_in(one.low, one.high, range_safe_points)
+            for key, tombstone in view.ranges.tombstones.items()
+            if bounds == WHOLE_REGION and tombstone.commit_ts <= lowest_in(tombstone.low, tombstone.high, safe_points)
         ]
-        found = None
-        if section is None:
-            region.tombstones_ts = range_safe_points.timestamp
-        else:  # A replica that lags may still apply commits below the safe point.
-            found = SectionSweep(section, section.unswept, now_ns, min(safe, peer.applied.max_ts))
-        self._regions[peer] = self._regions.pop(peer)  # The other regions have their turns first.
-        self._sweep = _Sweep(peer, region, view, range_safe_points, found, parts, tombstones, done)
-        self._next_part(self._sweep)
 
-    def _next_part(self, run: _Sweep) -> None:
+        findings = None
+        if section is None:
+            region.tombstones_ts = safe_points.timestamp
+        else:  # A replica that lags may still apply commits below the safe point.
+            findings = SectionSweep(section, section.unswept, now_ns, min(safe, peer.applied.max_ts))
+        self._regions[peer] = self._regions.pop(peer)  # The other regions have their turns first.
+        self._sweep = _Sweep(peer, region, view, safe_points, findings, ranges, tombstones, done)
+        self._next_range(self._sweep)
+
+    def _next_range(self, run: _Sweep) -> None:
+        """Begin the first range that is left, or finish the sweep if there is none."""
         try:
-            if not run.parts:
+            if run.ranges:
+                self._delete_promoted(run, run.ranges[0])
+            else:
                 self._remove_tombstones(run)
-            elif (part := run.parts[0]).floor and part.segment.space is not None:
-                batch = WriteBatch()
-                batch.delete_range(*part.segment.engine_range(), part.segment.space.id)
-                self._write(run, batch, part.floor)
-        except (Busy, ReadOnly):  # the engine has no room for deletes now; the next sweep finds them again
+        except (Busy, ReadOnly):  # The engine has no room for deletes now. The next sweep finds them again.
             self._abandon(run)
             return
-        if run.parts:
-            low = run.parts[0].segment.low
+        if run.ranges:
+            low = run.ranges[0].segment.low
             self._search(run, encode_key(low) if low else b"")
             return
-        if run.found is not None:
-            run.region.plan.swept(run.found)
+        if run.findings is not None:
+            run.region.plan.swept(run.findings)
         self._end(run)
+
+    def _delete_promoted(self, run: _Sweep, swept: _SweptRange) -> None:
+        """Delete the promoted records under a range tombstone at once, because all of them are older than it."""
+        if swept.floor and swept.segment.space is not None:
+            batch = WriteBatch()
+            batch.delete_range(*swept.segment.engine_range(), swept.segment.space.id)
+            self._write(run, batch, swept.floor)
 
     def _step(
         self, run: _Sweep, sequence: int, low: bytes, now_ms: int, entries: int, batch: WriteBatch | None
-    ) -> _Found:
-        """Sweep about `entries` of the current part from `low` on.
+    ) -> _StepResult:
+        """Sweep about `entries` of the current range from `low` on.
 
         Without a batch it only searches, and reads as many ahead so that `_delete` waits for no disk. Any thread may
         call this.
         """
-        segment, floor, safe = run.parts[0]
+        segment, floor, safe = run.ranges[0]
         _, write_family, default_family = run.view.family_ids
-        return sweep(
+        result = sweep(
             self._storage.db,
             sequence,
             low,
@@ -330,8 +375,9 @@ class GarbageCollector:
             keep=segment.keep,
             skip=segment.skip,
             read_ahead=entries,
-            swept_ts=0 if run.found is None else run.found.section.swept_ts,
+            swept_ts=0 if run.findings is None else run.findings.section.swept_ts,
         )
+        return _StepResult(*result)
 
     def _search(self, run: _Sweep, low: bytes) -> None:
         """Find the next key that has garbage in the background, delete from there on, and continue."""
@@ -346,25 +392,26 @@ class GarbageCollector:
         run.paused_at, self._largest_batch = None, 0
         snapshot, now_ms = self._storage.db.snapshot(), _time_of(run.peer)
 
-        def work() -> tuple[_Found, int]:
+        def work() -> tuple[_StepResult, int]:
             began_ns = now_ns()
             with snapshot:
                 return self._step(run, snapshot.sequence, low, now_ms, entries, None), now_ns() - began_ns
 
-        def done(result: tuple[_Found, int] | None, error: BaseException | None) -> None:
+        def done(result: tuple[_StepResult, int] | None, error: BaseException | None) -> None:
             if result is None or run.is_outdated:
                 self._abandon(run)
                 if error is not None:
                     raise error
                 return
-            go_on, has_garbage = self._count(run, *result), result[0][1]
-            if go_on is not None and has_garbage:
+            found, took_ns = result
+            next_key = self._count(run, found, took_ns)
+            if next_key is not None and found.collected_ts:
                 try:
-                    go_on = self._delete(run, go_on, entries)
-                except (Busy, ReadOnly):  # the engine has no room for deletes now; the next sweep finds them again
+                    next_key = self._delete(run, next_key, entries)
+                except (Busy, ReadOnly):  # The engine has no room for deletes now. The next sweep finds them again.
                     self._abandon(run)
                     return
-            self._continue(run, go_on)
+            self._continue(run, next_key)
 
         self._runtime.background(work, done)
 
@@ -373,29 +420,31 @@ class GarbageCollector:
         batch, began_ns = WriteBatch(), self._runtime.now_ns()
         found = self._step(run, self._storage.db.sequence, low, _time_of(run.peer), entries, batch)
         if len(batch):
-            self._write(run, batch, found[1])
+            self._write(run, batch, found.collected_ts)
         return self._count(run, found, self._runtime.now_ns() - began_ns)
 
-    def _count(self, run: _Sweep, found: _Found, took_ns: int) -> bytes | None:
+    def _count(self, run: _Sweep, found: _StepResult, took_ns: int) -> bytes | None:
         """Charge a step to the budget, and note what it has found. Return the key to continue at."""
-        go_on, _, seen, expires_ms, removed, lookups = found
-        share = TOMBSTONE_SHARE if run.found is None else SHARE
-        self._budget.spend(seen + lookups, share * took_ns, self._runtime.now_ns())
-        if run.found is not None:
-            run.found.note(seen, expires_ms, removed)
-        return go_on
+        share = TOMBSTONE_SHARE if run.findings is None else SHARE
+        self._budget.spend(found.entries_seen + found.promoted_lookups, share * took_ns, self._runtime.now_ns())
+        if run.findings is not None:
+            run.findings.note(found.entries_seen, found.expires_ms, found.entries_removed)
+        return found.next_key
 
-    def _continue(self, run: _Sweep, go_on: bytes | None) -> None:
-        if go_on is None:
-            run.parts.popleft()
-            self._next_part(run)
+    def _continue(self, run: _Sweep, next_key: bytes | None) -> None:
+        """Take the next step at `next_key`, or in the next range. A section that has become long enough ends here."""
+        if next_key is None:
+            run.ranges.popleft()
+            self._next_range(run)
             return
-        if run.found is not None and run.found.may_cut(key := user_key(FAMILY_WRITE, go_on, run.view.promoted)):
-            run.found = run.region.plan.cut(run.found, key)
+        if run.findings is not None and run.findings.may_cut(
+            key := user_key(FAMILY_WRITE, next_key, run.view.promoted)
+        ):
+            run.findings = run.region.plan.cut(run.findings, key)
             if run.done is None:  # The rest stays due, but another section may be more urgent.
                 self._end(run)
                 return
-        self._search(run, go_on)
+        self._search(run, next_key)
 
     def _remove_tombstones(self, run: _Sweep) -> None:
         """Remove the tombstones whose hidden versions are all gone."""
@@ -425,15 +474,15 @@ class GarbageCollector:
 
     def _abandon(self, run: _Sweep) -> None:
         """End a sweep early. What it has not reached stays due."""
-        run.region.plan_due_ns = self._runtime.now_ns() + REST_MIN_NS
+        run.region.plan_due_ns = self._runtime.now_ns() + COOLDOWN_MIN_NS
         run.region.tombstones_ts = 0
         self._end(run)
 
     def _end(self, run: _Sweep) -> None:
         self._sweep = None
         self.sweeps += 1
-        if run.found is None:
-            run.region.tombstones_due_ns = self._runtime.now_ns() + REST_MIN_NS
+        if run.findings is None:
+            run.region.tombstones_due_ns = self._runtime.now_ns() + COOLDOWN_MIN_NS
         if run.done is not None:
             run.done()
         self._begin_asked()

@@ -68,12 +68,16 @@ __all__ = ["StoreConfig", "StoreNode", "StorePorts"]
 
 logger = logging.getLogger("nokv.raftstore")
 
-STOP_GRACE_S = 0.5
 PEER_CALL_S = 3.0
+"""The time limit of a call to another store's admin service, at the default election timeout."""
 PROBLEMS_SHOWN_MAX = 5
-HAND_OVER_S = 1.5
-FINISH_WRITES_S = 1.5
-CLEANUP_S = 0.2
+
+# The time limits of the steps of a stop, in their order. A step that runs out of time is left unfinished.
+CLEANUP_S = 0.2  # releasing the locks of committed transactions
+HAND_OVER_S = 1.5  # transferring the leaderships
+FINISH_WRITES_S = 1.5  # answering the accepted writes
+STOP_GRACE_S = 0.5  # ending the server's calls
+
 FAST_TICK_S = 0.005
 """The shortest fast tick interval. It is long enough that one steady writer keeps a leader busy.
 
@@ -320,6 +324,7 @@ class StoreNode:
             identity=lambda: (self.cluster.value, self.link.incarnation),
             accepts=self._accepts,
         )
+        # A leader whose connection is still open gets extra ticks before an election, because it may only be syncing.
         pause_ticks = min(round(options.pause_ms / 1000 / config.tick_interval_s), 3 * options.election_ticks)
         grace_ticks = max(0, pause_ticks - options.election_ticks)
         make_host = partial(
@@ -447,8 +452,9 @@ class StoreNode:
 
     def _flush_at_stop(self) -> None:
         """Flush after a clean stop, so that the next start has little to replay."""
-        if self.failure is None and hasattr(self, "link") and self.host.failure is None:
-            with contextlib.suppress(NoKVError):
+        has_started = hasattr(self, "link")
+        if has_started and self.failure is None and self.host.failure is None:
+            with contextlib.suppress(NoKVError):  # The Raft log still has everything that was not flushed.
                 self.db.flush()
 
     async def _hand_over(self) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import logging
 
 from nokv.errors import Busy, ReadOnly
@@ -39,24 +40,28 @@ class Upkeep:
 
     async def run(self, stale_peers: StalePeerChecker) -> None:
         """Tick forever. This awaits nothing but the next tick, as all deadlines and log truncations depend on it."""
-        store, ticks, saves = self._store, 0, -1
-        while True:
+        checked_saves = -1
+        for ticks in itertools.count(1):
             await asyncio.sleep(self._tick_s)
-            ticks += 1
-            upkeep = ticks % UPKEEP_TICKS == 0
+            is_upkeep = ticks % UPKEEP_TICKS == 0
             try:
-                store.tick()
-            except (Busy, ReadOnly) as error:  # the deletion of removed data has to wait
-                if upkeep:
+                self._store.tick()
+            except (Busy, ReadOnly) as error:  # The deletion of removed data has to wait.
+                if is_upkeep:
                     logger.warning("the store cannot clear removed data: %s", error)
-            if upkeep and (self._storage.raftlog.saves != saves or ticks % UPKEEP_IDLE_TICKS == 0):
-                saves = self._storage.raftlog.saves
-                store.cut_logs()
-                if logs_need_flush(store.hosted(), self._storage.meta, store.runtime.options) and (
-                    self._flushing is None or self._flushing.done()
-                ):
-                    self._flushing = self._tasks.spawn(self._flush())
+            saves = self._storage.raftlog.saves
+            if is_upkeep and (saves != checked_saves or ticks % UPKEEP_IDLE_TICKS == 0):
+                checked_saves = saves
+                self._shorten_logs()
             stale_peers.tick()
+
+    def _shorten_logs(self) -> None:
+        """Truncate the logs, and start a flush if they are still too long because their entries are not flushed."""
+        store = self._store
+        store.cut_logs()
+        is_flushing = self._flushing is not None and not self._flushing.done()
+        if logs_need_flush(store.hosted(), self._storage.meta, store.runtime.options) and not is_flushing:
+            self._flushing = self._tasks.spawn(self._flush())
 
     async def _flush(self) -> None:
         try:

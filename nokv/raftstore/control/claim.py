@@ -2,6 +2,11 @@
 
 This module has the order of the steps and the messages for the operator. plans/identity.py makes the decisions and
 explains why they are safe. The caller repeats `attempt` until it is done.
+
+A claim passes through three states. At first it only waits, and no replica with other members runs. It is `allowed`
+when the directory is known to be the store's newest, which the other stores can confirm while no coordinator answers.
+It is also `done` when the truth has recorded the start. A renewal goes back from the third state to the second, and
+nothing goes back to the first: a process that loses its claim ends.
 """
 
 from __future__ import annotations
@@ -51,8 +56,9 @@ class StoreIdClaim:
         self.identity = storage.meta.identity()
         self.heartbeat_number = storage.meta.heartbeat_number()
         self.removed: list[Region] = []
+        """The regions that have removed this store's replica while it was away."""
         self._recorded_drains = False
-        self._is_counting = False
+        self._is_counting = False  # True while a new heartbeat number is being synced in the background
         self.done = False
         self.allowed = False
         self.waits_for = "no coordinator has confirmed that this directory is the store's newest"
@@ -60,13 +66,11 @@ class StoreIdClaim:
     async def attempt(self) -> None:
         """Try once. WrongCluster and MemberRefused are final; after Unavailable or RetryError, try again."""
         storage = self._storage
-        try:
-            record = await self._control.store_identity(storage.store_id)
-        except NotSupported:
-            record = StoreRecord("", switches_formats=False)
-        if not record.switches_formats:
-            raise no_rolling_upgrade("a coordinator")
-        if not record.v3 and not (record.cluster_id and self.identity.cluster_id and storage.meta.format_v3()):
+
+        # 1. Compare this directory with what the truth has recorded about the store.
+        record = await self._read_record()
+        has_seen_v3 = bool(record.cluster_id and self.identity.cluster_id) and storage.meta.format_v3()
+        if not record.v3 and not has_seen_v3:
             self.waits_for = f"the format {FORMAT_V3} is not on yet; the coordinator's log says why"
             return
         verdict = judge(self.identity, record, self.heartbeat_number)
@@ -77,27 +81,20 @@ class StoreIdClaim:
                 hint="correct --coordinator-addr. If every meta-root was lost: stop these coordinators, start the "
                 "stores, then nokv root recover",
             )
-        if not self.allowed and not await self._owner_is_gone(record):
+
+        # 2. Make sure that no other process is this store, and that the store is still a member.
+        if self.allowed:
+            self._check_still_owner(record, verdict)
+        elif not await self._owner_is_gone(record):
             return
-        if self.allowed and record.lost and self._replicas.router.all_hosted():
-            raise declared_lost(storage.store_id)
-        if self.allowed and verdict is StartVerdict.FORGOT:
-            if judge(self.identity, replace(record, heartbeat_number=0)) is StartVerdict.GO:
-                raise MemberRefused(
-                    f"{storage.db.path} is an older copy: store {storage.store_id} has run on since it was made",
-                    hint="start it again while a coordinator answers, and its replicas are rebuilt",
-                )
-            raise MemberRefused(
-                f"store {storage.store_id} was started at {record.address}: "
-                f"{storage.db.path} may not act as it any more",
-                hint="one process serves a store",
-            )
         registered = await self._control.get_store(storage.store_id)
         if registered is not None and registered.state is StoreState.TOMBSTONE:
             raise MemberRefused(
                 f"store {storage.store_id} has left the cluster for good",
                 hint="start a store with an id of its own, on an empty directory",
             )
+
+        # 3. Before any replica votes, find those that must not: the removed ones, and those that may have forgotten.
         known = await self.check_regions()
         lost: list[LostReplica] = []
         if not self.allowed:
@@ -107,21 +104,9 @@ class StoreIdClaim:
             if verdict is StartVerdict.FORGOT or not storage.meta.all_regions():
                 lost = self._forgotten([region for region in known if region.peer_on(storage.store_id) is not None])
                 storage.gaps.forget()
-        token = self._make_token()
-        # Save this before asking the meta-root. Once it has granted the token, nothing else shows that these replicas
-        # are lost.
-        self.identity = self.identity.asking(
-            legacy.draining_token(token) if storage.drains and not record.v4 else token
-        )
-        storage.lost.add(*lost)
-        storage.meta.save_identity(self.identity)
-        number = record.incarnation + (record.lost or record.token != self.identity.next_token)
-        try:
-            await self._publish_start(number, format_v4=record.v4)
-        except MemberRefused as error:
-            raise Unavailable(f"another process starts as store {storage.store_id} now: {error}") from None
-        self.identity = self.identity.granted(record.cluster_id, number)
-        storage.meta.save_identity(self.identity)
+
+        # 4. Take the next incarnation.
+        await self._take_incarnation(record, lost)
         if not storage.meta.format_v3():
             storage.meta.save_format_v3()
             storage.db._set_table_format(None)
@@ -130,6 +115,58 @@ class StoreIdClaim:
         self.waits_for = ""
         for replica in lost:
             logger.warning("%s", replica.text)
+
+    async def _read_record(self) -> StoreRecord:
+        """Return the truth's record of this store. Raises if the coordinator is too old to run beside this release."""
+        try:
+            record = await self._control.store_identity(self._storage.store_id)
+        except NotSupported:
+            record = StoreRecord("", switches_formats=False)
+        if not record.switches_formats:
+            raise no_rolling_upgrade("a coordinator")
+        return record
+
+    def _check_still_owner(self, record: StoreRecord, verdict: StartVerdict) -> None:
+        """Raise MemberRefused if a process that already serves turns out not to be the store.
+
+        Its replicas have voted, so it is too late to mark them as lost. Only a new start can do that.
+        """
+        storage = self._storage
+        if record.lost and self._replicas.router.all_hosted():
+            raise declared_lost(storage.store_id)
+        if verdict is not StartVerdict.FORGOT:
+            return
+        has_right_token = judge(self.identity, replace(record, heartbeat_number=0)) is StartVerdict.GO
+        if has_right_token:
+            raise MemberRefused(
+                f"{storage.db.path} is an older copy: store {storage.store_id} has run on since it was made",
+                hint="start it again while a coordinator answers, and its replicas are rebuilt",
+            )
+        raise MemberRefused(
+            f"store {storage.store_id} was started at {record.address}: {storage.db.path} may not act as it any more",
+            hint="one process serves a store",
+        )
+
+    async def _take_incarnation(self, record: StoreRecord, lost: list[LostReplica]) -> None:
+        """Run the three steps of a start that plans/identity.py describes."""
+        storage, token = self._storage, self._make_token()
+        if storage.drains and not record.v4:  # Before cluster-v4, only the token can say that a store drains.
+            token = legacy.draining_token(token)
+        self.identity = self.identity.asking(token)
+        # Save this before asking the meta-root. Once it has granted the token, nothing else shows that these replicas
+        # are lost.
+        storage.lost.add(*lost)
+        storage.meta.save_identity(self.identity)
+
+        # An earlier attempt may have been granted although its answer was lost. This one then repeats its number.
+        was_granted = not record.lost and record.token == self.identity.next_token
+        number = record.incarnation if was_granted else record.incarnation + 1
+        try:
+            await self._publish_start(number, format_v4=record.v4)
+        except MemberRefused as error:
+            raise Unavailable(f"another process starts as store {storage.store_id} now: {error}") from None
+        self.identity = self.identity.granted(record.cluster_id, number)
+        storage.meta.save_identity(self.identity)
 
     async def _publish_start(self, number: int, *, format_v4: bool) -> None:
         storage, token = self._storage, self.identity.next_token
@@ -173,10 +210,8 @@ class StoreIdClaim:
         if self.identity.incarnation:
             others = {peer.store_id for region in self._replicas.waiting for peer in region.peers} - {storage.store_id}
             for other in others:
-                if (
-                    await self._peers.start_known(storage.other_stores.address_of(other), storage.store_id)
-                    > self.identity.incarnation
-                ):
+                known = await self._peers.start_known(storage.other_stores.address_of(other), storage.store_id)
+                if known > self.identity.incarnation:
                     raise MemberRefused(
                         f"store {storage.store_id} was started again since {storage.db.path} was its directory",
                         hint="this is an older copy: start it when a coordinator answers, and it is rebuilt",
@@ -229,6 +264,7 @@ class StoreIdClaim:
         self.done = False
 
     async def _owner_is_gone(self, record: StoreRecord) -> bool:
+        """Return True if the process of the last recorded start has ended. Raises MemberRefused if it answers."""
         storage = self._storage
         answers: bool | None = None
         if record.address not in ("", storage.address):

@@ -9,6 +9,7 @@ from nokv._ext.cluster.walk import Walk
 from nokv.engine.db import DB
 from nokv.engine.handles import Snapshot
 from nokv.mvcc import FAMILY_WRITE
+from nokv.mvcc.locks import KIND_DELETE
 from nokv.mvcc.view import FamilyView, Pair, ReadView
 from nokv.raftstore.data.views import promoted_data
 
@@ -20,7 +21,12 @@ FOUND_MAX = 5_000
 READ_BYTES_MAX = 32 << 20
 OLD_VERSIONS_MAX = 8
 """After this many older versions of one key, a seek to the next key is cheaper than stepping over the rest."""
-_AFTER_ALL_VERSIONS = b"\xff" * 9
+
+# A commit record begins with its kind and flags, and its key ends with a timestamp (docs/internals/formats/mvcc.md).
+_KIND_MASK = 0x0F
+_FLAG_EXPIRES = 0x02
+_TS_BYTES = 8
+_AFTER_ALL_VERSIONS = b"\xff" * (_TS_BYTES + 1)
 
 Found = list[tuple[bytes, int]]
 
@@ -62,17 +68,18 @@ def _written(view: ReadView, low: bytes, high: bytes, ts: int) -> tuple[Found, s
     The second result has the encoded keys for which the reader sees a put or a delete."""
     found: Found = []
     decided: set[bytes] = set()
-    place = ~ts & TS_MAX
+    reader_suffix = ~ts & TS_MAX  # Timestamps are stored inverted, so that the newest version of a key sorts first.
     first = encode_key(low)
     rows = _without_long_histories(view.family(FAMILY_WRITE), first, encode_key(high) if high else None, decided)
     for looked_at, (versioned, record) in enumerate(rows):
-        key = versioned[:-8]
-        if key in decided or int.from_bytes(versioned[-8:], "big") < place or record[0] & 15 > 2:
-            continue  # older than the record that decides, newer than the reader, or neither a put nor a delete
+        key = versioned[:-_TS_BYTES]
+        is_newer_than_reader = int.from_bytes(versioned[-_TS_BYTES:], "big") < reader_suffix
+        if key in decided or is_newer_than_reader or record[0] & _KIND_MASK > KIND_DELETE:
+            continue  # Only the newest put or delete that the reader sees decides.
         if key != first and (looked_at >= ROWS_MAX or len(found) >= FOUND_MAX):
             return found, decided, split_versioned_key(versioned)[0]
         decided.add(key)
-        if record[1] & 2:
+        if record[1] & _FLAG_EXPIRES:
             found.append((split_versioned_key(versioned)[0], write_extras(record)[0]))
     return found, decided, high
 
@@ -83,7 +90,7 @@ def _without_long_histories(writes: FamilyView, start: bytes, end: bytes | None,
     A hot key, such as a counter, has thousands of versions until they are swept."""
     rows, passed = writes.scan(start, end), 0
     while (row := next(rows, None)) is not None:
-        key = row[0][:-8]
+        key = row[0][:-_TS_BYTES]
         passed = passed + 1 if key in decided else 0
         if passed <= OLD_VERSIONS_MAX:
             yield row

@@ -19,7 +19,10 @@ from nokv.region import Region
 
 __all__ = ["RegionSize", "middle_key", "region_size", "user_key"]
 
+GROUP_BYTES = 8
+"""An encoded key consists of groups of this size. Each is followed by a byte that is 0xFF minus its padding."""
 PIECES = 64
+"""The region is outlined in about this many pieces to find its middle."""
 SMALL_BYTES = 1 << 20
 """To find the middle of a region that is smaller than this, its keys are read."""
 WHOLE_KEY_BYTES_MAX = 128
@@ -74,11 +77,11 @@ def user_key(family: str, stored: bytes, promoted: PromotedData) -> bytes:
     if family not in MVCC_FAMILIES:
         return promoted.raw_key(family, stored)
     key = b""
-    for at in range(0, len(stored), 9):
-        group = stored[at : at + 9]
-        used = group[8] - 247 if len(group) == 9 else 8
-        key += group[: max(0, min(8, used))]
-        if used < 8:
+    for offset in range(0, len(stored), GROUP_BYTES + 1):
+        group = stored[offset : offset + GROUP_BYTES + 1]
+        padding = 0xFF - group[GROUP_BYTES] if len(group) > GROUP_BYTES else 0
+        key += group[: max(0, GROUP_BYTES - padding)]
+        if padding:
             break
     return key
 

@@ -1,4 +1,18 @@
-"""Starts and stops the replicas of a store, with their Raft groups and logs. One thread."""
+"""Starts and stops the replicas of a store, with their Raft groups and logs. One thread.
+
+A replica is in one of these states:
+
+- It is *waiting* after a start, until the directory is known to be the store's newest (control/claim.py).
+- It is *empty* if a leader has announced it, and its first snapshot has not arrived.
+- It is *hosted* while it has data, votes and serves.
+- It is *lost* if it may have forgotten a vote or an entry. Its data stays until it is rebuilt (plans/rebuild.py).
+- It is *removed* when its tombstone is durable.
+
+Two invariants shape the transitions. Raft is safe only if a peer remembers what it has promised, so a peer id that is
+lost or removed never starts again. And data is deleted only once another replica is responsible for it, so a replica
+that ends leaves its other keys behind as outdated ranges (data/outdated.py). Tombstones and empty replicas work as in
+TiKV, which calls the latter uninitialized peers.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +49,11 @@ __all__ = ["HostingListener", "Replicas"]
 
 logger = logging.getLogger("nokv.raftstore")
 
+HELD_FAST_TICKS_MAX = 10
+"""A busy leader holds entries back from the members outside its quorum for this long (raft/thrift.py). They are not
+missed there, because watchers wait at the leader, and a follower read fetches what it needs."""
 EMPTY_MAX = 1024
+"""Maximum number of empty replicas. Messages for further ones are dropped, and their leaders send them again."""
 EMPTY_TICKS_MAX = 600
 """An empty replica is dropped if it has received no snapshot after this many ticks."""
 
@@ -118,21 +136,24 @@ class Replicas:
         """
         storage = self._storage
         self.trusted = True
+        # A replica that is the only voter in this directory has not waited, and may turn out to be lost after all.
         for lost in storage.lost:
             peer = self.router.find(lost.region_id)
-            if peer is not None and peer.peer_id == lost.peer_id:  # it did not wait, being the only voter in this copy
+            if peer is not None and peer.peer_id == lost.peer_id:
                 self._host.remove_group(lost.region_id)
                 self._stop_peer(peer, "its directory is an older copy")
-        held, self.waiting = self.waiting, []
+        waited, self.waiting = self.waiting, []
         gone = {region.region_id: region for region in removed}
-        for region in held:
+        for region in waited:
             own, known = region.peer_on(storage.store_id), storage.lost.find(region.region_id)
             if region.region_id not in gone or own is None:
                 self.open_peer(region)
-            elif known is None or not known.asked or known.peer_id != own.peer_id:  # Otherwise its rebuild continues.
-                if known is None:  # an older copy may not know what its range has held
-                    storage.gaps.add_range(region)
-                self.leave(LostReplica(region.region_id, own.peer_id, LossReason.OLDER), [gone[region.region_id]])
+                continue
+            if known is not None and known.asked and known.peer_id == own.peer_id:
+                continue  # This store has asked for the removal itself, as a step of a rebuild, which now continues.
+            if known is None:  # The region may have been split before it removed this replica.
+                storage.gaps.add_range(region)
+            self.leave(LostReplica(region.region_id, own.peer_id, LossReason.OLDER), [gone[region.region_id]])
         self.catching_up.add(self.router.all_hosted())
         storage.gaps.clear()
 
@@ -144,6 +165,7 @@ class Replicas:
         return [*self.waiting, *kept, *(one.region for one in storage.outdated)]
 
     def tick(self) -> None:
+        """Do the periodic work, and drop the empty replicas whose snapshot has not come."""
         self._promises.tick()
         self.router.leaders.tick()
         self.catching_up.tick()
@@ -215,7 +237,7 @@ class Replicas:
             max_uncommitted_entries_size=options.max_uncommitted_bytes,
             skip_bcast_commit=True,
             thrifty=True,
-            held_fast_ticks_max=10,  # Watchers wait at the leader, and a follower read fetches what it needs.
+            held_fast_ticks_max=HELD_FAST_TICKS_MAX,
             appends_as_heartbeats=True,
             reads_ask_quorum=True,
             disable_proposal_forwarding=True,

@@ -57,7 +57,11 @@ RAFT_INIT_INDEX, RAFT_INIT_TERM = 10, 5
 
 A peer that joins with an empty log is therefore behind, and gets a snapshot.
 """
+
+# A record is a version byte, a kind byte, its body and a CRC-32C. Other modules define the kinds that are missing here.
 _VERSION = 1
+_HEAD_BYTES = 2
+_CHECKSUM = struct.Struct("<I")
 _KIND_REGION, _KIND_APPLIED, _KIND_STORE, _KIND_ADDRESS, _KIND_EVENT = 1, 2, 3, 4, 5
 _KIND_IDENTITY, _KIND_LOST, _KIND_STARTED, _KIND_GAP = 6, 7, 8, 9
 _KIND_PROMISE, _KIND_FROZEN, _KIND_MERGED = 10, 11, 12
@@ -66,7 +70,9 @@ _KIND_COORDINATORS = 30
 _RECORD_BYTES_MAX = 1 << 20
 _PEERS_MAX = 1024
 _TEXT_BYTES_MAX = 1024
+_ID_BYTES = 8
 
+# The keys of the records that a store has once, and the prefixes of those that it has for each region or other store.
 _STORE_KEY = b"store"
 _IDENTITY_KEY = b"identity"
 _HEARTBEAT_KEY = b"heartbeat"
@@ -101,18 +107,19 @@ class StoreIdent:
 
 def encode_record(kind: int, body: bytes) -> bytes:
     head = bytes((_VERSION, kind)) + body
-    return head + struct.pack("<I", crc32c(head))
+    return head + _CHECKSUM.pack(crc32c(head))
 
 
 def decode_record(kind: int, data: bytes, what: str) -> bytes:
     """Return the body of a record. Raises Corruption naming `what` if its version, kind, size or checksum is wrong."""
-    if not 6 <= len(data) <= _RECORD_BYTES_MAX or data[0] != _VERSION or data[1] != kind:
+    body_end = len(data) - _CHECKSUM.size
+    if body_end < _HEAD_BYTES or len(data) > _RECORD_BYTES_MAX or data[:_HEAD_BYTES] != bytes((_VERSION, kind)):
         raise Corruption(f"local metadata of {what} is malformed", found=data[:16].hex())
-    expected = struct.unpack("<I", data[-4:])[0]
-    found = crc32c(data[:-4])
+    (expected,) = _CHECKSUM.unpack_from(data, body_end)
+    found = crc32c(data[:body_end])
     if expected != found:
         raise Corruption(f"local metadata of {what} has a wrong checksum", expected=expected, found=found)
-    return data[2:-4]
+    return data[_HEAD_BYTES:body_end]
 
 
 def stored_record(view: Any, key: bytes) -> bytes | None:
@@ -141,13 +148,14 @@ def decode_region(data: bytes, what: str = "a region", kind: int = _KIND_REGION)
         return region_from_pb(meta_pb2.Region.FromString(decode_record(kind, data, what)))
 
 
+# The index, the term, max_ts, two flags, and the lengths of the four lists of peer ids that follow.
 _APPLY_HEAD = struct.Struct("<QQQB5H")
 _SPAN_COUNT = struct.Struct("<I")
 _SPAN = struct.Struct("<QQ")
 
 
 def applied_key(region_id: int) -> bytes:
-    return _APPLIED + _id8(region_id)
+    return _APPLIED + _key_id(region_id)
 
 
 def encode_applied(state: ApplyState) -> bytes:
@@ -159,13 +167,14 @@ def decode_applied(data: bytes, what: str = "an apply state") -> ApplyState:
     if len(body) < _APPLY_HEAD.size:
         raise Corruption(f"local metadata of {what} is malformed")
     index, term, max_ts, from_snapshot, auto_leave, *sizes = _APPLY_HEAD.unpack_from(body)
-    if max(sizes) > _PEERS_MAX or len(body) < _APPLY_HEAD.size + 8 * sum(sizes) or from_snapshot > 1 or auto_leave > 1:
+    lists_fit = max(sizes) <= _PEERS_MAX and _APPLY_HEAD.size + _ID_BYTES * sum(sizes) <= len(body)
+    if not lists_fit or from_snapshot > 1 or auto_leave > 1:
         raise Corruption(f"local metadata of {what} is malformed")
     lists: list[tuple[int, ...]] = []
     at = _APPLY_HEAD.size
     for size in sizes:
         lists.append(struct.unpack_from(f"<{size}Q", body, at))
-        at += 8 * size
+        at += _ID_BYTES * size
     voters, learners, outgoing, learners_next = lists
     conf_state = ConfState(voters, learners, outgoing, learners_next, bool(auto_leave))
     return ApplyState(index, term, max_ts, bool(from_snapshot), conf_state, _decode_spans(body[at:], what))
@@ -185,7 +194,7 @@ _EVENT_EPOCH = struct.Struct(">II")  # the number of range changes, then conf_ve
 
 def event_key(region_id: int, epoch: RegionEpoch) -> bytes:
     """Return the key of the event that gave the region this epoch. Every change of a region has its own epoch."""
-    return _EVENT + _id8(region_id) + _EVENT_EPOCH.pack(epoch.version - 1, epoch.conf_version)
+    return _EVENT + _key_id(region_id) + _EVENT_EPOCH.pack(epoch.version - 1, epoch.conf_version)
 
 
 def encode_event(event: RootEvent) -> bytes:
@@ -197,8 +206,8 @@ def decode_event(data: bytes, what: str = "an event") -> RootEvent:
         return event_from_pb(root_pb2.RootEvent.FromString(decode_record(_KIND_EVENT, data, what)))
 
 
-_LOST_HEAD = struct.Struct("<QBB")
-_IDENTITY_HEAD = struct.Struct("<QBBBB")
+_LOST_HEAD = struct.Struct("<QBB")  # the peer id, the reason, and whether its removal was asked for
+_IDENTITY_HEAD = struct.Struct("<QBBBB")  # the incarnation, an unused flag, and the lengths of three texts
 
 
 def encode_lost(replica: LostReplica) -> bytes:
@@ -232,7 +241,8 @@ def decode_identity(data: bytes) -> StoreIdentity:
         for size in sizes:
             texts.append(body[at : at + size].decode("ascii"))
             at += size
-        return StoreIdentity(texts[0], incarnation, texts[1], texts[2])
+        cluster_id, token, next_token = texts
+        return StoreIdentity(cluster_id, incarnation, token, next_token)
 
 
 def _encode_merge(kind: int, found: Frozen) -> bytes:
@@ -260,14 +270,15 @@ decode_promise = partial(decode_number, _KIND_PROMISE, what="promises not to vot
 
 def versions_record(region_id: int, counts: bool) -> tuple[bytes, bytes]:
     """Return the key and value of the record that says whether a region counts versions."""
-    return b"versions/" + region_id.to_bytes(8, "big"), encode_record(_KIND_VERSIONS, bytes((counts,)))
+    return b"versions/" + _key_id(region_id), encode_record(_KIND_VERSIONS, bytes((counts,)))
 
 
 def counts_versions(view: Any, region_id: int) -> bool:
     """Return True if the region counts versions according to `view`, a DB or a snapshot."""
     key, counting = versions_record(region_id, True)
+    _, not_counting = versions_record(region_id, False)
     record = stored_record(view, key)
-    if record is not None and record not in (counting, versions_record(region_id, False)[1]):
+    if record is not None and record not in (counting, not_counting):
         raise Corruption("local metadata of counted versions is malformed", found=record[:16].hex())
     return record == counting
 
@@ -292,7 +303,7 @@ class LocalMeta:
     # -- reading ------------------------------------------------------------------------------------------------------
     def all_regions(self) -> list[Region]:
         """Return every region descriptor, including tombstones, in the order of their ids."""
-        return [decode_region(value, f"region {_id(key)}") for key, value in self._scan(_REGION)]
+        return [decode_region(value, f"region {_id_in(key)}") for key, value in self.family.scan(prefix=_REGION)]
 
     def regions(self) -> list[Region]:
         """Return the regions that this store hosts."""
@@ -300,7 +311,7 @@ class LocalMeta:
 
     def region(self, region_id: int) -> Region | None:
         """Return the region's descriptor, which may be a tombstone, or None."""
-        data = self.family.get(_REGION + _id8(region_id))
+        data = self.family.get(_REGION + _key_id(region_id))
         return None if data is None else decode_region(data, f"region {region_id}")
 
     def applied(self, region_id: int) -> ApplyState | None:
@@ -314,32 +325,35 @@ class LocalMeta:
 
     def flushed_gone(self, region_id: int) -> bool:
         """Return True if the region's tombstone is flushed, so that the replica would still be gone after a crash."""
-        data = self._db._flushed_get(FAMILY_LOCAL, _REGION + _id8(region_id))
+        data = self._db._flushed_get(FAMILY_LOCAL, _REGION + _key_id(region_id))
         return data is not None and decode_region(data, f"region {region_id}").state is RegionState.TOMBSTONE
 
     def frozen(self, region_id: int) -> Frozen | None:
         """Return the merge for which the region is frozen, or None."""
-        data = self.family.get(_FROZEN + _id8(region_id))
+        data = self.family.get(_FROZEN + _key_id(region_id))
         return None if data is None else _decode_merge(_KIND_FROZEN, data, region_id)
 
     def merged(self) -> dict[int, Frozen]:
         """Return a map from the id of each region that was merged away to its merge."""
-        return {_id(key): _decode_merge(_KIND_MERGED, value, _id(key)) for key, value in self._scan(_MERGED)}
+        return {
+            _id_in(key): _decode_merge(_KIND_MERGED, value, _id_in(key))
+            for key, value in self.family.scan(prefix=_MERGED)
+        }
 
     def ident(self) -> StoreIdent | None:
         data = self.family.get(_STORE_KEY)
         if data is None:
             return None
         body = decode_record(_KIND_STORE, data, "the store identity")
-        if len(body) < 8:
+        if len(body) < _ID_BYTES:
             raise Corruption("local metadata of the store identity is malformed")
-        return StoreIdent(int.from_bytes(body[:8], "little"), _text(body[8:], "the store identity"))
+        return StoreIdent(int.from_bytes(body[:_ID_BYTES], "little"), _text(body[_ID_BYTES:], "the store identity"))
 
     def addresses(self) -> dict[int, str]:
         found = {}
-        for key, value in self._scan(_ADDRESS):
-            what = f"the address of store {_id(key)}"
-            found[_id(key)] = _text(decode_record(_KIND_ADDRESS, value, what), what)
+        for key, value in self.family.scan(prefix=_ADDRESS):
+            what = f"the address of store {_id_in(key)}"
+            found[_id_in(key)] = _text(decode_record(_KIND_ADDRESS, value, what), what)
         return found
 
     def coordinators(self) -> list[str]:
@@ -354,8 +368,8 @@ class LocalMeta:
         Each event comes with the epoch that its change gave the region.
         """
         found = []
-        for key, value in self._scan(_EVENT + _id8(region_id)):
-            range_changes, conf_version = _EVENT_EPOCH.unpack(key[-8:])
+        for key, value in self.family.scan(prefix=_EVENT + _key_id(region_id)):
+            range_changes, conf_version = _EVENT_EPOCH.unpack(key[-_EVENT_EPOCH.size :])
             epoch = RegionEpoch(conf_version, range_changes + 1)
             found.append((epoch, decode_event(value, f"an event of region {region_id}")))
         return found
@@ -372,12 +386,18 @@ class LocalMeta:
 
     def starts_known(self) -> dict[int, int]:
         """Return, for each other store, the newest incarnation that has connected to this one."""
-        records = self._scan(_STARTED)
-        return {_id(key): decode_number(_KIND_STARTED, data, f"the start of store {_id(key)}") for key, data in records}
+        records = self.family.scan(prefix=_STARTED)
+        return {
+            _id_in(key): decode_number(_KIND_STARTED, data, f"the start of store {_id_in(key)}")
+            for key, data in records
+        }
 
     def gaps(self) -> list[Region]:
         """Return, for each region, the range that its replica gave up to children that were never created here."""
-        return [decode_region(value, f"the gap of region {_id(key)}", _KIND_GAP) for key, value in self._scan(_GAP)]
+        return [
+            decode_region(value, f"the gap of region {_id_in(key)}", _KIND_GAP)
+            for key, value in self.family.scan(prefix=_GAP)
+        ]
 
     def vote_promise_ns(self) -> int:
         """Return for how long a replica of this store may have promised not to vote, or 0 if none ever has."""
@@ -399,26 +419,27 @@ class LocalMeta:
         return self.family.get(_DRAINS_KEY) is not None
 
     def lost_replicas(self) -> list[LostReplica]:
-        return [decode_lost(_id(key), value) for key, value in self._scan(_LOST)]
+        return [decode_lost(_id_in(key), value) for key, value in self.family.scan(prefix=_LOST)]
 
     # -- adding records to the caller's batch -------------------------------------------------------------------------
-    def put_region(self, batch: Any, region: Region) -> None:
-        batch.put(_REGION + _id8(region.region_id), encode_region(region), self.family)
+    def put_region(self, batch: WriteBatch, region: Region) -> None:
+        batch.put(_REGION + _key_id(region.region_id), encode_region(region), self.family)
 
-    def put_applied(self, batch: Any, region_id: int, state: ApplyState) -> None:
+    def put_applied(self, batch: WriteBatch, region_id: int, state: ApplyState) -> None:
         batch.put(applied_key(region_id), encode_applied(state), self.family)
 
-    def delete_applied(self, batch: Any, region_id: int) -> None:
+    def delete_applied(self, batch: WriteBatch, region_id: int) -> None:
         batch.delete(applied_key(region_id), self.family)
 
-    def put_frozen(self, batch: Any, region_id: int, frozen: Frozen | None) -> None:
+    def put_frozen(self, batch: WriteBatch, region_id: int, frozen: Frozen | None) -> None:
+        """Record that the region is frozen for a merge or, if `frozen` is None, that it serves again."""
         record = None if frozen is None else _encode_merge(_KIND_FROZEN, frozen)
-        self.put_records(batch, [(_FROZEN + _id8(region_id), record)])
+        self.put_records(batch, [(_FROZEN + _key_id(region_id), record)])
 
-    def forget_merge(self, batch: Any, source_id: int) -> None:
-        batch.delete(_MERGED + _id8(source_id), self.family)
+    def forget_merge(self, batch: WriteBatch, source_id: int) -> None:
+        batch.delete(_MERGED + _key_id(source_id), self.family)
 
-    def put_records(self, batch: Any, records: Iterable[tuple[bytes, bytes | None]]) -> None:
+    def put_records(self, batch: WriteBatch, records: Iterable[tuple[bytes, bytes | None]]) -> None:
         for key, value in records:
             if value is None:
                 batch.delete(key, self.family)
@@ -432,25 +453,25 @@ class LocalMeta:
         """
         region_id = frozen.merge.source_id
         records: list[tuple[bytes, bytes | None]] = [
-            (_MERGED + _id8(region_id), _encode_merge(_KIND_MERGED, frozen)),
+            (_MERGED + _key_id(region_id), _encode_merge(_KIND_MERGED, frozen)),
         ]
         if tombstone is not None:
-            records.append((_REGION + _id8(region_id), encode_region(tombstone)))
-            records += [(prefix + _id8(region_id), None) for prefix in (_APPLIED, _FROZEN)]
-            records += [(key, None) for key in self.family.scan(prefix=_EVENT + _id8(region_id), values=False)]
+            records.append((_REGION + _key_id(region_id), encode_region(tombstone)))
+            records += [(prefix + _key_id(region_id), None) for prefix in (_APPLIED, _FROZEN)]
+            records += [(key, None) for key in self.family.scan(prefix=_EVENT + _key_id(region_id), values=False)]
         return records
 
-    def forget_lost(self, batch: Any, region_id: int) -> None:
-        batch.delete(_LOST + _id8(region_id), self.family)
+    def forget_lost(self, batch: WriteBatch, region_id: int) -> None:
+        batch.delete(_LOST + _key_id(region_id), self.family)
 
-    def put_address(self, batch: Any, store_id: int, address: str) -> None:
-        batch.put(_ADDRESS + _id8(store_id), encode_record(_KIND_ADDRESS, address.encode()), self.family)
+    def put_address(self, batch: WriteBatch, store_id: int, address: str) -> None:
+        batch.put(_ADDRESS + _key_id(store_id), encode_record(_KIND_ADDRESS, address.encode()), self.family)
 
-    def put_event(self, batch: Any, region: Region, event: RootEvent) -> None:
+    def put_event(self, batch: WriteBatch, region: Region, event: RootEvent) -> None:
         """Add an unpublished event to `batch`. `region` is the descriptor after the change."""
         batch.put(event_key(region.region_id, region.epoch), encode_event(event), self.family)
 
-    def delete_event(self, batch: Any, region_id: int, epoch: RegionEpoch) -> None:
+    def delete_event(self, batch: WriteBatch, region_id: int, epoch: RegionEpoch) -> None:
         batch.delete(event_key(region_id, epoch), self.family)
 
     def snapshot_records(
@@ -463,11 +484,11 @@ class LocalMeta:
         region_id = region.region_id
         records: list[tuple[bytes, bytes | None]] = [
             (applied_key(region_id), encode_applied(state)),
-            (_REGION + _id8(region_id), encode_region(region)),
-            (_FROZEN + _id8(region_id), None),  # a frozen region sends no snapshots
+            (_REGION + _key_id(region_id), encode_region(region)),
+            (_FROZEN + _key_id(region_id), None),  # a frozen region sends no snapshots
         ]
         if gap is not None:
-            records.append((_GAP + _id8(region_id), encode_region(gap, _KIND_GAP)))
+            records.append((_GAP + _key_id(region_id), encode_region(gap, _KIND_GAP)))
         return records
 
     def write_heartbeat_number(self, number: int) -> None:
@@ -489,7 +510,8 @@ class LocalMeta:
             self.put_records(batch, records.items())
 
     def save_ident(self, ident: StoreIdent) -> None:
-        body = ident.store_id.to_bytes(8, "little") + ident.address.encode()
+        """Record the store's id and address. `save_identity` records its place in the cluster."""
+        body = ident.store_id.to_bytes(_ID_BYTES, "little") + ident.address.encode()
         self._save({_STORE_KEY: encode_record(_KIND_STORE, body)})
 
     def save_addresses(self, addresses: dict[int, str]) -> None:
@@ -520,30 +542,28 @@ class LocalMeta:
         self._save({_DRAINS_KEY: b"" if wanted else None})
 
     def save_lost(self, replicas: Sequence[LostReplica]) -> None:
-        self._save({_LOST + _id8(replica.region_id): encode_lost(replica) for replica in replicas})
+        self._save({_LOST + _key_id(replica.region_id): encode_lost(replica) for replica in replicas})
 
     def save_start(self, store_id: int, incarnation: int) -> None:
-        self._save({_STARTED + _id8(store_id): encode_number(_KIND_STARTED, incarnation)})
+        self._save({_STARTED + _key_id(store_id): encode_number(_KIND_STARTED, incarnation)})
 
     def save_gap(self, gap: Region) -> None:
-        self._save({_GAP + _id8(gap.region_id): encode_region(gap, _KIND_GAP)})
+        self._save({_GAP + _key_id(gap.region_id): encode_region(gap, _KIND_GAP)})
 
     def delete_gaps(self, region_ids: Sequence[int]) -> None:
-        self._save({_GAP + _id8(region_id): None for region_id in region_ids})
+        self._save({_GAP + _key_id(region_id): None for region_id in region_ids})
 
     def delete_lost(self, region_id: int) -> None:
-        self._save({_LOST + _id8(region_id): None})
-
-    def _scan(self, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
-        return self.family.scan(prefix=prefix)
+        self._save({_LOST + _key_id(region_id): None})
 
 
-def _id8(number: int) -> bytes:
-    return number.to_bytes(8, "big")
+def _key_id(number: int) -> bytes:
+    """Encode an id for a key. It is big-endian, so that the records sort by their ids."""
+    return number.to_bytes(_ID_BYTES, "big")
 
 
-def _id(key: bytes) -> int:
-    return int.from_bytes(key[-8:], "big")
+def _id_in(key: bytes) -> int:
+    return int.from_bytes(key[-_ID_BYTES:], "big")
 
 
 def _text(data: bytes, what: str) -> str:

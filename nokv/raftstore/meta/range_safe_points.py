@@ -1,7 +1,6 @@
-"""Calculations with a `RangeSafePoints`, which gives each key the timestamp below which its old versions may go. Pure.
+"""Calculations with `RangeSafePoints`, which give each key the timestamp below which its old versions may go. Pure.
 
-The coordinator's range_safe_points says what a sweep may remove. A replica's range_safe_points says what its sweeps may
-have removed.
+The coordinator's safe points say what a sweep may remove. Those of a replica say what its sweeps may have removed.
 """
 
 from __future__ import annotations
@@ -19,13 +18,11 @@ KEPT_BYTES_MAX = 256 << 10
 _RANGE_BYTES = 16  # what a range counts beside its bounds
 
 
-def divide(low: bytes, high: bytes, *horizons: RangeSafePoints) -> list[RangeHistory]:
-    """Divide [low, high) into adjacent pieces, each with the highest timestamp that a horizon gives its keys."""
-    bounds = {
-        bound for range_safe_points in horizons for one in range_safe_points.kept for bound in (one.low, one.high)
-    }
+def divide(low: bytes, high: bytes, *sources: RangeSafePoints) -> list[RangeHistory]:
+    """Divide [low, high) into adjacent pieces, each with the highest timestamp that one of `sources` gives its keys."""
+    bounds = {bound for source in sources for kept in source.kept for bound in (kept.low, kept.high)}
     starts = [low, *sorted(bound for bound in bounds if low < bound and (not high or bound < high))]
-    columns = zip(*(_timestamps_at(starts, range_safe_points) for range_safe_points in horizons), strict=True)
+    columns = zip(*(_timestamps_at(starts, source) for source in sources), strict=True)
     pieces: list[RangeHistory] = []
     for start, end, timestamp in zip(starts, [*starts[1:], high], map(max, columns), strict=True):
         if pieces and pieces[-1].after_ts == timestamp:
@@ -36,7 +33,7 @@ def divide(low: bytes, high: bytes, *horizons: RangeSafePoints) -> list[RangeHis
 
 
 def from_pieces(timestamp: int, pieces: Iterable[RangeHistory]) -> RangeSafePoints:
-    """Return the horizon that is at `timestamp`, except in the pieces that are below it."""
+    """Return safe points that are at `timestamp`, except in the pieces that are below it."""
     kept, size = [], 0
     for piece in pieces:
         if piece.after_ts < timestamp:

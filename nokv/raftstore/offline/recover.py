@@ -44,6 +44,7 @@ TERM_JUMP = 1_000_000
 FAMILY_ID_JUMP = 1 << 22
 """A catalog that is recreated skips this many ids for each recovery, which is more than a cluster uses up."""
 PROBE_BYTES = 64 << 10
+"""This much of each recovered region is read, so that damage shows before the store starts."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,10 +81,10 @@ def regions_left(db: DB, store_id: int) -> list[RegionLeft]:
         own, applied = region.peer_on(store_id), meta.applied(region.region_id)
         if own is None or applied is None:
             continue
-        end = log_end(log, region.region_id, applied) or (applied.index, applied.term)
+        last_index, last_term = log_end(log, region.region_id, applied) or (applied.index, applied.term)
         why = lost.get(region.region_id)
         forgot = why.reason.text if why is not None and why.peer_id == own.peer_id else ""
-        found.append(RegionLeft(region, own, applied.index, *end, forgot))
+        found.append(RegionLeft(region, own, applied.index, last_index, last_term, forgot))
     for one in OutdatedRanges(db, meta):
         own, state = one.region.peer_on(store_id) or Peer(0, store_id), one.state
         found.append(RegionLeft(one.region, own, state.index, state.index, state.term, outdated_ts=state.max_ts))
@@ -139,6 +140,8 @@ def adopt_regions(
             if has_kept(db, region.region_id):  # The record may name keys that another source has swept further.
                 batch.delete(kept_key(region.region_id), meta.family)
     db.flush()
+
+    # 4. Check that the regions can be read.
     for region in regions:
         reader = MvccReader(region_view(db, region), LockedKeys())
         reader.scan(region.start_key, region.end_key, bytes_max=PROBE_BYTES, committed_only=True, families=True)
@@ -165,7 +168,8 @@ def replay_logs(db: DB, store_id: int) -> Replayed:
     regions = [*(region for region, _ in replayed), *outdated]
     has_others = any(region.voter_stores() != {store_id} or region.former_voters for region in (*before, *regions))
     max_ts = max((applier.state.max_ts for _, applier in replayed), default=0)
-    return Replayed(regions, max_ts, is_intact and not has_others and not outdated and not meta.lost_replicas())
+    has_lost_data = not is_intact or bool(outdated or meta.lost_replicas())
+    return Replayed(regions, max_ts, was_alone=not has_others and not has_lost_data)
 
 
 class _SourceMissing(Exception):
@@ -222,6 +226,7 @@ class _Replay:
             self._waiting += [one.child.region_id for one in done.splits if any(map(one.child.overlaps, self._wanted))]
 
     def _source_of(self, step: MergeEntry) -> Applier:
+        """Return the frozen source of a merge, after applying its log. The source ends with the merge."""
         source_id = step.merge.source_id
         if source_id in self._waiting:
             self._waiting.remove(source_id)

@@ -27,7 +27,7 @@ from nokv.metaroot.events import (
     swap_id,
 )
 from nokv.raft import ConfChange, ConfChangeKind, ConfChangeTransition, ConfChangeV2, SingleChange
-from nokv.region import Peer, PeerRole, Region
+from nokv.region import Peer, PeerRole, Region, RegionState
 
 __all__ = [
     "HEARD_WITHIN_S",
@@ -69,11 +69,14 @@ _RAFT_KINDS = {
     ChangeKind.REMOVE: ConfChangeKind.REMOVE,
     ChangeKind.END_SWAP: ConfChangeKind.UPDATE,
 }
+# The version, the kind, whether the peer votes, its id, its store, conf_version, and the lengths of two texts.
 _HEAD = struct.Struct("<BBBQQQHH")
+_CHECKSUM = struct.Struct("<I")
 _STORE_ID = struct.Struct("<Q")
 _DESTINATION_MAX = 64
 _TEXT_BYTES_MAX = 4096
 CAUGHT_UP_ENTRIES = 1_000
+"""A member that lacks at most this many entries counts as caught up."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,6 +109,7 @@ class MembershipChange:
         return [ConfChange(ConfChangeKind.REMOVE, peer.peer_id) for peer in gone]
 
     def apply_to(self, region: Region) -> Region:
+        """Return the descriptor after this change. During a swap, it also names the voters of the old majority."""
         changed = region.with_peers(tuple(self._peers_after(region)))
         if self.kind is ChangeKind.BEGIN_SWAP:
             return replace(changed, destination=(), former_voters=tuple(peer.peer_id for peer in region.voters()))
@@ -130,14 +134,19 @@ class MembershipChange:
     def _destination_of(self, changed: Region) -> tuple[int, ...]:
         """Return the destination after this change. One that leads away from the destination takes the move back."""
         voters, store_id = changed.voter_stores(), self.peer.store_id
-        if self.destination or not changed.destination or len(voters) == len(changed.peers):
+        has_learner = len(voters) < len(changed.peers)
+        # The change begins a move of its own, or no move is under way any more.
+        if self.destination or not changed.destination or not has_learner:
             return self.destination
+        # Otherwise the move goes on if the change serves it. If not, the present voters become the destination, so that
+        # the coordinator removes the learners that are left.
         if self.kind is ChangeKind.REMOVE:
             is_progress = self.peer.role is PeerRole.LEARNER and store_id not in changed.destination
             return changed.destination if is_progress else tuple(sorted(voters))
         return changed.destination if store_id in changed.destination else tuple(sorted(voters | {store_id}))
 
     def planned(self, region: Region) -> PeerAdditionPlanned | PeerRemovalPlanned:
+        """Return the event that announces this change to the meta-root. `region` is the descriptor before it."""
         target = self.apply_to(region)
         if self.kind is ChangeKind.REMOVE:
             return PeerRemovalPlanned(self.transition_id, self.peer, target)
@@ -145,7 +154,7 @@ class MembershipChange:
 
     def event(self, region: Region) -> RootEvent:
         """Return the terminal event of this change. `region` is the descriptor after the change."""
-        region = replace(region, state=region.state.RUNNING)
+        region = replace(region, state=RegionState.RUNNING)
         if self.kind is ChangeKind.BEGIN_SWAP:
             return SwapBegun(self.transition_id, region)
         if self.kind is ChangeKind.END_SWAP:
@@ -156,6 +165,7 @@ class MembershipChange:
 
 
 def _demoted(region: Region) -> list[Peer]:
+    """Return the peers that the swap under way has turned from voters into learners."""
     return [peer for peer in region.peers if peer.role is PeerRole.LEARNER and peer.peer_id in region.former_voters]
 
 
@@ -209,6 +219,7 @@ def plan_swap(region: Region, store_ids: Collection[int], leader_peer_id: int) -
 
 
 def plan_swap_end(region: Region, leader_peer_id: int) -> MembershipChange:
+    """Plan to leave the joint configuration. The transition keeps the id that it got one version earlier."""
     leader, version = _member(region, leader_peer_id), region.epoch.conf_version
     return MembershipChange(ChangeKind.END_SWAP, leader, version, swap_id(region.region_id, version - 1))
 
@@ -295,17 +306,18 @@ def encode_change(change: MembershipChange) -> bytes:
         + address
         + b"".join(map(_STORE_ID.pack, change.destination))
     )
-    return body + struct.pack("<I", crc32c(body))
+    return body + _CHECKSUM.pack(crc32c(body))
 
 
 def decode_change(data: bytes) -> MembershipChange:
     """Decode a membership change. Raises Corruption if the bytes are malformed."""
-    if len(data) < _HEAD.size + 4 or struct.unpack("<I", data[-4:])[0] != crc32c(data[:-4]):
+    body, checksum = data[: -_CHECKSUM.size], data[-_CHECKSUM.size :]
+    if len(body) < _HEAD.size or checksum != _CHECKSUM.pack(crc32c(body)):
         raise Corruption("malformed membership change")
     version, number, voter, peer_id, store_id, conf_version, name_size, address_size = _HEAD.unpack_from(data)
     text_end = _HEAD.size + name_size + address_size
-    stores, rest = divmod(len(data) - 4 - text_end, _STORE_ID.size)
-    if number not in _KINDS or voter > 1 or rest or not 0 <= stores <= _DESTINATION_MAX:
+    stores, extra_bytes = divmod(len(body) - text_end, _STORE_ID.size)
+    if number not in _KINDS or voter > 1 or extra_bytes or not 0 <= stores <= _DESTINATION_MAX:
         raise Corruption("malformed membership change")
     text = data[_HEAD.size : text_end]
     try:
@@ -313,7 +325,7 @@ def decode_change(data: bytes) -> MembershipChange:
     except UnicodeDecodeError as error:
         raise Corruption("malformed membership change: not text") from error
     peer = Peer(peer_id, store_id, PeerRole.VOTER if voter else PeerRole.LEARNER)
-    destination = tuple(store_id for (store_id,) in _STORE_ID.iter_unpack(data[text_end:-4]))
+    destination = tuple(store_id for (store_id,) in _STORE_ID.iter_unpack(body[text_end:]))
     change = MembershipChange(_KINDS[number], peer, conf_version, name, address, destination)
     if version != _version_of(change):
         raise Corruption("malformed membership change: wrong version", expected=_version_of(change), found=version)

@@ -24,12 +24,13 @@ from nokv.metaroot.events import RegionMergePlanned, merge_id
 from nokv.region import PeerRole, Region, RegionEpoch, RegionState
 
 __all__ = [
+    "AbandonedMergeAction",
     "Frozen",
-    "LeftBehind",
     "MergeEntry",
     "MergePlan",
     "MergeStep",
     "RegionMerge",
+    "abandoned_merge_action",
     "after_merge",
     "decode_frozen",
     "decode_merge_entry",
@@ -37,7 +38,6 @@ __all__ = [
     "encode_merge_entry",
     "gone",
     "has_passed",
-    "what_to_do",
 ]
 
 
@@ -121,7 +121,7 @@ class MergePlan:
         target, source = self.target, self.source
         if target.region_id == source.region_id:
             raise UsageError(f"region {target.region_id} cannot be merged with itself")
-        union(target, source)
+        union(target, source)  # This raises UsageError unless they are neighbours.
         theirs, ours = ({peer.store_id for peer in region.peers} for region in (source, target))
         if theirs != ours:
             raise PreconditionFailed(
@@ -176,7 +176,7 @@ def gone(source: Region) -> Region:
 
 
 # -- abandoned merges -------------------------------------------------------------------------------------------------
-class LeftBehind(Enum):
+class AbandonedMergeAction(Enum):
     """The action that the leader of a frozen region takes when the merge was abandoned."""
 
     THAW = auto()
@@ -200,26 +200,27 @@ def has_passed(merge: RegionMerge, target: RegionEpoch) -> bool:
     return target != old and target.version >= old.version and target.conf_version >= old.conf_version
 
 
-def what_to_do(
+def abandoned_merge_action(
     merge: RegionMerge, target: RegionEpoch | None, *, hosted: bool, leads: bool, leader_known: bool
-) -> LeftBehind:
+) -> AbandonedMergeAction:
     """Decide how to end an abandoned merge.
 
     `target` is the last known epoch of the target's replica on this store, or None if there never was one.
     """
     if target is not None and has_passed(merge, target):
-        return LeftBehind.THAW
+        return AbandonedMergeAction.THAW
     if not hosted:
-        return LeftBehind.HAND_OVER
+        return AbandonedMergeAction.HAND_OVER
     if leads:
-        return LeftBehind.DECLINE
-    return LeftBehind.FOLLOW_TARGET if leader_known else LeftBehind.WAIT
+        return AbandonedMergeAction.DECLINE
+    return AbandonedMergeAction.FOLLOW_TARGET if leader_known else AbandonedMergeAction.WAIT
 
 
 # -- encoding ---------------------------------------------------------------------------------------------------------
 _VERSION = 1
 _ADMIN_BATCH = 17
-_HEAD = struct.Struct("<BBQB")
+_HEAD = struct.Struct("<BBQB")  # the version, the kind, the proposal's id and the step
+_CHECKSUM = struct.Struct("<I")
 _BODY = struct.Struct("<QQQQQQQQ")
 
 
@@ -253,18 +254,19 @@ def decode_frozen(body: bytes) -> Frozen:
 def encode_merge_entry(entry: MergeEntry, proposal_id: int) -> bytes:
     body = _HEAD.pack(_VERSION, _ADMIN_BATCH, proposal_id, entry.step)
     body += encode_frozen(Frozen(entry.merge, entry.index, entry.term))
-    return body + struct.pack("<I", crc32c(body))
+    return body + _CHECKSUM.pack(crc32c(body))
 
 
 def decode_merge_entry(payload: bytes) -> MergeEntry | None:
     """Decode the Raft entry of a merge step. Return None if the payload is not one."""
-    if len(payload) != _HEAD.size + _BODY.size + 4 or struct.unpack("<I", payload[-4:])[0] != crc32c(payload[:-4]):
+    body_end = _HEAD.size + _BODY.size
+    if len(payload) != body_end + _CHECKSUM.size or payload[body_end:] != _CHECKSUM.pack(crc32c(payload[:body_end])):
         return None
     version, kind, _, number = _HEAD.unpack_from(payload)
     if (version, kind) != (_VERSION, _ADMIN_BATCH) or number not in set(MergeStep):
         return None
     try:
-        found = decode_frozen(payload[_HEAD.size : -4])
+        found = decode_frozen(payload[_HEAD.size : body_end])
     except ValueError:
         return None
     return MergeEntry(MergeStep(number), found.merge, found.index, found.term)

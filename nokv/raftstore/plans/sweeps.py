@@ -10,7 +10,7 @@ Invariants:
 - A write counts for a section only when a safe point has passed it. Watched ranges may have older safe points than the
   other keys. A write then counts twice: when the safe point of the unwatched keys has passed it, and that of all keys.
 - Writes are located by a sample of their keys, which may miss a few. So after any write, every section of the region is
-  swept within REST_MAX_NS.
+  swept within COOLDOWN_MAX_NS.
 """
 
 from __future__ import annotations
@@ -28,17 +28,20 @@ __all__ = ["Section", "SectionSweep", "SweepPlan"]
 
 SECTION_ENTRIES = 50_000
 """A sweep begins a new section after this many entries. Neighbours with less than half as many together are joined."""
-WORTH = 25
-"""A sweep is due when the writes below the safe point amount to 1/WORTH of the section's entries."""
-REST_MIN_NS = 1_000_000_000
+ENTRIES_PER_WRITE = 25
+"""A sweep is due when the section has at most this many entries for each write below the safe point."""
+COOLDOWN_MIN_NS = 1_000_000_000
 """Minimum time between two sweeps of a section."""
-REST_MAX_NS = 600_000_000_000
+COOLDOWN_MAX_NS = 600_000_000_000
 """After this time a section is due if anything at all was written to its region, or has expired."""
 SAMPLE_WRITES = 128
 """One key is sampled for this many writes."""
 MARK_NS = 500_000_000
+"""The writes of this much time are combined into one mark, which then waits for a safe point."""
 MARKS_MAX = 64
+"""If a safe point stands still and more marks than this wait, neighbouring marks are combined."""
 MARK_KEYS_MAX = 64
+"""A mark keeps at most this many of its sampled keys."""
 
 
 @dataclass(slots=True)
@@ -54,22 +57,26 @@ class Section:
     """The estimated number of writes that a safe point has passed since then."""
     expires_ms: int = 0
     """The earliest expiry among the values that the last sweep has left, or 0."""
-    expiry_rest_ns: int = 0
+    expiry_cooldown_ns: int = 0
     """The time that a sweep for expired values waits. It doubles with each sweep that was not worth its cost."""
     swept_ts: int = 0
     """The commits up to this timestamp have been swept, so the promoted records that they hide are gone."""
 
     def is_due(self, expired_ms: int, written_ns: int, now_ns: int) -> bool:
-        rested_ns = now_ns - self.swept_ns
-        if rested_ns >= REST_MAX_NS and (self.unswept or written_ns > self.swept_ns):
+        """Return True if the section is due. `written_ns` is when a safe point last passed a write of the region."""
+        since_sweep_ns = now_ns - self.swept_ns
+        # The sample of keys may have missed this section, so a write anywhere in the region counts after a long time.
+        if since_sweep_ns >= COOLDOWN_MAX_NS and (self.unswept or written_ns > self.swept_ns):
             return True
-        if 0 < self.expires_ms <= expired_ms and rested_ns >= self.expiry_rest_ns:
+        if 0 < self.expires_ms <= expired_ms and since_sweep_ns >= self.expiry_cooldown_ns:
             return True
-        return self.unswept > 0 and self.unswept * WORTH >= self.entries and rested_ns >= REST_MIN_NS
+        is_worth_it = self.unswept > 0 and self.unswept * ENTRIES_PER_WRITE >= self.entries
+        return is_worth_it and since_sweep_ns >= COOLDOWN_MIN_NS
 
     def urgency(self, now_ns: int) -> float:
         """Return a rank among the due sections. It grows with time, so that busy sections cannot starve the others."""
-        return (self.unswept + SECTION_ENTRIES / WORTH) * (now_ns - self.swept_ns)
+        base_writes = SECTION_ENTRIES / ENTRIES_PER_WRITE  # A section that is due only by expiry also needs a rank.
+        return (self.unswept + base_writes) * (now_ns - self.swept_ns)
 
 
 @dataclass(slots=True)
@@ -106,13 +113,13 @@ class SweepPlan:
     """The sections of one region, and the writes that wait for a safe point."""
 
     def __init__(self, now_ns: int) -> None:
-        self.sections = [Section(b"", now_ns - REST_MIN_NS)]
+        self.sections = [Section(b"", now_ns - COOLDOWN_MIN_NS)]
         self._writes = 0  # since the last mark
         self._keys: list[bytes] = []  # a sample of those
         self._marked_ns = 0
         self._recent: list[_Mark] = []  # above the safe point of the unwatched keys
         self._watched: list[_Mark] = []  # below that, but above the safe point of all keys
-        self._written_ns = now_ns - REST_MIN_NS  # when a safe point has last passed a mark
+        self._written_ns = now_ns - COOLDOWN_MIN_NS  # when a safe point has last passed a mark
 
     # -- writes -------------------------------------------------------------------------------------------------------
     def written(self, writes: int, sample: Callable[[int], list[bytes]]) -> None:
@@ -173,7 +180,9 @@ class SweepPlan:
     def cut(self, found: SectionSweep, key: bytes) -> SectionSweep:
         """Record that a sweep has come up to `key`. The rest becomes a section that is due. Return its sweep."""
         rest = copy(found.section)
-        rest.low, rest.entries, rest.unswept = key, 0, max(1, rest.unswept - found.entries)
+        rest.low = key
+        rest.entries = 0
+        rest.unswept = max(1, rest.unswept - found.entries)
         self.sections.insert(self._position(key) + 1, rest)
         self.swept(found)
         return SectionSweep(rest, rest.unswept, found.began_ns, found.safe_ts)
@@ -181,8 +190,9 @@ class SweepPlan:
     def swept(self, found: SectionSweep) -> None:
         """Record that a sweep has reached the end of its section."""
         section = found.section
-        was_worth_it = max(found.writes, found.removed) * WORTH >= found.entries
-        section.expiry_rest_ns = max(REST_MIN_NS, 0 if was_worth_it else min(2 * section.expiry_rest_ns, REST_MAX_NS))
+        was_worth_it = max(found.writes, found.removed) * ENTRIES_PER_WRITE >= found.entries
+        cooldown_ns = 0 if was_worth_it else min(2 * section.expiry_cooldown_ns, COOLDOWN_MAX_NS)
+        section.expiry_cooldown_ns = max(cooldown_ns, COOLDOWN_MIN_NS)
         section.unswept = max(0, section.unswept - found.writes)
         section.swept_ns, section.swept_ts = found.began_ns, found.safe_ts
         section.entries, section.expires_ms = found.entries - found.removed, found.expires_ms
@@ -211,12 +221,13 @@ class SweepPlan:
         self._written_ns = max(self._written_ns, upper._written_ns)
 
     def _keep_writes(self, is_inside: Callable[[bytes], bool]) -> None:
+        """Reduce the writes that wait for a safe point to the share that their sampled keys have in this half."""
+
         def share(mark: _Mark) -> _Mark:
             keys = list(filter(is_inside, mark.keys))
             # At least one write stays, because the sample may have missed this half.
-            return _Mark(
-                mark.timestamp, max(min(mark.writes, 1), mark.writes * len(keys) // max(1, len(mark.keys))), keys
-            )
+            estimate = mark.writes * len(keys) // max(1, len(mark.keys))
+            return _Mark(mark.timestamp, max(estimate, min(mark.writes, 1)), keys)
 
         _, self._writes, self._keys = share(_Mark(0, self._writes, self._keys))
         self._recent, self._watched = list(map(share, self._recent)), list(map(share, self._watched))
@@ -235,7 +246,7 @@ class SweepPlan:
         lower.unswept += upper.unswept
         lower.swept_ns, lower.swept_ts = min(lower.swept_ns, upper.swept_ns), min(lower.swept_ts, upper.swept_ts)
         lower.expires_ms = _earliest(lower.expires_ms, upper.expires_ms)
-        lower.expiry_rest_ns = min(lower.expiry_rest_ns, upper.expiry_rest_ns)
+        lower.expiry_cooldown_ns = min(lower.expiry_cooldown_ns, upper.expiry_cooldown_ns)
 
 
 def _earliest(*expiries_ms: int) -> int:

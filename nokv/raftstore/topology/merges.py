@@ -5,6 +5,11 @@
 3. MERGE is committed in the target's log. Each replica of the target takes over the source's replica on its store.
 4. If the merge fails, the source's leader proposes DECLINE in the target's log, and then THAW in the source's.
 
+The invariant is that a key is served by exactly one region at a time, although the two Raft logs know nothing of each
+other. So the source stops before the target grows, and serves again only when the target's log rules the merge out.
+Step 2 lets each replica of the target apply MERGE with what its own store has. This follows TiKV's PrepareMerge and
+CommitMerge, except that MERGE carries no entries of the source.
+
 One store leads both regions during a merge. If it dies or loses a leadership, the next leader of the source learns the
 outcome from the target's replica on its own store.
 
@@ -24,14 +29,14 @@ from nokv.multiraft.host import MultiRaftHost
 from nokv.raft import EntryKind, LogLost
 from nokv.raftstore.hosting.replicas import Replicas
 from nokv.raftstore.plans.merge import (
+    AbandonedMergeAction,
     Frozen,
-    LeftBehind,
     MergeEntry,
     MergePlan,
     MergeStep,
     RegionMerge,
+    abandoned_merge_action,
     gone,
-    what_to_do,
 )
 from nokv.raftstore.plans.split import decode_split, is_admin
 from nokv.raftstore.replica.applier import AppliedMerge, Applier
@@ -49,9 +54,11 @@ GATHER_NS = 2_000_000_000
 CHECK_TICKS = 5
 """A frozen region whose merge is not running on this store is checked once in this many ticks."""
 STEP_NS = 5_000_000_000
-REQUEST_REST_NS = 10_000_000_000
+"""The time limit of a proposal that ends an abandoned merge."""
+REQUEST_COOLDOWN_NS = 10_000_000_000
 """The pause between requests to lead a target. If it lags here, each one stops its writes for an election timeout."""
 ALL_BYTES = 1 << 62
+"""A limit for reading log entries that never applies."""
 
 
 @dataclass(slots=True)
@@ -62,10 +69,14 @@ class _Run:
     done: ChangeDone
     deadline_ns: int
     gather_until_ns: int = 0
+    """The end of the wait for all replicas to have FREEZE. It is set when that entry is committed."""
     proposed: bool = False
+    """True once MERGE is in the target's log. From then on, a failure leaves the outcome unknown."""
 
 
 class Merges:
+    """The merges that this store drives, and its frozen regions, whoever drives their merges."""
+
     def __init__(self, storage: Storage, replicas: Replicas, now_ns: Callable[[], int]) -> None:
         self._storage = storage
         self._merged = storage.merged
@@ -83,7 +94,9 @@ class Merges:
 
         `done(error, region)` is called once. Any error except Indeterminate means that the regions were not merged.
         """
-        run = _Run(merge := plan.merge, done, deadline_ns)
+        merge = plan.merge
+        source = self._router.hosted(merge.source_id)
+        run = _Run(merge, done, deadline_ns)
 
         def frozen(error: NoKVError | None, _region: Region | None) -> None:
             if error is not None:
@@ -93,7 +106,6 @@ class Merges:
                 source.host.tell_commit(merge.source_id)  # A busy leader has sent the entry only to a quorum so far.
                 self._gather(run, source.host)
 
-        source = self._router.hosted(merge.source_id)
         source.propose_merge_step(MergeEntry(MergeStep.FREEZE, merge), run.deadline_ns, frozen)
         self._running[merge.source_id] = run
 
@@ -115,8 +127,8 @@ class Merges:
             self._end(run, Unavailable("the merge was cancelled meanwhile"))
             return
         followers = source.raw.status().progress  # empty if Raft already knows of another leader
-        there = {peer_id for peer_id, progress in followers.items() if progress.match >= frozen.index}
-        behind = [peer.store_id for peer in source.region.peers if peer.peer_id not in there]
+        have_freeze = {peer_id for peer_id, progress in followers.items() if progress.match >= frozen.index}
+        behind = [peer.store_id for peer in source.region.peers if peer.peer_id not in have_freeze]
         if behind:
             if self._now_ns() >= run.gather_until_ns:
                 names = ", ".join(map(str, sorted(behind)))
@@ -126,7 +138,7 @@ class Merges:
         step = MergeEntry(MergeStep.MERGE, merge, frozen.index, frozen.term)
         try:
             target.propose_merge_step(step, run.deadline_ns, partial(self._end, run))
-        except Busy as error:
+        except Busy as error:  # The target cannot take the entry yet, so the next poll tries again.
             if self._now_ns() >= run.gather_until_ns:
                 self._end(run, error)
         except NoKVError as error:
@@ -135,6 +147,7 @@ class Merges:
             run.proposed = True
 
     def _end(self, run: _Run, error: NoKVError | None, region: Region | None = None) -> None:
+        """Report the outcome to the caller of `begin`, once. A source that stays frozen is left to `tick`."""
         if self._running.pop(run.merge.source_id, None) is None:
             return
         if error is not None and not run.proposed and isinstance(error, Indeterminate):
@@ -145,6 +158,7 @@ class Merges:
 
     # -- frozen regions -----------------------------------------------------------------------------------------------
     def opened(self, peer: StorePeer) -> None:
+        """Track a replica that was already frozen when the store stopped."""
         if peer.applier.frozen is not None:
             self._frozen[peer.region_id] = 0
 
@@ -175,18 +189,18 @@ class Merges:
         epoch = None if known is None else known.epoch
         leads = target is not None and target.is_leader
         deadline_ns = self._now_ns() + STEP_NS
-        match what_to_do(merge, epoch, hosted=hosted, leads=leads, leader_known=leader is not None):
-            case LeftBehind.THAW:
+        match abandoned_merge_action(merge, epoch, hosted=hosted, leads=leads, leader_known=leader is not None):
+            case AbandonedMergeAction.THAW:
                 source.propose_merge_step(MergeEntry(MergeStep.THAW, merge), deadline_ns, _ignore_result)
-            case LeftBehind.DECLINE:
+            case AbandonedMergeAction.DECLINE:
                 assert target is not None
                 target.propose_merge_step(MergeEntry(MergeStep.DECLINE, merge), deadline_ns, _ignore_result)
-            case LeftBehind.FOLLOW_TARGET:
+            case AbandonedMergeAction.FOLLOW_TARGET:
                 assert target is not None and leader is not None
                 self._lead_together(source, target, leader.store_id)
-            case LeftBehind.HAND_OVER:
+            case AbandonedMergeAction.HAND_OVER:
                 hand_over(source, "a merge is unfinished")
-            case LeftBehind.WAIT:
+            case AbandonedMergeAction.WAIT:
                 pass
 
     def _lead_together(self, source: StorePeer, target: StorePeer, store_id: int) -> None:
@@ -199,7 +213,7 @@ class Merges:
         if beside is not None and beside.peer_id in caught_up:
             transfer_leader(source, beside.peer_id, "a merge is unfinished")
         elif self._now_ns() >= self._next_request_ns:
-            self._next_request_ns = self._now_ns() + REQUEST_REST_NS
+            self._next_request_ns = self._now_ns() + REQUEST_COOLDOWN_NS
             target.host.transfer_leader(target.region_id, target.peer_id, "a merge is unfinished")
 
     # -- applied entries ----------------------------------------------------------------------------------------------
@@ -234,20 +248,21 @@ class Merges:
         The entry in the target's log proves that FREEZE is committed, even if the source's replica has not learned that
         from Raft yet.
         """
-        source = self._bring(step.merge.source_id, step.index, step.term)
+        source = self._apply_up_to(step.merge.source_id, step.index, step.term)
         if source is None:
             raise LogLost(f"region {step.merge.source_id} has become a part of this one, and is not whole here")
         return source.applier
 
-    def _bring(self, region_id: int, index: int, term: int) -> StorePeer | None:
+    def _apply_up_to(self, region_id: int, index: int, term: int) -> StorePeer | None:
         """Apply the region's log up to this committed entry, and return its local replica.
 
         Return None if there is no such replica, or if its log does not have the entry.
         """
         peer = self._router.find(region_id)
         if peer is None or not peer.hosted:
-            made = self._made_ahead().get(region_id)
-            if made is None or self._bring(*made) is None:
+            # The replica may not exist yet, because its parent has not applied the split that creates it.
+            split = self._unapplied_splits().get(region_id)
+            if split is None or self._apply_up_to(*split) is None:
                 return None
             peer = self._router.find(region_id)
             if peer is None or not peer.hosted:
@@ -261,7 +276,7 @@ class Merges:
             peer.apply_now(log.entries(applied + 1, index + 1, ALL_BYTES))
         return None if peer.removed else peer
 
-    def _made_ahead(self) -> dict[int, tuple[int, int, int]]:
+    def _unapplied_splits(self) -> dict[int, tuple[int, int, int]]:
         """Map each region that an unapplied split will create to the (parent id, index, term) of that split.
 
         After a crash, the engine may have gone back to before a split whose child has changed a lot since then.
@@ -294,20 +309,19 @@ class Merges:
                 self._storage.raftlog.remove(source_id, sync=False)  # the next start does it again if this is lost
 
     # -- snapshots ----------------------------------------------------------------------------------------------------
-
     def replaced_by(self, merged: tuple[Frozen, ...]) -> list[StorePeer]:
         """Return the local replicas that a snapshot with these merges replaces.
 
         Each is first applied as far as its log allows, so that regions that were merged into it end before it does.
         """
         found = []
-        news = [one for one in merged if not self._merged.has_ended(one.merge.source_id)]
-        ahead = self._made_ahead() if news else {}
-        for one in news:
-            source_id = one.merge.source_id
+        unapplied = [frozen for frozen in merged if not self._merged.has_ended(frozen.merge.source_id)]
+        ahead = self._unapplied_splits() if unapplied else {}
+        for frozen in unapplied:
+            source_id = frozen.merge.source_id
             if self._router.find(source_id) is None and source_id not in ahead:
                 continue  # the region was never on this store
-            self._bring(source_id, one.index, one.term)
+            self._apply_up_to(source_id, frozen.index, frozen.term)
             peer = self._router.find(source_id)
             if peer is not None and peer.hosted:
                 found.append(peer)

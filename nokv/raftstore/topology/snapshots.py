@@ -26,13 +26,9 @@ from nokv.raftstore.data.snapshot import SnapshotManifest, decode_manifest
 from nokv.raftstore.data.snapshot_folder import SnapshotFolder
 from nokv.raftstore.data.views import promoted_record, region_ranges
 from nokv.raftstore.hosting.replicas import Replicas
-from nokv.raftstore.meta.collected import (
-    collected_records,
-    has_kept,
-    removed_records,
-)
+from nokv.raftstore.meta.collected import collected_records, has_kept, removed_records
 from nokv.raftstore.meta.localmeta import ApplyState, versions_record
-from nokv.raftstore.plans.merge import gone
+from nokv.raftstore.plans.merge import Frozen, gone
 from nokv.raftstore.replica.leftover import as_outdated
 from nokv.raftstore.replica.peer import StorePeer
 from nokv.raftstore.runtime import Background, Lane, Runtime
@@ -41,6 +37,9 @@ from nokv.raftstore.topology.merges import Merges
 from nokv.region import Region
 
 __all__ = ["RegionSnapshots", "Staging"]
+
+Records = list[tuple[bytes, bytes | None]]
+"""Keys of the family `local` with their values, where None is a delete."""
 
 
 class Staging:
@@ -78,6 +77,7 @@ class Staging:
         return sum(size for size, _checksum in list(self._incoming.written.values()))
 
     def write(self, file: str, data: Buffer, /) -> bool:
+        """Append to a file. Return True if the Raft log was synced since the last call, so it shares the disk."""
         if file not in self._expected:
             raise Corruption(f"{file[:80]!r} is not a file of this snapshot")
         self._incoming.write(file, data)
@@ -239,7 +239,8 @@ class RegionSnapshots:
             raise PreconditionFailed(f"region {other.region_id} on this store overlaps region {region.region_id}")
         mine = self._db.families()
         both = {*mine.items(), *manifest.families.items()}
-        if not len(both) == len({name for name, _ in both}) == len({number for _, number in both}):
+        names, numbers = {name for name, _ in both}, {number for _, number in both}
+        if not len(both) == len(names) == len(numbers):  # Then a name has two numbers, or a number two names.
             raise PreconditionFailed(f"families have other numbers here: {mine}, there {manifest.families}")
 
     def publish(self, peer: StorePeer, snapshot: RaftSnapshot) -> tuple[Region, ApplyState]:
@@ -259,35 +260,30 @@ class RegionSnapshots:
         applied = ApplyState(
             metadata.index, metadata.term, manifest.max_ts, True, metadata.conf_state, manifest.undated
         )
-        groups: list[Sequence[str | CheckedTable]] = []
-        for linked in (True, False):  # the rewritten tables hold the newer versions
-            if tables := [table for table in staged.tables if table.linked is linked]:
-                groups.append(tables)
-        local_id = self._storage.meta.family.id
-        meta_path = os.path.join(directory, "meta.sst")
-        before = [as_outdated(one.applier) for one in (peer, *replaced) if one.applier.region is not None]
+
+        # 1. Work out what becomes of the keys that the old replicas had beyond the snapshot's range.
+        before = [as_outdated(old.applier) for old in (peer, *replaced) if old.applier.region is not None]
         outdated = self._storage.outdated.plan(added=before, given_up=key_ranges([manifest.region]))
-        gap = self._storage.gaps.after_snapshot([one.region for one in before], manifest.region)
+        gap = self._storage.gaps.after_snapshot([old.region for old in before], manifest.region)
+
+        # 2. Write the local records into a table, so that they are ingested together with the data. The table names the
+        # promoted families, so ingesting it creates those that this store does not have yet.
         records = self._storage.meta.snapshot_records(manifest.region, applied, gap)
-        here = {one.region_id: gone(one.region) for one in replaced}
-        for one in merged:
-            records += self._storage.meta.end_records(here.get(one.merge.source_id), one)
-        for region_id in here:
-            records += removed_records(self._db, region_id)
-        records += [(versions_record(region_id, False)[0], None) for region_id in here]
-        collected = RangeSafePoints(manifest.collected_ts, manifest.kept)
-        had_kept = has_kept(self._db, manifest.region.region_id)
-        records += collected_records(manifest.region.region_id, collected, had_kept=had_kept)
-        records.append(versions_record(manifest.region.region_id, manifest.counts_versions))
-        if promoted := manifest.families.keys() - set(MVCC_FAMILIES):
-            records.append(promoted_record(promoted))
+        records += self._merge_records(merged, replaced) + self._manifest_records(manifest)
+        local_id = self._storage.meta.family.id
         rows = sorted([*((local_id, key, value) for key, value in records), *outdated.rows])
-        # The table names the promoted families, so ingesting it creates those that this store does not have yet.
+        meta_path = os.path.join(directory, "meta.sst")
         write_external(self._files, meta_path, rows, families=self._db.families() | manifest.families)
-        groups.append([meta_path])
+
+        # 3. Ingest. A later group overrides an earlier one, and the rewritten tables hold the newer versions.
+        linked = [table for table in staged.tables if table.linked]
+        rewritten = [table for table in staged.tables if not table.linked]
+        groups: list[Sequence[str | CheckedTable]] = [group for group in (linked, rewritten) if group]
         self._runtime.failpoint("snapshot-before-publish")
-        self._db._replace_ranges(region_ranges(self._db, manifest.region), groups)
+        self._db._replace_ranges(region_ranges(self._db, manifest.region), [*groups, [meta_path]])
         self._runtime.failpoint("snapshot-after-publish")
+
+        # 4. Bring the state in memory up to date.
         self._storage.outdated.commit(outdated)
         self._merges.installed(merged, replaced)
         if gap is not None:
@@ -296,6 +292,29 @@ class RegionSnapshots:
         self.installed_bytes += manifest.total_bytes
         self.folder.remove(directory)
         return manifest.region, applied
+
+    def _merge_records(self, merged: Sequence[Frozen], replaced: Sequence[StorePeer]) -> Records:
+        """Return the records of a snapshot's merges, which end the local replicas `replaced`."""
+        tombstones = {peer.region_id: gone(peer.region) for peer in replaced}
+        records: Records = []
+        for frozen in merged:
+            records += self._storage.meta.end_records(tombstones.get(frozen.merge.source_id), frozen)
+        for region_id in tombstones:
+            versions_key, _ = versions_record(region_id, False)
+            records += [*removed_records(self._db, region_id), (versions_key, None)]
+        return records
+
+    def _manifest_records(self, manifest: SnapshotManifest) -> Records:
+        """Return the records that say how to read the snapshot's data: its safe points, versions and families."""
+        region_id = manifest.region.region_id
+        collected = RangeSafePoints(manifest.collected_ts, manifest.kept)
+        records: Records = [
+            *collected_records(region_id, collected, had_kept=has_kept(self._db, region_id)),
+            versions_record(region_id, manifest.counts_versions),
+        ]
+        if promoted := manifest.families.keys() - set(MVCC_FAMILIES):
+            records.append(promoted_record(promoted))
+        return records
 
     def tick(self) -> None:
         for key, staged in list(self._staged.items()):

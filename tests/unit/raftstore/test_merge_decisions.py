@@ -9,17 +9,17 @@ import pytest
 from nokv.errors import PreconditionFailed, UsageError
 from nokv.maintenance.check import diverging_stores
 from nokv.raftstore.plans.merge import (
+    AbandonedMergeAction,
     Frozen,
-    LeftBehind,
     MergeEntry,
     MergePlan,
     MergeStep,
+    abandoned_merge_action,
     after_merge,
     decode_frozen,
     encode_frozen,
     has_passed,
     renewed,
-    what_to_do,
 )
 from nokv.region import Peer, PeerRole, Region, RegionEpoch
 
@@ -84,21 +84,21 @@ def test_when_the_target_has_gone_on(epoch: tuple[int, int], passed: bool) -> No
 @pytest.mark.parametrize(
     ("epoch", "hosted", "leads", "leader_known", "what"),
     [
-        ((5, 3), True, False, False, LeftBehind.THAW),
-        ((6, 2), False, False, False, LeftBehind.THAW),  # the target's epoch advanced, then its replica left
-        ((5, 2), True, True, True, LeftBehind.DECLINE),
-        ((5, 2), True, False, True, LeftBehind.FOLLOW_TARGET),
-        ((5, 2), True, False, False, LeftBehind.WAIT),
-        ((4, 2), True, False, True, LeftBehind.FOLLOW_TARGET),
-        ((5, 2), False, False, False, LeftBehind.HAND_OVER),
-        (None, False, False, False, LeftBehind.HAND_OVER),
+        ((5, 3), True, False, False, AbandonedMergeAction.THAW),
+        ((6, 2), False, False, False, AbandonedMergeAction.THAW),  # the target's epoch advanced, then its replica left
+        ((5, 2), True, True, True, AbandonedMergeAction.DECLINE),
+        ((5, 2), True, False, True, AbandonedMergeAction.FOLLOW_TARGET),
+        ((5, 2), True, False, False, AbandonedMergeAction.WAIT),
+        ((4, 2), True, False, True, AbandonedMergeAction.FOLLOW_TARGET),
+        ((5, 2), False, False, False, AbandonedMergeAction.HAND_OVER),
+        (None, False, False, False, AbandonedMergeAction.HAND_OVER),
     ],
 )
 def test_a_merge_that_is_left_behind(
-    epoch: tuple[int, int] | None, hosted: bool, leads: bool, leader_known: bool, what: LeftBehind
+    epoch: tuple[int, int] | None, hosted: bool, leads: bool, leader_known: bool, what: AbandonedMergeAction
 ) -> None:
     known = None if epoch is None else RegionEpoch(*epoch)
-    assert what_to_do(MERGE, known, hosted=hosted, leads=leads, leader_known=leader_known) is what
+    assert abandoned_merge_action(MERGE, known, hosted=hosted, leads=leads, leader_known=leader_known) is what
 
 
 def test_the_record_of_a_merge() -> None:

@@ -12,7 +12,7 @@ from nokv.raftstore.meta import range_safe_points as calculations
 from nokv.raftstore.meta.collected import collected_key, decode_kept, encode_collected, encode_kept, read_kept
 from nokv.raftstore.meta.localmeta import encode_record
 from nokv.raftstore.meta.range_safe_points import from_pieces, highest_in
-from nokv.raftstore.plans.sweeps import REST_MIN_NS
+from nokv.raftstore.plans.sweeps import COOLDOWN_MIN_NS
 from tests.unit.raftstore import test_sweep_schedule
 
 store = test_sweep_schedule.store
@@ -23,7 +23,7 @@ def sweep_to(store, timestamp, *kept):
     """Name this horizon, and return the number of sweeps that follow."""
     store.timestamps.range_safe_points = RangeSafePoints(timestamp, tuple(RangeHistory(*one) for one in kept))
     safe = min([timestamp, *(one[2] for one in kept)])
-    return sum(store.tick(REST_MIN_NS, safe) for _ in range(3))
+    return sum(store.tick(COOLDOWN_MIN_NS, safe) for _ in range(3))
 
 
 def stored_changes(store):

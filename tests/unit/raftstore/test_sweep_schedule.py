@@ -18,7 +18,7 @@ from nokv.raftstore.garbage import PACE, SHARE, GarbageCollector
 from nokv.raftstore.meta.collected import read_collected
 from nokv.raftstore.meta.localmeta import LocalMeta
 from nokv.raftstore.plans import sweeps
-from nokv.raftstore.plans.sweeps import MARK_NS, REST_MAX_NS, REST_MIN_NS, WORTH
+from nokv.raftstore.plans.sweeps import COOLDOWN_MAX_NS, COOLDOWN_MIN_NS, ENTRIES_PER_WRITE, MARK_NS
 from nokv.raftstore.replica.timestamps import PIN_NS, HeardTimestamps
 from nokv.raftstore.service.compaction import compact
 from nokv.region import Region
@@ -163,7 +163,7 @@ def test_a_region_is_swept_when_its_writes_are_below_the_safe_point(store):
     assert [store.tick(), store.tick(safe=ts - 1), store.tick(safe=ts)] == [0, 0, 1]
     assert store.versions() == [b"a", b"z", b"z"] and store.garbage.deletes == 1
     assert store.left.applier.collected_ts == read_collected(store.db, 1) == ts
-    assert store.tick(REST_MAX_NS) == 0 and store.garbage._regions == {}
+    assert store.tick(COOLDOWN_MAX_NS) == 0 and store.garbage._regions == {}
 
 
 @linux
@@ -192,16 +192,16 @@ def swept_with_a_newer_write(store, keys):
 
 def test_a_section_rests_between_two_sweeps(store):
     swept_with_a_newer_write(store, 1)
-    assert [store.tick(REST_MIN_NS - 1, safe=99), store.tick(MARK_NS)] == [0, 1]
+    assert [store.tick(COOLDOWN_MIN_NS - 1, safe=99), store.tick(MARK_NS)] == [0, 1]
 
 
 @pytest.mark.parametrize("by", ["count", "size", "time"])
 def test_a_section_waits_until_a_sweep_is_worth_it(store, by):
-    swept_with_a_newer_write(store, 3 * WORTH - 10)
+    swept_with_a_newer_write(store, 3 * ENTRIES_PER_WRITE - 10)
     store.garbage.written(store.left, 0, 2 * garbage.WRITE_BYTES - 1, WriteBatch())
-    assert store.tick(REST_MIN_NS, safe=99) == 0
+    assert store.tick(COOLDOWN_MIN_NS, safe=99) == 0
     if by == "time":
-        assert [store.tick(REST_MAX_NS - REST_MIN_NS - 1), store.tick(MARK_NS)] == [0, 1]
+        assert [store.tick(COOLDOWN_MAX_NS - COOLDOWN_MIN_NS - 1), store.tick(MARK_NS)] == [0, 1]
     else:
         store.garbage.written(store.left, by == "count", garbage.WRITE_BYTES * (by == "size"), WriteBatch())
         assert [store.tick(MARK_NS - 1), store.tick(1)] == [0, 1]
@@ -225,7 +225,7 @@ def test_an_idle_region_is_swept_again_for_a_value_that_expires(store, leads):
     store.left.is_leader = leads
     store.left.write(b"b", expires_ms=9)
     assert store.tick(safe=store.left.write(b"a", expires_ms=7)) == 1
-    assert store.tick(REST_MIN_NS, safe=compose(7) - 1) == 0
+    assert store.tick(COOLDOWN_MIN_NS, safe=compose(7) - 1) == 0
     assert store.left.passed == 0 and store.tick(MARK_NS, safe=compose(7)) == 0
     assert (store.left.passed, store.flushed) == ((1, [store.left]) if leads else (0, []))
     store.left.applied.max_ts = compose(7)
@@ -251,7 +251,7 @@ def test_values_that_expire_one_by_one_cause_ever_fewer_sweeps(store):
         store.left.write(b"%04d" % number, expires_ms=1000 * (number + 1))
     for second in range(32):
         store.left.applied.max_ts = compose(1000 * second + 500)
-        store.tick(REST_MIN_NS, store.left.applied.max_ts)
+        store.tick(COOLDOWN_MIN_NS, store.left.applied.max_ts)
     assert store.garbage.sweeps == 6 and len(store.versions()) == 2000 - 31
 
 
@@ -259,7 +259,7 @@ def test_a_write_that_the_sample_has_missed_is_swept_in_the_end(store, large):
     large.write(b"b0000")
     store.settle(large.write(b"y0000"))
     assert len(store.versions()) == 20 * SECTION + 2
-    store.clock.advance_ns(REST_MAX_NS)
+    store.clock.advance_ns(COOLDOWN_MAX_NS)
     store.settle()
     assert len(store.versions()) == 20 * SECTION and not store.garbage._regions
 
@@ -323,20 +323,20 @@ def test_a_lagging_replica_removes_the_promoted_value_behind_a_late_commit(store
     store.left.write(b"a")
     assert store.tick(safe=99) == 1
     store.left.write(b"b")
-    assert store.tick(REST_MIN_NS) == 1 and list(store.db.keys()) == [b"c"]
+    assert store.tick(COOLDOWN_MIN_NS) == 1 and list(store.db.keys()) == [b"c"]
 
 
 def test_a_deleted_range_is_swept_as_soon_as_the_safe_point_has_passed_it(store):
     store.db.put_many({b"b": b"promoted", b"d": b"promoted"})
-    swept_with_a_newer_write(store, 9 * WORTH)
+    swept_with_a_newer_write(store, 9 * ENTRIES_PER_WRITE)
     store.left.write(b"0001", b"b", b"c", noted=False)
     ts = store.left.delete_range(b"b", b"c")
     later = store.left.delete_range(b"c", b"d")
-    assert [store.tick(REST_MIN_NS, safe=ts - 1), store.tick(safe=ts)] == [0, 1]
+    assert [store.tick(COOLDOWN_MIN_NS, safe=ts - 1), store.tick(safe=ts)] == [0, 1]
     assert store.versions().count(b"0001") == 2 and store.versions()[-2:] == [b"a", b"c"]
     assert list(store.db.keys()) == [b"d"] and store.left.applier.collected_ts == ts
     assert [one.commit_ts for one in store.left.applier.view.ranges.tombstones.values()] == [later]
-    assert store.db.family("lock").count() == 1 and store.tick(REST_MIN_NS) == 0
+    assert store.db.family("lock").count() == 1 and store.tick(COOLDOWN_MIN_NS) == 0
 
 
 def test_a_promise_keeps_versions_for_a_minute(store):
@@ -361,7 +361,7 @@ def test_replicas_are_swept_once_after_a_start_and_one_at_a_time(store):
     store.garbage.tick()
     assert len(store.jobs) == 1 and list(store.garbage._regions) == [store.left]
     store.work()
-    assert [store.tick(), store.tick(REST_MAX_NS)] == [1, 0]
+    assert [store.tick(), store.tick(COOLDOWN_MAX_NS)] == [1, 0]
 
 
 @pytest.mark.parametrize("change", ["split", "merge"])
@@ -405,7 +405,7 @@ def test_a_sweep_that_is_interrupted_deletes_nothing_and_is_repeated(store, why,
         store.work()
     assert store.garbage.sweeps == 1 and len(store.versions()) == 2
     store.left.hosted = True
-    assert store.tick(REST_MIN_NS) == 1 and len(store.versions()) < 2
+    assert store.tick(COOLDOWN_MIN_NS) == 1 and len(store.versions()) < 2
 
 
 def test_a_long_sweep_goes_in_steps(store, monkeypatch):
