@@ -84,7 +84,7 @@ class ReplicaEvents:
 
     def removing_log(self, region_id: int) -> None:
         """Flush if a crash now would undo a split or a merge that only this region's log could repeat."""
-        children = self.replicas.router.out_of(region_id)
+        children = self.replicas.router.descendants_of(region_id)
         has_unflushed_child = any(self.storage.meta.flushed_applied(child.region_id) is None for child in children)
         if has_unflushed_child or self.merges.depend_on(region_id):
             self.storage.db.flush()

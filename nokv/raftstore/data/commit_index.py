@@ -35,7 +35,9 @@ IDLE_RANGES_MAX = 64
 """Maximum number of ranges that stay indexed for watchers that are away. The others need a fill when theirs return."""
 
 _PREFIX = b"commits/"
-_ROW_HEAD_BYTES = len(_PREFIX) + 16
+# The key of a row is the prefix, the index's number, the commit timestamp and the written key.
+_TS_OFFSET = len(_PREFIX) + 8
+_ROW_HEAD_BYTES = _TS_OFFSET + 8
 
 _OUTDATED_NUMBER = 1 << 63
 OUTDATED_PREFIX = _PREFIX + _OUTDATED_NUMBER.to_bytes(8, "big")
@@ -97,7 +99,7 @@ class CommitIndex:
     def range_for(self, low: bytes, high: bytes, after_ts: int, max_ts: int) -> IndexedRange:
         """Return the indexed range that serves a watcher. `max_ts` is the largest applied timestamp of the region."""
         indexed = self.ranges.get((low, high))
-        if indexed is None and bisect_right(self._borders, encode_key(low)) % 2:
+        if indexed is None and _is_inside(bisect_right(self._borders, encode_key(low))):
             wider = (one for one in self.ranges.values() if one.contains(low, high) and one.will_have(after_ts))
             indexed = next(wider, None)
         if indexed is None:
@@ -109,13 +111,14 @@ class CommitIndex:
         return indexed
 
     def _add_borders(self, low: bytes, high: bytes) -> None:
+        """Add [low, high) to the indexed keys. It replaces the borders inside it, and joins adjacent ranges."""
         if high and high <= low:
             return
         borders, start, end = self._borders, encode_key(low), encode_key(high)
         first = bisect_left(borders, start)
         last = bisect_right(borders, end) if high else len(borders)
-        added = [] if first % 2 else [start]
-        if high and not last % 2:
+        added = [] if _is_inside(first) else [start]
+        if high and not _is_inside(last):
             added.append(end)
         borders[first:last] = added
 
@@ -185,7 +188,7 @@ class CommitIndex:
         if after_ts < TS_MAX:
             start = self._prefix + (after_ts + 1).to_bytes(8, "big") + first_key
             for row in engine.family(FAMILY_LOCAL).scan(start, _prefix_of(self.number + 1), values=False):
-                yield int.from_bytes(row[_ROW_HEAD_BYTES - 8 : _ROW_HEAD_BYTES], "big"), row[_ROW_HEAD_BYTES:]
+                yield int.from_bytes(row[_TS_OFFSET:_ROW_HEAD_BYTES], "big"), row[_ROW_HEAD_BYTES:]
 
     def forget(self, safe_point: int) -> None:
         """Remove the ranges and rows below the safe point that no watcher has asked for since the last call.
@@ -231,6 +234,11 @@ def stored_indexes(db: DB) -> list[int]:
 def delete_index(db: DB, number: int) -> None:
     """Delete all rows of an index. Raises Busy or ReadOnly if the engine has no room."""
     _delete_rows(db, _prefix_of(number), _prefix_of(number + 1))
+
+
+def _is_inside(borders_before: int) -> bool:
+    """Return True if a key is indexed, given the number of borders before it, which begin and end ranges in turn."""
+    return borders_before % 2 == 1
 
 
 def _prefix_of(number: int) -> bytes:

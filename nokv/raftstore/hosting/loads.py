@@ -12,7 +12,7 @@ from typing import NamedTuple
 from nokv.multiraft.host import MultiRaftHost
 from nokv.raftstore.hosting.leaders import Leaders
 
-__all__ = ["IDLE", "ProcessorUse", "RegionLoad", "RegionLoads", "told_rate"]
+__all__ = ["IDLE", "ProcessorUse", "RegionLoad", "RegionLoads", "rate_to_report"]
 
 SAMPLE_NS = 500_000_000
 """The use of the processor is measured over at least this time, however often heartbeats are sent."""
@@ -29,12 +29,12 @@ class RegionLoad(NamedTuple):
 IDLE = RegionLoad()
 
 
-def told_rate(told: int, rate: float) -> int:
-    """Return the rate to report, given the measured `rate` and the rate `told` that was reported last."""
+def rate_to_report(reported: int, rate: float) -> int:
+    """Return the rate to report, given the measured `rate` and the rate `reported` that was reported last."""
     if not rate:
         return 0
-    change = abs(rate - told)
-    return told if change < STEP or 4 * change < told else round(rate)
+    change = abs(rate - reported)
+    return reported if change < STEP or 4 * change < reported else round(rate)
 
 
 class RegionLoads:
@@ -48,14 +48,14 @@ class RegionLoads:
         self._now_ns = now_ns
         self._counts: dict[int, tuple[int, int]] = {}  # region -> (reads, writes) at the last sample
         self._rates: dict[int, tuple[float, float]] = {}  # smoothed rates of the regions that are not idle
-        self._told: dict[int, RegionLoad] = {}
-        self._looked_ns = now_ns()
-        self._awake = -1  # the host's activity at the last sample
+        self._reported: dict[int, RegionLoad] = {}
+        self._sampled_ns = now_ns()
+        self._activity = -1  # the host's activity at the last sample
         self._ticks = 0
 
     def of(self, region_id: int) -> RegionLoad:
         """Return the load of a region as it is reported to the coordinators."""
-        return self._told.get(region_id, IDLE)
+        return self._reported.get(region_id, IDLE)
 
     def total(self) -> int:
         """Return the operations per second of all regions together. Unlike `of`, this does not change in steps."""
@@ -71,39 +71,41 @@ class RegionLoads:
             self._check()
 
     def _check(self) -> None:
-        host = self._host
-        awake, before_awake = host.group_ticks + host.checked_reads, self._awake
-        self._awake = awake
-        if awake == before_awake and not self._rates and not self._told:
-            self._looked_ns = self._now_ns()
-            return  # all regions are hibernated, and none was read
+        """Take a sample. It costs nothing while all regions are quiet and none is read."""
+        activity = self._host.group_ticks + self._host.checked_reads
+        is_idle = activity == self._activity and not self._rates and not self._reported
         now_ns = self._now_ns()
-        seconds, self._looked_ns = (now_ns - self._looked_ns) / 1e9, now_ns
-        if seconds <= 0:
-            return
+        seconds = (now_ns - self._sampled_ns) / 1e9
+        self._activity = activity
+        self._sampled_ns = now_ns
+        if not is_idle and seconds > 0:
+            self._measure_rates(seconds)
+            self._update_reported()
+
+    def _measure_rates(self, seconds: float) -> None:
         counts, rates = {}, {}
         for peer in self._leaders.led():
-            region_id, requests = peer.region_id, peer.requests
-            count = counts[region_id] = (requests.reads_taken, requests.writes_taken)
-            before = self._counts.get(region_id, count)  # a new leader may have answered reads as a follower
-            known = self._rates.get(region_id)
-            if count == before and known is None:
-                continue
-            reads, writes = known or (0.0, 0.0)
-            reads = _smooth(reads, (count[0] - before[0]) / seconds)
-            writes = _smooth(writes, (count[1] - before[1]) / seconds)
-            if reads or writes:
-                rates[region_id] = (reads, writes)
+            region_id = peer.region_id
+            reads, writes = counts[region_id] = peer.requests.reads_taken, peer.requests.writes_taken
+            # A new leader begins at its present counts, because it may have answered reads as a follower.
+            reads_before, writes_before = self._counts.get(region_id, (reads, writes))
+            read_rate, write_rate = self._rates.get(region_id, (0.0, 0.0))
+            read_rate = _smooth(read_rate, (reads - reads_before) / seconds)
+            write_rate = _smooth(write_rate, (writes - writes_before) / seconds)
+            if read_rate or write_rate:
+                rates[region_id] = (read_rate, write_rate)
         self._counts, self._rates = counts, rates
-        told = {}
-        for region_id in self._told.keys() | rates.keys():
-            reads, writes = rates.get(region_id, (0.0, 0.0))
+
+    def _update_reported(self) -> None:
+        reported = {}
+        for region_id in self._reported.keys() | self._rates.keys():
+            reads, writes = self._rates.get(region_id, (0.0, 0.0))
             old = self.of(region_id)
-            load = RegionLoad(told_rate(old.reads_per_s, reads), told_rate(old.writes_per_s, writes))
+            load = RegionLoad(rate_to_report(old.reads_per_s, reads), rate_to_report(old.writes_per_s, writes))
             self.changes += load != old
             if load != IDLE:
-                told[region_id] = load
-        self._told = told
+                reported[region_id] = load
+        self._reported = reported
 
 
 class ProcessorUse:
@@ -112,15 +114,17 @@ class ProcessorUse:
     def __init__(self, now_ns: Callable[[], int], cpu_clock: Callable[[], int]) -> None:
         self._now_ns = now_ns
         self._cpu_clock = cpu_clock
-        self._sample = (now_ns(), cpu_clock())
+        self._sampled_ns = now_ns()
+        self._used_ns = cpu_clock()
         self._percent = 0
 
     def percent(self) -> int:
         """Return the share of the time since the previous sample in which the loop was busy."""
-        now_ns, (sampled_ns, used_ns) = self._now_ns(), self._sample
-        if now_ns - sampled_ns >= SAMPLE_NS:
-            self._sample = (now_ns, self._cpu_clock())
-            self._percent = min(100, 100 * (self._sample[1] - used_ns) // (now_ns - sampled_ns))
+        now_ns = self._now_ns()
+        if now_ns - self._sampled_ns >= SAMPLE_NS:
+            used_ns = self._cpu_clock()
+            self._percent = min(100, 100 * (used_ns - self._used_ns) // (now_ns - self._sampled_ns))
+            self._sampled_ns, self._used_ns = now_ns, used_ns
         return self._percent
 
 

@@ -31,7 +31,8 @@ def cut_logs(peers: Sequence[StorePeer], meta: LocalMeta, options: StoreOptions,
     If all logs together exceed their limit, the longest are truncated first, and keep no entries for followers.
     """
     total = sum(peer.log.live_bytes for peer in peers)
-    excess, share = total - options.logs_bytes_max, OUTAGE_SHARE * options.logs_bytes_max / max(total, 1)
+    excess = total - options.logs_bytes_max
+    share = OUTAGE_SHARE * options.logs_bytes_max / max(total, 1)
     if excess > 0:
         peers = sorted(peers, key=lambda peer: peer.log.live_bytes, reverse=True)
     for peer in peers:
@@ -46,21 +47,26 @@ def _cut_log(
     """Truncate one log. It may keep this `share` of its entries for a member that is away."""
     log = peer.log
     first, last = log.first_index(), log.last_index()
-    many, stale = last - first >= _usual_entries(options), log.stale_index()
-    if not (many or stale or log.live_bytes > options.log_bytes_max or (crowded and last > first)):
+    has_many_entries = last - first >= _usual_entries(options)
+    has_many_bytes = log.live_bytes > options.log_bytes_max
+    stale = log.stale_index()
+    if not (has_many_entries or has_many_bytes or stale or (crowded and last > first)):
         return
     flushed = meta.flushed_applied(peer.region_id)
     if flushed is None:
         return
+
     target = flushed.index
     if not crowded:
-        kept = peer.applied.index - options.log_entries_slack if many else 0
-        if log.live_bytes > options.log_bytes_max:
-            kept = max(kept, log.suffix_start(options.log_bytes_max // 2) - 1)
+        # Followers that are slightly behind keep a tail of entries, and a member that is away keeps its share.
+        wanted = peer.applied.index - options.log_entries_slack if has_many_entries else 0
+        if has_many_bytes:
+            wanted = max(wanted, log.suffix_start(options.log_bytes_max // 2) - 1)
         if last - first < options.log_entries_max and awaits_member(peer.raw.state, first):
-            kept = min(kept, last - int(share * (last - first)))
+            wanted = min(wanted, last - int(share * (last - first)))
+        # A member that is catching up, from the log or from a snapshot, keeps everything that it still needs.
         needed = needed_index(peer.raw.state, first, exported(peer.region_id))
-        target = min(target, max(kept, stale), last if needed is None else needed)
+        target = min(target, max(wanted, stale), last if needed is None else needed)
     if target > first:
         log.compact(target, flushed.conf_state)
 

@@ -18,7 +18,7 @@ from nokv.region import Region
 
 __all__ = ["Epoch", "Router"]
 
-TOLD_MAX = 64
+DESCENDANTS_MAX = 64
 """Maximum number of child regions that an error lists for a caller whose route is from before some splits."""
 
 
@@ -56,20 +56,20 @@ class Router:
     def remove(self, region_id: int) -> None:
         self._peers.pop(region_id, None)
 
-    def came_out(self, parent_id: int, child_id: int) -> None:
+    def note_split(self, parent_id: int, child_id: int) -> None:
         """Record that the region `child_id` was split from `parent_id`."""
         children = self._children.setdefault(parent_id, [])
         children.append(child_id)
-        del children[:-TOLD_MAX]
+        del children[:-DESCENDANTS_MAX]
 
-    def out_of(self, region_id: int) -> list[Region]:
-        """Return the current descriptors of up to TOLD_MAX hosted regions that descend from this one by splits."""
+    def descendants_of(self, region_id: int) -> list[Region]:
+        """Return the descriptors of up to DESCENDANTS_MAX hosted regions that descend from this one by splits."""
         found: list[Region] = []
         ids = [region_id]
         for parent_id in ids:
             for child_id in reversed(self._children.get(parent_id, ())):
                 peer = self._peers.get(child_id)
-                if peer is not None and peer.hosted and child_id not in ids and len(found) < TOLD_MAX:
+                if peer is not None and peer.hosted and child_id not in ids and len(found) < DESCENDANTS_MAX:
                     ids.append(child_id)
                     found.append(peer.region)
         return found
@@ -80,11 +80,12 @@ class Router:
         The store may not remember every split, because it was restarted or has installed a snapshot. It then returns
         the nearest regions above `region` that have a later version, because a split always gives up the upper keys.
         """
-        if region.epoch.version - version <= len(self._children.get(region.region_id, ())):
-            return self.out_of(region.region_id)
+        splits_since = region.epoch.version - version  # A merge also raises the version, so this is an upper bound.
+        if splits_since <= len(self._children.get(region.region_id, ())):
+            return self.descendants_of(region.region_id)
         newer = (peer.region for peer in self.all_hosted() if peer.region.epoch.version > version)
         above = (other for other in newer if region.end_key and other.start_key >= region.end_key)
-        return heapq.nsmallest(TOLD_MAX, above, key=lambda other: other.start_key)
+        return heapq.nsmallest(DESCENDANTS_MAX, above, key=lambda other: other.start_key)
 
     def find(self, region_id: int) -> StorePeer | None:
         """Return the region's peer, even if it is still waiting for its first snapshot, or None."""
@@ -142,11 +143,11 @@ class Router:
         peer = self._peers.get(region_id)
         if peer is None or peer.removed or (region := peer.applier.region) is None:
             raise self._merged_or_not_hosted(region_id, epoch.version)
-        mine = region.epoch
-        if epoch.version != mine.version or epoch.conf_version != mine.conf_version:
-            others = self._split_off(region, epoch.version) if epoch.version < mine.version else ()
+        local = region.epoch
+        if epoch.version != local.version or epoch.conf_version != local.conf_version:
+            others = self._split_off(region, epoch.version) if epoch.version < local.version else ()
             raise EpochNotMatch(
-                f"region {region_id} has epoch {mine.conf_version}.{mine.version}, "
+                f"region {region_id} has epoch {local.conf_version}.{local.version}, "
                 f"not {epoch.conf_version}.{epoch.version}",
                 regions=(region, *others),
             )

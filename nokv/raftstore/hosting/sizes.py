@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from nokv.engine.db import DB
 from nokv.raftstore.data.sizes import RegionSize, region_size
 from nokv.raftstore.hosting.leaders import Leaders
@@ -16,6 +18,13 @@ CHECKED_MAX = 500
 """Maximum number of regions that one round measures. That takes a few milliseconds."""
 
 
+class _MeasuredAt(NamedTuple):
+    """The state in which a region was measured. Its size cannot have changed while this stays the same."""
+
+    table_bytes: int
+    range_version: int
+
+
 class RegionSizes:
     """The last measured sizes of the regions that a store leads. Call `tick` once per Raft tick."""
 
@@ -26,7 +35,7 @@ class RegionSizes:
         self._leaders = leaders
         self._background = background
         self._known: dict[int, RegionSize] = {}  # the oldest measurement comes first
-        self._seen: dict[int, tuple[int, int]] = {}  # region -> (bytes in tables, range version) when it was measured
+        self._seen: dict[int, _MeasuredAt] = {}
         self._ticks = 0
         self._checking = False
         self._state: tuple[int, int] | None = None  # the store's state for which all sizes are up to date
@@ -37,7 +46,7 @@ class RegionSizes:
     def is_measured(self, region: Region) -> bool:
         """Return True if `of` has a size for the region's present range."""
         seen = self._seen.get(region.region_id)
-        return seen is not None and seen[1] == region.epoch.version
+        return seen is not None and seen.range_version == region.epoch.version
 
     def tick(self) -> None:
         self._ticks += 1
@@ -46,13 +55,13 @@ class RegionSizes:
 
     def _check(self) -> None:
         """Measure new regions in the background, and some of the others in rotation if the tables have changed."""
-        state = (self._leaders.changes, self._db.table_bytes())
+        in_tables = self._db.table_bytes()
+        state = (self._leaders.changes, in_tables)
         if state == self._state:
             return
         led = {peer.region_id: peer.region for peer in self._leaders.led()}
         self._known = {region_id: size for region_id, size in self._known.items() if region_id in led}
         self._seen = {region_id: seen for region_id, seen in self._seen.items() if region_id in led}
-        in_tables = state[1]
         due = [region for region_id, region in led.items() if region_id not in self._known]
         due += [
             led[region_id]
@@ -73,6 +82,6 @@ class RegionSizes:
             for region, size in zip(due, found or (), strict=True):
                 self._known.pop(region.region_id, None)
                 self._known[region.region_id] = size
-                self._seen[region.region_id] = (in_tables, region.epoch.version)
+                self._seen[region.region_id] = _MeasuredAt(in_tables, region.epoch.version)
 
         self._background(lambda: [region_size(self._db, region) for region in due], done)

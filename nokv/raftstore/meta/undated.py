@@ -35,7 +35,10 @@ def after_marker(spans: Spans | None, proposal_id: int, timestamp: int) -> Spans
     spans = spans or ()
     if proposal_id == OPEN_ID:
         return _normalized((*spans, (timestamp, TS_MAX)))
-    return (*spans[:-1], (spans[-1][0], timestamp)) if is_open(spans) else spans
+    if not is_open(spans):
+        return spans
+    opened_ts, _ = spans[-1]
+    return (*spans[:-1], (opened_ts, timestamp))
 
 
 def joined(one: Spans | None, other: Spans | None) -> Spans | None:
@@ -44,6 +47,7 @@ def joined(one: Spans | None, other: Spans | None) -> Spans | None:
 
 
 def _normalized(spans: Spans) -> Spans:
+    """Sort the spans, join those that overlap, and then join the oldest until at most SPANS_MAX are left."""
     result: list[tuple[int, int]] = []
     for low, high in sorted(spans):
         if result and low <= result[-1][1]:

@@ -94,7 +94,10 @@ def _change_anything(entries: Iterable[Entry]) -> bool:
         if is_part(entry.data) or is_admin(entry.data) or holds_records(entry.data):
             return True
         outcome = apply_batch(entry.data, WriteBatch(), _SCRATCH_FAMILY, _SCRATCH_FAMILY)
-        if outcome is None or any(outcome[1]):
+        if outcome is None:
+            return True  # A malformed entry is doubtful.
+        _, commands_per_group, _ = outcome
+        if any(commands_per_group):
             return True
     return False
 

@@ -73,6 +73,10 @@ class Joiner:
                 await self._merge_all(streaks, size_max, "both regions are being written")
 
     async def _merge_all(self, streaks: _Streaks, size_max: int, reason: str) -> None:
+        """Merge each run of due neighbours from its lower end, and begin a new target when one would become too large.
+
+        Every store adds up the sizes of the whole run, also where it leads nothing, so all arrive at the same targets.
+        """
         for run in _runs(streaks.due()):
             target, total = run[0], await self._size_of(run[0].region)
             for source in run[1:]:
@@ -138,6 +142,7 @@ class _Streaks:
         self._counts: dict[StorePeer, int] = {}
 
     def check(self, hosted: Sequence[StorePeer]) -> None:
+        """Compare the replicas with the previous check. One that does not continue its streak starts again from 0."""
         earlier, self._seen = self._seen, {peer: _Activity.of(peer) for peer in hosted}
         counts, self._counts = self._counts, {}
         incomplete: set[frozenset[int]] = set()  # the old and the new voters of the regions that lack a replica

@@ -89,7 +89,7 @@ class Splitter:
         if split.epoch != region.epoch:
             raise Busy(f"region {region_id} has changed meanwhile")
         await self.publisher.carry_out(split, region, timeout_s, reason)
-        children = [region for region in self.router.out_of(region_id) if region.region_id == split.child_id]
+        children = [region for region in self.router.descendants_of(region_id) if region.region_id == split.child_id]
         if not children:
             raise Indeterminate(f"region {region_id} was split, and its other part is not here any more")
         return self.router.hosted(region_id).region, children[0]

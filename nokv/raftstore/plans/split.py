@@ -20,11 +20,14 @@ from nokv.region import Boundary, Peer, PeerRole, Region, RegionEpoch
 __all__ = ["RegionSplit", "decode_split", "encode_split", "is_admin", "members_of"]
 
 _ADMIN_BATCH = 17
+_ADMIN_KIND_BYTE = bytes([_ADMIN_BATCH])
 _CODES = {Boundary.AUTOMATIC: (1, 1), Boundary.OPERATOR: (2, 6), Boundary.LOAD: (2, 7)}
 """The version and the command of the entry that makes each kind of boundary. Version 2 needs cluster-v5."""
 _BOUNDARIES = {code: boundary for boundary, code in _CODES.items()}
+# The version, the kind, the proposal's id, the command, the epoch, the child's id, its number of peers, the key's size.
 _HEAD = struct.Struct("<BBQBQQQHI")
-_PEER = struct.Struct("<QQ")
+_PEER = struct.Struct("<QQ")  # the store id and the peer id
+_CHECKSUM = struct.Struct("<I")
 _PEERS_MAX = 1024
 
 
@@ -114,7 +117,7 @@ def members_of(region: Region) -> ConfState:
 # -- the entry --------------------------------------------------------------------------------------------------------
 def is_admin(payload: bytes) -> bool:
     """Return True if the entry is a split or a merge step instead of a batch of writes."""
-    return payload[1:2] == b"\x11"
+    return payload[1:2] == _ADMIN_KIND_BYTE  # The kind follows the version.
 
 
 def encode_split(split: RegionSplit, proposal_id: int) -> bytes:
@@ -131,22 +134,24 @@ def encode_split(split: RegionSplit, proposal_id: int) -> bytes:
         len(split.key),
     )
     body = head + b"".join(_PEER.pack(*peer) for peer in split.peers) + split.key
-    return body + struct.pack("<I", crc32c(body))
+    return body + _CHECKSUM.pack(crc32c(body))
 
 
 def decode_split(region_id: int, payload: bytes) -> RegionSplit | None:
     """Decode the Raft entry of a split. Return None if it is malformed, in which case every replica rejects it."""
-    if len(payload) < _HEAD.size + 4 or struct.unpack("<I", payload[-4:])[0] != crc32c(payload[:-4]):
+    body, checksum = payload[: -_CHECKSUM.size], payload[-_CHECKSUM.size :]
+    if len(body) < _HEAD.size or checksum != _CHECKSUM.pack(crc32c(body)):
         return None
     version, kind, _, admin, conf_version, range_version, child_id, count, key_size = _HEAD.unpack_from(payload)
     boundary = _BOUNDARIES.get((version, admin))
     if kind != _ADMIN_BATCH or boundary is None or not 0 < count <= _PEERS_MAX:
         return None
-    if key_size > WRITE_KEY_MAX or len(payload) != _HEAD.size + count * _PEER.size + key_size + 4:
+    key_offset = _HEAD.size + count * _PEER.size
+    if key_size > WRITE_KEY_MAX or len(body) != key_offset + key_size:
         return None
-    peers = tuple(_PEER.iter_unpack(payload[_HEAD.size : _HEAD.size + count * _PEER.size]))
+    peers = tuple(_PEER.iter_unpack(body[_HEAD.size : key_offset]))
     stores, ids = {store_id for store_id, _ in peers}, {peer_id for _, peer_id in peers}
     if len(stores) != count or len(ids) != count or 0 in ids or child_id == 0:
         return None
-    key = payload[-4 - key_size : -4]
+    key = body[key_offset:]
     return RegionSplit(region_id, RegionEpoch(conf_version, range_version), key, child_id, peers, boundary)

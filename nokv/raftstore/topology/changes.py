@@ -57,36 +57,36 @@ class RegionTopology:
         NoKVError says why the change is not possible.
         """
         recorded = destination if self._meta.format_v4() else ()
-        return self._plan(region_id, lambda mine: plan_addition(mine.region, peer, address, recorded))
+        return self._plan(region_id, lambda leader: plan_addition(leader.region, peer, address, recorded))
 
     def plan_promotion(self, region_id: int, peer_id: int) -> MembershipChange:
-        def decide(mine: StorePeer) -> MembershipChange:
-            change = plan_promotion(mine.region, peer_id)
-            self._check_caught_up(mine, peer_id)
-            check_majority(mine.region, change, members_seen_by(mine))
+        def decide(leader: StorePeer) -> MembershipChange:
+            change = plan_promotion(leader.region, peer_id)
+            self._check_caught_up(leader, peer_id)
+            check_majority(leader.region, change, members_seen_by(leader))
             return change
 
         return self._plan(region_id, decide)
 
     def plan_removal(self, region_id: int, peer_id: int) -> MembershipChange:
-        def decide(mine: StorePeer) -> MembershipChange:
-            change = plan_removal(mine.region, peer_id, leader_peer_id=mine.peer_id)
-            check_majority(mine.region, change, members_seen_by(mine))
+        def decide(leader: StorePeer) -> MembershipChange:
+            change = plan_removal(leader.region, peer_id, leader_peer_id=leader.peer_id)
+            check_majority(leader.region, change, members_seen_by(leader))
             return change
 
         return self._plan(region_id, decide)
 
     def plan_swap(self, region_id: int, store_ids: Collection[int], conf_version: int) -> MembershipChange:
-        def decide(mine: StorePeer) -> MembershipChange:
+        def decide(leader: StorePeer) -> MembershipChange:
             if not self._meta.format_v4():
                 raise PreconditionFailed(f"a swap of voters needs the format {FORMAT_V4}", hint="nokv upgrade status")
-            region, members = mine.region, members_seen_by(mine)
+            region, members = leader.region, members_seen_by(leader)
             if region.epoch.conf_version != conf_version:
                 raise Busy(f"the members of region {region_id} have changed meanwhile")
-            change = plan_swap(region, store_ids, mine.peer_id)
+            change = plan_swap(region, store_ids, leader.peer_id)
             for peer in region.peers:
                 if peer.store_id in store_ids and peer.role is PeerRole.LEARNER:
-                    self._check_caught_up(mine, peer.peer_id)
+                    self._check_caught_up(leader, peer.peer_id)
                     if not any(member.active for member in members if member.peer_id == peer.peer_id):
                         raise Busy(f"learner {peer.peer_id} on store {peer.store_id} does not answer")
             check_majority(region, change, members)
@@ -96,11 +96,11 @@ class RegionTopology:
 
     def _plan(self, region_id: int, decide: Callable[[StorePeer], MembershipChange]) -> MembershipChange:
         with self._admitting(region_id):
-            mine = self._router.leading(region_id)
-            if mine.region.former_voters:
+            leader = self._router.leading(region_id)
+            if leader.region.former_voters:
                 raise Busy(f"region {region_id} is swapping its voters")
-            change = decide(mine)
-            if mine.pending_change is not None or not mine.serves_own_term:
+            change = decide(leader)
+            if leader.pending_change is not None or not leader.serves_own_term:
                 raise Busy(f"region {region_id}: another membership change is in flight, or the leader is new")
         self._diagnostics.transition(change.transition_id, kind=change.kind.value, region_id=region_id)
         return change
@@ -132,14 +132,14 @@ class RegionTopology:
         self._diagnostics.transition(plan.transition_id, kind="merge", region_id=target_id)
         return plan
 
-    def _check_all_follow(self, mine: StorePeer) -> None:
+    def _check_all_follow(self, leader: StorePeer) -> None:
         """Raise MembersMissing unless all replicas are up to date, as each one merges with its local neighbour."""
-        ready = {member.peer_id for member in members_seen_by(mine) if member.ready}
-        absent = [peer.store_id for peer in mine.region.peers if peer.peer_id not in ready]
+        ready = {member.peer_id for member in members_seen_by(leader) if member.ready}
+        absent = [peer.store_id for peer in leader.region.peers if peer.peer_id not in ready]
         if absent:
             stores = ", ".join(map(str, absent))
             raise MembersMissing(
-                f"region {mine.region_id} cannot be merged now: its replicas on these stores do not answer, or lag "
+                f"region {leader.region_id} cannot be merged now: its replicas on these stores do not answer, or lag "
                 f"behind: {stores}",
                 hint="start these stores, or remove their replicas",
             )
@@ -184,16 +184,17 @@ class RegionTopology:
         self._diagnostics.admit(AdmissionKind.TOPOLOGY, AdmissionOutcome.ACCEPTED, region_id)
 
     def _unchanging(self, region_id: int) -> StorePeer:
-        mine = self._router.leading(region_id)
-        if not mine.changes_nothing:
+        """Return the region's leader. Raises Busy while the region has another change, so that plans never overlap."""
+        leader = self._router.leading(region_id)
+        if not leader.changes_nothing:
             raise Busy(f"region {region_id}: another change is in flight, or the leader is new")
-        return mine
+        return leader
 
-    def _check_caught_up(self, mine: StorePeer, peer_id: int) -> None:
-        progress = mine.raw.status().progress.get(peer_id)
+    def _check_caught_up(self, leader: StorePeer, peer_id: int) -> None:
+        progress = leader.raw.status().progress.get(peer_id)
         if progress is None or progress.match == 0:
             raise Busy(f"learner {peer_id} has not installed its snapshot yet")
-        lag = mine.log.last_index() - progress.match
+        lag = leader.log.last_index() - progress.match
         if lag > self._runtime.options.promote_lag_entries:
             raise Busy(f"learner {peer_id} is {lag} entries behind")
 

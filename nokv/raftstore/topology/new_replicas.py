@@ -48,7 +48,7 @@ class NewReplicas:
         """Start and return the local replica of `child`, which a split has just created. Return None if none starts."""
         storage, host = self._storage, parent.host
         own, early = child.peer_on(storage.store_id), self._early.pop(child.region_id, None)
-        self._router.came_out(parent.region_id, child.region_id)
+        self._router.note_split(parent.region_id, child.region_id)
         if own is None or storage.merged.has_ended(child.region_id):
             return None
         if storage.removed.has(child.region_id, own.peer_id):  # this is a replay, and the replica was removed later

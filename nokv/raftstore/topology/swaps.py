@@ -46,7 +46,9 @@ class Swaps:
                 del self._leaders[peer.region_id]
 
     def _advance(self, peer: StorePeer) -> None:
+        """Propose the next entry of the swap, or first hand over if this leader is one of the voters that go."""
         region, state = peer.region, peer.raw.state
+        # Raft takes one change of the members at a time, and none before the leader has committed in its term.
         if not peer.serves_own_term or state.pending_conf_index > state.log.applied:
             return
         if state.lead_transferee or peer.requests.writes.sends_parts:

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from nokv.raftstore.hosting.loads import CHECK_TICKS, IDLE, RegionLoad, RegionLoads, told_rate
+from nokv.raftstore.hosting.loads import CHECK_TICKS, IDLE, RegionLoad, RegionLoads, rate_to_report
 
 
 @pytest.mark.parametrize(
@@ -23,7 +23,7 @@ from nokv.raftstore.hosting.loads import CHECK_TICKS, IDLE, RegionLoad, RegionLo
     ],
 )
 def test_what_is_told_of_a_rate(told: int, rate: float, expected: int) -> None:
-    assert told_rate(told, rate) == expected
+    assert rate_to_report(told, rate) == expected
 
 
 class LoadedStore:
