@@ -282,10 +282,13 @@ class DB(Core, DirectoryMapping):
         background.versions.remove_obsolete()
 
     def _clean_up_by_itself(self) -> None:
-        """Let a directory with `wal_retainers` flush and compact for its waste, as all others do. Servers call this."""
+        """Let a directory with `wal_retainers` flush and compact for its waste, as all others do. Servers call this.
+
+        Their writes wait for syncs, so their compactions also leave the disk free at intervals."""
         background = self._writable()
         background.reclaimer.enabled = background.timers.can_wait
         background.reclaimer.start()
+        background.compactor.leave_disk_to_log()
 
     def _nears_stall(self) -> bool:
         """Return True if writes are about to wait for a flush or a compaction. An event loop should hold them back."""

@@ -16,6 +16,7 @@ from nokv._ext.read.view import Store, View
 from nokv.engine.access import Access, lacks_space, without_tracebacks
 from nokv.engine.background.bulk_load import Load
 from nokv.engine.background.cleaner import Cleaner, unflushed
+from nokv.engine.background.cooldown import Cooldown
 from nokv.engine.background.tasks import Step, StepQueue
 from nokv.engine.compaction.cleanup import FLUSH
 from nokv.engine.compaction.picker import Compaction, merge_into
@@ -68,6 +69,7 @@ class Compactor:
         self._clock = clock
         self._next_in_line = threading.Lock()  # held while waiting for the compaction lock, which makes that lock fair
         self._cleaned_last = False  # the last step was one of the cleaner's
+        self._merging_threads: set[int] = set()  # those that run a manual compaction, or wait for the lock to begin
         self.rate = RATE_GUESS  # bytes of input per second, smoothed
         self.executor = executor
         self.load = load
@@ -82,6 +84,18 @@ class Compactor:
         """Let this much time pass for the cleaner, and look for its work in the background."""
         if self.cleaner.advance(store, seconds):
             self._cleanups.submit(store, self._clean)
+
+    def leave_disk_to_log(self) -> None:
+        """Make the background compactions pause beside writes from now on (cooldown.py)."""
+        self._versions.runner.pacing = Cooldown(self._clock, lambda: self._wal.appended_bytes, self._is_awaited)
+
+    def _is_awaited(self) -> bool:
+        """Return True if other work waits for the running compaction to end, or if writers are about to."""
+        versions = self._versions
+        if versions.runner.stopped or self._awaited_l0_files or self._merging_threads or self._next_in_line.locked():
+            return True
+        # Data that an ingest has replaced keeps its disk space until this thread removes it.
+        return bool(versions.replacements) or len(versions.current.levels[0]) >= versions.options.l0_files_trigger
 
     def wait_for_level0(self, store: WritableStore, files: int) -> None:
         """Wait until level 0 has fewer than `files` tables, or nothing can be done. The caller holds the write lock.
@@ -235,7 +249,7 @@ class Compactor:
 
     def merge(self, store: WritableStore, merge: Merge) -> None:
         """Run a manual compaction on this thread. The caller has flushed."""
-        with self._access.compaction:
+        with self._merging(), self._access.compaction:
             try:
                 after_step = partial(self._after_manual_step, store)
                 if self._with_space(store, partial(merge, LiveSequences(store), store._expired_ms(), after_step)):
@@ -243,6 +257,14 @@ class Compactor:
                 self._versions.remove_inputs()  # until `show`, the view kept the replaced tables alive
             except OSError as error:
                 raise self._access.failed(store, "compaction", error) from error
+
+    @contextlib.contextmanager
+    def _merging(self) -> Iterator[None]:
+        self._merging_threads.add(threading.get_ident())
+        try:
+            yield
+        finally:
+            self._merging_threads.discard(threading.get_ident())
 
     def _after_manual_step(self, store: WritableStore) -> None:
         """Free the step's inputs, and let the background thread run a step if writers have filled level 0."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterable, Sequence
+from typing import Protocol
 
 from nokv._ext.base.merge import OwnedCursor
 from nokv._ext.base.ranges import Ranges
@@ -35,6 +36,13 @@ READ_PART = 4  # see `_limit_next_table`
 SAVE_TABLES = 16  # a save costs more with each table, so it waits until one in this many tables is new
 
 
+class Pacing(Protocol):
+    """Is told about each table of a background compaction, on that compaction's thread, and may make it wait."""
+
+    def begin_table(self) -> None: ...
+    def end_table(self, size: int) -> None: ...
+
+
 class CompactionRunner:
     """Runs one compaction and one flush at a time. `stop` may come from any thread."""
 
@@ -49,6 +57,7 @@ class CompactionRunner:
         self.interrupted = False  # True if the previous process ended during a compaction
         self.unfinished: Progress | None = None  # the progress of that compaction
         self.stopped = False
+        self.pacing: Pacing | None = None
         self.flush_encodings = FlushEncodings(options)
 
     def recover(self, levels: Levels) -> set[str]:
@@ -139,6 +148,8 @@ class CompactionRunner:
 
         def save(written: list[WrittenTable], lower: bytes) -> bool:
             nonlocal whole, saved
+            if self.pacing is not None and written:
+                self.pacing.end_table(written[-1].meta(compaction.output_level).size)
             whole = not versions.stopped
             if not whole or len(written) - saved >= len(written) // SAVE_TABLES:
                 edit, saved = self._edit(start, written, sink), len(written)
@@ -193,6 +204,8 @@ class CompactionRunner:
 
     def _begin(self, versions: VersionFilter) -> None:
         self._file.begin()
+        if self.pacing is not None:
+            self.pacing.begin_table()
         self._limit_next_table(versions)
         self._running = versions
         if self.stopped:

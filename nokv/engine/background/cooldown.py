@@ -1,0 +1,63 @@
+"""Spreads the compactions of a server over time, so that they leave the disk to its log.
+
+Each write of a server waits for a sync of the log, and that sync queues behind whatever a compaction has given to the
+disk. Compactions come in bursts: when the garbage of a large directory is due, one of them may rewrite most of its
+tables. That work cannot shrink, but it need not be done at once. So a table that was written beside clients' writes is
+followed by a cooldown, which has three bounds:
+
+- It lasts a multiple of the table's own time, so compactions get a fixed share of the disk's time.
+- It ends earlier if much is logged meanwhile, so compactions keep pace with any rate of writes.
+- It ends at once when other work waits for the compaction.
+
+RocksDB's auto-tuned rate limiter has the same aim. It limits bytes per second, while this measures time, which needs no
+estimate of the disk's speed.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+
+from nokv.env.ports import Clock
+
+__all__ = ["Cooldown"]
+
+TIME_FACTOR = 7
+"""A cooldown lasts this many times as long as its table has taken."""
+COOLDOWN_NS_MAX = 5_000_000_000
+POLL_NS = 20_000_000
+"""The other two bounds are checked at this interval."""
+WRITTEN_PER_LOGGED = 16
+"""Compactions may write this many bytes for each byte that is logged, which is more than they need on average."""
+
+
+class Cooldown:
+    """Pauses the compaction thread. `logged_bytes()` counts all that was ever appended to the log."""
+
+    def __init__(
+        self,
+        clock: Clock,
+        logged_bytes: Callable[[], int],
+        is_awaited: Callable[[], bool],
+        sleep: Callable[[float], None] = time.sleep,
+    ) -> None:
+        self._clock = clock
+        self._logged_bytes = logged_bytes
+        self._is_awaited = is_awaited
+        self._sleep = sleep
+        self.begin_table()
+
+    def begin_table(self) -> None:
+        self._began_ns = self._clock.monotonic_ns()
+        self._logged_before = self._logged_bytes()
+
+    def end_table(self, size: int) -> None:
+        """Pause after a table of `size` bytes, and begin the next. If nothing was logged, it has delayed no write."""
+        if self._logged_bytes() > self._logged_before:
+            pause_ns = min(TIME_FACTOR * (self._clock.monotonic_ns() - self._began_ns), COOLDOWN_NS_MAX)
+            earned_at = self._logged_before + size // WRITTEN_PER_LOGGED
+            for _ in range(pause_ns // POLL_NS):
+                if self._logged_bytes() >= earned_at or self._is_awaited():
+                    break
+                self._sleep(POLL_NS / 1e9)
+        self.begin_table()
