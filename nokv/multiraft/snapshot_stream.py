@@ -44,8 +44,10 @@ CHUNK_BYTES = 60 << 10
 UNFRAMED_SEND_BYTES = 16 << 20
 UNFRAMED_WRITE_BYTES = 1 << 20
 """A sync of the log waits for the write that the disk has begun, so larger writes make it slower."""
-DISK_COOLDOWN, DISK_COOLDOWN_MAX_S = 1.0, 0.1
-"""Beside a log that is in use, a write is followed by a rest of this many times its length, up to the maximum."""
+DISK_COOLDOWN = 1.5
+"""Beside a log that is in use, a write is followed by a pause of this many times its length. A longer pause leaves the
+clients more of their rate, but the region stays longer without its replica."""
+DISK_COOLDOWN_MAX_S = 0.1
 
 
 class SnapshotStreams:
@@ -267,19 +269,20 @@ def _borrowed(connection: Connection) -> Iterator[tuple[socket.socket, ThreadPoo
 def _receive(
     incoming: socket.socket, header: raft_pb2.SnapshotHeader, staging: SnapshotStaging, count: Callable[[int], None]
 ) -> None:
-    buffer = memoryview(
-        mmap.mmap(-1, UNFRAMED_WRITE_BYTES, mmap.MAP_PRIVATE)
-    )  # aligned, for writes past the page cache
+    """Move the files of an unframed snapshot from the socket to `staging`. This runs on the transfer's own thread."""
+    # A mapping is aligned to pages, which writes past the page cache require.
+    buffer = memoryview(mmap.mmap(-1, UNFRAMED_WRITE_BYTES, mmap.MAP_PRIVATE))
     for piece in header.pieces:
         for at in range(0, piece.size or 1, len(buffer)):
-            rest = data = buffer[: piece.size - at]
-            while rest:
-                if not (received := incoming.recv_into(rest)):
+            unfilled = data = buffer[: piece.size - at]
+            while unfilled:
+                if not (received := incoming.recv_into(unfilled)):
                     raise ConnectionResetError(f"the sender went away in {piece.file}")
-                rest = rest[received:]
+                unfilled = unfilled[received:]
                 count(received)
             began = time.monotonic()
-            if staging.write(piece.file, data):
+            log_is_in_use = staging.write(piece.file, data)
+            if log_is_in_use:
                 time.sleep(min(DISK_COOLDOWN * (time.monotonic() - began), DISK_COOLDOWN_MAX_S))
 
 

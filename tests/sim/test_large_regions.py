@@ -259,6 +259,8 @@ def test_a_large_region_is_copied_once_in_parts_which_join_again(cause, sizes) -
             assert sum(unsent) <= 2 * PART_BYTES
         assert max(sizes) <= 1.2 * PART_BYTES and DATA_BYTES < sum(sizes) <= 1.2 * DATA_BYTES
         assert "the region is copied in parts" in sim.reasons()
+        if cause == "outage":  # Halving would leave parts of any size from half of the limit up.
+            assert sum(sizes) / len([size for size in sizes if size]) > 0.7 * PART_BYTES
         await sim.write_until(lambda: not target.node.waits_for())
 
     LargeRegion().play(script)

@@ -27,8 +27,9 @@ SMALL_BYTES = 1 << 20
 """To find the middle of a region that is smaller than this, its keys are read."""
 WHOLE_KEY_BYTES_MAX = 128
 """A longer key becomes the bound of a region in its shortened form."""
-EDGE_OFFSET_MAX = 0.09
-"""A split moves by up to this share of the region to the edge of a promoted table, which can then be sent as it is."""
+EDGE_ERROR_MAX = 0.18
+"""The lower part of a split may grow or shrink by this share to end at the edge of a promoted table, which can then be
+sent as it is."""
 
 
 class RegionSize(NamedTuple):
@@ -45,31 +46,36 @@ def region_size(db: DB, region: Region, *, quick: bool = False) -> RegionSize:
     return RegionSize(sum(piece.size for piece in pieces), round(sum(piece.entries for piece in pieces)))
 
 
-def middle_key(db: DB, region: Region) -> bytes:
-    """Return a key that divides the region's bytes roughly in half.
+def middle_key(db: DB, region: Region, share: float = 0.5) -> bytes:
+    """Return a key that has about this share of the region's bytes below it.
 
     It flushes the engine, and may run on any thread.
     """
     db.flush()
     pieces = db._outline(region_ranges(db, region), PIECES)
     total = sum(piece.size for piece in pieces)
-    if total >= SMALL_BYTES:
-        passed, promoted, choices = 0, promoted_data(db), []
-        for key, piece in sorted((user_key(piece.family, piece.key, promoted), piece) for piece in pieces):
-            passed += piece.size
-            off = abs(passed / total - 0.5)
-            at_edge = piece.edge and piece.family not in MVCC_FAMILIES and off < EDGE_OFFSET_MAX
-            if (at_edge or 2 * passed >= total) and divides(region, key):
-                choices.append((not at_edge, off, key, piece))
-        if choices:
-            _, _, key, piece = min(choices)
-            # An index shortens its keys, and a part of a typed key could not be shown as a value.
-            for stored in db.family(piece.family).scan(prefix=piece.key, limit=1, values=False):
-                whole = user_key(piece.family, stored, promoted)
-                if len(whole) <= WHOLE_KEY_BYTES_MAX and divides(region, whole):
-                    return whole
-            return key
-    return _middle_of_all(db, region)
+    if total < SMALL_BYTES:
+        return _middle_of_all(db, region)
+
+    # The best key is the nearest edge of a promoted table. Without one, it is the first key beyond the share.
+    promoted = promoted_data(db)
+    choices, passed = [], 0
+    for key, piece in sorted((user_key(piece.family, piece.key, promoted), piece) for piece in pieces):
+        passed += piece.size
+        error = abs(passed / (total * share) - 1)
+        is_near_edge = piece.edge and piece.family not in MVCC_FAMILIES and error < EDGE_ERROR_MAX
+        if (is_near_edge or passed >= total * share) and divides(region, key):
+            choices.append((not is_near_edge, error, key, piece))
+    if not choices:
+        return _middle_of_all(db, region)
+    _, _, key, piece = min(choices)
+
+    # An index shortens its keys, and a part of a typed key could not be shown as a value.
+    for stored in db.family(piece.family).scan(prefix=piece.key, limit=1, values=False):
+        whole = user_key(piece.family, stored, promoted)
+        if len(whole) <= WHOLE_KEY_BYTES_MAX and divides(region, whole):
+            return whole
+    return key
 
 
 def user_key(family: str, stored: bytes, promoted: PromotedData) -> bytes:

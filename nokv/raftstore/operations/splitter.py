@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -37,6 +38,8 @@ __all__ = ["Splitter"]
 logger = logging.getLogger("nokv.raftstore")
 
 CHECK_S = 1.0
+PART_FILL = 0.9
+"""A part is cut to this share of its limit, because its size is an estimate, and it grows until it is exported."""
 COOLDOWN_NS = 60_000_000_000
 """A region that could not be split is tried again after this time."""
 BUSY_CHECKS = 5
@@ -75,15 +78,16 @@ class Splitter:
         timeout_s: float = CHANGE_TIMEOUT_S,
         boundary: Boundary = Boundary.OPERATOR,
         reason: str = ON_REQUEST,
+        share: float = 0.5,
     ) -> tuple[Region, Region]:
         """Split a region at `key`, and return its new descriptor and that of the child.
 
-        An empty key splits the region into halves of equal size. Any error except Indeterminate means that the region
-        is unchanged.
+        An empty key leaves this `share` of the bytes in the region. Any error except Indeterminate means that the
+        region is unchanged.
         """
         region = self.topology.check_split(region_id)
         if not key:
-            key = await self.tasks.in_thread(lambda: middle_key(self.db, region))
+            key = await self.tasks.in_thread(lambda: middle_key(self.db, region, share))
         first_id = await self.control.alloc_id(1 + len(region.peers))
         split = self.topology.plan_split(region_id, key, first_id, boundary)
         if split.epoch != region.epoch:
@@ -96,23 +100,29 @@ class Splitter:
 
     # -- dividing for a copy ------------------------------------------------------------------------------------------
     async def split_for_copy(
-        self, region_id: int, key: bytes = b"", timeout_s: float = CHANGE_TIMEOUT_S
+        self, region_id: int, key: bytes = b"", timeout_s: float = CHANGE_TIMEOUT_S, share: float = 0.5
     ) -> tuple[Region, Region]:
         """Like `split`, but the two regions may join again."""
-        return await self.split(region_id, key, timeout_s, Boundary.AUTOMATIC, "the region is copied in parts")
+        return await self.split(region_id, key, timeout_s, Boundary.AUTOMATIC, "the region is copied in parts", share)
 
-    async def shrink(self, region_id: int) -> bool:
-        """Halve a region until it is small enough to be copied. Return False if it cannot become that small."""
+    async def shrink(self, region_id: int, *, at_once: bool = False) -> bool:
+        """Split a region until it is small enough to be copied. Return False if it cannot become that small.
 
-        def is_large() -> bool:
-            size = region_size(self.db, self.router.hosted(region_id).region, quick=True)
-            return 0 < self.size_limits().part_bytes < size.used_bytes
+        Halving leaves regions of all sizes, from which a coordinator can choose what to move. With `at_once`, one part
+        is cut off instead, and the rest stays together. That suits a copy of all keys: it needs the fewest parts, and
+        the writes to the rest still share their Raft entries.
+        """
 
-        while is_large():
+        def parts_needed() -> int:
+            size = region_size(self.db, self.router.hosted(region_id).region, quick=True).used_bytes
+            part_bytes = self.size_limits().part_bytes
+            return math.ceil(size / (PART_FILL * part_bytes)) if 0 < part_bytes < size else 1
+
+        while parts_needed() > 1:
             try:
                 async with self._automatic_split:
-                    if is_large():
-                        await self.split_for_copy(region_id)
+                    if (parts := parts_needed()) > 1:
+                        await self.split_for_copy(region_id, share=1 / parts if at_once else 0.5)
             except (PreconditionFailed, NotSupported) as error:
                 logger.warning("region %d is replicated in one piece: %s", region_id, error)
                 return False
@@ -122,7 +132,7 @@ class Splitter:
         """Shrink the region of a copy in the state DIVIDING, and try again for as long as it stays in that state."""
         while copy.state is CopyState.DIVIDING:
             try:
-                is_small = await self.shrink(copy.region_id)
+                is_small = await self.shrink(copy.region_id, at_once=True)
             except NoKVError as error:
                 self.catch_ups.division_failed(copy, self.runtime.now_ns(), may_retry=True)
                 if copy.cannot_be_divided:

@@ -45,6 +45,13 @@ def test_halves_are_about_equal(sim: Sim, promoted: bool) -> None:
     assert 0.9 < whole.used_bytes / sum(map(len, pairs.values())) < 1.3
 
 
+@pytest.mark.parametrize("share", [1 / 16, 1 / 3])
+def test_a_smaller_share_can_be_cut_off(sim: Sim, share: float) -> None:
+    rng = Random(1)
+    store = sim.seed({key: rng.randbytes(500) for key in KEYS})
+    assert KEYS.index(middle_key(store.db, Region(1), share)) == pytest.approx(share * len(KEYS), rel=0.25)
+
+
 def test_promoted_data_is_halved_at_the_edge_of_a_table(sim: Sim) -> None:
     rng = Random(1)
     with nokv.open(sim.directory / "store-1", table_bytes=256 << 10) as db:
