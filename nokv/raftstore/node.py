@@ -39,14 +39,14 @@ from nokv.pb import admin_pb2, admin_pb2_grpc, kv_pb2
 from nokv.raftstore.control.link import ControlLink
 from nokv.raftstore.control.stale_peers import StalePeerChecker
 from nokv.raftstore.control_port import ControlPort
-from nokv.raftstore.locks.cleanup import Rider, SendStep
+from nokv.raftstore.locks.cleanup import Piggyback, SendStep
 from nokv.raftstore.locks.outcomes import OutcomeCollector
 from nokv.raftstore.locks.reaper import FinishLock, LockReaper
 from nokv.raftstore.operations.regions import RegionOperations
 from nokv.raftstore.options import StoreOptions
 from nokv.raftstore.peer_stores import PeerStores
 from nokv.raftstore.replica.leadership import hand_over
-from nokv.raftstore.runtime import Lane, Runtime
+from nokv.raftstore.runtime import Runtime, ThreadPool
 from nokv.raftstore.service.admin import AdminService
 from nokv.raftstore.service.kv import KvService
 from nokv.raftstore.service.status import store_stats
@@ -334,7 +334,7 @@ class StoreNode:
             loop,
             tick_interval_s=config.tick_interval_s,
             on_fatal=self._on_fatal,
-            syncs=LogSyncs(partial(self._tasks.background, lane=Lane.SYNCS), self._ports.sync_clock),
+            syncs=LogSyncs(partial(self._tasks.background, pool=ThreadPool.SYNCS), self._ports.sync_clock),
             silent_ticks=options.election_ticks,
             store_heartbeat_ticks=max(options.heartbeat_ticks, options.election_ticks // 3),
             lease_clock=self._ports.lease_clock,
@@ -412,9 +412,9 @@ class StoreNode:
         store.cleanup.forward = self._forward
         self.operations.start()
 
-    def _forward(self, rider: Rider) -> None:
+    def _forward(self, piggyback: Piggyback) -> None:
         if self._ports.send_step is not None and not self._stopped:
-            self._tasks.spawn(self.store.cleanup.send_elsewhere(self._ports.send_step, rider))
+            self._tasks.spawn(self.store.cleanup.send_elsewhere(self._ports.send_step, piggyback))
 
     def _become_cluster(self, record: ModeRecord) -> None:
         """Change the mode of a seeded directory to cluster, now that the store serves."""
@@ -429,7 +429,7 @@ class StoreNode:
         if (remove := self._ports.remove_seed) is None:
             return
         try:
-            await self._tasks.in_thread(lambda: remove(self.config.workdir, self.files), Lane.JOBS)
+            await self._tasks.in_thread(lambda: remove(self.config.workdir, self.files), ThreadPool.JOBS)
         except OSError as error:
             logger.warning("the seed snapshot keeps its disk space until the next start: %s", error)
 

@@ -16,10 +16,10 @@ from nokv.raftstore.key_loads import KeyLoads, LoadPages
 from nokv.raftstore.options import StoreOptions
 from nokv.raftstore.request import Tracer
 
-__all__ = ["Background", "Lane", "Runtime"]
+__all__ = ["Background", "Runtime", "ThreadPool"]
 
 
-class Lane(Enum):
+class ThreadPool(Enum):
     """A kind of background work. Each has threads of its own, so that it never queues behind another kind."""
 
     CLIENTS = "clients"
@@ -36,7 +36,11 @@ class Lane(Enum):
 
 class Background(Protocol):
     def __call__(
-        self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None], lane: Lane = Lane.UPKEEP, /
+        self,
+        work: Callable[[], Any],
+        done: Callable[[Any, BaseException | None], None],
+        pool: ThreadPool = ThreadPool.UPKEEP,
+        /,
     ) -> object:
         """Run `work()` on another thread, and then `done(result, error)` on the store's thread."""
 

@@ -13,14 +13,14 @@ from typing import Any, TypeVar, cast
 
 from nokv.env import Clock
 from nokv.errors import DeadlineExceeded, InvariantError
-from nokv.raftstore.runtime import Lane
+from nokv.raftstore.runtime import ThreadPool
 from nokv.server.cold_reads import ColdReads
 
 __all__ = ["StoreTasks", "outcome_of", "wait_until"]
 
 POLL_S = 0.005
 CLIENT_THREADS = 8
-"""The threads of `Lane.CLIENTS`. Every other lane has one, and does its work in order."""
+"""The threads of `ThreadPool.CLIENTS`. Every other pool has one, and does its work in order."""
 
 T = TypeVar("T")
 
@@ -58,9 +58,9 @@ class StoreTasks:
 
     def __init__(self, thread_name: str, on_failure: Callable[[BaseException], None]) -> None:
         self._on_failure = on_failure
-        self._lanes = {
-            lane: ThreadPoolExecutor(CLIENT_THREADS if lane is Lane.CLIENTS else 1, f"{thread_name}-{lane.value}")
-            for lane in Lane
+        self._pools = {
+            pool: ThreadPoolExecutor(CLIENT_THREADS if pool is ThreadPool.CLIENTS else 1, f"{thread_name}-{pool.value}")
+            for pool in ThreadPool
         }
         self.cold_reads = ColdReads()
         self._running: set[asyncio.Task[None]] = set()
@@ -98,9 +98,12 @@ class StoreTasks:
 
     # -- on the worker threads ----------------------------------------------------------------------------------------
     def background(
-        self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None], lane: Lane = Lane.UPKEEP
+        self,
+        work: Callable[[], Any],
+        done: Callable[[Any, BaseException | None], None],
+        pool: ThreadPool = ThreadPool.UPKEEP,
     ) -> Callable[[], object]:
-        """Run `work()` on a thread of the lane, and then call `done(result, error)` on the event loop.
+        """Run `work()` on a thread of the pool, and then call `done(result, error)` on the event loop.
 
         Return a function that blocks until `work` has ended.
         """
@@ -112,12 +115,12 @@ class StoreTasks:
             error = future.exception()
             loop.call_soon_threadsafe(done, None if error else future.result(), error)
 
-        future = self._lanes[lane].submit(work)
+        future = self._pools[pool].submit(work)
         future.add_done_callback(finished)
         return future.exception
 
-    async def in_thread(self, work: Callable[[], T], lane: Lane = Lane.UPKEEP) -> T:
-        return await asyncio.get_running_loop().run_in_executor(self._lanes[lane], work)
+    async def in_thread(self, work: Callable[[], T], pool: ThreadPool = ThreadPool.UPKEEP) -> T:
+        return await asyncio.get_running_loop().run_in_executor(self._pools[pool], work)
 
     # -- shutdown -----------------------------------------------------------------------------------------------------
     async def stop(self) -> None:
@@ -133,7 +136,7 @@ class StoreTasks:
         """Wait until the worker threads have finished all submitted work."""
 
         def join() -> None:
-            for threads in self._lanes.values():
+            for threads in self._pools.values():
                 threads.shutdown()
 
         await asyncio.get_running_loop().run_in_executor(None, join)

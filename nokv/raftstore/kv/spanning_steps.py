@@ -14,7 +14,7 @@ from nokv._ext.cluster.transaction import done_ts
 from nokv.errors import Corruption, Indeterminate, NoKVError
 from nokv.mvcc.requests import Prewrite, Step, StepGroup
 from nokv.raftstore.hosting.router import Router
-from nokv.raftstore.locks.cleanup import CommitCleanup, LocalCommit, Rider
+from nokv.raftstore.locks.cleanup import CommitCleanup, LocalCommit, Piggyback
 from nokv.raftstore.request import KvRequest, StepRequest, WriteState
 
 __all__ = ["SpanningSteps"]
@@ -72,7 +72,7 @@ class SpanningSteps:
             self._commits.append((commit, first, end))
             self._cleanup.begin(commit)
 
-    def _submit_part(self, region_id: int, step: Step, positions: list[int], piggybacks: list[Rider]) -> None:
+    def _submit_part(self, region_id: int, step: Step, positions: list[int], piggybacks: list[Piggyback]) -> None:
         reply = partial(self._replied, positions, piggybacks, isinstance(step, StepGroup))
         part = StepRequest(0, b"", reply, self._request.deadline_ns, region_id, step=step)
         part.seen_ts = self._request.seen_ts
@@ -85,7 +85,7 @@ class SpanningSteps:
     def _replied(
         self,
         positions: list[int],
-        piggybacks: list[Rider],
+        piggybacks: list[Piggyback],
         is_group: bool,
         _part: KvRequest,
         error: NoKVError | None,

@@ -22,7 +22,7 @@ from nokv.mvcc.requests import CommitLocks, Forget, LockRanges, Step, decode_ans
 from nokv.mvcc.steps import Answer, Outcome
 from nokv.raftstore.request import KvRequest, ReadRequest, Reply, StepRequest, WriteRequest
 
-__all__ = ["CommitCleanup", "LocalCommit", "Rider", "SendStep"]
+__all__ = ["CommitCleanup", "LocalCommit", "Piggyback", "SendStep"]
 
 logger = logging.getLogger("nokv.raftstore")
 
@@ -47,7 +47,7 @@ class LocalCommit:
     waiters: list[Callable[[], None]] = field(default_factory=list)
 
 
-Rider = tuple[Step, LocalCommit]
+Piggyback = tuple[Step, LocalCommit]
 """A piggybacked step, and the commit that it cleans up."""
 
 
@@ -63,11 +63,11 @@ class CommitCleanup:
     ) -> None:
         self.commits: dict[bytes, LocalCommit] = {}
         """Maps a key to the commit that is taking or holding its lock."""
-        self.forward: Callable[[Rider], None] = lambda piggyback: None
+        self.forward: Callable[[Piggyback], None] = lambda piggyback: None
         """Called with a piggyback whose region has moved or changed. It must schedule `send_elsewhere`."""
         self._submit = submit
         self._schedule = schedule
-        self._piggybacks: dict[int, list[Rider]] = {}  # by region id
+        self._piggybacks: dict[int, list[Piggyback]] = {}  # by region id
         self._waited: dict[int, int] = {}  # by region id: the ticks for which its oldest piggyback has waited
         self._under_way = 0
 
@@ -161,14 +161,14 @@ class CommitCleanup:
                 self._send(region_id)
 
     # -- piggybacked steps ---------------------------------------------------------------------------------------------
-    def take(self, region_id: int) -> list[Rider]:
+    def take(self, region_id: int) -> list[Piggyback]:
         """Remove the piggybacks of a region. The caller submits them, and passes their results to `answered`."""
         piggybacks = self._piggybacks.pop(region_id, [])
         self._waited.pop(region_id, None)
         self._under_way += len(piggybacks)
         return piggybacks
 
-    def answered(self, piggybacks: Sequence[Rider], results: Sequence[object]) -> None:
+    def answered(self, piggybacks: Sequence[Piggyback], results: Sequence[object]) -> None:
         """Handle the packed answer of each piggyback, or None if it was not carried out. Extra results are ignored."""
         self._under_way -= len(piggybacks)
         for piggyback, result in zip(piggybacks, results, strict=False):
@@ -203,11 +203,11 @@ class CommitCleanup:
                 self.answered(piggybacks, [None] * len(piggybacks))
 
     def _replied(
-        self, piggybacks: list[Rider], _request: KvRequest, error: NoKVError | None, packed: bytes, _ts: int
+        self, piggybacks: list[Piggyback], _request: KvRequest, error: NoKVError | None, packed: bytes, _ts: int
     ) -> None:
         self.answered(piggybacks, unpack_results(packed) if error is None else [None] * len(piggybacks))
 
-    async def send_elsewhere(self, send: SendStep, piggyback: Rider) -> None:
+    async def send_elsewhere(self, send: SendStep, piggyback: Piggyback) -> None:
         """Send a piggyback as a client would."""
         step, commit = piggyback
         self._under_way += 1
@@ -224,7 +224,7 @@ class CommitCleanup:
             else:
                 self._refused(piggyback, answer)
 
-    def _refused(self, piggyback: Rider, answer: Answer) -> None:
+    def _refused(self, piggyback: Piggyback, answer: Answer) -> None:
         step, commit = piggyback
         assert isinstance(step, CommitLocks)
         logger.error(

@@ -42,7 +42,7 @@ from nokv.raftstore.operations.regions import RegionOperations
 from nokv.raftstore.peer_stores import PeerStores
 from nokv.raftstore.replica.peer import StorePeer
 from nokv.raftstore.request import commands_for
-from nokv.raftstore.runtime import Lane
+from nokv.raftstore.runtime import ThreadPool
 from nokv.raftstore.service.activity import blockers, hot_keys, slow_requests
 from nokv.raftstore.service.errors import abort
 from nokv.raftstore.service.explain import explain_get
@@ -218,7 +218,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             )
             region, applied, view = peer.region, peer.applied, self._db.snapshot()
         try:
-            digest = await self._in_thread(lambda: region_digest(view, region, applied.max_ts), Lane.JOBS)
+            digest = await self._in_thread(lambda: region_digest(view, region, applied.max_ts), ThreadPool.JOBS)
         finally:
             view.close()
         return admin_pb2.RegionDigestResponse(
@@ -243,7 +243,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
                 reader = ChecksumReader(self._db, snapshot.sequence, view, request.read_ts, request.expired_ms)
                 return reader.page(*bounds)
 
-        page = await self._in_thread(read, Lane.JOBS)
+        page = await self._in_thread(read, ThreadPool.JOBS)
         return admin_pb2.RangeChecksumResponse(
             **asdict(page), applied_index=index, collected_ts=collected_ts, time_ms=self._clock.time_ms()
         )
@@ -259,7 +259,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
     async def Usage(self, request: admin_pb2.UsageRequest, context: Any) -> admin_pb2.UsageResponse:
         regions = [self._router.hosted(region_id).region for region_id in request.region_ids]
         now_ms = self._store.timestamps.now_ms()
-        return await self._in_thread(lambda: estimate_usage(self._db, regions, request, now_ms), Lane.CLIENTS)
+        return await self._in_thread(lambda: estimate_usage(self._db, regions, request, now_ms), ThreadPool.CLIENTS)
 
     async def _view_at_index(
         self, peer: StorePeer, index: int, timeout_s: float
@@ -285,7 +285,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         region, low, high = await self._readable(request)
         ranges = [(low, high), *((key, key + b"\0") for key in request.more_keys if region.contains(key))]
         listed = await self._in_thread(
-            lambda: [expiries(self._db, *bounds, request.read_ts or TS_MAX) for bounds in ranges], Lane.CLIENTS
+            lambda: [expiries(self._db, *bounds, request.read_ts or TS_MAX) for bounds in ranges], ThreadPool.CLIENTS
         )
         _, end_of_page = listed[0]
         response = admin_pb2.ExpiriesResponse(next_key=end_of_page, covers_more_keys=True)
@@ -298,7 +298,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         region, low, high = await self._readable(request)
         bounds = region.start_key, region.end_key
         page = await self._in_thread(
-            lambda: changes(self._db, bounds, low, high, request.after_ts, request.read_ts), Lane.CLIENTS
+            lambda: changes(self._db, bounds, low, high, request.after_ts, request.read_ts), ThreadPool.CLIENTS
         )
         self._check_kept(request.region_id, low, high, request.after_ts)
         listed = [
@@ -392,7 +392,8 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             view, region, applied = self._db.snapshot(), peer.region, peer.applied
             try:
                 manifest = await self._in_thread(
-                    lambda: export_region(self._db, store.storage.files, directory, view, region, applied), Lane.JOBS
+                    lambda: export_region(self._db, store.storage.files, directory, view, region, applied),
+                    ThreadPool.JOBS,
                 )
             finally:
                 view.close()

@@ -8,7 +8,7 @@ from functools import partial
 from nokv.engine.db import DB
 from nokv.raftstore.data.views import region_ranges
 from nokv.raftstore.replica.peer import StorePeer
-from nokv.raftstore.runtime import Lane
+from nokv.raftstore.runtime import ThreadPool
 from nokv.raftstore.store import RegionStore
 from nokv.raftstore.tasks import outcome_of
 from nokv.region import Region
@@ -30,7 +30,9 @@ async def compact(store: RegionStore, start: bytes, end: bytes) -> None:
                 swept.add(version)
                 await outcome_of(partial(_sweep, store, peer))
     work = partial(_compact, store.storage.db, span)
-    await outcome_of(lambda done: store.runtime.background(work, lambda result, error: done(error, result), Lane.JOBS))
+    await outcome_of(
+        lambda done: store.runtime.background(work, lambda result, error: done(error, result), ThreadPool.JOBS)
+    )
     store.cut_logs()
 
 

@@ -20,7 +20,7 @@ from nokv.raftstore.data.snapshot_folder import SnapshotFolder
 from nokv.raftstore.hosting.router import Router
 from nokv.raftstore.plans.catch_up import CatchUps, Copy, CopyState, Export, SnapshotRequest
 from nokv.raftstore.replica.peer import StorePeer
-from nokv.raftstore.runtime import Lane, Runtime
+from nokv.raftstore.runtime import Runtime, ThreadPool
 from nokv.raftstore.storage import Storage
 
 __all__ = ["RegionExports"]
@@ -99,7 +99,7 @@ class RegionExports:
             snapshot = RaftSnapshot(metadata, encode_manifest(manifest))
             self.catch_ups.exported(copy, Export(directory, snapshot, has_links=bool(manifest.linked)))
 
-        self._runtime.background(work, done, Lane.EXPORTS)
+        self._runtime.background(work, done, ThreadPool.EXPORTS)
 
     def payload(self, region_id: int, message: Message) -> SnapshotPayload:
         """Return the files of a snapshot that Raft wants to send. They are kept until the transfer ends."""

@@ -31,7 +31,7 @@ from nokv.raftstore.meta.localmeta import ApplyState, versions_record
 from nokv.raftstore.plans.merge import Frozen, gone
 from nokv.raftstore.replica.leftover import as_outdated
 from nokv.raftstore.replica.peer import StorePeer
-from nokv.raftstore.runtime import Background, Lane, Runtime
+from nokv.raftstore.runtime import Background, Runtime, ThreadPool
 from nokv.raftstore.storage import Storage
 from nokv.raftstore.topology.merges import Merges
 from nokv.region import Region
@@ -91,7 +91,7 @@ class Staging:
             self._db._prepare_ingest(len(self._open_tables()))
 
         self._incoming.close()
-        self._background(work, lambda _, error: done(error), Lane.INSTALLS)
+        self._background(work, lambda _, error: done(error), ThreadPool.INSTALLS)
 
     def finish(self) -> None:
         self._incoming.close()

@@ -15,7 +15,7 @@ from nokv.raftstore.data.commit_index import CommitIndex, Fill, IndexedRange, de
 from nokv.raftstore.hosting.router import Router
 from nokv.raftstore.replica.peer import StorePeer
 from nokv.raftstore.replica.timestamps import HeardTimestamps
-from nokv.raftstore.runtime import Lane, Runtime
+from nokv.raftstore.runtime import Runtime, ThreadPool
 
 __all__ = ["CommitIndexes"]
 
@@ -147,4 +147,4 @@ class CommitIndexes:
                     self._fill_step(peer, index, indexed, fill, filled)
 
         fill.running = True
-        self._runtime.background(work, done, Lane.CLIENTS)
+        self._runtime.background(work, done, ThreadPool.CLIENTS)

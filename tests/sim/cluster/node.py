@@ -15,7 +15,7 @@ from nokv.multiraft.ports import MessageSink, SnapshotOffer, SnapshotReceiver, S
 from nokv.multiraft.wire import GroupMessage
 from nokv.raftstore.node import StoreConfig, StoreNode, StorePorts
 from nokv.raftstore.peer_stores import PeerStores
-from nokv.raftstore.runtime import Lane
+from nokv.raftstore.runtime import ThreadPool
 from nokv.raftstore.tasks import StoreTasks
 from nokv.rpc.client import with_cluster
 from nokv.rpc.cluster import ClusterId
@@ -87,7 +87,7 @@ class SimTasks(StoreTasks):
         self.cold_reads.load = lambda read, retry: self.background(read, lambda _result, _error: retry())
 
     def background(
-        self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None], lane: object = None
+        self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None], pool: object = None
     ) -> Callable[[], None]:
         def run() -> None:
             if self._stopped:
@@ -100,7 +100,7 @@ class SimTasks(StoreTasks):
                 done(result, None)
 
         now_s, delay_s = self._loop.time(), THREAD_HOP_NS / 1e9
-        if lane is Lane.SYNCS:
+        if pool is ThreadPool.SYNCS:
             took_s = self._files.take_sync_s() or FAST_SYNC_S
             work = partial(self._sync, work, took_s)
             self._syncs_end_s = max(self._syncs_end_s, now_s) + took_s

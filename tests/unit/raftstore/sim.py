@@ -116,7 +116,7 @@ class SimStore:
             self.sim.loop.call_later(TICK_S, self._tick, host)
 
     def _background(
-        self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None], lane: object = None
+        self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None], pool: object = None
     ) -> None:
         db = self.db
 

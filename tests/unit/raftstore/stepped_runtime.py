@@ -7,7 +7,7 @@ class SteppedRuntime:
     def __init__(self):
         self.jobs = []
 
-    def background(self, work, done, lane=None):
+    def background(self, work, done, pool=None):
         self.jobs.append((work, done))
 
     def work(self):

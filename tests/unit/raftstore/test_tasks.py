@@ -7,17 +7,17 @@ import threading
 
 import pytest
 
-from nokv.raftstore.runtime import Lane
+from nokv.raftstore.runtime import ThreadPool
 from nokv.raftstore.tasks import StoreTasks
 
 
-@pytest.mark.parametrize("lane", Lane)
-async def test_a_lane_works_while_all_others_are_busy(lane: Lane) -> None:
+@pytest.mark.parametrize("pool", ThreadPool)
+async def test_a_pool_works_while_all_others_are_busy(pool: ThreadPool) -> None:
     tasks, released = StoreTasks("test", pytest.fail), threading.Event()
     try:
-        for other in set(Lane) - {lane}:
+        for other in set(ThreadPool) - {pool}:
             tasks.background(released.wait, lambda *_: None, other)
-        assert await asyncio.wait_for(tasks.in_thread(lambda: "done", lane), 60) == "done"
+        assert await asyncio.wait_for(tasks.in_thread(lambda: "done", pool), 60) == "done"
     finally:
         await tasks.stop()
         released.set()
