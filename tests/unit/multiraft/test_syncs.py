@@ -17,7 +17,7 @@ from nokv.engine.wal.log import Wal
 from nokv.multiraft.raftlog import RaftLog
 from nokv.multiraft.syncs import SAMPLES, LogSyncs
 from nokv.raft.confchange import ConfChange, ConfChangeKind
-from nokv.raftstore.runtime import Lane
+from nokv.raftstore.runtime import ThreadPool
 from nokv.raftstore.tasks import StoreTasks
 from nokv.testing.files import CrashFiles
 from tests.unit.multiraft.cluster import TICK_S, HostCluster, Node
@@ -173,7 +173,7 @@ def test_a_mark_that_is_written_during_a_sync_frees_no_segment_until_it_is_durab
 
 async def test_a_store_s_loop_runs_beside_a_sync_until_that_is_overdue() -> None:
     tasks, may_end, synced = StoreTasks("store", pytest.fail), threading.Event(), []
-    syncs, done = LogSyncs(partial(tasks.background, lane=Lane.SYNCS)), asyncio.get_running_loop().create_future()
+    syncs, done = LogSyncs(partial(tasks.background, pool=ThreadPool.SYNCS)), asyncio.get_running_loop().create_future()
     syncs.begin(lambda: synced.append(may_end.wait(60)), done.set_result)
     syncs.tick(ticks_max=2)
     assert not synced
