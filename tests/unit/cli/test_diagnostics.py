@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 import nokv
+from nokv.cli.commands.cluster.diagnostics import _blockers_text
 from nokv.rpc.access import client_of
 from tests.e2e.helpers.commands import call, ok
 
@@ -39,3 +40,9 @@ def test_the_name_of_a_client_is_short_and_printable(certificate, user_agent, na
     subject = {"x509_common_name": [certificate]}
     context = SimpleNamespace(user_agent=user_agent, peer=lambda: "ipv4:10.0.0.8:4000", auth_context=lambda: subject)
     assert client_of(context) == name
+
+
+def test_blockers_does_not_call_a_lock_beyond_the_limit_a_watcher():
+    lock = {"client": "worker", "age_ms": 1000, "start_ts": 1, "key": b"k", "keys": 1}
+    report = {"safe_point": None, "locks": [lock, lock], "snapshots": [], "watchers": [], "missing": []}
+    assert "and 1 younger one; --limit shows more" in _blockers_text(report, 1)

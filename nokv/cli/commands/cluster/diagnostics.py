@@ -221,7 +221,7 @@ def _blockers_text(report: Blockers, limit: int) -> str:
     lines = [_safe_point_text(report["safe_point"])]
     lines.append(table(["kind", "age", "client", "holds"], rows) if rows else "no locks, snapshots or watchers")
     if hidden := len(locks) + len(snapshots) + len(watchers) - len(shown):
-        lines.append(left_out(f"and {counted(hidden, 'younger watcher')}; --limit shows more"))
+        lines.append(left_out(f"and {counted(hidden, 'younger one')}; --limit shows more"))
     oldest = next(iter(report["snapshots"]), None)
     if oldest is not None and oldest["age_ms"] > OLD_SNAPSHOT_MS:
         lines.append(f"if the oldest {oldest['kind']} was forgotten: release {quoted(oldest['client'])}")
