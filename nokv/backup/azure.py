@@ -24,6 +24,7 @@ def azure_settings(options: Mapping[str, str], environ: Mapping[str, str]) -> Se
     """Combine the caller's options and the variables. Raises UsageError. Nothing is sent anywhere."""
 
     def own(name: str) -> str:
+        """Return an option of the URL, or else the variable that obstore itself would read for it."""
         return (
             options.get(name)
             or environ.get(f"AZURE_STORAGE_{name.upper()}")
@@ -33,19 +34,23 @@ def azure_settings(options: Mapping[str, str], environ: Mapping[str, str]) -> Se
     config: dict[str, Any] = dict(options)
     account, endpoint = own("account_name"), own("endpoint")
     has_credentials = any(map(own, _CREDENTIALS))
-    plain = {
+
+    # Fill in what is missing: first from the connection string, and then from the variables of Azure's tools.
+    of_variables = {
         "account_name": environ.get("AZURE_STORAGE_ACCOUNT", ""),
         "account_key": environ.get("AZURE_STORAGE_KEY", ""),
         "endpoint": environ.get("AZURE_STORAGE_SERVICE_ENDPOINT", ""),
     }
-    for found in (_parse_connection(environ.get(_CONNECTION, "")), plain):
-        if account and found.get("account_name", "") not in ("", account):
-            continue
-        account, endpoint = account or found.get("account_name", ""), endpoint or found.get("endpoint", "")
-        secrets = {name: found[name] for name in ("account_key", "sas_key", "use_emulator") if found.get(name)}
+    for source in (_parse_connection(environ.get(_CONNECTION, "")), of_variables):
+        if account and source.get("account_name", "") not in ("", account):
+            continue  # These settings are for another account.
+        account = account or source.get("account_name", "")
+        endpoint = endpoint or source.get("endpoint", "")
+        secrets = {name: source[name] for name in ("account_key", "sas_key", "use_emulator") if source.get(name)}
         if secrets and not has_credentials:
             config |= secrets
             has_credentials = True
+
     if account:
         config["account_name"] = account
     elif not own("use_emulator"):
@@ -54,10 +59,8 @@ def azure_settings(options: Mapping[str, str], environ: Mapping[str, str]) -> Se
         )
     if endpoint:
         config["endpoint"] = endpoint.rstrip("/")
-    hint = (
-        "" if has_credentials else f"no key was given, so Microsoft Entra ID was tried; to use a key, {_VARIABLES_HINT}"
-    )
-    return Settings(config, endpoint, login_hint=hint)
+    hint = f"no key was given, so Microsoft Entra ID was tried; to use a key, {_VARIABLES_HINT}"
+    return Settings(config, endpoint, login_hint="" if has_credentials else hint)
 
 
 def _parse_connection(text: str) -> dict[str, str]:

@@ -17,6 +17,7 @@ _T = TypeVar("_T")
 _Item = TypeVar("_Item")
 
 SIGNAL_CHECK_S = 0.2
+# `in_parallel` starts no further item while this many, or more than this many bytes of them, are under way.
 PARALLEL_MAX = 16
 PARALLEL_BYTES_MAX = 32 << 20
 
@@ -36,8 +37,11 @@ def in_background(work: Callable[[], _T]) -> Future[_T]:
 
 
 def has_ended(future: Future[_T], timeout_s: float = math.inf) -> bool:
-    """Wait for the work. The wait is cut into slices, because a signal does not wake it if another thread has received
-    the signal, or if it came just before the wait began."""
+    """Wait for the work, and return False if it has not ended within `timeout_s`.
+
+    The wait is cut into slices, because a signal does not wake it if another thread has received the signal, or if the
+    signal came just before the wait began.
+    """
     deadline = time.monotonic() + timeout_s
     while not future.done() and time.monotonic() < deadline:
         wait([future], SIGNAL_CHECK_S)
@@ -45,6 +49,7 @@ def has_ended(future: Future[_T], timeout_s: float = math.inf) -> bool:
 
 
 def result_of(future: Future[_T]) -> _T:
+    """Like `future.result()`, but a signal can always end the wait."""
     has_ended(future)
     return future.result()
 
@@ -53,9 +58,9 @@ def in_parallel(
     work: Callable[[_Item], _T], items: Iterable[_Item], size: Callable[[_Item], int] = lambda _item: 0
 ) -> Iterator[_T]:
     """Yield the result for each item, in order, while the next ones are under way. This hides a bucket's latency."""
-    running: deque[tuple[Future[_T], int]] = deque()
+    running: deque[tuple[Future[_T], int]] = deque()  # each with the size of its item
     for item in items:
-        while len(running) >= PARALLEL_MAX or sum(size for _, size in running) > PARALLEL_BYTES_MAX:
+        while len(running) >= PARALLEL_MAX or sum(item_bytes for _, item_bytes in running) > PARALLEL_BYTES_MAX:
             yield result_of(running.popleft()[0])
         running.append((in_background(partial(work, item)), size(item)))
     while running:

@@ -24,7 +24,7 @@ FamilyRow = tuple[int, bytes, bytes, int | None]
 
 TABLE_BYTES = 32 << 20
 SEQUENCE = 1  # all entries share it, because each key occurs once
-PUT, EXPIRING_PUT = 1, 2
+PUT, EXPIRING_PUT = 1, 2  # the kinds of a table's entries
 _EXPIRY = struct.Struct("<Q")
 
 
@@ -43,8 +43,11 @@ def write_database(files: Files, directory: str, families: Mapping[str, int], ro
 
 
 def directory_ids(cluster_ids: Mapping[str, int]) -> dict[str, int]:
-    """Return the ids that a cluster's families get in a directory, in ascending order. Older families get lower ids, so
-    that a new family does not change the tables of the others from one backup to the next."""
+    """Return the ids that a cluster's families get in a directory, in ascending order.
+
+    Older families get lower ids, so that a new family does not change the tables of the others from one backup to the
+    next.
+    """
     free = count(FIRST_FREE_FAMILY)
     ids = {name: RESERVED_FAMILIES.get(name) or next(free) for name in sorted(cluster_ids, key=cluster_ids.__getitem__)}
     return dict(sorted({PLAIN_NAME: 0, **ids}.items(), key=lambda item: item[1]))
@@ -61,29 +64,30 @@ def new_history_sequence(source_sequence: int) -> int:
 
 def _write_tables(files: Files, directory: str, rows: Iterable[FamilyRow]) -> Iterator[WrittenTable]:
     options = LsmOptions()
-    left = iter(rows)
-    row, number = next(left, None), 0
+    unread = iter(rows)
+    row = next(unread, None)
+    number = 0
     while row is not None:
         number += 1
         path = f"{directory}/{table_name(number)}"
         with write_table(files, number, path, options, compression=options.compression, created_ms=0) as table:
             builder, written = table
-            row = _fill(builder, row, left)
+            row = _fill(builder, row, unread)
         yield written
 
 
-def _fill(builder: TableBuilder, row: FamilyRow | None, left: Iterator[FamilyRow]) -> FamilyRow | None:
+def _fill(builder: TableBuilder, row: FamilyRow | None, unread: Iterator[FamilyRow]) -> FamilyRow | None:
     """Add rows to the table until it ends, and return the first row of the next table."""
     size = 0
     while row is not None and size < TABLE_BYTES:
         family, key, value, expires_at_ms = row
-        prefix = bytes((family,)) + key
+        stored_key = bytes((family,)) + key
         if expires_at_ms is None:
-            builder.add(prefix, value, SEQUENCE, PUT)
+            builder.add(stored_key, value, SEQUENCE, PUT)
         else:
-            builder.add(prefix, _EXPIRY.pack(expires_at_ms) + value, SEQUENCE, EXPIRING_PUT)
-        size += len(prefix) + len(value)
-        row = next(left, None)
+            builder.add(stored_key, _EXPIRY.pack(expires_at_ms) + value, SEQUENCE, EXPIRING_PUT)
+        size += len(stored_key) + len(value)
+        row = next(unread, None)
     return row
 
 

@@ -163,9 +163,8 @@ def read_catalog(storage: Storage, earlier: Catalog | None = None) -> Catalog:
         try:
             try:
                 _add(catalog, storage, folder)
-            except (
-                Corruption
-            ):  # A listing is not atomic, so a backup or a prune may have changed the folders meanwhile.
+            except Corruption:
+                # A listing is not atomic, so a backup or a prune may have changed the folders meanwhile.
                 _list_again(catalog, storage, folder)
                 _add(catalog, storage, folder)
         except Archived as error:

@@ -58,14 +58,15 @@ def collapse(
     Raises PreconditionFailed if `workdir` is not empty. An error or an interrupt leaves nothing behind.
     """
     with building(workdir, OsFiles()) as partial:
-        write_origin(OsFiles(), partial, time.time_ns() // 1000)  # the cluster's versions must not match
+        # A version token from the cluster must not match one of the new directory.
+        write_origin(OsFiles(), partial, time.time_ns() // 1000)
         return _copy(source, partial, say, progress)
 
 
 def _copy(
     source: ClusterReader | StoreReader, directory: str, say: Callable[[str], None], progress: StageProgress | None
 ) -> ClusterCopy:
-    lasting = ContentDigest()
+    lasting = ContentDigest()  # of the values without an expiry, which must all be there when the copy is read back
     say(f"the cluster is copied as of timestamp {source.timestamp}")
     total = 0 if progress is None else source.estimate_bytes()
     names = {number: name for name, number in source.families.items()}
@@ -89,12 +90,12 @@ def _copy(
 
 def _read_back(directory: str, expected: ContentDigest, progress: StageProgress | None) -> None:
     """Raise Corruption unless the directory holds the expected values. Those that expire are not compared."""
-    found = ContentDigest()
+    copied = ContentDigest()
     with nokv.open(directory, read_only=True) as db:
-        for _ in found.add_directory(db, db.families(), ALL_EXPIRED_MS):
+        for _ in copied.add_directory(db, db.families(), ALL_EXPIRED_MS):
             if progress is not None:
-                progress("reading back", found.bytes, expected.bytes)
-    if found.digest != expected.digest:
+                progress("reading back", copied.bytes, expected.bytes)
+    if copied.digest != expected.digest:
         raise Corruption(
-            "the copy differs from what the cluster sent", path=directory, expected=expected.digest, found=found.digest
+            "the copy differs from what the cluster sent", path=directory, expected=expected.digest, found=copied.digest
         )

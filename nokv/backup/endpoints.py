@@ -45,7 +45,7 @@ class DirectoryEndpoint:
         open_directory(self._path, write=False).close()  # raises if it is not a database
         try:
             return self._open(write=False)
-        except NotFound:  # the family
+        except NotFound:  # The database lacks the family.
             return None
 
     def write(self) -> BulkRows:
@@ -91,7 +91,7 @@ class ServerEndpoint:
     def read(self) -> BulkRows:
         return self._rows
 
-    preview = write = read
+    preview = write = read  # One connection serves all three purposes.
 
     def family(self, name: str, *, create: bool) -> BulkRows | None:
         """Return a family of the target, or None if it does not exist. etcd and TiKV have only their plain keys."""
@@ -116,12 +116,13 @@ class ResumeMarker:
     def __init__(self, source: Endpoint, target: Endpoint, prefix: bytes | None, family: str | None) -> None:
         state = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
         self._folder = Path(state, "nokv", "copy")
-        copy = (source.name, target.name, prefix, *([] if family is None else [family]))
-        self._stem = hashlib.sha256(repr(copy).encode()).hexdigest()[:32]
+        identity = (source.name, target.name, prefix, *([] if family is None else [family]))
+        self._stem = hashlib.sha256(repr(identity).encode()).hexdigest()[:32]
 
     def _files(self) -> list[Path]:
-        found = self._folder.glob(f"{self._stem}.*") if os.path.isdir(self._folder) else ()
-        return [file for file in found if file.suffix[1:].isdecimal() and not file.lstat().st_size]
+        """Return the markers of this copy, which are empty files named STEM.TIMESTAMP."""
+        named = self._folder.glob(f"{self._stem}.*") if os.path.isdir(self._folder) else ()
+        return [file for file in named if file.suffix[1:].isdecimal() and not file.lstat().st_size]
 
     def read(self) -> int:
         """Return the timestamp, or 0 if there is none."""

@@ -26,11 +26,14 @@ DAMAGED_COPIES_MAX = 5  # a copy of a log that is being written can look damaged
 
 
 def import_member(workdir: str, scratch: str) -> tuple[str, int, int]:
-    """Return the new directory in `scratch`, its revision and its number of keys."""
-    copy, imported, damaged = f"{scratch}/copy", f"{scratch}/imported", 0
+    """Make such a directory in `scratch`. Return its path, its revision and its number of keys."""
+    copy, imported = f"{scratch}/copy", f"{scratch}/imported"
+    damaged = 0
     for _ in range(ATTEMPTS_MAX):
         for folder in filter(os.path.exists, (copy, imported)):
             shutil.rmtree(folder)
+
+        # 1. Copy the files. If the member has added or removed one meanwhile, the copy may be incomplete.
         before = _signature(workdir)
         try:
             _copy(workdir, copy)
@@ -40,6 +43,8 @@ def import_member(workdir: str, scratch: str) -> tuple[str, int, int]:
             continue
         if _signature(workdir) != before:
             continue
+
+        # 2. Replay the copy's log, and write the resulting state.
         try:
             with dump_directory(copy) as dump:
                 live: set[bytes] = set()
@@ -54,8 +59,10 @@ def import_member(workdir: str, scratch: str) -> tuple[str, int, int]:
 
 
 def bump(directory: str, target: str, revisions: int) -> None:
-    """Fill `target` with the state of `directory` at a higher revision. Earlier revisions count as compacted, so that
-    clients who have seen revisions that the backup lacks must list again."""
+    """Fill `target` with the state of `directory` at a higher revision.
+
+    Earlier revisions count as compacted, so that a client that has seen a revision beyond the backup must list again.
+    """
     with dump_directory(directory) as dump:
         dump.revision += revisions
         dump.compacted = dump.revision
@@ -63,8 +70,12 @@ def bump(directory: str, target: str, revisions: int) -> None:
 
 
 def _tracked(dump: Dump, live: set[bytes]) -> Iterator[Change]:
+    """Yield the changes of the dump, and keep `live` equal to the keys that exist after them."""
     for change in dump.changes:
-        (live.discard if change.deleted else live.add)(change.key)
+        if change.deleted:
+            live.discard(change.key)
+        else:
+            live.add(change.key)
         yield change
 
 

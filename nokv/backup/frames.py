@@ -18,6 +18,7 @@ __all__ = ["FRAME_BYTES", "FrameWriter", "decode_frame", "encode_frame", "read_f
 VERSION = 1
 FRAME_BYTES = 1 << 20  # a writer ends a frame when its keys and items reach this size
 FRAME_ENTRIES = 1024  # or this number, because a backup keeps one decoded frame of each run
+# A reader refuses a frame that is larger after decompression, or that has more entries.
 PLAIN_BYTES_MAX = 2 << 20
 ENTRIES_MAX = 4096
 _CHECKSUM = struct.Struct("<I")
@@ -78,6 +79,7 @@ class FrameWriter:
             self.finish()
 
     def finish(self) -> bytearray:
+        """End the current frame, and return the file so far. More entries may follow."""
         if self._keys:
             self._data += encode_frame(self._keys, self._items)
             self._keys, self._items, self._bytes = [], [], 0

@@ -18,14 +18,15 @@ def mark(coordinators: Sequence[str], *, tls_dir: str | None = None) -> int:
     """
     with nokv.connect(coordinators, timeout_s=30.0, tls_dir=tls_dir) as client:
         timestamp = client.timestamp()
-        moment = client.at(timestamp)
-        # A leader stamps plain writes with the last timestamp that it has seen, which may be older. A read
-        # raises that timestamp. A region that splits off before its parent is read is found by the next round.
+        snapshot = client.at(timestamp)
+        # A leader gives a write outside a transaction the last timestamp that it has seen, which may be older than
+        # ours. A read raises that timestamp, so every region is read once. A region that splits off before its parent
+        # is read is found by the next round.
         read: set[bytes] = set()
         while True:
             regions = views.regions(list(coordinators), load_tls(tls_dir))["regions"]
             starts = {key for region in regions for key in (region["start_key"], region["end_key"])} - read
             if not starts:
                 return timestamp
-            moment.get_many(sorted(starts))
+            snapshot.get_many(sorted(starts))
             read |= starts

@@ -52,7 +52,7 @@ def _subjects(target: Target, addresses: tuple[str, ...]) -> Iterator[tuple[str,
     yield "versions", checkup.versions()
     yield "limits", checkup.limits()
     if local is not None:
-        stopped = [record for record in local.records if record.state != "running"]
+        stopped = [record for record in local.records if not record.is_running]
         addresses += tuple(address for record in stopped for address in (record.address, record.metrics_address))
         identities += [os.path.join(local.tls_dir, record.name) for record in local.records if local.tls_dir]
     if addresses or not target.coordinators:

@@ -11,7 +11,7 @@ modules inside the functions that need them.
 
 A command does not print its own errors. It raises a NoKVError, whose class has the exit code and whose hint becomes the
 "next" line. `run_command` is the one place that catches them, and `explained` converts any other exception. The shell
-uses both, so an error reads the same there.
+builds on these two, so an error reads the same there.
 """
 
 from __future__ import annotations

@@ -21,11 +21,13 @@ Extras: server (the `nokv` command, clusters and etcd), redis, shell, dashboard,
 
 def exit_without_extra(program: str, extra: str, package: str) -> NoReturn:
     """End the program, which needs `package` from `extra`. The exit code is 0 for --version and --help, otherwise 2."""
+    # Name the extra of the command that was asked for, if it has its own.
     words, started_as = sys.argv[1:], os.path.basename(sys.argv[0])
     if started_as in ("nokv-etcd", "nokv-redis"):
         program, extra = started_as, started_as.removeprefix("nokv-")
     elif program == "nokv" and words[:1] in (["etcd"], ["redis"], ["shell"], ["dashboard"]):
         extra = words[0]
+
     hint = f"in a clone of NoKV, run: pip install '.[{extra}]'"
     if words == ["--version"]:
         print(f"nokv {__version__}")

@@ -27,6 +27,7 @@ def current_theme() -> str:
         return chosen
     if os.environ.get("NO_COLOR") or os.environ.get("TERM") == "dumb":
         return "mono"
+    # Some terminals set COLORFGBG to FOREGROUND;BACKGROUND. The colours 7 and 15 are light grey and white.
     return "light" if os.environ.get("COLORFGBG", "").rpartition(";")[2] in ("7", "15") else "dark"
 
 
@@ -37,5 +38,6 @@ def paint(text: str, role: str) -> str:
 
 def paint_states(text: str) -> str:
     """Colour each word that names a state, if it is the whole content of a table cell."""
+    # A cell begins with the line, after two spaces, or after a coloured label. It ends with two spaces or the line.
     cell = rf"(?m)(?:^|(?<=  )|(?<=\[0m ))({'|'.join(_STATES)})(?=  |$)"
-    return re.sub(cell, lambda found: paint(found[0], _STATES[found[0]]), text)
+    return re.sub(cell, lambda state: paint(state[0], _STATES[state[0]]), text)

@@ -1,4 +1,4 @@
-"""`nokv version`."""
+"""`nokv version`: print the versions that a bug report needs."""
 
 from __future__ import annotations
 
@@ -13,6 +13,8 @@ from nokv.control import FORMATS
 
 __all__ = ["version"]
 
+PACKAGES = ("zstandard", "grpcio", "protobuf", "click", "msgspec", "prometheus-client", "prompt-toolkit", "pygments")
+
 
 @click.command()
 @output_option
@@ -21,16 +23,7 @@ def version(output: str) -> None:
     from importlib import metadata
 
     packages = {}
-    for name in (
-        "zstandard",
-        "grpcio",
-        "protobuf",
-        "click",
-        "msgspec",
-        "prometheus-client",
-        "prompt-toolkit",
-        "pygments",
-    ):
+    for name in PACKAGES:
         try:
             packages[name] = metadata.version(name)
         except metadata.PackageNotFoundError:
@@ -42,13 +35,7 @@ def version(output: str) -> None:
         "platform": f"{sys.platform} {platform.machine()}",
         "packages": packages,
     }
-    emit(
-        "version",
-        payload,
-        output,
-        lambda p: "\n".join(
-            [f"nokv      {p['nokv']}", f"formats   {', '.join(p['formats'])}"]
-            + [f"python    {p['python']}", f"platform  {p['platform']}"]
-            + [f"{name}  {found}" for name, found in packages.items()]
-        ),
-    )
+    lines = [f"nokv      {nokv.__version__}", f"formats   {', '.join(FORMATS)}"]
+    lines += [f"python    {payload['python']}", f"platform  {payload['platform']}"]
+    lines += [f"{name}  {release}" for name, release in packages.items()]
+    emit("version", payload, output, lambda _: "\n".join(lines))

@@ -18,10 +18,12 @@ logger = logging.getLogger("nokv.dashboard")
 
 
 class DrillRunner:
+    """Runs drills on the local cluster in `directory`, and gives their events to `note`. Use it on the event loop."""
+
     def __init__(self, directory: Path, note: Callable[[Event], None]) -> None:
         self._directory = directory
         self._note = note
-        self._drill: Drill | None = None
+        self._drill: Drill | None = None  # the running drill, or else the latest one
         self._task: asyncio.Task[None] | None = None
 
     def report(self) -> DrillReport | None:

@@ -48,6 +48,7 @@ class Event(NamedTuple):
 
 
 def of_root_event(event: Json) -> Event | None:
+    """Return the timeline's entry for an event of the rooted log, or None if it is not worth showing."""
     kind = event.get("kind", "unknown")
     if kind in ROUTINE or (kind == "store-drain-set" and not event.get("drains")):
         return None
@@ -68,6 +69,7 @@ def of_root_event(event: Json) -> Event | None:
 
 
 def of_planes(before: Json, now: Json) -> Iterator[Event]:
+    """Compare two pictures. Yield the processes that went silent or came back, and the changes of leadership."""
     for plane in ("truth", "control", "execution"):
         states = {member["address"]: member["state"] for member in before[plane]["members"]}
         for member in now[plane]["members"]:
@@ -76,12 +78,14 @@ def of_planes(before: Json, now: Json) -> Iterator[Event]:
                 yield Event(plane, f"{member['name']} does not answer", "bad")
             elif member["state"] == "up" and was == "silent":
                 yield Event(plane, f"{member['name']} answers again", "good")
+
     truth, control = now["truth"], now["control"]
     if (truth["leader"], truth["term"]) != (before["truth"]["leader"], before["truth"]["term"]):
         if truth["leader"]:
             yield Event("truth", f"{truth['leader']} leads in term {truth['term']}", "good")
         else:
             yield Event("truth", "No meta-root leads", "bad")
+
     if control["holder"] != before["control"]["holder"]:
         if control["holder"]:
             yield Event("control", f"{control['holder']} holds the lease", "good")
@@ -91,10 +95,10 @@ def of_planes(before: Json, now: Json) -> Iterator[Event]:
 
 def of_regions(before: list[Row], now: list[Row]) -> Iterator[Event]:
     """Yield one event for each store that became the leader of regions, however many they are."""
-    if before is now:
+    if before is now:  # `RegionTable` replaces the list whenever a row changes.
         return
     leaders = {row.route.id: row.leader for row in before}
-    moved: dict[int, list[int]] = defaultdict(list)
+    moved: dict[int, list[int]] = defaultdict(list)  # the ids of the regions by their new leader, or under 0
     for row in now:
         if leaders.get(row.route.id, row.leader) != row.leader:
             moved[row.leader].append(row.route.id)

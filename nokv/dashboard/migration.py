@@ -20,8 +20,8 @@ class Migration:
         self._workdir = workdir
         self._routes: list[Route] = []
         self._copying: set[tuple[int, int]] = set()  # (region, store)
-        self._voting: dict[tuple[int, int], int] = {}  # (region, store) -> since when
-        self._running_ms = -LINGER_MS
+        self._voting: dict[tuple[int, int], int] = {}  # (region, store) -> the time at which it got its vote
+        self._running_ms = -LINGER_MS  # the last time at which a migration was seen running
 
     def progress(self, routes: list[Route], now_ms: int) -> Json | None:
         """Return the data for the progress bar, or None if there is nothing to show."""
@@ -29,18 +29,23 @@ class Migration:
             self._follow(routes, now_ms)
         self._voting = {key: since for key, since in self._voting.items() if now_ms - since < LINGER_MS}
         promotion, waiting = self._promotion()
+        # A later state replaces an earlier one, because the cluster knows better than the directory's checkpoint.
         states = dict.fromkeys(waiting, "waiting") | dict.fromkeys(self._voting, "votes")
         states |= dict.fromkeys(self._copying, "copying")
+
         running = bool(self._copying or promotion.get("hint"))
         if running:
             self._running_ms = now_ms
         if not states and now_ms - self._running_ms >= LINGER_MS:
             return None
-        shown = sorted(sorted(states, key=lambda key: states[key] == "votes")[:REPLICAS_SHOWN_MAX])
+
+        unfinished_first = sorted(states, key=lambda replica: states[replica] == "votes")
+        shown = sorted(unfinished_first[:REPLICAS_SHOWN_MAX])
         replicas = [{"region": region, "store": store, "state": states[region, store]} for region, store in shown]
         return {**promotion, "running": running, "replicas": replicas, "more": len(states) - len(shown)}
 
     def _follow(self, routes: list[Route], now_ms: int) -> None:
+        """Record the learners, and the voters that known regions have gained since the previous routes."""
         before = {route.id: route.voters for route in self._routes}
         for route in routes:
             known = before.get(route.id, route.voters)
@@ -53,12 +58,13 @@ class Migration:
         if self._workdir is None:
             return {}, []
         try:
-            found = status(self._workdir)
+            directory = status(self._workdir)
         except (NoKVError, OSError) as error:
             return {"hint": str(error)}, []
-        rollout = found.rollout
+        rollout = directory.rollout
         if rollout is None or not rollout["pending"]:
-            return {"mode": found.mode, "hint": "" if found.mode == "cluster" else found.resume_hint}, []
+            return {"mode": directory.mode, "hint": "" if directory.mode == "cluster" else directory.resume_hint}, []
+        # A target is STORE:PEER@ADDRESS.
         stores = [int(target.partition(":")[0]) for target in rollout["targets"][rollout["completed"] :]]
         hint = "If the command is interrupted, run it again: it continues where it stopped."
-        return {"mode": found.mode, "hint": hint}, [(rollout["region_id"], store) for store in stores]
+        return {"mode": directory.mode, "hint": hint}, [(rollout["region_id"], store) for store in stores]

@@ -35,6 +35,8 @@ LOADING_MS_MAX = 3_000
 
 
 class Snapshot(NamedTuple):
+    """The cluster at one time: the picture of its planes and its health (`planes.py`), and its regions."""
+
     picture: Json
     rows: list[Row]
 
@@ -44,11 +46,13 @@ class Cursor:
     """Records how much of the data one page has received."""
 
     rows: list[Row] | None = None
-    event: int = 0
-    sample: int = 0
+    event: int = 0  # the id of the last one
+    sample: int = 0  # the id of the last one
 
 
 class Model:
+    """Turns the responses into snapshots, events and samples, and gives each page its frames."""
+
     def __init__(
         self, responses: Responses, now_ms: int, workdir: str | None = None, target: Target = NO_TARGET
     ) -> None:
@@ -70,6 +74,8 @@ class Model:
         responses, before = self.responses, self._now
         if before is None and self._loading() and abs(now_ms - self._began_ms) < LOADING_MS_MAX:
             return
+
+        # 1. Take a new snapshot.
         self._regions.update(responses, now_ms)
         self._sampler.update(responses.of("store"), now_ms)
         picture = planes(responses, self._regions, now_ms, self._target)
@@ -79,6 +85,8 @@ class Model:
             "backups": self.backups,
         }
         self._now = Snapshot(picture, self._regions.rows)
+
+        # 2. Add the new events of the rooted log to the timeline.
         logged, responses.root_events = responses.root_events, []
         for event in logged:
             if (entry := events.of_root_event(event)) is not None:
@@ -86,19 +94,22 @@ class Model:
                 self._log.append({"revision": revision, "text": entry.text})
                 self.note(entry, event.get("time_ms", now_ms), revision)
         picture["truth"]["log"] = list(self._log)
+
+        # 3. Add what has changed since the previous snapshot.
         if before is not None:
             for entry in (*events.of_planes(before.picture, picture), *events.of_regions(before.rows, self._now.rows)):
                 self.note(entry, now_ms)
 
     def _loading(self) -> bool:
-        states = {one.state for one in self.responses.processes.values()}
+        """Return True while a process has not been asked yet, or the routes have not arrived."""
+        states = {process.state for process in self.responses.processes.values()}
         return "unknown" in states or ("up" in states and not self.responses.routes_ms)
 
     def note(self, entry: Event, time_ms: int, revision: int = 0) -> None:
         """Add an event to the timeline. `revision` is its position in the rooted log, if it has one."""
         number = self.events[-1]["id"] + 1 if self.events else 1
         self.events.append({"id": number, "time_ms": time_ms, "revision": revision, **entry._asdict()})
-        if self._now is not None and time_ms >= self._began_ms:
+        if self._now is not None and time_ms >= self._began_ms:  # The dashboard has not seen an earlier state.
             self._snapshots[number] = self._now
             if len(self._snapshots) > SNAPSHOTS_MAX:
                 del self._snapshots[next(iter(self._snapshots))]
@@ -122,11 +133,12 @@ class Model:
 
     def snapshot_at(self, event_id: int) -> Json:
         """Return the planes and regions as they were at this event. Raise NotFound if that snapshot was dropped."""
-        found = self._snapshots.get(event_id)
-        if found is None:
+        snapshot = self._snapshots.get(event_id)
+        if snapshot is None:
             raise NotFound("the dashboard has no snapshot of the cluster at this event")
-        return {"picture": found.picture, "regions": changes(None, found.rows)}
+        return {"picture": snapshot.picture, "regions": changes(None, snapshot.rows)}
 
 
 def _after(items: deque[Json], last_id: int) -> list[Json]:
+    """Return the items after the one with this id. The search begins at the end, because few of them are new."""
     return list(takewhile(lambda item: item["id"] > last_id, reversed(items)))[::-1]

@@ -16,6 +16,7 @@ PROBLEMS_MAX = 8
 
 def planes(responses: Responses, regions: RegionTable, now_ms: int, target: Target) -> Json:
     """Return the page's picture of the cluster. `target` names it in suggested commands."""
+    # Each leader reports how far the replicas of its regions are behind: (region, the replica's store, entries).
     lags = [
         (lag.region_id, lag.store_id, lag.entries)
         for store in responses.answering("store")
@@ -38,32 +39,36 @@ def _member(process: Process) -> Json:
 
 
 def _truth(responses: Responses) -> Json:
-    leader, members = responses.root_leader(), []
+    members = []
     for root in responses.of("meta-root"):
-        members.append(_member(root))
+        member = _member(root)
         if (status := root.answer) is not None:
-            members[-1] |= {"term": status.term, "commit": status.commit_index, "revision": status.last.revision}
-            members[-1] |= {"standing": status.standing or "voter"}
+            member.update(term=status.term, commit=status.commit_index, revision=status.last.revision)
+            member["standing"] = status.standing or "voter"  # Release 0.1.0 does not report it.
+        members.append(member)
+    leader = responses.root_leader()
     return {"members": members, "leader": leader and leader.name, "term": leader and leader.answer.term}
 
 
 def _control(responses: Responses) -> Json:
-    holder, members = responses.lease_holder(), []
+    members, leases = [], []
     for coordinator in responses.of("coordinator"):
-        members.append(_member(coordinator))
+        member = _member(coordinator)
         if (status := coordinator.answer) is not None:
-            view = status.view
-            members[-1] |= {"revision": view.served.revision, "behind": view.root_lag, "view": view.degraded}
-            members[-1] |= {"view_ms": coordinator.view_ms}
-    answers = [coordinator.answer for coordinator in responses.of("coordinator") if coordinator.answer is not None]
-    leases = [answer.lease for answer in answers if answer.lease.holder]
-    lease = max(leases, key=lambda known: (known.era, known.lease_until_ms), default=None)
-    return {
-        "members": members,
-        "holder": holder and holder.name,
-        "lease": lease
-        and {"holder": lease.holder, "era": lease.era, "until_ms": lease.lease_until_ms, "ttl_ms": lease.lease_ttl_ms},
-    }
+            member.update(revision=status.view.served.revision, behind=status.view.root_lag, view=status.view.degraded)
+            member["view_ms"] = coordinator.view_ms
+            if status.lease.holder:
+                leases.append(status.lease)
+        members.append(member)
+
+    # The newest lease that any coordinator knows is shown, even if its holder no longer answers.
+    shown = None
+    if leases:
+        lease = max(leases, key=lambda known: (known.era, known.lease_until_ms))
+        shown = {"holder": lease.holder, "era": lease.era}
+        shown.update(until_ms=lease.lease_until_ms, ttl_ms=lease.lease_ttl_ms)
+    holder = responses.lease_holder()
+    return {"members": members, "holder": holder and holder.name, "lease": shown}
 
 
 def _store(
@@ -94,26 +99,28 @@ def _health(responses: Responses, regions: RegionTable, stores: list[Json], fact
     The level is "loading", "unreachable", "down" (some client requests fail), "weak" or "well".
     """
     processes = list(responses.processes.values())
-    up = sum(one.state == "up" for one in processes)
+    up = sum(process.state == "up" for process in processes)
     counts = {"up": up, "processes": len(processes)}
     if not up:
-        asked = all(one.error for one in processes)
-        errors = [f"{one.name}: {one.error.removeprefix(one.name + ': ')}" for one in processes if asked]
+        if not all(process.error for process in processes):
+            return {"level": "loading", "problems": [], "next": [], **counts}
+        errors = [f"{process.name}: {process.error.removeprefix(process.name + ': ')}" for process in processes]
         remedy = Hint("cluster up", needs=Needs.FOLDER) if responses.stopped else Hint("cluster status")
-        commands = [remedy.at(target)] if asked else []
-        level = "unreachable" if asked else "loading"
-        return {"level": level, "problems": errors[:PROBLEMS_MAX], "next": commands, **counts}
+        return {"level": "unreachable", "problems": errors[:PROBLEMS_MAX], "next": [remedy.at(target)], **counts}
+
     details = [Hint("cluster status")]
     grave, slight = regions.problems()
     slight += [f"{store['name']} is {store['lag']:,} entries behind" for store in stores if store["lag"] > LAG_ENTRIES]
     findings = [Finding(Severity.STOPS, text, details) for text in grave]
     findings += cluster_findings(facts, regions.by_voters)
     findings += [Finding(Severity.WEAKENS, text, details) for text in slight]
-    findings.sort(key=lambda one: one.severity)
+    findings.sort(key=lambda finding: finding.severity)
     level = "well"
     if findings:
         level = "down" if findings[0].severity is Severity.STOPS else "weak"
-    silent = sorted(one.name for one in processes if one.error)
+
+    # Starting a stopped process of a local cluster comes before any other advice.
+    silent = sorted(process.name for process in processes if process.error)
     starts = [Hint("cluster start {}", name, needs=Needs.FOLDER) for name in silent if name in responses.stopped]
     problems = [finding.text for finding in findings]
     commands = aimed(starts, target) or next_commands(findings, target)
@@ -122,7 +129,8 @@ def _health(responses: Responses, regions: RegionTable, stores: list[Json], fact
 
 def _facts(responses: Responses, regions: RegionTable, now_ms: int) -> Facts:
     """Return the facts that `nokv cluster status` would collect, except for those about single regions."""
-    facts, leader = Facts(now_ms, probes=responses.probes, coverage=responses.coverage), responses.root_leader()
+    facts = Facts(now_ms, probes=responses.probes, coverage=responses.coverage)
+    leader = responses.root_leader()
     for process in responses.of("meta-root"):
         root = RootFacts(process.id, process.address, process.error)
         if process.state == "up":
@@ -139,6 +147,8 @@ def _facts(responses: Responses, regions: RegionTable, now_ms: int) -> Facts:
             store.update(process.answer)
             figures = process.answer.figures
             store.disk = Disk(figures.disk_free_bytes, figures.disk_size_bytes, store.used_bytes)
+
+    # Meta-roots that have never answered may be on another network, which is no problem of the cluster.
     if roots_out_of_reach(facts) and not any(process.answer for process in responses.of("meta-root")):
         facts.meta_roots = []
     return facts

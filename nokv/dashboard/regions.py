@@ -29,9 +29,9 @@ class RegionTable:
 
     def __init__(self) -> None:
         self.rows: list[Row] = []
-        self.health: Counter[str] = Counter()
-        self.replicas: Counter[int] = Counter()
-        self.leaders: Counter[int] = Counter()
+        self.health: Counter[str] = Counter()  # the number of regions by `Row.health`
+        self.replicas: Counter[int] = Counter()  # by store
+        self.leaders: Counter[int] = Counter()  # by store
         self.spare: list[int] = []  # empty stores that could take a replica
         self.by_voters: dict[int, list[int]] = {}  # a number of voters -> the regions that have that many
         self._inputs: object = None  # everything from which `rows` was computed
@@ -42,7 +42,7 @@ class RegionTable:
         """Recompute the rows. This iterates over the regions only if a route, a leader or a store's state changed."""
         stores = responses.answering("store")
         draining = {number for number, view in responses.store_views.items() if view.drains}
-        wants_one = any(one.answer.replicas == 1 for one in responses.answering("coordinator"))
+        wants_one = any(coordinator.answer.replicas == 1 for coordinator in responses.answering("coordinator"))
         unseen = {store.id for store in responses.of("store") if responses.sends_heartbeats(store)}
         inputs = (responses.routes, {store.id: store.leads for store in stores}, draining, wants_one, unseen)
         if inputs == self._inputs and not self._doubts:
@@ -52,10 +52,12 @@ class RegionTable:
         before = {row.route.id: row for row in self.rows}
 
         # During a leader change two stores may claim a region. The later response is right.
-        leaders = {number: s.id for s in sorted(stores, key=lambda s: s.answered_ms) for number in s.leads}
+        by_age = sorted(stores, key=lambda store: store.answered_ms)
+        leaders = {number: store.id for store in by_age for number in store.leads}
 
         # A region that no store has claimed for only a moment keeps its previous leader, or is left out if it is new.
-        self._unclaimed = {r.id: self._unclaimed.get(r.id, now_ms) for r in responses.routes if r.id not in leaders}
+        unclaimed = (route.id for route in responses.routes if route.id not in leaders)
+        self._unclaimed = {number: self._unclaimed.get(number, now_ms) for number in unclaimed}
         doubtful = {number for number, since in self._unclaimed.items() if 0 <= now_ms - since < UNCLAIMED_MS}
         self._doubts = bool(doubtful)
         leaders |= {number: before[number].leader for number in doubtful & before.keys() if before[number].leader in up}
@@ -83,6 +85,7 @@ class RegionTable:
 
 
 def _row(route: Route, leader: int, up: set[int], unseen: set[int], *, has_spare: bool) -> Row:
+    """Judge one region. `up` are the stores that answer, and `unseen` those that only send heartbeats."""
     hidden = len(unseen.intersection(route.voters))
     there = len(up.intersection(route.voters)) + hidden
     # Only a leader reports the load, so the coordinator still has the last one of a region that serves nothing.
@@ -102,11 +105,11 @@ def changes(before: list[Row] | None, now: list[Row]) -> Json:
     if before is now:
         return {}
     known = {row.route.id: row for row in before or ()}
-    found: Json = {"rows": [row for row in now if known.get(row.route.id) is not row]}
+    update: Json = {"rows": [row for row in now if known.get(row.route.id) is not row]}
     order = [row.route.id for row in now]
     if before is None or order != list(known):
-        found["order"] = order
-    return found
+        update["order"] = order
+    return update
 
 
 def counted(regions: int) -> str:

@@ -15,6 +15,8 @@ Json = dict[str, Any]
 
 @dataclass(slots=True)
 class Process:
+    """One server, and the outcome of the latest request for its status."""
+
     role: str  # meta-root, coordinator, store
     id: int  # 0 for a coordinator
     address: str
@@ -33,7 +35,10 @@ class Process:
 
     @property
     def state(self) -> str:
-        return "silent" if self.error else "unknown" if self.answer is None else "up"
+        """The state: "unknown" until the first request has ended, and then "up" or "silent"."""
+        if self.error:
+            return "silent"
+        return "unknown" if self.answer is None else "up"
 
 
 class Route(NamedTuple):
@@ -55,6 +60,7 @@ class Responses:
     routes: list[Route] = field(default_factory=list)
     """In key order. The list is replaced, never modified."""
     routes_ms: int = 0
+    """The time at which a coordinator last gave the routes, or 0."""
     coverage: list[str] = field(default_factory=list)
     """The places where the routes do not cover every key exactly once."""
     store_views: dict[int, Any] = field(default_factory=dict)
@@ -67,10 +73,11 @@ class Responses:
     """The failures of the latest attempt to take a timestamp and to read."""
 
     def of(self, role: str) -> list[Process]:
-        return sorted((one for one in self.processes.values() if one.role == role), key=lambda one: (one.id, one.name))
+        members = (process for process in self.processes.values() if process.role == role)
+        return sorted(members, key=lambda process: (process.id, process.name))
 
     def answering(self, role: str) -> list[Process]:
-        return [one for one in self.of(role) if one.state == "up"]
+        return [process for process in self.of(role) if process.state == "up"]
 
     def sends_heartbeats(self, store: Process) -> bool:
         """Return True if a store does not answer, but has sent a recent heartbeat well after its last answer."""
@@ -78,22 +85,24 @@ class Responses:
         if not store.error or view is None or not view.HasField("silent_ms"):
             return False
         silent_ms: int = view.silent_ms
-        return silent_ms < HEARTBEAT_DUE_MS < self.routes_ms - silent_ms - store.answered_ms
+        heartbeat_ms = self.routes_ms - silent_ms
+        return silent_ms < HEARTBEAT_DUE_MS and heartbeat_ms - store.answered_ms > HEARTBEAT_DUE_MS
 
     def coordinator_facts(self) -> list[CoordinatorFacts]:
         """Return the coordinators in the form that `nokv cluster status` judges."""
         return [
-            coordinator_facts(one.address, one.answer)
-            if one.state == "up"
-            else CoordinatorFacts(one.address, one.error)
-            for one in self.of("coordinator")
+            coordinator_facts(process.address, process.answer)
+            if process.state == "up"
+            else CoordinatorFacts(process.address, process.error)
+            for process in self.of("coordinator")
         ]
 
     def root_leader(self) -> Process | None:
         """Return the meta-root that claims to lead. If two do, the one with the higher term is right."""
-        claiming = [one for one in self.answering("meta-root") if one.answer.leader_id == one.id]
-        return max(claiming, key=lambda one: one.answer.term, default=None)
+        claiming = [process for process in self.answering("meta-root") if process.answer.leader_id == process.id]
+        return max(claiming, key=lambda process: process.answer.term, default=None)
 
     def lease_holder(self) -> Process | None:
-        claiming = [one for one in self.answering("coordinator") if one.answer.lease_holder]
-        return max(claiming, key=lambda one: one.answer.lease.era, default=None)
+        """Return the coordinator that claims the lease. If two do, the one with the later era is right."""
+        claiming = [process for process in self.answering("coordinator") if process.answer.lease_holder]
+        return max(claiming, key=lambda process: process.answer.lease.era, default=None)

@@ -23,15 +23,19 @@ class Sampler:
         self._before: dict[int, tuple[int, Any]] = {}  # store -> (when it answered, its counters)
 
     def update(self, stores: list[Process], now_ms: int) -> None:
+        """Add a sample, unless this second has one already."""
         last = self.samples[-1] if self.samples else {"id": 0, "time_ms": -SAMPLE_MS}
         if now_ms // SAMPLE_MS == last["time_ms"] // SAMPLE_MS:
             return
         reporting = [store for store in stores if store.answer is not None and store.answer.HasField("figures")]
         now = {store.id: (store.answered_ms, store.answer.figures) for store in reporting if store.state == "up"}
         sample: Json = {"id": last["id"] + 1, "time_ms": now_ms, **dict.fromkeys(RATES)}
+
+        # The rates and the latencies are the growth of each store's counters since the previous sample.
         latencies: Counter[int] = Counter()
         for number in now.keys() & self._before.keys():
-            (then_ms, old), (at_ms, new) = self._before[number], now[number]
+            then_ms, old = self._before[number]
+            at_ms, new = now[number]
             grown = {name: getattr(new, name) - getattr(old, name) for name in RATES}
             if at_ms <= then_ms or min(grown.values()) < 0:  # no new response, or the store has restarted
                 continue
@@ -39,10 +43,13 @@ class Sampler:
                 sample[name] = (sample[name] or 0) + round(1000 * count / (at_ms - then_ms))
             latencies += Counter(dict(new.latencies_us)) - Counter(dict(old.latencies_us))
         sample["p50_us"], sample["p99_us"] = percentile(latencies, 0.5), percentile(latencies, 0.99)
+
+        # A silent store still has its data, so its last answer counts towards the total.
         sample["disk_bytes"] = sum(store.answer.figures.disk_bytes for store in reporting) if now else None
         current = [counters for _, counters in now.values()]
-        sample["memory_bytes"] = max((one.memory_bytes for one in current), default=0) or None
-        sample["disk_free_bytes"] = min((one.disk_free_bytes for one in current if one.disk_size_bytes), default=None)
+        sample["memory_bytes"] = max((counters.memory_bytes for counters in current), default=0) or None
+        free_bytes = [counters.disk_free_bytes for counters in current if counters.disk_size_bytes]
+        sample["disk_free_bytes"] = min(free_bytes, default=None)
         self._before = now
         self.samples.append(sample)
 

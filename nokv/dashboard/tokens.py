@@ -31,28 +31,28 @@ class Token:
 
 
 def new_tokens() -> list[Token]:
-    return [
-        Token(name, role, secrets.token_urlsafe(24))
-        for name, role in (("viewer", Role.READER), ("operator", Role.ADMIN))
-    ]
+    roles = {"viewer": Role.READER, "operator": Role.ADMIN}
+    return [Token(name, role, secrets.token_urlsafe(24)) for name, role in roles.items()]
 
 
 def find_token(tokens: Iterable[Token], secret: str) -> Token | None:
+    """Return the token with this secret, or None. The time of a comparison reveals nothing about a secret."""
     given = secret.encode()
     return next((token for token in tokens if hmac.compare_digest(token.secret.encode(), given)), None)
 
 
 def links(url: str, tokens: Iterable[Token], *, drills: bool) -> dict[str, str]:
     """Return a URL for each role; the admin's only with `drills`. The token is in the fragment, which is never sent."""
-    found = {str(token.role): f"{url}/#token={token.secret}" for token in tokens}
-    return found if drills or Role.READER not in found else {str(Role.READER): found[Role.READER]}
+    by_role = {str(token.role): f"{url}/#token={token.secret}" for token in tokens}
+    return by_role if drills or Role.READER not in by_role else {str(Role.READER): by_role[Role.READER]}
 
 
 def load_tokens(path: Path) -> list[Token]:
     """Read a token file. If it does not exist, create it with a reader's and an admin's token."""
     if not path.exists():
         with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w", encoding="utf-8") as new:
-            new.write("# NAME ROLE TOKEN\n" + "".join(f"{one.name} {one.role} {one.secret}\n" for one in new_tokens()))
+            lines = [f"{token.name} {token.role} {token.secret}\n" for token in new_tokens()]
+            new.write("# NAME ROLE TOKEN\n" + "".join(lines))
     with open(path, "rb") as file:
         if os.fstat(file.fileno()).st_mode & 0o077:
             raise UsageError(f"other users have access to the tokens in {path}", hint=f"chmod 600 {path}")
@@ -63,18 +63,18 @@ def parse_tokens(data: bytes, path: str) -> list[Token]:
     """Parse a token file. A UsageError names the bad line but never quotes it, because it may contain a secret."""
     if len(data) > FILE_BYTES_MAX:
         raise UsageError(f"{path}: a file of tokens has at most {FILE_BYTES_MAX:,} bytes")
-    found: dict[str, Token] = {}
+    by_secret: dict[str, Token] = {}
     for number, line in enumerate(data.decode("utf-8-sig", "replace").splitlines(), 1):
         match line.partition("#")[0].split():
             case []:
                 continue
             case [name, role, secret] if _NAME.fullmatch(name) and role in list(Role) and _SECRET.fullmatch(secret):
-                if secret in found:
-                    raise UsageError(f"{path}:{number}: {found[secret].name} has the same token")
-                found[secret] = Token(name, parse_role(role), secret)
+                if secret in by_secret:
+                    raise UsageError(f"{path}:{number}: {by_secret[secret].name} has the same token")
+                by_secret[secret] = Token(name, parse_role(role), secret)
             case _:
                 hint = f"a role is one of {', '.join(Role)}; a token has 20 to 200 letters, digits, - and _"
                 raise UsageError(f"{path}:{number}: this is not NAME ROLE TOKEN", hint=hint)
-    if not found:
+    if not by_secret:
         raise UsageError(f"{path} has no token", hint="delete the file, and it is made with new ones")
-    return list(found.values())
+    return list(by_secret.values())

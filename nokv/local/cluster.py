@@ -70,6 +70,7 @@ A renewal still has 1.3 s to complete.
 """
 
 SERVER_VARIABLES = ("NOKV_SERVE_", "NOKV_COORDINATOR_", "NOKV_META_ROOT_", "NOKV_CONFIG_FILE", "NOTIFY_SOCKET")
+"""The beginnings of the variables that configure a single server. The servers of a cluster do not inherit them."""
 DROPPED = frozenset({"NOKV_COORDINATOR", "NOKV_FAILPOINT", "NOKV_TLS_DIR"})
 """Environment variables that are meant for the user's commands, and are not passed on to the servers."""
 DASHBOARD = "dashboard"
@@ -129,7 +130,7 @@ class ProcessRecord:
     """One process in cluster.json. `arguments` is its command line without the leading `nokv`."""
 
     name: str
-    role: str  # meta-root, coordinator, store
+    role: str  # meta-root, coordinator, store, etcd, dashboard
     id: int
     address: str
     metrics_address: str
@@ -192,7 +193,7 @@ class Promotion:
     finished: bool = False
 
 
-def _whole(path: str | Path) -> Path:
+def _absolute(path: str | Path) -> Path:
     return Path(local_path(path) if path else path).absolute()
 
 
@@ -259,10 +260,10 @@ class LocalCluster:
         promotion: Promotion | None = None,
     ) -> LocalCluster:
         """Describe a new cluster in `directory` without starting it. Store 1 serves `seed` if that is given."""
-        path = _whole(directory)
+        path = _absolute(directory)
         plan = cls.resized([], {"meta-root": meta_roots, "coordinator": coordinators, "store": stores})
         if seed is not None:
-            plan = [replace(p, workdir=str(seed)) if (p.role, p.id) == ("store", 1) else p for p in plan]
+            plan = [replace(spec, workdir=str(seed)) if (spec.role, spec.id) == ("store", 1) else spec for spec in plan]
         return cls.describe_new(path, plan, tls_dir=tls_dir, options=options, promotion=promotion)
 
     @staticmethod
@@ -299,7 +300,7 @@ class LocalCluster:
         With `tls_dir`, also create the CA and the certificates that are missing.
         """
         cls.prepare_directory(path)
-        ca = str(_whole(tls_dir)) if tls_dir is not None else ""
+        ca = str(_absolute(tls_dir)) if tls_dir is not None else ""
         cluster = cls(path, [], tls_dir=ca, options=options)
         cluster.outside, cluster.promotion = outside, promotion
         cluster.first_counts = dict(Counter(spec.role for spec in plan))
@@ -313,7 +314,7 @@ class LocalCluster:
         for spec in plan:
             name = f"{spec.role}-{spec.id}"
             address = spec.address or next(addresses)
-            workdir = str(_whole(spec.workdir) if spec.workdir else self.directory / name)
+            workdir = str(_absolute(spec.workdir) if spec.workdir else self.directory / name)
             added.append(ProcessRecord(name, spec.role, spec.id, address, next(addresses), workdir, self.new_log(name)))
         self.records += added
         self.issue_certificates()
@@ -381,8 +382,8 @@ class LocalCluster:
     def add(self, role: str, *, number: int = 0) -> ProcessRecord:
         """Add a store or a coordinator to the description without starting it."""
         self.check_has_coordinator()
-        number = number or max((r.id for r in self.role(role)), default=0) + 1
-        if any(r.id == number for r in self.role(role)):
+        number = number or max((record.id for record in self.role(role)), default=0) + 1
+        if any(record.id == number for record in self.role(role)):
             raise PreconditionFailed(f"{role} {number} is already part of {self.directory}")
         return self._add_records([ProcessSpec(role, number)])[0]
 
@@ -412,8 +413,8 @@ class LocalCluster:
 
     def _ports(self) -> set[int]:
         """Return the ports of all processes, including the stopped ones."""
-        addresses = [address for r in self.records for address in (r.address, r.metrics_address) if address]
-        return {int(address.rpartition(":")[2]) for address in addresses}
+        addresses = [address for record in self.records for address in (record.address, record.metrics_address)]
+        return {int(address.rpartition(":")[2]) for address in addresses if address}
 
     def issue_certificates(self) -> None:
         """Create the CA and the certificates that are missing, if the cluster uses TLS."""
@@ -426,14 +427,15 @@ class LocalCluster:
         ca, now = Path(self.tls_dir), datetime.datetime.now(datetime.UTC)
         if not (ca / CA_FILE).exists():
             init_ca(ca, now=now)
-        for name, hosts in [(CLIENT, []), *((r.name, [split_address(r.address)[0]]) for r in self.records)]:
+        servers = [(record.name, [split_address(record.address)[0]]) for record in self.records]
+        for name, hosts in [(CLIENT, []), *servers]:
             if not (ca / name).exists():
                 issue(ca, name, hosts, now=now, role=Role.READER if name == DASHBOARD else None)
 
     @classmethod
     def load(cls, directory: str | Path) -> LocalCluster:
         """Read the description in `directory`. Raise NotFound if there is none, and UsageError if it is malformed."""
-        path = _whole(directory)
+        path = _absolute(directory)
         file = path / "cluster.json"
         try:
             document = read_description(str(path))
@@ -447,7 +449,7 @@ class LocalCluster:
             cluster.outside = Outside(**document["outside"]) if "outside" in document else None
             cluster.machine = Machine(**document["machine"]) if "machine" in document else None
             cluster.promotion = Promotion(**document["promotion"]) if "promotion" in document else None
-            cluster.first_counts = {role: int(n) for role, n in dict(document.get("first_counts", {})).items()}
+            cluster.first_counts = {role: int(count) for role, count in dict(document.get("first_counts", {})).items()}
             return cluster
         except FileNotFoundError:
             quoted = shlex.quote(str(path))
@@ -577,7 +579,8 @@ class LocalCluster:
         known = read_members(self.directory)
         cluster_id = known.cluster_id
         if not cluster_id and record.role == "meta-root":  # The folder is of 0.8.0, or has been copied again.
-            cluster_id = "" if (member := read_member(record.workdir, OsFiles())) is None else member.cluster_id
+            member = read_member(record.workdir, OsFiles())
+            cluster_id = "" if member is None else member.cluster_id
         words = ["--cluster-id", cluster_id] if cluster_id else []
         if record.role == "store":
             further = [address for address in known.coordinators if address not in self.outside.coordinators]
@@ -662,16 +665,16 @@ class LocalCluster:
     def describe(self) -> list[ProcessRow]:
         return [
             {
-                "name": r.name,
-                "role": r.role,
-                "address": r.address,
-                "metrics_address": r.metrics_address,
-                "pid": r.pid if r.is_running else None,
-                "state": r.state,
-                "workdir": r.workdir,
-                "log": r.log,
+                "name": record.name,
+                "role": record.role,
+                "address": record.address,
+                "metrics_address": record.metrics_address,
+                "pid": record.pid if record.is_running else None,
+                "state": record.state,
+                "workdir": record.workdir,
+                "log": record.log,
             }
-            for r in self.records
+            for record in self.records
         ]
 
 
@@ -706,7 +709,8 @@ def _child_environment(*, is_local: bool) -> dict[str, str]:
     """Return the environment of a server, which imports the same copy of nokv as this process."""
     root = str(Path(next(iter(nokv.__path__))).parent)
     path = [root, *filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))]
-    environment = {k: v for k, v in os.environ.items() if k not in DROPPED and not k.startswith(SERVER_VARIABLES)}
+    kept = [name for name in os.environ if name not in DROPPED and not name.startswith(SERVER_VARIABLES)]
+    environment = {name: os.environ[name] for name in kept}
     if is_local:
         environment[LOCAL_VARIABLE] = "1"
     return {**environment, "PYTHONPATH": os.pathsep.join(path), "PYTHONUNBUFFERED": "1"}

@@ -27,8 +27,10 @@ def start_dashboard(cluster: LocalCluster, *, drills: bool) -> ProcessRecord:
         log = cluster.new_log(DASHBOARD)
         cluster.records.append(ProcessRecord(DASHBOARD, DASHBOARD, 1, address, metrics, str(cluster.directory), log))
     record = cluster.get(DASHBOARD)
+
     arguments = ["dashboard", "--dir", str(cluster.directory), "--tokens", str(tokens_file(cluster))]
-    arguments += ["--addr", record.address, "--metrics-addr", record.metrics_address, *["--drills"] * drills]
+    arguments += ["--addr", record.address, "--metrics-addr", record.metrics_address]
+    arguments += ["--drills"] if drills else []
     if cluster.tls_dir:
         cluster.issue_certificates()
         arguments += ["--tls-dir", str(Path(cluster.tls_dir) / DASHBOARD)]

@@ -28,7 +28,8 @@ def departed(cluster: LocalCluster) -> set[str]:
                 states.append(state_from_pb(root.snapshot(linearizable=False).state))
     if not states:
         return set()
-    state = max(states, key=lambda one: one.last.revision)
+    state = max(states, key=lambda known: known.last.revision)
+    # A removed meta-root keeps its entry, without an address.
     roots = {f"meta-root-{number}" for number, root in state.roots.items() if not root.address}
     return roots | {f"store-{number}" for number, store in state.stores.items() if store.state is StoreState.TOMBSTONE}
 
@@ -40,11 +41,14 @@ def start_members(cluster: LocalCluster, say: Callable[[str], None]) -> None:
         try:
             return cluster.start_all(without=left)
         except Unavailable:
-            for record in cluster.role("meta-root"):  # The one that has failed may have been faster than the others.
-                if record.is_running and any(one.state == "dead" for one in cluster.role("meta-root")):
+            # A removed meta-root may exit before the others are ready to say that it was removed, so wait for them.
+            roots = cluster.role("meta-root")
+            for record in roots:
+                if record.is_running and any(root.state == "dead" for root in roots):
                     with suppress(Unavailable):
                         cluster.wait_ready([record.name])
-            if not (more := (departed(cluster) & {record.name for record in cluster.records}) - left):
+            more = (departed(cluster) & {record.name for record in cluster.records}) - left
+            if not more:  # The failure has another cause.
                 raise
         left |= more
         for name in sorted(more):

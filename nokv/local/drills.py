@@ -36,6 +36,8 @@ POLL_S = 0.05
 
 @dataclass(slots=True)
 class DrillStep:
+    """One expected effect of a fault, and what was observed."""
+
     expected: str
     state: str = "waiting"  # waiting, seen, missed, skipped
     seen: str = ""
@@ -58,12 +60,14 @@ class Drill:
         self.state = "planned"  # planned, running, recovering; then passed, failed or stopped
         self.error = ""
         self._hold_s = hold_s
-        self._steps = [(one, DrillStep(one.text)) for one in (*observer.during(), observer.after())]
+        # The last step is checked after the fault has been undone, and all others while it lasts.
+        self._steps = [(expected, DrillStep(expected.text)) for expected in (*observer.during(), observer.after())]
         self._ending = threading.Event()
 
     def report(self) -> DrillReport:
         steps = [
-            DrillStepRow(expected=s.expected, state=s.state, seen=s.seen, after_s=s.after_s) for _, s in self._steps
+            DrillStepRow(expected=step.expected, state=step.state, seen=step.seen, after_s=step.after_s)
+            for _, step in self._steps
         ]
         return DrillReport(
             fault=self.fault, process=self.name, who=self.who, state=self.state, error=self.error, steps=steps
@@ -98,6 +102,7 @@ class Drill:
         return self.state == "passed"
 
     def _conclude(self) -> None:
+        """Decide the final state from the outcomes of the steps, and log it."""
         for _, step in self._steps:
             if step.state == "waiting":
                 step.state = "skipped"

@@ -33,8 +33,8 @@ class EtcdThread:
         config = EtcdConfig(node_id, address, local_path(workdir), **options)
         for listen in (address, *config.peers.values()):
             check_listen(listen, insecure=False)
-        self._started: Future[str] = Future()
-        self._closing: Future[None] = Future()
+        self._started: Future[str] = Future()  # gets the address, or the error of the start
+        self._closing: Future[None] = Future()  # `close` cancels it, which wakes the member's event loop
         self._failure: BaseException | None = None
         self._thread = threading.Thread(target=self._run, args=(config,), name="nokv-etcd", daemon=True)
         self._thread.start()
@@ -59,6 +59,7 @@ class EtcdThread:
         server: EtcdServer = EtcdServer(config, ports=ServerPorts(on_fatal=lambda error: server.refuse(error)))
         await server.start()
         self._started.set_result(server.address)
+        # The member stops when `refused` is set: by a fatal error, by its cluster, or on behalf of `close`.
         asyncio.wrap_future(self._closing).add_done_callback(lambda _: server.refused.set())
         await server.refused.wait()
         await server.stop()

@@ -18,6 +18,8 @@ SILENT = "it does not answer"
 
 
 class Member(Protocol):
+    """The fields of a `ProcessRecord` that are needed here."""
+
     name: str
     id: int
     address: str
@@ -41,11 +43,11 @@ def member_waits_for(address: str, tls: Tls | None, timeout_s: float) -> str:
 
 def etcd_status(members: Sequence[Member], tls: Tls | None) -> tuple[EtcdStatus, list[str]]:
     """Return the endpoints, leader and revision of the members, and one line for each problem."""
-    found = {member.name: _status(member.address, tls, TIMEOUT_S) for member in members}
-    leaders = [member.name for member in members if found[member.name].leader == member.id]
+    answers = {member.name: _status(member.address, tls, TIMEOUT_S) for member in members}
+    leaders = [member.name for member in members if answers[member.name].leader == member.id]
     facts: EtcdStatus = {
         "endpoints": [f"{'http' if tls is None else 'https'}://{member.address}" for member in members],
-        "leader": max(leaders, key=lambda name: found[name].raftTerm, default=None),
-        "revision": max(status.header.revision for status in found.values()),
+        "leader": max(leaders, key=lambda name: answers[name].raftTerm, default=None),
+        "revision": max(status.header.revision for status in answers.values()),
     }
-    return facts, [f"{name}: {'; '.join(status.errors).strip()}" for name, status in found.items() if status.errors]
+    return facts, [f"{name}: {'; '.join(status.errors).strip()}" for name, status in answers.items() if status.errors]

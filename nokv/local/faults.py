@@ -1,7 +1,9 @@
 """Kill, pause or partition one process of a local cluster for the duration of a `with` block, without root.
 
-with inflict("c", "partition", "store-2"):
-    ...  # store-2 is running, but cannot reach any other process
+For example:
+
+    with inflict("c", "partition", "store-2"):
+        ...  # store-2 is running, but cannot reach any other process
 """
 
 from __future__ import annotations

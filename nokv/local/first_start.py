@@ -29,11 +29,14 @@ def first_start(
     The first member's store starts with one empty region that covers all keys. If `seeded` is true, its directory has
     been promoted already and is used as it is. On return every store uses all formats, so no feature is refused.
     """
+    # 1. A cluster always grows from a promoted directory, so promote an empty one if there is no seed.
     if members and not seeded:
         store, peer = members[0]
         workdir = cluster.get(f"store-{store}").workdir
         nokv.open(workdir).close()
         init(workdir, store_id=store, region_id=1, peer_id=peer)
+
+    # 2. Start the processes, role by role.
     for role in START_ORDER:
         names = [record.name for record in cluster.role(role)]
         if names:
@@ -44,8 +47,9 @@ def first_start(
     tls, waiter = load_tls(cluster.client_tls_dir), Waiter(60.0, 0.05)
     for record in cluster.role("store"):
         waiter.until(partial(awaited_format, record.name, record.address, tls))
+
+    # 3. Add the other replicas.
     if len(members) > 1:
         say(f"expanding region 1 to {len(members)} replicas")
-        first = cluster.get(f"store-{members[0][0]}").address
-        targets = [Target(store, peer, cluster.get(f"store-{store}").address) for store, peer in members[1:]]
-        expand(first, 1, targets, command="nokv migrate expand", waiter=waiter, tls=tls)
+        first, *targets = (Target(store, peer, cluster.get(f"store-{store}").address) for store, peer in members)
+        expand(first.address, 1, targets, command="nokv migrate expand", waiter=waiter, tls=tls)

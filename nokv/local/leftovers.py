@@ -47,10 +47,9 @@ def undo_mistaken_start(cluster: LocalCluster, number: int, say: Callable[[str],
     foreign_root = cluster.directory / f"meta-root-{max(set(LOCAL_NUMBERS) - {number})}"
     if not foreign_root.is_dir() or not (cluster_id := _local_cluster_id(foreign_root)):
         return
-    own = [cluster.directory / f"{role}-{number}" for role in ("store", "meta-root")]
-    others = [
-        cluster.directory / f"{role}-{n}" for role in ("store", "meta-root") for n in LOCAL_NUMBERS if n != number
-    ]
+    roles = ("store", "meta-root")
+    own = [cluster.directory / f"{role}-{number}" for role in roles]
+    others = [cluster.directory / f"{role}-{other}" for role in roles for other in LOCAL_NUMBERS if other != number]
     wrong = [path for path in own if path.is_dir() and _cluster_id_in(path) == cluster_id]
     place = set_aside(cluster, wrong + [path for path in others if path.is_dir()])
     say(f"warning  a local cluster had been started in this folder by mistake. Its data is now in {place}")
@@ -73,6 +72,7 @@ def _local_cluster_id(workdir: Path) -> str:
 
 
 def _cluster_id_in(workdir: Path) -> str:
+    """Return the id of the cluster to which the directory of a meta-root or a store belongs, or ""."""
     from nokv.multiraft.membership.directory import read_member
     from nokv.raftstore.meta.localmeta import LocalMeta
 

@@ -63,7 +63,7 @@ def plan_machine(directory: str, given: Mapping[str, Any], say: Callable[[str], 
 
 
 def _plan(cluster: LocalCluster, given: Mapping[str, Any], say: Callable[[str], None]) -> list[ProcessRecord]:
-    """Put the user's options into `found` without saving it, and return the records that follow from them."""
+    """Put the user's options into `cluster` without saving it, and return the records that follow from them."""
     # 1. Find this machine's processes in the topology file.
     machine = machine_of(cluster) or Machine("")
     if "topology" in given:

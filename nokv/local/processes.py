@@ -20,6 +20,8 @@ from nokv._platform import LINUX
 __all__ = ["identify", "is_alive", "page_faults", "send_signal", "sigterm_is_interrupt", "uninterrupted", "wait_gone"]
 
 POLL_S = 0.02
+# Indexes into the result of `_stat_fields`. They are the numbers in proc_pid_stat(5) minus 3.
+_STATE, _MINOR_FAULTS, _MAJOR_FAULTS, _THREADS, _START_TIME = 0, 7, 9, 17, 19
 
 
 def identify(pid: int) -> str:
@@ -28,15 +30,14 @@ def identify(pid: int) -> str:
         return ""
     if LINUX:
         try:
-            with open(f"/proc/{pid}/stat", "rb") as file:
-                fields = file.read().rpartition(b")")[2].split()
+            fields = _stat_fields(pid)
             with open("/proc/sys/kernel/random/boot_id", encoding="ascii") as file:
                 boot = file.read().strip()
         except (FileNotFoundError, ProcessLookupError):
             return ""
         # The main thread of a killed process becomes a zombie while its other threads still hold its files.
-        ended = fields[0] in (b"Z", b"X") and int(fields[17]) <= 1
-        return "" if ended else f"{boot}:{int(fields[19])}"
+        ended = fields[_STATE] in (b"Z", b"X") and int(fields[_THREADS]) <= 1
+        return "" if ended else f"{boot}:{int(fields[_START_TIME])}"
     return _start_time(pid, os.environ | {"TZ": "UTC0", "LC_ALL": "C"})
 
 
@@ -45,11 +46,16 @@ def page_faults(pid: int) -> int:
     if not LINUX:
         return 0
     try:
-        with open(f"/proc/{pid}/stat", "rb") as file:
-            fields = file.read().rpartition(b")")[2].split()
+        fields = _stat_fields(pid)
     except (FileNotFoundError, ProcessLookupError):
         return 0
-    return int(fields[7]) + int(fields[9])
+    return int(fields[_MINOR_FAULTS]) + int(fields[_MAJOR_FAULTS])
+
+
+def _stat_fields(pid: int) -> list[bytes]:
+    """Return the fields of /proc/PID/stat after the program's name, which may contain spaces and parentheses."""
+    with open(f"/proc/{pid}/stat", "rb") as file:
+        return file.read().rpartition(b")")[2].split()
 
 
 def _start_time(pid: int, environment: Mapping[str, str]) -> str:
@@ -63,42 +69,38 @@ def _start_time(pid: int, environment: Mapping[str, str]) -> str:
 
 
 def is_alive(pid: int, identity: str) -> bool:
-    found = identify(pid)
-    if not identity or not found:
+    present = identify(pid)
+    if not identity or not present:
         return False
     # Releases up to 0.5.0 recorded the start in the user's own time zone and language.
-    return found == identity or (not LINUX and _start_time(pid, os.environ) == identity)
+    return present == identity or (not LINUX and _start_time(pid, os.environ) == identity)
 
 
 def send_signal(pid: int, identity: str, number: int) -> bool:
     """Send signal `number` to exactly this process. Return False if it is gone, even if its pid was reused."""
     if pid <= 0 or not identity:
         return False
-    handle = -1
+    pidfd = None  # It is opened before the identity is checked, so that both refer to the same process.
     if LINUX and hasattr(os, "pidfd_open"):
         try:
-            handle = os.pidfd_open(pid)
+            pidfd = os.pidfd_open(pid)
         except ProcessLookupError:
             return False
         except OSError as error:
             if error.errno not in (errno.ENOSYS, errno.EPERM):  # an old kernel, or a container that forbids it
                 raise
-    if handle >= 0:
-        try:
-            if not is_alive(pid, identity):
-                return False
-            signal.pidfd_send_signal(handle, number)
-        except ProcessLookupError:
-            return False
-        finally:
-            os.close(handle)
-        return True
-    if not is_alive(pid, identity):
-        return False
     try:
-        os.kill(pid, number)
+        if not is_alive(pid, identity):
+            return False
+        if pidfd is None:
+            os.kill(pid, number)
+        else:
+            signal.pidfd_send_signal(pidfd, number)
     except ProcessLookupError:
         return False
+    finally:
+        if pidfd is not None:
+            os.close(pidfd)
     return True
 
 
@@ -135,13 +137,13 @@ def uninterrupted() -> Iterator[None]:
     if threading.current_thread() is not threading.main_thread():
         yield
         return
-    came: list[int] = []
+    received: list[int] = []
     numbers = (signal.SIGINT, signal.SIGTERM)
-    before = {number: signal.signal(number, lambda which, _frame: came.append(which)) for number in numbers}
+    before = {number: signal.signal(number, lambda which, _frame: received.append(which)) for number in numbers}
     try:
         yield
     finally:
         for number, handler in before.items():
             signal.signal(number, handler)
-        for which in dict.fromkeys(came):
+        for which in dict.fromkeys(received):
             signal.raise_signal(which)

@@ -95,7 +95,7 @@ def _nokv_clusters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callabl
             directory = tmp_path_factory.mktemp("nokv-cluster") / "c"
             cluster = LocalCluster.create(directory, meta_roots=1, coordinators=1, stores=stores)
             try:
-                first_start(cluster, [(number, number * 100 + 1) for number in range(1, stores + 1)])
+                first_start(cluster, [(store_id, store_id * 100 + 1) for store_id in range(1, stores + 1)])
             except BaseException:
                 cluster.stop_all()
                 raise
@@ -119,5 +119,5 @@ def nokv_cluster(_nokv_clusters: Callable[[int], NokvCluster]) -> Iterator[Calla
         return used[stores]
 
     yield cluster
-    for each in used.values():
-        each._clean()
+    for used_cluster in used.values():
+        used_cluster._clean()

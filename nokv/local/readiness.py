@@ -43,7 +43,8 @@ def awaited_format(name: str, address: str, tls: Tls | None) -> str:
     """Return "" if the store `name` of a new cluster uses all formats, and otherwise the one that it waits for."""
     with AdminClient(address, tls=tls) as store:
         enabled = store.execution_status(brief=True).release.enabled
-    return next((f"{name} has not heard yet that {one} is on" for one in FORMATS if one not in enabled), "")
+    missing = [format_name for format_name in FORMATS if format_name not in enabled]
+    return f"{name} has not heard yet that {missing[0]} is on" if missing else ""
 
 
 def connect_error(address: str, timeout_s: float) -> str:

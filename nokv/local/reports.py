@@ -1,4 +1,4 @@
-"""The records that describe a local cluster. They are plain dicts, whose keys are the fields of `--json`. Pure."""
+"""The records that describe a local cluster: ordinary dicts, whose keys are the fields of `--json`. Pure."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ class RestartRow(TypedDict):
 
 
 class RunFacts(TypedDict, total=False):
-    """What a demo or migration run has found so far."""
+    """The results that a demo or migration run has collected so far."""
 
     workdir: str
     cluster_dir: str
@@ -103,6 +103,8 @@ class RunFacts(TypedDict, total=False):
 
 
 class RunReport(RunFacts):
+    """The contents of summary.json."""
+
     title: str
     ok: bool
     error: str

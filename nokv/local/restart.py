@@ -29,8 +29,9 @@ def rolling_restart(cluster: LocalCluster, waiter: Waiter, say: Callable[[str], 
     upgrade.status()  # fail at once if the cluster is down
     with cluster.locked():
         for name in [record.name for role in ORDER for record in cluster.role(role) if record.name not in left]:
-            for line in (*upgrade.prepare(name, waiter), f"restarting {name}"):
-                say(line)
+            for warning in upgrade.prepare(name, waiter):
+                say(warning)
+            say(f"restarting {name}")
             with uninterrupted():
                 cluster.stop(name)
                 cluster.start(name, wait=False)

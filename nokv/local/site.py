@@ -84,10 +84,14 @@ class Node(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class _Version(msgspec.Struct):
+    """The only field of site.json that every format has."""
+
     format: int
 
 
 class Site(msgspec.Struct, forbid_unknown_fields=True):
+    """The contents of site.json. `source` is the machine from which a directory is to be moved into the cluster."""
+
     format: int
     nodes: list[Node]
     source: Machine | None = None
@@ -245,7 +249,8 @@ def _members(directory: Path, before: Site, site: Site, earlier: Path | None) ->
     known = present["admin"] if earlier is None else read_members(earlier)
     cluster_id = next((folder.cluster_id for folder in (known, *present.values()) if folder.cluster_id), "")
     listed = {*known.coordinators, *(node.coordinator_address for node in before.active)}
-    former = [n for n in site.nodes if n.replaced_by and (n.coordinator_address in listed or not cluster_id)]
+    replaced = (node for node in site.nodes if node.replaced_by)
+    former = [node for node in replaced if node.coordinator_address in listed or not cluster_id]
     nodes = [*site.active, *former[-FORMER_MAX:]]
     coordinators = tuple(dict.fromkeys(node.coordinator_address for node in nodes))
     meta_roots = {node.machine.number: node.root_address for node in nodes if node.has_meta_root}
@@ -387,8 +392,9 @@ def _check_certificates(directory: Path, site: Site) -> None:
 
 def _topology(nodes: list[Node]) -> Topology:
     first, *others = (node.coordinator_address for node in nodes)
+    roots = [RootPeer(node.machine.number, node.root_address) for node in nodes if node.has_meta_root]
     return Topology(
-        meta_root=MetaRootSection([RootPeer(n.machine.number, n.root_address) for n in nodes if n.has_meta_root]),
+        meta_root=MetaRootSection(roots),
         coordinator=CoordinatorSection(first, standbys=others),
         stores=[StoreSection(node.machine.number, join_address(node.machine.host, STORE_PORT)) for node in nodes],
     )

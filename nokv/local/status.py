@@ -43,67 +43,73 @@ RECREATE_ON_MACHINE = Hint(
 )
 
 
-def cluster_status(found: LocalCluster, tls_dir: str | None = None) -> ClusterStatus:
+def cluster_status(local: LocalCluster, tls_dir: str | None = None) -> ClusterStatus:
     """Return the cluster's processes, its problems, and the commands that fix them.
 
     A value that no process reports is None or empty. For a cluster on several machines, `tls_dir` replaces the
     folder's certificate.
     """
-    tls_dir = (tls_dir if found.outside is not None else None) or found.client_tls_dir
-    target = Target(str(found.directory), tls_dir or "", implies_tls_dir=tls_dir == found.client_tls_dir)
+    tls_dir = (tls_dir if local.outside is not None else None) or local.client_tls_dir
+    target = Target(str(local.directory), tls_dir or "", implies_tls_dir=tls_dir == local.client_tls_dir)
     payload: ClusterStatus = {
-        "directory": str(found.directory),
-        "processes": found.describe(),
-        "coordinators": [record.address for record in found.role("coordinator")],
-        "tls_dir": found.client_tls_dir,
+        "directory": str(local.directory),
+        "processes": local.describe(),
+        "coordinators": [record.address for record in local.role("coordinator")],
+        "tls_dir": local.client_tls_dir,
         "problems": [],
         "warnings": [],
     }
-    is_whole = found.outside is not None or all(record.is_running for record in found.records)
-    left = set[str]() if is_whole else departed(found)
-    members = [record for record in found.records if record.name not in left]
-    if found.outside is not None:
+
+    # 1. Leave out the processes that were removed from a local cluster. There can be none while all of them run.
+    is_whole = local.outside is not None or all(record.is_running for record in local.records)
+    left = set[str]() if is_whole else departed(local)
+    members = [record for record in local.records if record.name not in left]
+
+    # 2. Ask the cluster for its health. A local one knows its members even if no coordinator answers.
+    if local.outside is not None:
         try:
-            overview = cluster(found.coordinator_addresses, load_tls(tls_dir), target=target)
+            overview = cluster(local.coordinator_addresses, load_tls(tls_dir), target=target)
         except Unavailable as error:
-            if isinstance(error, NotTrusted) or found.outside.tls_dir != OWN_FOLDER:
+            if isinstance(error, NotTrusted) or local.outside.tls_dir != OWN_FOLDER:
                 raise
-            folder = SiteFolder(found.directory, found.outside.coordinators)
+            folder = SiteFolder(local.directory, local.outside.coordinators)
             raise Unavailable(str(error), hint=f"start the machines. {folder.silence_hint}") from None
-        payload = {**payload, **overview, "coordinators": found.coordinator_addresses}
-        if found.promotion is None:  # The source of a move does not know how the other machines are run.
-            is_site = found.outside.tls_dir == OWN_FOLDER
-            payload["next"] = aimed((_for_machines(one, is_site=is_site) for one in payload["next"]), target)
-    elif found.role("coordinator"):
+        payload = {**payload, **overview, "coordinators": local.coordinator_addresses}
+        if local.promotion is None:  # The source of a move does not know how the other machines are run.
+            is_site = local.outside.tls_dir == OWN_FOLDER
+            payload["next"] = aimed((_for_machines(hint, is_site=is_site) for hint in payload["next"]), target)
+    elif local.role("coordinator"):
         overview = cluster(
-            found.coordinator_addresses,
-            load_tls(found.client_tls_dir),
+            local.coordinator_addresses,
+            load_tls(local.client_tls_dir),
             stores={record.id: record.address for record in members if record.role == "store"},
             meta_roots={record.id: record.address for record in members if record.role == "meta-root"},
             target=target,
-            stopped={record.id for record in found.role("store") if not record.is_running},
+            stopped={record.id for record in local.role("store") if not record.is_running},
         )
         payload = {**payload, **overview}
-    if found.role("etcd"):
+    if local.role("etcd"):
         from nokv.local.etcd_status import etcd_status
 
-        payload["etcd"], problems = etcd_status(found.role("etcd"), load_tls(found.client_tls_dir))
+        payload["etcd"], problems = etcd_status(local.role("etcd"), load_tls(local.client_tls_dir))
         payload["problems"] += problems
         payload["healthy"] = payload.get("healthy", True) and not problems
 
-    # Starting or stopping this folder's processes comes before any advice of the cluster.
+    # 3. Starting or stopping this folder's processes comes before any advice of the cluster.
     states = {record.name: record.state for record in members}
-    if found.machine is not None and read_members(found.directory).standing is Standing.LEFT:
-        down = Hint("cluster down", needs=Needs.FOLDER, target=target, note="this machine has left the cluster")
-        payload["next"] = [down] if "running" in states.values() else payload.get("next", [])
-    elif "running" in states.values():
+    runs = "running" in states.values()
+    advice = payload.get("next", [])
+    if local.machine is not None and read_members(local.directory).standing is Standing.LEFT:
+        if runs:
+            advice = [Hint("cluster down", needs=Needs.FOLDER, target=target, note="this machine has left the cluster")]
+    elif runs:
         starts = [Hint("cluster start {}", name, needs=Needs.FOLDER) for name in states if states[name] == "dead"]
-        payload["next"] = aimed(starts, target) or payload.get("next", [])
-    elif found.outside is not None:
-        payload["next"] = [Hint("cluster up", needs=Needs.FOLDER, target=target)] if states else payload.get("next", [])
-    else:
-        payload["problems"] = ["no process of this cluster runs"]
-        payload["next"] = [Hint("cluster up", needs=Needs.FOLDER, target=target)]
+        advice = aimed(starts, target) or advice
+    elif states or local.outside is None:  # A client's folder has nothing to start.
+        advice = [Hint("cluster up", needs=Needs.FOLDER, target=target)]
+        if local.outside is None:
+            payload["problems"] = ["no process of this cluster runs"]
+    payload["next"] = advice
     return payload
 
 
@@ -123,11 +129,11 @@ def _for_machines(command: Hint, *, is_site: bool) -> Hint:
     return command
 
 
-def settled_status(found: LocalCluster) -> ClusterStatus:
+def settled_status(local: LocalCluster) -> ClusterStatus:
     """Return the status as soon as the elections after a start are over, or after SETTLE_S seconds at the latest."""
     deadline = time.monotonic() + SETTLE_S
     while True:
-        payload = cluster_status(found)
+        payload = cluster_status(local)
         if not disruptions(payload) or time.monotonic() > deadline:
             return payload
         time.sleep(POLL_S)

@@ -34,32 +34,36 @@ __all__ = ["Boundaries", "keep_boundary", "unrecorded_boundaries"]
 class Boundaries(NamedTuple):
     """The keys of the boundaries that stores may remove, although no store is known to have made them."""
 
-    requested: list[bytes]
-    unknown: list[bytes]
+    requested: list[bytes]  # The log shows that an operator has asked for them.
+    unknown: list[bytes]  # The log no longer shows their reason.
 
 
 def unrecorded_boundaries(events: Iterable[RootEvent], regions: Iterable[Region]) -> Boundaries:
     """Sort the boundaries by their origin, given the retained events of the rooted log and the present regions."""
     plans: dict[str, str] = {}  # transition id -> reason
     reasons: dict[bytes, str] = {}  # boundary -> reason, which is "" if an earlier release has dropped it
-    is_on = False
+    is_on = False  # True from the event on that has switched cluster-v5 on
     for event in events:
         if isinstance(event, ClusterNamed):
             is_on = is_on or event.format_v5
         elif isinstance(event, RegionSplitPlanned | RegionMergePlanned):
             plans[event.transition_id] = event.reason
         elif isinstance(event, RegionSplitCommitted):
-            reason, key = plans.pop(event.transition_id, ""), event.child.start_key
-            if event.child.boundary is Boundary.OPERATOR:
+            reason = plans.pop(event.transition_id, "")
+            key = event.child.start_key
+            if event.child.boundary is Boundary.OPERATOR:  # The region records the request itself.
                 reasons.pop(key, None)
             elif not is_on or reason == ON_REQUEST:  # A store learns of the format a little later.
                 reasons[key] = reason
         elif isinstance(event, RegionMergeCommitted):
-            reason, source = plans.pop(event.transition_id, ""), event.source
+            reason = plans.pop(event.transition_id, "")
+            source = event.source
             # With the format on, merges by the stores or by `keep_boundary` do not withdraw the request.
-            if not is_on or (reason == ON_REQUEST and source.end_key != source.start_key + b"\0"):
+            is_single_key = source.end_key == source.start_key + b"\0"
+            if not is_on or (reason == ON_REQUEST and not is_single_key):
                 is_lower = source.start_key == event.target.start_key
                 reasons.pop(source.end_key if is_lower else source.start_key, None)
+
     present = (region.start_key for region in regions if region.start_key and region.boundary is Boundary.AUTOMATIC)
     requested = sorted(key for key, reason in reasons.items() if reason == ON_REQUEST)
     return Boundaries(requested, sorted(key for key in present if not reasons.get(key)))
@@ -82,18 +86,20 @@ def keep_boundary(coordinators: list[str], key: bytes, waiter: Waiter, tls: Tls 
         with_leader(address, region.region_id, waiter, ask, tls)
 
     def step() -> str:
-        """Take the next step. The stores may join regions meanwhile, so each one looks at the routes again."""
-        region, upper = route_of(coordinators, key, tls)[0], route_of(coordinators, above, tls)[0]
+        """Take the next of four steps. Each looks at the routes again, because stores may join regions meanwhile."""
+        region, _ = route_of(coordinators, key, tls)
+        upper, _ = route_of(coordinators, above, tls)
         try:
-            if region.start_key != key:
+            if region.start_key != key:  # 3. There is no boundary at `key`, so make the recorded one.
                 split(key, for_copy=False)
             elif region.boundary is Boundary.OPERATOR:
                 if upper.start_key != above or upper.boundary is Boundary.OPERATOR:
                     return ""
+                # 4. Remove the temporary boundary above the key.
                 merge_regions(coordinators, upper.region_id, region.region_id, waiter, tls)
-            elif upper.start_key != above:
+            elif upper.start_key != above:  # 1. Split the single key off.
                 split(above, for_copy=True)
-            else:
+            else:  # 2. Merge it into its left neighbour, which removes the unrecorded boundary.
                 merge_regions(coordinators, *regions_at(coordinators, key, tls), waiter, tls)
         except (NotFound, PreconditionFailed, RetryError, UsageError) as error:  # The routes were outdated.
             return str(error)

@@ -75,7 +75,7 @@ class _BlockingConnections:
                 self._stores.discard(client)
 
     async def each(self, work: Iterable[Coroutine[Any, Any, _T]]) -> list[_T]:
-        futures = [self._pool.submit(run_blocking, one) for one in work]
+        futures = [self._pool.submit(run_blocking, coroutine) for coroutine in work]
         try:
             while wait(futures, INTERRUPT_S).not_done:
                 pass

@@ -23,6 +23,7 @@ def explain_get(
     causes: list[str] = []
 
     def attempt() -> str:
+        """Trace the get once. Return "" after a success, and otherwise the reason for another attempt."""
         steps = [ExplainedStep("retries", perf_counter_ns() - began, causes[-1])] if causes else []
         route = _route(coordinators, key, tls, steps)
         try:
@@ -41,6 +42,8 @@ def explain_get(
 
 
 def _route(coordinators: list[str], key: bytes, tls: Tls | None, steps: list[ExplainedStep]) -> Route:
+    """Ask a coordinator for the route of `key`, and append that step to `steps`."""
+
     def ask(coordinator: CoordinatorAdmin) -> Route:
         routes = coordinator.routes(key, 1).routes
         if not routes:
@@ -54,9 +57,12 @@ def _route(coordinators: list[str], key: bytes, tls: Tls | None, steps: list[Exp
 
 
 def _ask_leader(route: Route, key: bytes, tls: Tls | None, steps: list[ExplainedStep]) -> int | None:
+    """Find the leader and let it trace the get. Append the steps to `steps`, and return the value's size or None."""
     region_id = route.region.region_id
+    # The store that the route names as the leader is asked first.
     for store in sorted(route.stores, key=lambda store: store.store_id != route.leader.store_id):
-        began, name = perf_counter_ns(), f"store {store.store_id}"
+        name = f"store {store.store_id}"
+        began = perf_counter_ns()
         with AdminClient(store.address, tls=tls) as admin:
             try:
                 status = admin.region_status(region_id)

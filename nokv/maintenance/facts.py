@@ -27,7 +27,7 @@ from nokv.metaroot.client import RootCalls
 from nokv.pb.admin_pb2 import ExecutionStatusResponse
 from nokv.pb.coordinator_pb2 import CoordinatorStatusResponse, OperationUnderWay, Route, StoreView
 from nokv.pb.root_pb2 import RootStatusResponse
-from nokv.region import PeerRole, Region
+from nokv.region import Region
 from nokv.rpc.regions import region_from_pb
 from nokv.rpc.tls import RENEW_DAYS, URGENT_DAYS, Tls, expiry_text, served_expiry_s, split_address
 
@@ -77,6 +77,8 @@ class OperationFacts:
 
 @dataclass(slots=True)
 class CoordinatorFacts:
+    """A coordinator, as it describes itself. One that has not answered has only an address and an error."""
+
     address: str
     error: str = ""  # set if it did not answer
     wrong_cluster: WrongCluster | None = None  # that error, if it belongs to another cluster than the caller's folder
@@ -361,8 +363,8 @@ async def _await_heartbeats(connections: Connections, facts: Facts, stopped: Col
         for number, store in facts.stores.items()
         if store.error and number not in stopped and _has_recent_heartbeat(store, facts.now_ms)
     }
-    # The lease holder comes first.
-    answering = sorted((one for one in facts.coordinators if not one.error), key=lambda one: not one.holds)
+    answering = [coordinator for coordinator in facts.coordinators if not coordinator.error]
+    answering.sort(key=lambda coordinator: not coordinator.holds)  # The lease holder comes first.
     deadline = time.monotonic() + HEARTBEAT_DUE_MS / 1000
     while doubtful and answering and time.monotonic() < deadline:
         time.sleep(HEARTBEAT_POLL_S)
@@ -437,16 +439,18 @@ def any_store_runs(stores: Mapping[int, str], tls: Tls | None) -> bool:
             return False
         return True
 
-    return any(
-        connected(lambda connections: connections.each(runs(connections, one) for one in stores), tls, TIMEOUT_S)
-    )
+    async def ask_all(connections: Connections) -> list[bool]:
+        return await connections.each(runs(connections, store_id) for store_id in stores)
+
+    return any(connected(ask_all, tls, TIMEOUT_S))
 
 
 def lease_reporter(coordinators: list[CoordinatorFacts]) -> CoordinatorFacts | None:
     """Return the coordinator that claims the lease, or else one that names a holder which was not queried."""
-    asked = {c.address for c in coordinators}
-    naming = [c for c in coordinators if c.holds] or [c for c in coordinators if c.holder_address not in asked]
-    return next((c for c in naming if c.holder), None)
+    asked = {coordinator.address for coordinator in coordinators}
+    claiming = [coordinator for coordinator in coordinators if coordinator.holds]
+    naming = [coordinator for coordinator in coordinators if coordinator.holder_address not in asked]
+    return next((coordinator for coordinator in claiming or naming if coordinator.holder), None)
 
 
 def coordinator_facts(address: str, status: CoordinatorStatusResponse) -> CoordinatorFacts:
@@ -460,10 +464,10 @@ def coordinator_facts(address: str, status: CoordinatorStatusResponse) -> Coordi
         replicas=status.replicas,
         rooted_replicas=status.rooted_replicas,
         replicas_up_to=status.replicas_up_to,
-        operations=tuple(_operation(one) for one in status.operations),
+        operations=tuple(map(_operation, status.operations)),
         reach=reach_from_pb(status.reach) if status.HasField("reach") else None,
         advertised=status.address or address,
-        client_expiries={(one.name, one.host): one.expires_at_s for one in status.clients},
+        client_expiries={(client.name, client.host): client.expires_at_s for client in status.clients},
     )
 
 
@@ -515,8 +519,7 @@ def _led(stores: list[StoreFacts]) -> Iterator[LedRegion]:
     """Yield the regions that the stores claim to lead."""
     for store in stores:
         for region_id in sorted(store.regions.keys() & store.leads):
-            voters = (peer.store_id for peer in store.regions[region_id].peers if peer.role is PeerRole.VOTER)
-            yield LedRegion(region_id, store.store_id, frozenset(voters))
+            yield LedRegion(region_id, store.store_id, store.regions[region_id].voter_stores())
 
 
 async def _expiry_warning(name: str, address: str, tls: Tls, timeout_s: float, now_ms: int) -> str:
@@ -533,7 +536,8 @@ async def _ask_coordinators(connections: Connections, addresses: list[str], fact
         split_address(address)  # A malformed address is the caller's error, so let it raise.
     answers = await connections.each(_ask_coordinator(connections, address) for address in addresses)
     if insist and all(coordinator.error for coordinator, _ in answers):
-        answers = await connections.each(_ask_coordinator(connections, one, SLOW_COORDINATOR_S) for one in addresses)
+        patiently = (_ask_coordinator(connections, address, SLOW_COORDINATOR_S) for address in addresses)
+        answers = await connections.each(patiently)
     facts.coordinators = [coordinator for coordinator, _ in answers]
     # One view is used as a whole, because views of different ages would contradict each other. The lease holder's is
     # preferred.

@@ -246,12 +246,8 @@ def _judge_meta_roots(roots: list[RootFacts]) -> Iterator[Finding]:
         yield Finding(Severity.STOPS, text, [*starts, *details, *recover], is_cause=True)
         return
     if causes:
-        yield Finding(
-            Severity.WEAKENS,
-            f"{' and '.join(causes)}: {_more_losses(spare + 1)} {stops}",
-            starts or details,
-            is_cause=True,
-        )
+        text = f"{' and '.join(causes)}: {_more_losses(spare + 1)} {stops}"
+        yield Finding(Severity.WEAKENS, text, starts or details, is_cause=True)
     if not any(root.leads for root in roots):
         text = "the meta-roots are electing a leader: changes of the cluster wait for it"
         yield Finding(Severity.WEAKENS, text, details)
@@ -264,9 +260,8 @@ def _judge_coordinators(facts: Facts) -> Iterator[Finding]:
     missing = f"{_coordinators(silent)} {_do(silent)} not answer" if silent else ""
     starts = [Hint("coordinator --addr {} ...", address, needs=Needs.NOTHING, note=START_IT) for address in silent]
     if missing and not answering:
-        yield Finding(
-            Severity.STOPS, f"{missing}: without one, scans, snapshots and new clients fail", starts, is_cause=True
-        )
+        text = f"{missing}: without one, scans, snapshots and new clients fail"
+        yield Finding(Severity.STOPS, text, starts, is_cause=True)
         return
     if answering and not has_holder:
         text = "no coordinator holds the lease: without ids and timestamps, scans and snapshots wait"
@@ -281,10 +276,10 @@ def _judge_coordinators(facts: Facts) -> Iterator[Finding]:
             yield Finding(Severity.WEAKENS, text.format(_coordinators(saying)), [Hint("root status")])
     # Only a running store can reach a coordinator.
     if any(not store.error for store in facts.members()):
-        for c in answering:
-            if c.reach is not None and not c.reach.is_whole:
-                severity = Severity.STOPS if c.holds and not c.reach.stores else Severity.WEAKENS
-                yield Finding(severity, reach_problem(c.advertised, c.reach), [_READVERTISE])
+        for coordinator in answering:
+            if (reach := coordinator.reach) is not None and not reach.is_whole:
+                severity = Severity.STOPS if coordinator.holds and not reach.stores else Severity.WEAKENS
+                yield Finding(severity, reach_problem(coordinator.advertised, reach), [_READVERTISE])
 
 
 def reach_problem(address: str, reach: Reach) -> str:
@@ -688,8 +683,9 @@ def _is_there(region: Region, peer: Peer, facts: Facts) -> bool:
 
 def _behind(status: RegionStatus) -> dict[int, int]:
     """Return the number of entries that each peer lacks, by its id. `status` is the leader's."""
-    last = max((p.match_index for p in status.progress), default=0)
-    return {p.peer_id: 0 if p.peer_id == status.local_peer_id else last - p.match_index for p in status.progress}
+    matched = {member.peer_id: member.match_index for member in status.progress}
+    last = max(matched.values(), default=0)
+    return {peer_id: 0 if peer_id == status.local_peer_id else last - index for peer_id, index in matched.items()}
 
 
 def _peers(peers: list[Peer]) -> str:

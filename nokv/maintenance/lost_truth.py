@@ -21,25 +21,23 @@ __all__ = ["plan_from_directory", "plan_from_stores"]
 
 def plan_from_directory(workdir: str) -> RootRecovery:
     """Return the plan for recovering from the directory of one surviving, stopped meta-root."""
-    found = read_stopped(workdir, OsFiles())
-    state, newest = found.state, found.records[-1].time_ms if found.records else 0
-    when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(newest / 1000)) if newest else "never"
-    others = sorted(set(found.members) - {found.node_id})
-    return {
-        "node_id": found.node_id,
-        "cluster_id": state.cluster_id,
-        "keeps": [
-            f"everything up to revision {state.last.revision}, the newest of {when}",
-            f"{len(state.ranges)} regions, {len(state.stores)} stores",
-            *([f"{found.undecided} entries that the others may not have had"] if found.undecided else []),
-        ],
-        "loses": [
+    survivor = read_stopped(workdir, OsFiles())
+    state = survivor.state
+    newest_ms = survivor.records[-1].time_ms if survivor.records else 0
+    when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(newest_ms / 1000)) if newest_ms else "never"
+    keeps = [
+        f"everything up to revision {state.last.revision}, the newest of {when}",
+        f"{len(state.ranges)} regions, {len(state.stores)} stores",
+    ]
+    if survivor.undecided:
+        keeps.append(f"{survivor.undecided} entries that the others may not have had")
+    loses = ["nothing: there is no other meta-root"]
+    if others := sorted(set(survivor.members) - {survivor.node_id}):
+        loses = [
             f"every event that only the meta-roots {others} had: changes of regions and stores after that moment",
             f"the membership of {others}: their old directories must never be started again",
         ]
-        if others
-        else ["nothing: there is no other meta-root"],
-    }
+    return {"node_id": survivor.node_id, "cluster_id": state.cluster_id, "keeps": keeps, "loses": loses}
 
 
 def plan_from_stores(
@@ -49,6 +47,7 @@ def plan_from_stores(
 
     `cluster_id` is needed only if no store knows it.
     """
+    # 1. Ask each store for its regions. A silent one is reported without any.
     reports, silent = [], []
     for store_id, address in sorted(addresses.items()):
         try:
@@ -72,9 +71,12 @@ def plan_from_stores(
                 format_v5=FORMAT_V5 in status.release.enabled,
             )
         )
+
+    # 2. Check that the reports are those of one whole cluster.
     if len(silent) == len(reports):
+        reason = silent[0].rpartition("(")[2].rstrip(")")  # the end of the first store's error
         raise Unavailable(
-            f"none of the stores answers: {silent[0].rpartition('(')[2].rstrip(')')}",
+            f"none of the stores answers: {reason}",
             hint="start them. They refuse to while coordinators of another cluster run: stop those first",
         )
     names = {report.cluster_id for report in reports if report.cluster_id} | ({cluster_id} if cluster_id else set())
@@ -83,24 +85,21 @@ def plan_from_stores(
         raise PreconditionFailed(
             f"the stores belong to {sorted(names) or 'a cluster that none of them names'}", hint=hint
         )
-    found = survey(reports)
-    if found.silent_stores:
+    surveyed = survey(reports)
+    if surveyed.silent_stores:
         raise PreconditionFailed(
-            f"stores {found.silent_stores} hold replicas too", hint="name every store, also those that are down"
+            f"stores {surveyed.silent_stores} hold replicas too", hint="name every store, also those that are down"
         )
-    return reports, {
-        "cluster_id": names.pop(),
-        "keeps": [
-            f"region {r.region_id} {_range(r.start_key, r.end_key)} on stores {[p.store_id for p in r.peers]}"
-            for r in found.regions
-        ],
-        "loses": [
-            "the history of the rooted log, and changes that were planned and not begun",
-            *silent,
-            *found.passed_over,
-            *(f"no store has the range {_range(start, end)}" for start, end in found.holes),
-        ],
-    }
+
+    # 3. Describe the result.
+    keeps = []
+    for region in surveyed.regions:
+        store_ids = [peer.store_id for peer in region.peers]
+        keeps.append(f"region {region.region_id} {_range(region.start_key, region.end_key)} on stores {store_ids}")
+    loses = ["the history of the rooted log, and changes that were planned and not begun", *silent]
+    loses += surveyed.passed_over
+    loses += [f"no store has the range {_range(start, end)}" for start, end in surveyed.holes]
+    return reports, {"cluster_id": names.pop(), "keeps": keeps, "loses": loses}
 
 
 def _range(start: bytes, end: bytes) -> str:

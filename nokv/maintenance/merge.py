@@ -26,13 +26,16 @@ def merge_regions(
 
     The target keeps its id. Unless waiting is off, it has a leader on return and the coordinators route to it.
     """
+    # 1. A merge needs both regions on the same stores.
     facts = gather_led(coordinators, {target_id, source_id}, waiter, tls)
     target, source = led_region(facts, target_id), led_region(facts, source_id)
     stores = target.voter_stores()
     if stores != source.stores():
         MergePlan(target, replace(source, peers=target.peers))  # This raises if a move would not help.
         source = move_region(coordinators, source_id, stores, waiter, tls)
-    MergePlan(target, source)
+    MergePlan(target, source)  # This raises if the two cannot be merged.
+
+    # 2. Ask the target's leader. `with_leader` may call `merge` several times, and the last result counts.
     address = facts.leaders[target_id].address
     made: list[Region] = []
 
@@ -45,11 +48,12 @@ def merge_regions(
 
     with_leader(address, target_id, waiter, merge, tls)
 
+    # 3. Wait until a client would find the merged region.
     def waits_for() -> str:
         known, _ = route_of(coordinators, source.start_key, tls)
         if known.region_id == source_id:
             return f"the coordinators have not heard yet that region {source_id} is a part of region {target_id}"
-        leader_status(address, target_id, tls)
+        leader_status(address, target_id, tls)  # This raises while the region has no leader.
         return ""
 
     if waiter.wait_s:

@@ -18,9 +18,9 @@ def message_values(message: Any) -> dict[str, Any]:
             continue
         values = list(value) if field.is_repeated else [value]
         if field.message_type is not None:
-            values = [message_values(each) for each in values]
+            values = [message_values(item) for item in values]
         elif field.enum_type is not None:
-            values = [_enum(field.enum_type.values_by_number[each].name) for each in values]
+            values = [_enum(field.enum_type.values_by_number[item].name) for item in values]
         answer[field.name] = values if field.is_repeated else values[0]
     return answer
 
@@ -28,5 +28,5 @@ def message_values(message: Any) -> dict[str, Any]:
 def _enum(name: str) -> str:
     for prefix in ENUM_PREFIXES:
         if name.startswith(prefix):
-            return name[len(prefix) :].lower().replace("_", "-")
+            return name.removeprefix(prefix).lower().replace("_", "-")
     return name.lower()

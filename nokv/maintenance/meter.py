@@ -29,9 +29,9 @@ class CopyMeter:
         self._show = show
         self._tls = tls
         self._lock = threading.Lock()
-        self._counters: dict[str, int] = {}
+        self._counters: dict[str, int] = {}  # the bytes of snapshots that each store had received when it last answered
         self._arrived = 0
-        self._due = 0.0
+        self._due = 0.0  # the time from which the stores may be asked again
 
     def arrived(self) -> int:
         """Return and show the bytes that have arrived since the first call. The stores are asked only now and then."""
@@ -43,6 +43,7 @@ class CopyMeter:
             return self._arrived
 
     def _arrived_at(self, address: str) -> int:
+        """Return the bytes that one store has received since it was last asked."""
         try:
             with AdminClient(address, timeout_s=CALL_S, tls=self._tls) as store:
                 counter: int = json.loads(store.stats().json)["transport"].get("snapshot_bytes_received", 0)

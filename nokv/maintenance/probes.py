@@ -1,4 +1,4 @@
-"""Does what a transaction begins with: it takes a timestamp, and reads at it. Nothing is written.
+"""Tests a cluster with the first steps of a transaction: it takes a timestamp, and reads at it. Nothing is written.
 
 The timestamp comes from the address that the lease holder advertises. Not every region is read, because that would wake
 all idle regions. Regions with the same leader and the same stores use the same links, so one stands for all of them.
@@ -70,15 +70,15 @@ async def run_probes(
     probes = Probes(address)
     try:
         with connections.coordinator(address) as coordinator:
-            there = (await coordinator.status_message()).coordinator_id
-            if there != holder:
-                probes.timestamp_error = f"{there} answers there"
+            answering = (await coordinator.status_message()).coordinator_id
+            if answering != holder:
+                probes.timestamp_error = f"{answering} answers there"
                 return probes
             timestamp = await coordinator.tso(hold_ms=HOLD_MS)
     except NoKVError as error:
         probes.timestamp_error = str(error)
         return probes
-    await connections.each(_read(connections, stores[one.leader], one, timestamp, probes) for one in _sample(regions))
+    await connections.each(_read(connections, stores[led.leader], led, timestamp, probes) for led in _sample(regions))
     return probes
 
 
@@ -90,12 +90,13 @@ def _sample(regions: Iterable[LedRegion]) -> list[LedRegion]:
 
 
 async def _read(connections: Connections, address: str, led: LedRegion, timestamp: int, probes: Probes) -> None:
+    """Read one region at its leader, and add a failure and the voters that do not answer the leader to `probes`."""
     try:
         with connections.store(address) as store:
             status = await store.region_status(led.region_id)
             if status.region is None or not status.is_leader:
                 return
-            inactive = {one.peer_id for one in status.progress if not one.active}
+            inactive = {member.peer_id for member in status.progress if not member.active}
             for peer in status.region.peers:
                 if peer.role is PeerRole.VOTER and peer.peer_id in inactive:
                     probes.unheard.add((led.leader, peer.store_id))

@@ -237,7 +237,7 @@ class Repaired(TypedDict):
 
 
 class Drain(TypedDict):
-    """What a draining store still holds. `obstacle` says why its replicas cannot move, or is empty."""
+    """The data that a draining store still holds. `obstacle` says why its replicas cannot move, or is empty."""
 
     store_id: int
     drains: bool

@@ -44,6 +44,7 @@ async def drain_store(probe: LivenessProbe, store_id: int, *, undo: bool = False
 
 
 def _drain_obstacle(state: ClusterState, store_id: int) -> str:
+    """Return the reason why the replicas of a store cannot move away, or ""."""
     if not (state.status.replicas or state.status.plans_repairs):
         return "the coordinators move no replicas: start them with --replicas 3"
     replicas = default_replicas(state, store_id)
@@ -82,7 +83,8 @@ async def _wait_until_empty(probe: LivenessProbe, store_id: int) -> tuple[Cluste
         await probe.pause()
         state = await probe.state()
     runs = runs or _has_returned(first.store(store_id), state.store(store_id))
-    for region in state.regions_on(store_id):
+    if remaining := state.regions_on(store_id):
+        region = remaining[0]
         peer = next(peer for peer in region.peers if peer.store_id == store_id)
         raise PreconditionFailed(
             f"store {store_id} has peer {peer.peer_id} of region {region.region_id}",

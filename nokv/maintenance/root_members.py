@@ -48,7 +48,7 @@ def members_now(
     return {
         "cluster_id": status.cluster_id,
         "leader_id": status.leader_id,
-        "members": [cast(RootMember, message_values(each)) for each in status.members],
+        "members": [cast(RootMember, message_values(member)) for member in status.members],
         "next": _start_command(status, *expected) if expected is not None else "",
     }
 
@@ -61,23 +61,27 @@ def _leader_status(root: RootAdmin) -> root_pb2.RootStatusResponse:
 
 
 def _start_command(status: root_pb2.RootStatusResponse, node_id: int, address: str) -> str:
-    known = {each.node_id: each.address for each in status.members if each.node_id != node_id}
+    """Return the command that starts a new member. Without `address`, that of the rooted log is used."""
+    known = {member.node_id: member.address for member in status.members if member.node_id != node_id}
     address = address or next((root.address for root in status.roots if root.node_id == node_id), "HOST:PORT")
-    peers = " ".join(f"--peer {i}={where}" for i, where in sorted((known | {node_id: address}).items()))
+    known[node_id] = address
+    peers = " ".join(f"--peer {number}={known[number]}" for number in sorted(known))
     return f"nokv meta-root --join --node-id {node_id} --addr {address} --workdir EMPTY_DIR {peers}"
 
 
 def _at_leader(addresses: list[str], tls: Tls | None, ask: Callable[[RootAdmin], T]) -> T:
     """Run `ask` against the leader, waiting out a leader transfer, an election or a change in progress."""
-    ends = time.monotonic() + WAIT_S
+    deadline = time.monotonic() + WAIT_S
     address = addresses[0]
     for attempt in itertools.count(1):
         try:
             with RootAdmin(address, tls=tls) as peer:
                 return ask(peer)
         except (NotLeader, Busy, Unavailable) as error:
-            if isinstance(error, Indeterminate) or time.monotonic() > ends:
+            # A change whose outcome is unknown must not be sent again.
+            if isinstance(error, Indeterminate) or time.monotonic() > deadline:
                 raise
+            # Follow the leader that the member has named, or else try the next address.
             named = error.address if isinstance(error, NotLeader) else ""
             address = named if named and named != address else addresses[attempt % len(addresses)]
         time.sleep(PAUSE_S)

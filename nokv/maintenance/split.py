@@ -21,20 +21,24 @@ def split_region(coordinators: list[str], key: bytes, region_id: int, waiter: Wa
     If `region_id` is 0, split the region of the key or, without a key, the largest region. Unless waiting is off, the
     new region has a leader on return and the coordinators route to it.
     """
+    # 1. Find the region.
     if key:
         region, address = route_of(coordinators, key, tls)
         if region_id not in (0, region.region_id):
             raise PreconditionFailed(f"the key belongs to region {region.region_id}, not to region {region_id}")
     else:
         region, address = _chosen(coordinators, region_id, waiter, tls)
-    made: list[tuple[Region, Region]] = []
-    tried: list[Region] = []
+
+    # 2. Ask its leader. `with_leader` may call `split` several times, and the last result counts.
+    made: list[tuple[Region, Region]] = []  # the parent and the child
+    tried: list[Region] = []  # the region before each attempt
 
     def split(leader: AdminClient, status: RegionStatus) -> None:
         assert status.region is not None
         border = status.region.end_key
-        if tried and border and tried[0].contains(border) and key in (b"", border):
-            made.append((status.region, _hosted_at(leader, border)))  # An attempt with an unknown outcome took effect.
+        has_shrunk = tried and border and tried[0].contains(border)
+        if has_shrunk and key in (b"", border):  # An attempt with an unknown outcome has taken effect.
+            made.append((status.region, _hosted_at(leader, border)))
         else:
             tried.append(status.region)
             made.append(leader.split_region(region.region_id, key, waiter.left()))
@@ -43,11 +47,12 @@ def split_region(coordinators: list[str], key: bytes, region_id: int, waiter: Wa
     address = with_leader(address, region.region_id, waiter, split, tls).address
     parent, child = made[-1]
 
+    # 3. Wait until a client would find the new region.
     def waits_for() -> str:
         known, _ = route_of(coordinators, child.start_key, tls)
         if known.region_id != child.region_id and known.epoch.version < child.epoch.version:
             return f"the coordinators have not heard of region {child.region_id} yet"
-        leader_status(address, child.region_id, tls)
+        leader_status(address, child.region_id, tls)  # This raises while the region has no leader.
         return ""
 
     if waiter.wait_s:

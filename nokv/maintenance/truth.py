@@ -25,18 +25,18 @@ PAGE = 500
 
 def members(addresses: list[str], tls: Tls | None) -> list[RootStatus]:
     """Return each meta-root's status, such as its leader, term and indexes. Raises an error if none answers."""
-    found: list[RootStatus] = []
-    last: NoKVError | None = None
+    rows: list[RootStatus] = []
+    last_error: NoKVError | None = None
     for address in addresses:
         try:
             with RootAdmin(address, tls=tls) as peer:
-                found.append(cast(RootStatus, {"address": address, **message_values(peer.status())}))
+                rows.append(cast(RootStatus, {"address": address, **message_values(peer.status())}))
         except NoKVError as error:
-            last = error
-            found.append({"address": address, "error": str(error)})
-    if last is not None and all("error" in peer for peer in found):
-        raise last
-    return found
+            last_error = error
+            rows.append({"address": address, "error": str(error)})
+    if last_error is not None and all("error" in peer for peer in rows):
+        raise last_error
+    return rows
 
 
 def root_state(addresses: list[str], tls: Tls | None, *, linearizable: bool = True) -> root_pb2.RootState:
@@ -51,29 +51,29 @@ def root_state(addresses: list[str], tls: Tls | None, *, linearizable: bool = Tr
 
 def root_events(addresses: list[str], tls: Tls | None, *, from_revision: int = 0) -> Iterator[RootEventRow]:
     """Yield the events of the log, oldest first."""
-    following = from_revision
+    next_revision = from_revision
     while True:
 
-        def ask(address: str, at: int = following) -> root_pb2.RootReadResponse:
+        def ask(address: str, start: int = next_revision) -> root_pb2.RootReadResponse:
             with RootAdmin(address, tls=tls) as peer:
-                return peer.read(at, PAGE)
+                return peer.read(start, PAGE)
 
         answer = first_answer(addresses, ask)
         for event in answer.events:
             yield cast(RootEventRow, message_values(event))
-            following = event.token.revision + 1
-        if not answer.events or following > answer.last.revision:
+            next_revision = event.token.revision + 1
+        if not answer.events or next_revision > answer.last.revision:
             return
 
 
 def _records(addresses: list[str], tls: Tls | None, last: int) -> Iterator[RootRecord]:
     """Yield all retained records up to revision `last`, oldest first. A replica that is behind is skipped."""
-    following = 0
-    while following <= last:
+    next_revision = 0
+    while next_revision <= last:
 
-        def ask(address: str, at: int = following) -> root_pb2.RootReadResponse:
+        def ask(address: str, start: int = next_revision) -> root_pb2.RootReadResponse:
             with RootAdmin(address, tls=tls) as peer:
-                answer = peer.read(at, PAGE)
+                answer = peer.read(start, PAGE)
             if not answer.events and answer.last.revision < last:
                 raise Unavailable(f"{address} is behind: at revision {answer.last.revision} of {last}")
             return answer
@@ -83,7 +83,7 @@ def _records(addresses: list[str], tls: Tls | None, last: int) -> Iterator[RootR
             if event.token.revision > last:
                 return
             yield record_from_pb(event)
-            following = event.token.revision + 1
+            next_revision = event.token.revision + 1
         if not answer.events:
             return
 
@@ -105,12 +105,12 @@ def read_truth(addresses: list[str], tls: Tls | None) -> Truth:
 
 def read_stopped_truth(workdir: str) -> Truth:
     """Read the state and the records from the directory of a stopped meta-root."""
-    found = read_stopped(workdir, OsFiles())
+    stopped = read_stopped(workdir, OsFiles())
     about: TruthSource = {
         "source": "stopped",
-        "node_id": found.node_id,
-        "members": list(found.members),
-        "undecided": found.undecided,
-        "damage": [str(error) for error in found.damage],
+        "node_id": stopped.node_id,
+        "members": list(stopped.members),
+        "undecided": stopped.undecided,
+        "damage": [str(error) for error in stopped.damage],
     }
-    return Truth(found.state, found.records, about)
+    return Truth(stopped.state, stopped.records, about)

@@ -19,12 +19,14 @@ def is_moving(region: Region) -> bool:
 def move_row(region: Region, progress: Sequence[Progress], *, has_leader: bool) -> MoveRow:
     """Return where the region moves, and what it waits for. Only the leader's store knows the members' `progress`."""
     learners = {peer.store_id for peer in region.peers if peer.role is PeerRole.LEARNER}
-    stores = region.voter_stores() if region.former_voters else set(region.destination) or learners
-    by_store = {peer.store_id: one for one in progress if (peer := region.peer(one.peer_id)) is not None}
+    # During a swap, the voters are the new ones already. Without cluster-v4, no region records its destination.
+    stores = region.voter_stores() if region.former_voters else (set(region.destination) or learners)
+    by_store = {peer.store_id: member for member in progress if (peer := region.peer(member.peer_id)) is not None}
     silent = {number for number in stores if number in by_store and not by_store[number].active}
     copying = {number for number in stores & learners if number in by_store and not by_store[number].match_index}
     # A silent voter does not hold up the copy, but it may hold up the swap that follows.
     is_stuck = not has_leader or bool(silent & learners or (silent and not copying))
+
     if not has_leader:
         state = "the region has no leader"
     elif is_stuck:

@@ -24,7 +24,7 @@ def cluster_usage(
     """Return the estimates for these raw ranges. A prefix comes once from each store that has answered for it.
 
     Raise NotSupported if a store runs a release without such estimates."""
-    avoided: set[str] = set()
+    avoided: set[str] = set()  # the addresses of the stores that have failed to answer
 
     def ask(address: str, region_ids: list[int]) -> Sequence[admin_pb2.PrefixUsage]:
         try:
@@ -35,11 +35,11 @@ def cluster_usage(
             raise
 
     def attempt() -> list[admin_pb2.PrefixUsage]:
-        regions = defaultdict(list)
+        regions = defaultdict(list)  # the ids of the regions, by the address of the store that is asked for them
         for route in ask_coordinators(coordinators, lambda coordinator: coordinator.all_routes(), tls):
             regions[_replica(route, avoided)].append(route.region.region_id)
         with ThreadPoolExecutor(max(len(regions), 1)) as threads:
-            return [one for answer in threads.map(ask, regions, regions.values()) for one in answer]
+            return [prefix for answer in threads.map(ask, regions, regions.values()) for prefix in answer]
 
     for _ in range(ATTEMPTS_MAX - 1):
         try:

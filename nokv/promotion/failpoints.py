@@ -27,12 +27,9 @@ class Failpoints(Protocol):
         ...
 
 
-class _None:
-    def hit(self, name: str) -> None:
-        return
+class _Actions:
+    """Failpoints with the action "kill" or "error" for some names. All other names do nothing."""
 
-
-class _Parsed:
     def __init__(self, actions: Mapping[str, str]) -> None:
         self.actions = actions
 
@@ -44,15 +41,15 @@ class _Parsed:
             raise FailpointHit(f"failpoint {name}")
 
 
-NO_FAILPOINTS: Failpoints = _None()
+NO_FAILPOINTS: Failpoints = _Actions({})
 
 
 def parse_failpoints(text: str) -> Failpoints:
     """Parse the value of NOKV_FAILPOINT. Raises UsageError unless each part is `name:kill` or `name:error`."""
     actions = {}
-    for part in filter(None, (p.strip() for p in text.split(","))):
+    for part in filter(None, map(str.strip, text.split(","))):
         name, _, action = part.rpartition(":")
         if not name or action not in ("kill", "error"):
             raise UsageError(f"failpoint {part!r} is not name:kill or name:error")
         actions[name] = action
-    return _Parsed(actions) if actions else NO_FAILPOINTS
+    return _Actions(actions) if actions else NO_FAILPOINTS

@@ -30,6 +30,7 @@ def rename_family(workdir: str | os.PathLike[str], old: str, new: str) -> int:
         if store_regions(db):
             raise PreconditionFailed(f"{workdir} has the records of a store", hint="restore its MODE.json")
         source, target = db.family(old), db.family(new, create=True)
+        # An interrupted call has left either some copies in `new`, or all of them and nothing in `old`.
         if any(source.scan(limit=1)) and any(source.get(key) != value for key, value in target.scan()):
             raise PreconditionFailed(f"the family {new!r} holds other data", hint="choose another name")
         count = _copy(db, source, target)
@@ -43,15 +44,18 @@ def rename_family(workdir: str | os.PathLike[str], old: str, new: str) -> int:
 
 
 def _copy(db: nokv.DB, source: Any, target: Any) -> int:
-    batch, size, count = nokv.WriteBatch(), 0, 0
+    """Copy all keys in batches, and return their number."""
+    batch = nokv.WriteBatch()
+    size = count = 0
     with source.iterator() as entry:
-        found = entry.seek_first()
-        while found:
+        is_valid = entry.seek_first()
+        while is_valid:
             key, value = entry.key, entry.value
             batch.put(key, value, target, expires_at_ms=entry.expires_at_ms)
-            size, count = size + len(key) + len(value), count + 1
-            found = entry.next()
-            if size >= BATCH_BYTES_MAX or not found:
+            size += len(key) + len(value)
+            count += 1
+            is_valid = entry.next()
+            if size >= BATCH_BYTES_MAX or not is_valid:
                 db.write(batch)
                 batch, size = nokv.WriteBatch(), 0
     return count

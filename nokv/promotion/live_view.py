@@ -40,7 +40,7 @@ class ClusterView:
     regions: tuple[RegionMembers, ...] = ()
     """All regions of this store, because a large directory is promoted in parts."""
     remaining: str = ""
-    """What the last command has left to do in the other regions."""
+    """The work that the last command has left in the other regions, with the command that does it."""
 
 
 def view_at(address: str, region_id: int, stage: str, cluster: str, tls: Tls | None) -> ClusterView:
@@ -53,33 +53,33 @@ def view_at(address: str, region_id: int, stage: str, cluster: str, tls: Tls | N
 
     with AdminClient(address, tls=tls) as client:
         try:
-            found = client.region_status(region_id)
-            while found.merged_into:
-                region_id = found.merged_into
-                found = client.region_status(region_id)
+            status = client.region_status(region_id)
+            while status.merged_into:
+                region_id = status.merged_into
+                status = client.region_status(region_id)
             store = StoreRegions.ask(client, cluster)
         except NoKVError as error:
             return ClusterView(address, region_id, error=str(error))
-    peers = found.region.peers if found.region is not None else ()
+    peers = status.region.peers if status.region is not None else ()
     remaining = store.after_removal(region_id) if stage in (Stage.REMOVAL_STARTED, Stage.REMOVAL_FINISHED) else ""
     remaining = remaining or store.after_expansion()
     if stage in (Stage.TRANSFER_STARTED, Stage.TRANSFER_FINISHED):
-        remaining = remaining or store.after_transfer(found.leader_store_id)
+        remaining = remaining or store.after_transfer(status.leader_store_id)
     return ClusterView(
         address=address,
         region_id=region_id,
-        leader_peer=found.leader_peer_id,
-        leader_store=found.leader_store_id,
-        leader_address=found.leader_address,
-        local_hosted=found.hosted,
-        local_peer=found.local_peer_id,
+        leader_peer=status.leader_peer_id,
+        leader_store=status.leader_store_id,
+        leader_address=status.leader_address,
+        local_hosted=status.hosted,
+        local_peer=status.local_peer_id,
         membership_size=len(peers),
-        membership=tuple(membership(found.region)),
-        applied_index=found.applied_index,
-        applied_term=found.applied_term,
+        membership=tuple(membership(status.region)),
+        applied_index=status.applied_index,
+        applied_term=status.applied_term,
         regions=tuple(
-            {"region_id": one.region_id, "leads": one.region_id in store.led, "membership": membership(one)}
-            for one in store.regions
+            {"region_id": region.region_id, "leads": region.region_id in store.led, "membership": membership(region)}
+            for region in store.regions
         ),
         remaining=remaining,
     )

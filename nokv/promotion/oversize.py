@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 __all__ = ["check_sizes"]
 
 NAMED_MAX = 10
+"""A message names this many keys. One more is collected, which shows that the list is incomplete."""
 READ_MAX = 128 << 20
 """The largest value that a store reads. It builds the answer at once, with several copies of the value in memory."""
 
@@ -31,6 +32,7 @@ def check_sizes(db: DB, families: Sequence[str] = ()) -> tuple[str, list[str]]:
     large_values: list[str] = []
     long_keys: list[str] = []
     for family in (PLAIN_NAME, *families):
+        # In a cluster, the keys of a named family get a prefix, which counts towards the limits.
         prefix = 0 if family == PLAIN_NAME else PREFIX_BYTES
         for walk in walks(db, db.sequence, db.family(family).id):
             for key, value_size in walk.larger(WRITE_KEY_MAX - prefix, min(VALUE_MAX, READ_MAX)):

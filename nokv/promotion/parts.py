@@ -41,6 +41,7 @@ class Parts:
         self._waiter = waiter
         self._tls = tls
         self._is_promoted = not first.region.start_key and len(self._sources) < GROWN_REPLICAS
+        # The parts of a promoted directory cover all keys, and those of a grown region only its range.
         self._span = Region(0) if self._is_promoted else first.region
         self._sizes: dict[tuple[int, int], int] = {}  # by region id and the version of its range
 
@@ -59,6 +60,7 @@ class Parts:
         return self._sizes[part.region_id, part.epoch.version]
 
     def effect(self, target: Target) -> str:
+        """Return the outcome that a dry run reports for this target."""
         return "would be added in parts" if self._unfinished({target.store_id}) else "already"
 
     def bytes_left(self) -> int:
@@ -81,6 +83,8 @@ class Parts:
         return next((region for region in self.regions if region.region_id == part.region_id), None)
 
     def _halve(self, part: Region, say: Callable[[str], None]) -> bool:
+        """Split a part in the middle, unless its range has changed meanwhile. Return False if it cannot be split."""
+
         def split(leader: AdminClient, status: RegionStatus) -> None:
             if status.region is not None and status.region.epoch.version == part.epoch.version:
                 leader.split_region(part.region_id, b"", self._waiter.left(), for_copy=True)
@@ -100,17 +104,19 @@ class Parts:
         return [part for part in self.regions if not stores <= part.voter_stores()]
 
     def _refresh(self) -> None:
+        """Ask the store for the present parts, and for the sizes of the new ones."""
+
         def ask() -> str:
             with AdminClient(self.address, tls=self._tls) as store:
-                found = [
+                hosted = [
                     region
                     for region in store.hosted_regions()
                     if self._sources_of(region) == self._sources and region.overlaps(self._span)
                 ]
-                for region in found:
+                for region in hosted:
                     if (key := (region.region_id, region.epoch.version)) not in self._sizes:
                         self._sizes[key] = store.region_status(region.region_id).used_bytes
-            self.regions = sorted(found, key=lambda region: region.start_key)
+            self.regions = sorted(hosted, key=lambda region: region.start_key)
             return ""
 
         self._waiter.until(ask)
@@ -122,13 +128,13 @@ def targets_in(part: Region, targets: Sequence[Target]) -> list[Target]:
     A peer id only has to be unique in its region, so the parts share it. A target keeps a replica that it has already,
     which a coordinator may have added, and gets another id if a split has used its own."""
     chosen = []
-    free = max([peer.peer_id for peer in part.peers] + [target.peer_id for target in targets])
+    highest_id = max([peer.peer_id for peer in part.peers] + [target.peer_id for target in targets])
     for target in targets:
-        if (there := part.peer_on(target.store_id)) is not None:
-            target = replace(target, peer_id=there.peer_id)
+        if (existing := part.peer_on(target.store_id)) is not None:
+            target = replace(target, peer_id=existing.peer_id)
         elif part.peer(target.peer_id) is not None:
-            free += 1
-            target = replace(target, peer_id=free)
+            highest_id += 1
+            target = replace(target, peer_id=highest_id)
         chosen.append(target)
     return chosen
 

@@ -1,4 +1,4 @@
-"""Says what a command on one region has left to do in the other regions of a promoted directory."""
+"""Describes the work that a command on one region has left in the other regions of a promoted directory."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from nokv.errors import Unavailable
-from nokv.region import Peer, PeerRole, Region
+from nokv.region import Peer, Region
 
 if TYPE_CHECKING:
     from nokv.control_clients.blocking import AdminClient
@@ -28,9 +28,9 @@ class StoreRegions:
 
     @classmethod
     def ask(cls, store: AdminClient, cluster: str) -> StoreRegions:
-        found = store.execution_status(brief=True)
+        status = store.execution_status(brief=True)
         regions = tuple(sorted(store.hosted_regions(), key=lambda region: region.start_key))
-        return cls(store.address, found.store_id, regions, frozenset(found.leader_region_ids), cluster)
+        return cls(store.address, status.store_id, regions, frozenset(status.leader_region_ids), cluster)
 
     @classmethod
     def at(cls, address: str, cluster: str, tls: Tls | None) -> StoreRegions:
@@ -47,10 +47,12 @@ class StoreRegions:
         """Describe the replicas of a store that the given region no longer has, and the other regions do."""
         changed = next((region for region in self.regions if region.region_id == region_id), None)
         stores = sorted({peer.store_id for region in self.regions for peer in region.peers})
-        gone = [self.store_id] if changed is None else [one for one in stores if changed.peer_on(one) is None]
+        # If this store no longer has the region, its own replica was the removed one.
+        gone = [self.store_id] if changed is None else [number for number in stores if changed.peer_on(number) is None]
         return self.replicas_on(gone[0]) if len(gone) == 1 else ""
 
     def replicas_on(self, store_id: int) -> str:
+        """Describe the replicas that a store still has."""
         if not (left := self._peers_on(store_id)):
             return ""
         return (
@@ -70,7 +72,7 @@ class StoreRegions:
 
     def after_expansion(self) -> str:
         """Describe the regions that have fewer voters than others."""
-        counts = [sum(peer.role is PeerRole.VOTER for peer in region.peers) for region in self.regions]
+        counts = [len(region.voter_stores()) for region in self.regions]
         most = max(counts, default=0)
         if not (fewer := sum(count < most for count in counts)):
             return ""

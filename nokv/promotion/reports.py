@@ -1,4 +1,4 @@
-"""The results of changes to a region's replicas. They are plain dicts, whose keys are the fields of `--json`. Pure."""
+"""The results of changes to a region's replicas: ordinary dicts, whose keys are the fields of `--json`. Pure."""
 
 from typing import Literal, TypedDict
 
@@ -13,7 +13,7 @@ class Member(TypedDict):
 
 def membership(region: Region | None) -> list[Member]:
     peers = region.peers if region is not None else ()
-    return [{"peer_id": p.peer_id, "store_id": p.store_id, "role": p.role.value} for p in peers]
+    return [{"peer_id": peer.peer_id, "store_id": peer.store_id, "role": peer.role.value} for peer in peers]
 
 
 class RegionMembers(TypedDict):
@@ -45,6 +45,8 @@ class TargetOutcome(TypedDict):
 
 
 class RolloutStatus(TypedDict):
+    """The fields of `checkpoint.Rollout`. `stage` is the value of a `Stage`."""
+
     stage: str
     region_id: int
     command: str

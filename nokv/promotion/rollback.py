@@ -64,12 +64,14 @@ def check_rollback(workdir: str, *, files: Files | None = None) -> str:
     """Describe what `rollback` would do now, and raise what it would raise. Changes nothing."""
     files = files if files is not None else OsFiles()
     require_directory(files, workdir)
-    found = read_mode(workdir, files)
-    if found.mode == STANDALONE:
+    record = read_mode(workdir, files)
+    if record.mode == STANDALONE:
         return "nothing: the directory is standalone"
-    with open_for_reading(workdir, found.mode, files, wal_retainers=("raft",)) as db:
-        _check_unchanged(db, workdir, found)
-    return f"store {found.store_id} and region {found.region_id} are forgotten, and nokv.open opens the directory again"
+    with open_for_reading(workdir, record.mode, files, wal_retainers=("raft",)) as db:
+        _check_unchanged(db, workdir, record)
+    return (
+        f"store {record.store_id} and region {record.region_id} are forgotten, and nokv.open opens the directory again"
+    )
 
 
 def rollback(
@@ -86,41 +88,42 @@ def rollback(
     """
     files = files if files is not None else OsFiles()
     require_directory(files, workdir)
-    found = read_mode(workdir, files)
-    if found.mode != STANDALONE:
+    record = read_mode(workdir, files)
+    if record.mode != STANDALONE:
         with nokv.open(
-            workdir, create=False, mode=found.mode, wal_retainers=("raft",), files=files, executor=executor
+            workdir, create=False, mode=record.mode, wal_retainers=("raft",), files=files, executor=executor
         ) as db:
-            if read_mode(workdir, files) != found:
+            if read_mode(workdir, files) != record:
                 raise PreconditionFailed(f"another process changed the mode of {workdir}", hint="run the command again")
-            _check_unchanged(db, workdir, found)
-            _undo(db, workdir, found, files, failpoints, say)
+            _check_unchanged(db, workdir, record)
+            _undo(db, workdir, record, files, failpoints, say)
     remove_checkpoint(workdir, files)
-    outcome = "already" if found.mode == STANDALONE else "rolled-back"
+    outcome = "already" if record.mode == STANDALONE else "rolled-back"
     return RollbackResult(outcome, workdir, STANDALONE, f"open it: nokv.open({workdir!r})")
 
 
-def _check_unchanged(db: DB, workdir: str, found: ModeRecord) -> None:
+def _check_unchanged(db: DB, workdir: str, record: ModeRecord) -> None:
     """Raise PreconditionFailed, with a hint at the alternative, if a rollback would lose data."""
-    if found.role != "store":
-        raise PreconditionFailed(f"{workdir} belongs to a {found.role}: it was never standalone")
+    if record.role != "store":
+        raise PreconditionFailed(f"{workdir} belongs to a {record.role}: it was never standalone")
     hint = f"copy its data: {collapse_command(workdir)}  # while its cluster runs, name that with --db instead"
-    if not found.region_id:
+    if not record.region_id:
         raise PreconditionFailed(f"{workdir} was never standalone: it began as an empty store", hint=hint)
-    if found.mode == PREPARING:  # no store has served it, or an earlier rollback has already checked
+    if record.mode == PREPARING:  # no store has served it, or an earlier rollback has already checked
         return
-    changed = changed_since_seed(db, found.region_id, Peer(found.peer_id, found.store_id))
+    changed = changed_since_seed(db, record.region_id, Peer(record.peer_id, record.store_id))
     if changed:
         raise PreconditionFailed(f"{workdir} cannot be rolled back: {changed}", hint=hint)
 
 
 def _undo(
-    db: DB, workdir: str, found: ModeRecord, files: Files, failpoints: Failpoints, say: Callable[[str], None]
+    db: DB, workdir: str, record: ModeRecord, files: Files, failpoints: Failpoints, say: Callable[[str], None]
 ) -> None:
-    ids = found.store_id, found.region_id, found.peer_id
+    """Take the steps of the module docstring, except for the last. Each of them can be repeated."""
+    ids = record.store_id, record.region_id, record.peer_id
 
     def close_mode() -> None:
-        if found.mode != PREPARING:
+        if record.mode != PREPARING:
             write_mode(workdir, ModeRecord(PREPARING, *ids), files)
 
     def forget() -> None:
@@ -132,14 +135,14 @@ def _undo(
         remove_original(workdir, files)
         files.sync_dir(workdir)
 
-    done: tuple[tuple[str, Callable[[], None]], ...] = (
+    steps: tuple[tuple[str, Callable[[], None]], ...] = (
         ("the rollback has begun", lambda: save_checkpoint(workdir, Checkpoint(ROLLBACK_STARTED, *ids), files)),
         ("the directory is closed to stores", close_mode),
         ("the store's Raft log and catalog are gone", forget),
         ("the seed snapshot is gone", remove_snapshot),
         ("the directory is standalone", lambda: remove_mode(workdir, files)),
     )
-    for name, (result, step) in zip(STEPS, done, strict=True):
+    for name, (result, step) in zip(STEPS, steps, strict=True):
         step()
         say(result)
         failpoints.hit(name)

@@ -24,15 +24,16 @@ class Lookup:
     def __init__(self, arrived: Callable[[], object], monotonic: Callable[[], float] = time.monotonic) -> None:
         self._arrived = arrived
         self._monotonic = monotonic
-        self._found: tuple[Hashable, float, Offers] = (None, 0.0, {})
-        self._looking = threading.Lock()
+        # The latest question, the time of its answer, and the answer. One assignment replaces all three at once.
+        self._latest: tuple[Hashable, float, Offers] = (None, 0.0, {})
+        self._looking = threading.Lock()  # held while the background thread runs a query
 
     def __call__(self, question: Hashable, ask: Callable[[], Offers]) -> Offers:
         """Return the cached result of `question`, or no candidates yet, and start `ask` if that result is not fresh.
 
         At most one query runs at a time.
         """
-        asked, asked_at, offers = self._found
+        asked, asked_at, offers = self._latest
         if asked == question and self._monotonic() - asked_at < KEEP_S:
             return offers
         if self._looking.acquire(blocking=False):
@@ -42,9 +43,9 @@ class Lookup:
     def _look(self, question: Hashable, ask: Callable[[], Offers]) -> None:
         try:
             offers = ask()
-            self._found = (question, self._monotonic(), offers)
+            self._latest = (question, self._monotonic(), offers)
         except (NoKVError, OSError):
-            self._found = (question, self._monotonic(), {})  # running the command will report the error
+            self._latest = (question, self._monotonic(), {})  # running the command will report the error
         finally:
             self._looking.release()
         self._arrived()

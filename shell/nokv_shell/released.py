@@ -14,19 +14,21 @@ ROW_KINDS = {"entries": "scan", "root-log": "root-log", "values": "values", "exi
 
 
 def released_document(kind: str, payload: Row) -> tuple[str, Row]:
+    """Return the kind that release 0.1.0 gave this document, and the payload with that release's fields added."""
     added: Row = {}
     if kind == "stats":
         added = payload["stats"]
     elif kind == "regions":
         added = {"rows": [_region(region) for region in payload["regions"]]}
     elif kind == "stores":
-        added = {"rows": [{**s, "liveness": s["state"].replace("silent", "down")} for s in payload["stores"]]}
+        added = {"rows": [{**row, "liveness": row["state"].replace("silent", "down")} for row in payload["stores"]]}
     elif kind == "execution":
         added = {"rows": [_execution(store) for store in payload.get("stores", [payload])]}
     return "get" if kind == "value" else kind, {**payload, **added}
 
 
 def released_row(row: Row) -> Row:
+    """Add the revision and the term to an event of the rooted log. Other rows stay as they are."""
     token = row.get("token")
     return row if token is None else {**row, "revision": token.get("revision", 0), "term": token.get("term", 0)}
 
@@ -36,8 +38,12 @@ def _region(region: Row) -> Row:
         **{name: region[name] for name in ("id", "start_key", "end_key")},
         "epoch": "{conf_version}/{version}".format(**region["epoch"]),
         "leader": region["leader"]["store_id"] if region["leader"] else None,
-        "peers": [f"{p['peer_id']}@{p['store_id']}{'' if p['voter'] else ' (learner)'}" for p in region["peers"]],
+        "peers": list(map(_peer, region["peers"])),
     }
+
+
+def _peer(peer: Row) -> str:
+    return f"{peer['peer_id']}@{peer['store_id']}{'' if peer['voter'] else ' (learner)'}"
 
 
 def _execution(store: Row) -> Row:
@@ -48,6 +54,6 @@ def _execution(store: Row) -> Row:
         **{name: store[name] for name in ("address", "store_id", "mode")},
         "restart": {**restart, "regions": restart["region_count"], "raft_groups": restart["raft_group_count"]},
         "leads": store["leader_region_ids"],
-        "admission": ["{kind} {outcome} region {region_id}".format(**one) for one in store["last_admission"]],
-        "topology": ["{transition_id} {kind} {outcome}, {publish}".format(**one) for one in store["topology"]],
+        "admission": ["{kind} {outcome} region {region_id}".format(**row) for row in store["last_admission"]],
+        "topology": ["{transition_id} {kind} {outcome}, {publish}".format(**row) for row in store["topology"]],
     }

@@ -191,7 +191,8 @@ class Session:
         """Return True if the command changes data. Raise an error if it may not run in the session's current state."""
         name = command.name
         if self.transaction is not None and not _uses_open_store(command):
-            # A report may run beside the transaction. So may a command of the session, unless it would end or nest it.
+            # A report may run beside the transaction. So may the session's own commands, except for those that would
+            # nest it or reopen its database.
             runs_beside = name in QUICK - DATA or name in OWN.keys() - {"begin", "\\writemode", "\\connect"}
             if not runs_beside:
                 raise PreconditionFailed(f"this {name} cannot be part of the transaction", hint="commit or rollback")

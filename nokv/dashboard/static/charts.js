@@ -19,7 +19,7 @@ const CHARTS = [
   { id: "memory", title: "Memory", format: bytes, series: { memory_bytes: "of the largest store" } },
 ];
 
-const view = { span: "1 min", pointer: null };
+const view = { span: "1 min", pointer: null }; // `pointer` is the position of the mouse over a chart, from 0 to 1
 
 export function charts({ picture, samples, events }) {
   const span = SPANS[view.span];
@@ -28,7 +28,7 @@ export function charts({ picture, samples, events }) {
   const within = ({ time_ms: time }) => time >= end - span && time <= end;
   const shown = samples.filter(within);
   const at = view.pointer === null ? picture.now_ms : end - span * (1 - view.pointer);
-  const sample = shown.findLast((one) => one.time_ms <= at);
+  const sample = shown.findLast(({ time_ms: time }) => time <= at);
   const x = (time) => (WIDTH * (1 - (end - time) / span)).toFixed(1);
   const rule = (time) => `M${x(time)} 0V${HEIGHT}`;
   const marks = [
@@ -40,7 +40,7 @@ export function charts({ picture, samples, events }) {
       h("h2", {}, "Metrics", h("small", {}, `at ${clock(at)}`)),
       h("div.choices", { role: "group", "aria-label": "Time span" }, Object.keys(SPANS).map((name) =>
         h("button", { "aria-pressed": String(name === view.span), onclick: () => change(view, { span: name }) }, name)))),
-    h("div.charts", {}, CHARTS.map((one) => chart(one, shown, sample, x, marks, timeAxis(end, span)))));
+    h("div.charts", {}, CHARTS.map((spec) => chart(spec, shown, sample, x, marks, timeAxis(end, span)))));
 }
 
 function timeAxis(end, span) {
@@ -55,9 +55,10 @@ function roundUp(value, format) {
   return unit * (format === bytes && round >= 1000 ? 1024 : round);
 }
 
+/** Draws one entry of CHARTS. `sample` is the one at the cursor, and `x` turns a time into a position. */
 function chart({ id, title, format, series, scale = Number }, samples, sample, x, marks, times) {
   const names = Object.keys(series);
-  const peak = Math.max(0, ...samples.flatMap((one) => names.map((name) => one[name])));
+  const peak = Math.max(0, ...samples.flatMap((values) => names.map((name) => values[name])));
   const top = roundUp(Math.max(peak, 2), format);
   const height = (value) => scale(value) / scale(top); // from 0 to 1
   const y = (value) => (HEIGHT * (1 - height(value))).toFixed(1);
@@ -66,7 +67,7 @@ function chart({ id, title, format, series, scale = Number }, samples, sample, x
   const spaced = ticks.filter((value, index) => index !== 1 || height(value) < 0.78); // labels must not overlap
   const grid = h("path.grid", { d: spaced.map((value) => `M0 ${y(value)}H${WIDTH}`).join("") });
   const lines = names.map((name, index) => runs(samples, name).map((run) => {
-    const line = `M${run.map((one) => `${x(one.time_ms)} ${y(one[name])}`).join("L")}h0`;
+    const line = `M${run.map((values) => `${x(values.time_ms)} ${y(values[name])}`).join("L")}h0`;
     return [
       h("path.area", { class: `series-${index}`, d: `${line}V${HEIGHT}H${x(run[0].time_ms)}Z` }),
       h("path.line", { class: `series-${index}`, d: line }),
@@ -90,12 +91,12 @@ function chart({ id, title, format, series, scale = Number }, samples, sample, x
 
 /** Returns the runs of consecutive samples that have a value for `name`. */
 function runs(samples, name) {
-  const found = [];
+  const result = [];
   samples.forEach((sample, index) => {
     if (sample[name] === null) return;
     const before = samples[index - 1];
-    if (before?.[name] == null || sample.time_ms - before.time_ms > GAP_MS) found.push([]);
-    found.at(-1).push(sample);
+    if (before?.[name] == null || sample.time_ms - before.time_ms > GAP_MS) result.push([]);
+    result.at(-1).push(sample);
   });
-  return found;
+  return result;
 }

@@ -3,7 +3,7 @@
 // Elements that stay are changed in place: they keep their focus, selection and scroll position.
 
 const SVG_TAGS = new Set(["svg", "path"]);
-const described = new WeakMap();
+const described = new WeakMap(); // the description from which each element was last updated
 
 /** h("p.small", {id: "x"}, "text", child). Children that are null, undefined, false or "" are left out. */
 export function h(name, props, ...children) {
@@ -12,6 +12,7 @@ export function h(name, props, ...children) {
   return { tag, props: { ...props, class: all || null }, key: props.key ?? props.id ?? name, children };
 }
 
+/** Makes the children of `parent` match their descriptions. A node with the same tag and key is reused. */
 export function patch(parent, children) {
   const wanted = children.flat(Infinity).filter((child) => child || child === 0);
   const unused = Map.groupBy(parent.childNodes, (node) => identity(described.get(node)));

@@ -37,6 +37,7 @@ function form({ truth, control, execution }, disabled) {
     h("button", { disabled }, "Plan"));
 }
 
+/** Sends the action "plan", "start" or "end" to the server. A plan is kept, so that the page can show it. */
 async function ask(action, choice = view.choice) {
   if (view.busy) return;
   change(view, { busy: true, error: "" });

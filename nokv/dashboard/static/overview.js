@@ -22,7 +22,7 @@ export function stores(picture) {
   const all = picture.execution.members.toSorted((a, b) => urgency(a) - urgency(b) || a.id - b.id);
   if (!all.length) return null;
   const members = [picture.truth, picture.control, picture.execution].flatMap((plane) => plane.members);
-  const versions = [...new Set(members.filter((one) => one.state === "up").map(version))].sort();
+  const versions = [...new Set(members.filter((member) => member.state === "up").map(version))].sort();
   const hidden = all.length - STORES_SHOWN_MAX;
   return h("section.panel", { id: "stores", "aria-label": "Stores" },
     h("h2.head", {}, "Stores", versions.length > 0 &&

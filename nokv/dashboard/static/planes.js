@@ -56,15 +56,15 @@ function control(picture) {
     lease && h("p.small", {}, `Era ${lease.era} `,
       left > 0 ? `until ${clock(lease.until_ms)}, ${duration(left)} left` : `ran out at ${clock(lease.until_ms)}`),
   ];
-  const cards = members.map((one) => card(picture, one, {
-    chief: one.name === holder,
-    badge: one.name === holder ? "holder" : "standby",
+  const cards = members.map((member) => card(picture, member, {
+    chief: member.name === holder,
+    badge: member.name === holder ? "holder" : "standby",
     figures: {
-      "view of": one.view_ms ? `#${one.revision}` : "–",
-      behind: whole(one.behind),
-      age: one.view_ms ? duration(picture.now_ms - one.view_ms) : "–",
+      "view of": member.view_ms ? `#${member.revision}` : "–",
+      behind: whole(member.behind),
+      age: member.view_ms ? duration(picture.now_ms - member.view_ms) : "–",
     },
-    foot: one.view !== "healthy" && one.view,
+    foot: member.view !== "healthy" && member.view,
   }));
   return plane("control", "Control", "a view, can be rebuilt", facts, cards, "No coordinator is known.");
 }
@@ -91,6 +91,7 @@ function execution(picture) {
   return plane("execution", "Execution", "the data", facts, cards, empty);
 }
 
+/** Draws the wires between the cards. Call it after they have been laid out, because it measures them. */
 export function drawWires({ truth, control, execution, now_ms: now }) {
   const svg = document.getElementById("wires");
   const frame = svg.getBoundingClientRect();
@@ -111,16 +112,16 @@ export function drawWires({ truth, control, execution, now_ms: now }) {
 const MODES = ["standalone", "preparing", "seeded", "cluster"];
 const STEP_CLASSES = { votes: "done", copying: "now", waiting: "" };
 
-export function migration({ migration: found }) {
-  if (!found) return null;
-  const reached = found.mode === "cluster" ? MODES.length : MODES.indexOf(found.mode);
+export function migration({ migration: progress }) {
+  if (!progress) return null;
+  const reached = progress.mode === "cluster" ? MODES.length : MODES.indexOf(progress.mode);
   return h("section.panel", { id: "migration", "aria-label": "Migration" },
-    h("h2", {}, "Migration", h("small", {}, found.running ? "under way" : "finished")),
+    h("h2", {}, "Migration", h("small", {}, progress.running ? "under way" : "finished")),
     h("ol", {},
-      found.mode && MODES.map((mode, index) =>
+      progress.mode && MODES.map((mode, index) =>
         h("li", { class: index < reached ? "done" : index === reached && "now", "aria-current": index === reached && "step" }, mode)),
-      found.replicas.map(({ region, store, state }) =>
+      progress.replicas.map(({ region, store, state }) =>
         h("li", { class: STEP_CLASSES[state] }, `region ${region} → store-${store}: ${state}`)),
-      found.more > 0 && h("li", {}, `and ${whole(found.more)} more`)),
-    found.hint && h("p.small", {}, found.hint));
+      progress.more > 0 && h("li", {}, `and ${whole(progress.more)} more`)),
+    progress.hint && h("p.small", {}, progress.hint));
 }

@@ -12,7 +12,7 @@ export const state = {
   live: NOTHING,
   paused: null, // while paused, the state that is shown instead of `live`
   event: null, // the id of the event whose snapshot is shown
-  firstMoment: null,
+  firstMoment: null, // the id of the oldest event whose snapshot the server still has
   frameAt: performance.now(),
   notice: "",
   onChange: () => {},
@@ -43,6 +43,7 @@ export async function call(path, body) {
 
 let connection = null;
 
+/** Follows the server's stream, and connects again when it ends. A newer call replaces an earlier one. */
 export async function connect() {
   connection?.abort();
   if (!sessionStorage.getItem("token")) return change(state, { link: "locked" });
@@ -70,6 +71,7 @@ export async function connect() {
   setTimeout(() => connection === mine && connect(), RETRY_MS);
 }
 
+/** Yields the objects of a stream of JSON Lines. */
 async function* frames(body) {
   const reader = body.pipeThrough(new TextDecoderStream()).getReader();
   let unfinishedLine = "";

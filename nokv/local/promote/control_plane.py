@@ -34,6 +34,7 @@ class ControlPlane:
         self.tls = tls
 
     def state(self) -> ClusterState:
+        """Return the lease holder's view of the cluster. The next call asks that coordinator first."""
         state = with_probe(self.coordinators, self.tls, LivenessProbe.state)
         self.coordinators = list(dict.fromkeys([state.holder, *self.coordinators]))
         return state
@@ -59,7 +60,7 @@ class ControlPlane:
         """
         state = self.state()
         if _places_replicas(state):
-            # Every region has one replica, so this request changes nothing, but it displaces the automatic placement.
+            # A request for at least one replica is always met already, but it displaces the automatic placement.
             self.call(state, lambda calls: calls.request_repair(1, 0))
         if timestamp and self.call(state, lambda calls: calls.renew_hold(timestamp, HOLD_MS)):
             return timestamp

@@ -266,7 +266,8 @@ class MigrationRun:
         if problems := coverage_problems(route.region for route in state.routes):
             raise Unavailable(problems[0])
         for route in state.routes:
-            if self.control.leader(state, route.region)[1].peer_on(self._source_id) is not None:
+            _, region = self.control.leader(state, route.region)
+            if region.peer_on(self._source_id) is not None:
                 raise Unavailable(f"region {route.region.region_id} still has a replica on store {self._source_id}")
 
     @property
@@ -274,9 +275,10 @@ class MigrationRun:
         """True if the directory is not a store of the described cluster yet, or no longer after a rollback."""
         if self.cluster is None:
             return True
-        if self._mode() == SEEDED:  # A seed has never served, so its move to other machines may be planned again.
+        mode = self._mode()
+        if mode == SEEDED:  # A seed has never served, so its move to other machines may be planned again.
             return self.cluster.outside is not None and not self.was_running
-        return self._mode() in (STANDALONE, PREPARING)
+        return mode in (STANDALONE, PREPARING)
 
     def check_destination(self) -> Source:
         goal = self.goal
@@ -326,7 +328,8 @@ class MigrationRun:
     def _check_plan(self) -> None:
         with self._stage("plan", "may the directory be promoted? (read-only)") as details:
             planned = self.plan = self.plan or plan(str(self.workdir), leave_behind=self.goal.leave_behind)
-            details.update(mode=planned.mode, eligible=planned.eligible, blockers=[b.name for b in planned.blockers])
+            blockers = [blocker.name for blocker in planned.blockers]
+            details.update(mode=planned.mode, eligible=planned.eligible, blockers=blockers)
             for warning in planned.warnings:
                 self.summary.detail(f"warning: {warning}")
             if not planned.eligible:
@@ -397,7 +400,10 @@ class MigrationRun:
                 details["started"] = ", ".join(record.name for record in others)
 
     def _serve(self, *, is_new: bool) -> dict[str, object]:
-        """Start the directory's store, and return the stage's details once a client can read. A seed `is_new`."""
+        """Start the directory's store, and return the stage's details once a client can read.
+
+        `is_new` is true if the directory is still a seed, which no store has served.
+        """
         cluster, source = self.running, self._source
         assert source is not None
         # The store will change the directory, so the data and the timestamp for `verify` are secured before it starts.
@@ -577,11 +583,8 @@ class MigrationRun:
 
         def drain() -> None:
             goal = Goal(leaving=store_id, replicas=self._promotion.replicas)
-            with_probe(
-                control.coordinators,
-                control.tls,
-                lambda probe: Repair(probe, goal, self.waiter.wait_s, self.summary.detail).run(),
-            )
+            repair = partial(Repair, goal=goal, wait_s=self.waiter.wait_s, say=self.summary.detail)
+            with_probe(control.coordinators, control.tls, lambda probe: repair(probe).run())
 
         def retire() -> None:
             if (state := control.state()).store(store_id).liveness != "tombstone":
@@ -631,6 +634,7 @@ class MigrationRun:
     # -- what exists --------------------------------------------------------------------------------------------------
     @property
     def running(self) -> LocalCluster:
+        """The cluster, for the stages that come after it has been described. Its processes need not run yet."""
         if self.cluster is None:
             raise InvariantError("the cluster was not described yet")
         return self.cluster

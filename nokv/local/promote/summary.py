@@ -31,9 +31,9 @@ class Summary:
         """True if the directory was in a cluster before this run, so that a summary of its promotion may exist."""
         self._show = show
         self._brief = brief
-        self._recalled: RunReport | None = None
-        self._most_done = 0
-        self._advanced = time.monotonic()
+        self._recalled: RunReport | None = None  # the report of an earlier run that this one only repeats
+        self._most_done = 0  # the highest count of the current work, which a retry does not raise
+        self._advanced = time.monotonic()  # when a stage last began, or that count rose
         self.started = time.time()
         self._clock = time.monotonic()
         self.stages: list[StageRow] = []
@@ -91,7 +91,8 @@ class Summary:
     def recall(self, report: RunReport, *, continues: bool = False) -> None:
         """Take over the stages and facts of an earlier run. Unless this one `continues` it, its times stay too."""
         self.stages = list(report["stages"])
-        self.facts.update(cast(RunFacts, {k: v for k, v in report.items() if k in RunFacts.__annotations__}))
+        facts = {name: value for name, value in report.items() if name in RunFacts.__annotations__}
+        self.facts.update(cast(RunFacts, facts))
         self._recalled = None if continues else report
 
     @property

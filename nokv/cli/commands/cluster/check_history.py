@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import click
 
 from nokv.cli.output import counted, emit, output_option
@@ -39,14 +37,11 @@ def check_history(file: str, model: str, output: str) -> int:
         "problem": None if finding is None else finding.what,
         "near": near,
     }
-
-    def human(p: dict[str, Any]) -> str:
-        if p["possible"]:
-            return f"{counted(p['operations'], 'operation')}: nothing contradicts {model}"
-        lines = [f"{counted(p['operations'], 'operation')}; line {p['line']} is impossible: {p['problem']}"]
-        for each in p["near"]:
-            lines.append(f"{'>' if each['line'] == p['line'] else ' '} {each['line']:>7}  {each['operation']}")
-        return "\n".join(lines)
-
-    emit("check-history", result, output, human)
+    if finding is None:
+        text = f"{counted(count, 'operation')}: nothing contradicts {model}"
+    else:
+        text = f"{counted(count, 'operation')}; line {finding.line} is impossible: {finding.what}"
+        for line, operation in finding.near:
+            text += f"\n{'>' if line == finding.line else ' '} {line:>7}  {operation}"
+    emit("check-history", result, output, lambda _: text)
     return 0 if finding is None else 1

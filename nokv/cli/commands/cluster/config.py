@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import click
 import msgspec
 
@@ -32,20 +30,12 @@ file_option = click.option("--config", "path", required=True, type=click.Path(),
 @output_option
 def check(path: str, output: str) -> None:
     """Validate a topology file. If it has a mistake, print one line and exit with code 2."""
-    found = load_topology(path)
-    check_processes(found, path)
-    payload: dict[str, Any] = {
-        "path": path,
-        "meta_roots": len(found.meta_root.peers),
-        "stores": len(found.stores),
-        "regions": len(found.regions),
-    }
-    emit(
-        "config-check",
-        payload,
-        output,
-        lambda p: f"{path}: ok, {p['meta_roots']} meta-roots, {p['stores']} stores, {p['regions']} regions",
-    )
+    topology = load_topology(path)
+    check_processes(topology, path)
+    meta_roots, stores, regions = len(topology.meta_root.peers), len(topology.stores), len(topology.regions)
+    payload = {"path": path, "meta_roots": meta_roots, "stores": stores, "regions": regions}
+    text = f"{path}: ok, {meta_roots} meta-roots, {stores} stores, {regions} regions"
+    emit("config-check", payload, output, lambda _: text)
 
 
 @click.command()
@@ -53,6 +43,5 @@ def check(path: str, output: str) -> None:
 @output_option
 def show(path: str, output: str) -> None:
     """Print the topology with every default filled in."""
-    found = load_topology(path)
-    payload = msgspec.to_builtins(found)
-    emit("config", payload, output, lambda p: msgspec.json.format(msgspec.json.encode(p), indent=2).decode())
+    payload = msgspec.to_builtins(load_topology(path))
+    emit("config", payload, output, lambda _: msgspec.json.format(msgspec.json.encode(payload), indent=2).decode())

@@ -31,25 +31,17 @@ def status(addr: tuple[str, ...], coordinator: tuple[str, ...], directory: str |
 
 def _text(payload: Leases) -> str:
     """Format the cluster's problems, followed by the table of coordinators."""
-    return "\n".join([*(f"PROBLEM  {problem}" for problem in payload["problems"]), _table(payload["coordinators"])])
+    problems = [f"PROBLEM  {problem}" for problem in payload["problems"]]
+    columns = ["address", "coordinator", "lease", "era", "state", "lag", "regions", "stores", "reads"]
+    return "\n".join([*problems, table(columns, map(_cells, payload["coordinators"]))])
 
 
-def _table(found: list[CoordinatorStatus]) -> str:
-    rows = []
-    for one in found:
-        view = one.get("view", {})
-        lease = one.get("lease", {})
-        rows.append(
-            (
-                one["address"],
-                one.get("coordinator_id", one.get("error", "-")),
-                "holds it" if one.get("lease_holder") else lease.get("holder", "-"),
-                lease.get("era", "-"),
-                view.get("degraded", "-"),
-                view.get("root_lag", 0) if view else "-",
-                one.get("region_count", 0) if view else "-",
-                one.get("store_count", 0) if view else "-",
-                one.get("reads_served", 0) if view else "-",
-            )
-        )
-    return table(["address", "coordinator", "lease", "era", "state", "lag", "regions", "stores", "reads"], rows)
+def _cells(row: CoordinatorStatus) -> list[object]:
+    """Return the cells of one coordinator. Protobuf leaves out a count of 0, and a silent one has no view at all."""
+    view, lease = row.get("view", {}), row.get("lease", {})
+    name = row.get("coordinator_id", row.get("error", "-"))
+    holder = "holds it" if row.get("lease_holder") else lease.get("holder", "-")
+    lag, reads = view.get("root_lag", 0), row.get("reads_served", 0)
+    counts = [lag, row.get("region_count", 0), row.get("store_count", 0), reads]
+    cells: list[object] = [row["address"], name, holder, lease.get("era", "-"), view.get("degraded", "-")]
+    return cells + [count if view else "-" for count in counts]

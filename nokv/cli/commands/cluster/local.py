@@ -195,7 +195,7 @@ def up(
         if dashboard:
             local.check_has_coordinator()
         check_unchanged(local, given, note)
-    was_running = any(record.state == "running" for record in local.records)
+    was_running = any(record.is_running for record in local.records)
     try:
         # 3. Start what does not run.
         if not is_new:
@@ -256,7 +256,7 @@ def _promote(local: LocalCluster, seed: str, *, detach: bool) -> None:
     from nokv.local.promote.run import MigrationRun
     from nokv.local.promote.summary import Summary
 
-    command = f"nokv cluster up --db {quoted(local.directory)}" + " --detach" * detach
+    command = f"nokv cluster up --db {quoted(local.directory)}" + (" --detach" if detach else "")
     with ProgressLine() as line:
         summary = Summary("nokv cluster up", line.say, line.update, brief=True)
         MigrationRun(Path(seed), local.directory, summary, MigrationGoal(only_resumes=True), command=command).run()
@@ -312,7 +312,7 @@ def _run_machine(local: LocalCluster, output: str, *, detach: bool) -> None:
         with local.locked(wait=True):  # A supervisor may be restarting the processes that got new options.
             failures = _start_each(local)
         # The supervisor retries a process that has failed, so in the foreground one running process is enough.
-        if failures and (detach or all(record.state != "running" for record in local.records)):
+        if failures and (detach or not any(record.is_running for record in local.records)):
             raise failures[0]
         payload = {"directory": str(local.directory), "processes": local.describe()}
         emit("cluster-machine", payload, output, lambda _: _processes_text(local.describe()))
@@ -380,7 +380,7 @@ def _start_missing(local: LocalCluster, given: dict[str, Any]) -> None:
             added += local.add_etcd(int(given["etcd"]))
         if added:
             note(f"adding {', '.join(added)}")
-        if any(record.state != "running" for record in local.records):
+        if not all(record.is_running for record in local.records):
             note(f"starting the stopped processes of the cluster in {local.directory}")
         start_members(local, note)
 
@@ -448,12 +448,14 @@ def status_text(payload: ClusterStatus) -> str:
     if payload.get("processes"):  # Only a local cluster knows its processes.
         text += _processes_text(payload["processes"])
     else:
-        stores = [(s["id"], s["state"], s["address"], s["regions"], s["leaders"]) for s in payload["stores"]]
-        text += table(["store", "state", "address", "regions", "leads"], stores)
+        rows = [(row["id"], row["state"], row["address"], row["regions"], row["leaders"]) for row in payload["stores"]]
+        text += table(["store", "state", "address", "regions", "leads"], rows)
+
     if "etcd" in payload:
         text += _etcd_text(payload["etcd"], payload["tls_dir"])
-        if not payload["coordinators"]:
+        if not payload["coordinators"]:  # Only etcd members run, so there are no regions to show.
             return text + f"\nstop it:  nokv cluster down --db {quoted(payload['directory'])}"
+
     text += f"\n\nroot leader   {payload['root_leader'] or '-'}\nlease holder  {payload['lease_holder'] or '-'}\n"
     regions = []
     for region in payload["regions"]:
@@ -464,6 +466,7 @@ def status_text(payload: ClusterStatus) -> str:
     text += operations_text(payload["operations"]).removeprefix("\n")
     if not payload.get("processes"):
         return text.rstrip()
+
     text += "".join(f"\nwatch it: {link}  ({role})" for role, link in payload.get("dashboard", {}).items())
     directory = quoted(payload["directory"])
     return text + f"\nuse it:   nokv put KEY VALUE --db {directory}\nstop it:  nokv cluster down --db {directory}"

@@ -26,9 +26,9 @@ def locks(coordinators: list[str], limit: int, output: str) -> None:
     """
     import asyncio
 
-    found = asyncio.run(_find(coordinators, limit + 1))
-    emit("region-locks", {"locks": found[:limit]}, output, _text)
-    if len(found) > limit:
+    rows = asyncio.run(_find(coordinators, limit + 1))  # One more shows whether the list is complete.
+    emit("region-locks", {"locks": rows[:limit]}, output, _text)
+    if len(rows) > limit:
         note_more(limit, "--limit shows more")
 
 
@@ -38,17 +38,17 @@ async def _find(coordinators: list[str], limit: int) -> list[dict[str, Any]]:
     from nokv.timestamps import physical_ms
 
     async with AsyncClusterClient(coordinators, tls_dir=current_tls_dir()) as db:
-        found = await scan_locks(db.backend.sender, limit)
-        now_ms = physical_ms(await db.timestamp()) if found else 0
+        locked = await scan_locks(db.backend.sender, limit)
+        now_ms = physical_ms(await db.timestamp()) if locked else 0
     return [
         {"key": key, "primary": lock.primary, "start_ts": lock.start_ts, "age_ms": now_ms - physical_ms(lock.start_ts)}
-        for key, lock in found
+        for key, lock in locked
     ]
 
 
 def _text(payload: dict[str, Any]) -> str:
     rows = [
-        (bound(one["key"]), bound(one["primary"]), one["start_ts"], f"{one['age_ms'] / 1000:.1f} s")
-        for one in payload["locks"]
+        (bound(lock["key"]), bound(lock["primary"]), lock["start_ts"], f"{lock['age_ms'] / 1000:.1f} s")
+        for lock in payload["locks"]
     ]
     return table(("key", "primary", "start_ts", "age"), rows) if rows else "no key is locked"

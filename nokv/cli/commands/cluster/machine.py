@@ -63,7 +63,7 @@ def recover(directory: str, recreate_empty: bool, confirm: str, dry_run: bool, o
 
     machine = _machine_folder(directory)
     _check_owner(machine)
-    was_running = any(record.state == "running" for record in machine.records)
+    was_running = any(record.is_running for record in machine.records)
     if not was_running:
         machine = plan_machine(directory, {}, note)
         check_own_address(machine)
@@ -92,9 +92,8 @@ def recover(directory: str, recreate_empty: bool, confirm: str, dry_run: bool, o
         text = "the cluster continues on this machine, which may have the only copy of the data"
         steps.append(Hint("cluster replace SITE HOST --with NEW_HOST", needs=Needs.NOTHING, note="for each lost one"))
     for region in payload["not_recovered"]:
-        text += (
-            f"\nPROBLEM  region {region['region_id']} stays unavailable, because no running machine has all its keys"
-        )
+        region_id = region["region_id"]
+        text += f"\nPROBLEM  region {region_id} stays unavailable, because no running machine has all its keys"
     text += "".join(f"\n  next   {step}" for step in (*steps, *payload["fill"]))
     emit("cluster-recover", {**payload, "dry_run": dry_run, "next": steps}, output, lambda _: text)
 
@@ -155,7 +154,7 @@ def _stopped(machine: LocalCluster, *records: ProcessRecord, restarts: bool = Tr
     With `restarts`, those that were running are started again afterwards.
     """
     with machine.locked(wait=True):
-        running = [record.name for record in records if machine.get(record.name).state == "running"]
+        running = [record.name for record in records if machine.get(record.name).is_running]
         for record in records:
             machine.stop(record.name)
     try:
@@ -163,7 +162,7 @@ def _stopped(machine: LocalCluster, *records: ProcessRecord, restarts: bool = Tr
     finally:
         with machine.locked(wait=True):
             for name in reversed(running) if restarts else ():
-                if machine.get(name).state != "running":
+                if not machine.get(name).is_running:
                     machine.start(name)
 
 
@@ -194,9 +193,8 @@ def _recover_root(machine: LocalCluster) -> None:
 
     (own,) = machine.role("meta-root")
     note(f"recovering {own.name}")
-    with _stopped(
-        machine, *machine.role("coordinator"), own
-    ):  # The coordinator may have seen events that are now lost.
+    # The coordinator is restarted too, because it may have seen events that are now lost.
+    with _stopped(machine, *machine.role("coordinator"), own):
         recovery.recover(own.workdir, OsFiles(), directory=secrets.token_hex(8), time_ms=time.time_ns() // 1_000_000)
 
 
@@ -212,7 +210,7 @@ def _recover_regions(machine: LocalCluster, *, recreate_empty: bool, dry_run: bo
     nothing: dict[str, Any] = {"plan": [], "not_recovered": [], "fill": []}
     cluster = SiteCluster(machine.directory)
     (store,) = machine.role("store")
-    was_running = store.state == "running"
+    was_running = store.is_running
     if was_running and cluster.has_majorities():
         return nothing  # Stopping the store for nothing could take a majority away.
     words = ["--workdir", store.workdir, "--all", "--coordinator-addr", cluster.state().holder, "--json"]

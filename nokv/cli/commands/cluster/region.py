@@ -78,9 +78,8 @@ def split(
     if key is not None and not split_key:
         raise UsageError("--key is empty: no region begins before it")
     payload = split_region(coordinators, split_key, region_id or 0, Waiter(wait_s), current_tls())
-    emit(
-        "region-split", payload, output, lambda result: "\n".join(map(_range_text, (result["region"], result["child"])))
-    )
+    text = f"{_range_text(payload['region'])}\n{_range_text(payload['child'])}"
+    emit("region-split", payload, output, lambda _: text)
 
 
 def _raw_key(coordinators: list[str], family: str | None, text: str) -> bytes:

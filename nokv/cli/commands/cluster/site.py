@@ -90,9 +90,8 @@ def _site_of_cluster(path: Path, present: Site, contact: Path) -> Site:
     from nokv.local.changes import SiteCluster
 
     running = SiteCluster(contact).site()
-    if present.nodes and [node.machine.host for node in present.active] != [
-        node.machine.host for node in running.active
-    ]:
+    present_hosts = [node.machine.host for node in present.active]
+    if present.nodes and present_hosts != [node.machine.host for node in running.active]:
         hint = "name a new directory, and put only ca.crt and ca.key into it"
         raise PreconditionFailed(f"{path} holds a site with other machines", hint=hint)
     return present if present.nodes else running

@@ -217,7 +217,8 @@ def delete(
     reports = output != "table" or sys.stdout.isatty()
     with select(target, write=not dry_run, timeout_s=timeout_s) as selection:
         db = selection.data
-        wanted, bounds = list(map(selection.written_key, key)), selection.deleted_bounds(**where)
+        wanted = list(map(selection.written_key, key))
+        bounds = selection.deleted_bounds(**where)
         if dry_run and output == "table":
             click.echo(f"would delete {counted(db.count(**bounds), 'key')}" if bounds else _dry_run_text(db, wanted))
             return
@@ -262,8 +263,8 @@ def _present(db: Any, wanted: list[bytes], bounds: dict[str, bytes]) -> tuple[in
     The count of a range stops just above COUNTED_MAX."""
     try:
         if bounds:
-            found = sum(1 for _ in db.scan(**bounds, limit=COUNTED_MAX + 1, values=False))
-            return found, [bounds["prefix"]] if "prefix" in bounds and not found else []
+            total = sum(1 for _ in db.scan(**bounds, limit=COUNTED_MAX + 1, values=False))
+            return total, [bounds["prefix"]] if "prefix" in bounds and not total else []
         values = dict(zip(wanted, db.get_many(wanted), strict=True))
     except Corruption:  # Damaged keys can still be deleted. Their number is unknown.
         return None, []
@@ -274,7 +275,7 @@ def _present(db: Any, wanted: list[bytes], bounds: dict[str, bytes]) -> tuple[in
 def _deleted_text(payload: dict[str, Any]) -> str:
     if payload["deleted"] is None:
         return "deleted keys that could not be read"
-    text = f"deleted {'more than ' * payload['more']}{counted(payload['deleted'], 'key')}"
+    text = f"deleted {'more than ' if payload['more'] else ''}{counted(payload['deleted'], 'key')}"
     missing = ", ".join(key_text(key, limit=80) for key in payload["missing"])
     return f"{text}; not found: {missing}" if missing else text
 

@@ -36,18 +36,22 @@ def restore(repository: str, directory: str, key_file: str | None, output: str, 
     from nokv.cli.commands.directory import migrate_run
     from nokv.local.changes import SiteCluster
 
-    found = LocalCluster.load(directory)
-    if found.machine is None or found.machine.number:
+    folder = LocalCluster.load(directory)
+    if folder.machine is None or folder.machine.number:
         hint = Hint("cluster init SITE --source HOST", needs=Needs.NOTHING, note="this writes it for the machine HOST")
-        raise UsageError(f"{found.directory} is not the folder `source` of a site", hint=hint)
+        raise UsageError(f"{folder.directory} is not the folder `source` of a site", hint=hint)
+
+    # 1. Restore the backup into a directory, unless an interrupted call has done that.
     options = [f"--{name}={value}" for name, value in sorted(choice.items()) if value is not None]
     # Other options get another directory, so that a repeated command never moves a backup that it did not ask for.
-    workdir = found.directory / f"restored-{zlib.crc32(os.fsencode(repr([repository, options]))):08x}"
+    workdir = folder.directory / f"restored-{zlib.crc32(os.fsencode(repr([repository, options]))):08x}"
     if not (workdir / "CURRENT").exists():
-        if SiteCluster(found.directory).state().routes:
+        if SiteCluster(folder.directory).state().routes:
             raise PreconditionFailed("the cluster already has data", hint="restore into a new site")
         options += [] if key_file is None else ["--key-file", key_file]
         with redirect_stdout(sys.stderr):
             backup.restore.main([*options, "--workdir", str(workdir), "--", repository], standalone_mode=False)
-    words = ["--db", str(workdir), "--to", str(found.directory), "--leave", "--output", output]
+
+    # 2. Move that directory into the cluster.
+    words = ["--db", str(workdir), "--to", str(folder.directory), "--leave", "--output", output]
     migrate_run.run.main([*words, "--artifacts", f"{workdir}.summary"], standalone_mode=False)

@@ -64,9 +64,7 @@ def _of_processes(records: Sequence[ProcessRecord]) -> dict[str, Any]:
     from concurrent.futures import ThreadPoolExecutor
 
     with ThreadPoolExecutor(len(records)) as pool:
-        asked = {
-            record.name: pool.submit(_fetch, record.metrics_address) for record in records if record.state == "running"
-        }
+        asked = {record.name: pool.submit(_fetch, record.metrics_address) for record in records if record.is_running}
     answers = {}
     missing = [f"{record.name} does not run" for record in records if record.state == "dead"]
     for name, answer in asked.items():

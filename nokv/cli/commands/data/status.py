@@ -82,9 +82,8 @@ def _of_directory(workdir: str) -> dict[str, Any]:
 
 def _directory_text(payload: dict[str, Any]) -> str:
     lines = [f"{name}: {payload[name]}" for name in ("target", "mode", "version")]
-    return "\n".join(
-        [*lines, f"families: {', '.join(payload['families'])}", f"tables: {size_text(payload['table_bytes'])}"]
-    )
+    lines += [f"families: {', '.join(payload['families'])}", f"tables: {size_text(payload['table_bytes'])}"]
+    return "\n".join(lines)
 
 
 def cluster_view(target: Target) -> ClusterStatus:

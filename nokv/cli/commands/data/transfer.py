@@ -225,7 +225,7 @@ class _Loader:
                 self._db.put_many(batch)
                 self.rows += len(batch)
                 now_ms = time.time_ns() // 1_000_000
-                self.expired += len([key for key, _, expiry_ms in batch if expiry_ms and expiry_ms <= now_ms])
+                self.expired += sum(1 for _, _, expiry_ms in batch if expiry_ms and expiry_ms <= now_ms)
                 self._repeats.add([key for key, _, _ in batch])
                 if self._file is not None and self._size:
                     line.update(label, self._file.tell(), self._size, rows=self.rows)

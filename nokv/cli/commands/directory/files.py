@@ -131,9 +131,8 @@ def _manifest_text(payload: ManifestReport) -> str:
     parts += [f"families: {named}", table(columns, shown)]
     if payload["value_files"]:
         keys = ["number", "size", "records", "value_bytes", "dead_bytes"]
-        parts.append(
-            table(["value file", *keys[1:]], ([row.get(key) for key in keys] for row in payload["value_files"]))
-        )
+        cells = [[row.get(key) for key in keys] for row in payload["value_files"]]
+        parts.append(table(["value file", *keys[1:]], cells))
     return "\n".join(parts)
 
 

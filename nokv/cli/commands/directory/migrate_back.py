@@ -101,9 +101,8 @@ def collapse(
     with closing(source):
         if dry_run:
             effect = f"would copy the cluster as of {source.timestamp} into {workdir}"
-            emit(
-                "migrate-collapse", fields | {"dry_run": True, "timestamp": source.timestamp}, output, lambda _: effect
-            )
+            fields |= {"dry_run": True, "timestamp": source.timestamp}
+            emit("migrate-collapse", fields, output, lambda _: effect)
         else:
             with ProgressLine() as line:
                 copied = copy(source, workdir, say=line.say, progress=line.update if line.shown else None)

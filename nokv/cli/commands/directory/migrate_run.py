@@ -171,7 +171,7 @@ def _next_steps(job: MigrationRun) -> str:
     """Return the commands that the user is likely to need after the promotion."""
     cluster, directory = job.running, quoted(job.directory)
     if cluster.outside is None:
-        if any(record.state == "running" for record in cluster.records):
+        if any(record.is_running for record in cluster.records):
             return f"\nattach: nokv scan --db {directory}\nstop:   nokv cluster down --db {directory}"
         return f"\nstart:  nokv cluster up --db {directory} --detach"
     if not cluster.records:

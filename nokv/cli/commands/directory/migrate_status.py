@@ -88,6 +88,7 @@ def _find_status(
     workdir: str | None, directory: str | None, coordinator: tuple[str, ...], addr: str | None, region_id: int | None
 ) -> Status:
     """Return the status of the target's directory if it has one, with the view of a running store if there is one."""
+    from nokv.promotion.checkpoint import Stage
     from nokv.promotion.live_view import view_at, view_through
     from nokv.promotion.status import status as directory_status
     from nokv.promotion.status import status_of_cluster, with_view
@@ -110,7 +111,7 @@ def _find_status(
     stored = directory_status(workdir)
     running = []
     if cluster is not None and stored.mode == "cluster":
-        running = [record for record in cluster.records if record.state == "running"]
+        running = [record for record in cluster.records if record.is_running]
     names_cluster = directory is not None and stored.mode == "cluster"
     if addr is None and not running and not names_cluster:
         if region_id is not None:
@@ -131,7 +132,7 @@ def _find_status(
         name = recorded_coordinators(workdir) if cluster is None else ",".join(coordinators)
         view = view_at(store, region_id or stored.region_id or 1, stage, name, tls)
         # If the region has moved to other stores, only they can describe it.
-        if addr or view.error or view.local_hosted or stage.startswith("remove-peer"):
+        if addr or view.error or view.local_hosted or stage in (Stage.REMOVAL_STARTED, Stage.REMOVAL_FINISHED):
             return with_view(stored, view)
     return with_view(stored, view_through(coordinators, region_id, tls))
 

@@ -223,9 +223,8 @@ def _options_in_file(context: click.Context, settings: Settings) -> dict[str, An
     for param in context.command.params:
         key, name = param.opts[0].removeprefix("--"), str(param.name)
         if key in OWN and settings.text(key) and context.get_parameter_source(name) is ParameterSource.DEFAULT:
-            options[name] = param.type_cast_value(
-                context, settings.items(key) if param.multiple else settings.text(key)
-            )
+            value = settings.items(key) if param.multiple else settings.text(key)
+            options[name] = param.type_cast_value(context, value)
     return options
 
 

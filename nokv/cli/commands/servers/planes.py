@@ -588,7 +588,8 @@ def serve(
     sizes_mib = {"block_cache_bytes": cache_mib, "write_buffer_bytes": write_buffer_mib}
     engine_options = {name: mib << 20 for name, mib in sizes_mib.items() if mib is not None}
     for name, value in _limits_for_tests({field.name for field in fields(StoreOptions)}).items():
-        (engine_options if name in ENGINE_LIMITS else store_limits)[name] = value
+        limits = engine_options if name in ENGINE_LIMITS else store_limits
+        limits[name] = value
 
     # 4. Run it.
     daemon = settle(addr, workdir)
