@@ -3,8 +3,8 @@
     python -m bench.cluster.outage [--records 30000000] [--settle 120] [--steady 1800] [--only catch-up]
 
 It promotes records of 250 bytes, and eight tasks overwrite random ones throughout. In the part `catch-up`, one store is
-killed, misses more writes than the log keeps, and returns. The part `steady` only goes on writing. Each part gets a
-cluster of its own. A missed goal is only marked.
+killed, misses more writes than the log keeps, and returns. The part `steady` then only goes on writing. A missed goal
+is only marked.
 
 It needs about 0.9 GB of disk for each million records. With few records, lower `--part-size` in proportion, so that the
 region is still copied in many parts.
@@ -125,7 +125,6 @@ class Writers:
 def catch_up(cluster: LocalCluster, writers: Writers, options: argparse.Namespace) -> list[Figure]:
     window_s = min(WINDOW_S, options.settle)
     with writers.running():
-        time.sleep(options.settle)
         usual = median(writers.rate(window_s) for _ in range(3))
     say(f"usually {usual:,.0f} puts a second, in {len(gather(cluster.coordinator_addresses).regions)} regions")
 
@@ -203,7 +202,6 @@ def _until_level(cluster: LocalCluster, writers: Writers) -> tuple[int, int]:
 def steady(cluster: LocalCluster, writers: Writers, options: argparse.Namespace) -> list[Figure]:
     window_s, rates = min(WINDOW_S, options.steady), list[float]()
     with writers.running():
-        time.sleep(options.settle)
         for _ in range(round(options.steady / window_s)):
             rates.append(writers.rate(window_s))
             say(f"  {len(rates) * window_s:4.0f} s: {rates[-1]:,.0f} puts a second")
@@ -233,20 +231,22 @@ def main() -> None:
     parser.add_argument("--only", choices=PARTS, help="Run only this part.")
     parser.add_argument("--part-size", type=int, default=PART_BYTES >> 20, metavar="MIB", help="The largest copy.")
     parser.add_argument("--missed", type=int, default=300, metavar="MB", help="The writes that the store misses.")
-    parser.add_argument("--settle", type=float, default=120, help="Seconds of writing before a measurement.")
+    parser.add_argument("--settle", type=float, default=120, help="Seconds of writing before the first part.")
     parser.add_argument("--later", type=float, default=60, help="Seconds from the end of the copy to the next rate.")
     parser.add_argument("--steady", type=float, default=1800, help="Seconds of the long run.")
     options = parser.parse_args()
     sigterm_is_interrupt()
     os.environ["NOKV_STORE_OPTIONS"] = f"part_bytes={options.part_size << 20}"
     figures: list[Figure] = []
-    for name in [options.only] if options.only else PARTS:
-        with tempfile.TemporaryDirectory(prefix="nokv-outage-") as folder:
-            fill(Path(folder, "data"), options.records)
-            with promoted_cluster(Path(folder, "cluster"), Path(folder, "data"), options.part_size) as cluster:
+    with tempfile.TemporaryDirectory(prefix="nokv-outage-") as folder:
+        fill(Path(folder, "data"), options.records)
+        with promoted_cluster(Path(folder, "cluster"), Path(folder, "data"), options.part_size) as cluster:
+            with Writers(cluster.coordinator_addresses, options.records).running():
+                time.sleep(options.settle)  # The parts of the promotion join in this time.
+            for name in [options.only] if options.only else PARTS:
                 found = PARTS[name](cluster, Writers(cluster.coordinator_addresses, options.records), options)
-        say("\n".join(figure.verdict() for figure in found))
-        figures += found
+                say("\n".join(figure.verdict() for figure in found))
+                figures += found
     header = [f"with {options.records:,} records", "measured"]
     print(markdown(header, [figure.row() for figure in figures]), machine(), sep="\n\n")
 
