@@ -44,10 +44,10 @@ class Service:
         self.open()
 
     def open(self) -> None:
-        # With a clock of the caller's, the holder of a shared directory runs in this process.
+        # With a clock of the caller's, the maintainer of a shared directory runs in this process.
         self.db = nokv.open(self.path, shared=self.shared, clock=self.clock, **OPTIONS)
-        self.holder = self.db._membership()[0].holder if self.shared else None
-        self.engine = self.holder._engine if self.shared else self.db
+        self.maintainer = self.db._membership()[0].maintainer if self.shared else None
+        self.engine = self.maintainer._engine if self.shared else self.db
 
     def reopen(self) -> None:
         self.earlier_bytes = self.written_bytes()
@@ -58,8 +58,8 @@ class Service:
         self.db.put_many((b"~beat%d" % (number % 5), b"%20d" % number) for number in range(self.rate))
         self.heartbeat_bytes += 30 * self.rate
         self.clock.advance_ms(1000)
-        if self.holder is not None:
-            self.holder._read_log()
+        if self.maintainer is not None:
+            self.maintainer._read_log()
         background = self.engine._writable()
         background.reclaimer.tick(self.engine, 1)
         for executor in background.threads * 3:  # one thread's last task may start another's

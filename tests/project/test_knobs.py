@@ -17,13 +17,13 @@ from tests.support.knobs.sources import obstacles
 from tests.support.knobs.table import ENGINE, KNOBS
 
 SLOTS = "_ext.memtable.memtable.SLOTS_FIRST"
-BEAT = "engine.shared.requests.BEAT_S"
+HEARTBEAT = "engine.shared.requests.HEARTBEAT_S"
 CHILD = """
 import json, sys
 assert "nokv" not in sys.modules
 from nokv._ext.memtable.memtable import MemTable
 from nokv.engine.shared import launch
-print(json.dumps([MemTable().slots, launch.BEAT_S]))
+print(json.dumps([MemTable().slots, launch.HEARTBEAT_S]))
 """
 
 
@@ -51,7 +51,7 @@ def test_each_compiled_knob_is_in_the_table():
     [
         ("engine.wal.log.NO_SUCH_CONSTANT", "neither a number"),
         ("_ext.read.scan.BOUNDS_INLINE", "neither a number"),  # a member of a C enum
-        ("engine.shared.launch.BEAT_S", "a copy from nokv.engine.shared.requests"),
+        ("engine.shared.launch.HEARTBEAT_S", "a copy from nokv.engine.shared.requests"),
         ("engine.wal.log.MUCH_BYTES", "when it is imported"),  # a default argument
         (
             "engine.wal.recovery.LINK_RECORD_BYTES",
@@ -67,12 +67,12 @@ def test_a_constant_that_would_not_take_effect_is_refused(name, reason):
 
 @pytest.mark.long(ci=True)
 def test_knobs_are_set_and_restored_here_and_in_children():
-    before, environment = [MemTable().slots, launch.BEAT_S], dict(os.environ)
-    with knobs({SLOTS: 4, BEAT: 7}):
+    before, environment = [MemTable().slots, launch.HEARTBEAT_S], dict(os.environ)
+    with knobs({SLOTS: 4, HEARTBEAT: 7}):
         with knobs({SLOTS: 16}):
-            assert [MemTable().slots, launch.BEAT_S] == child_values() == [16, 7]
-        assert [MemTable().slots, launch.BEAT_S, requests.BEAT_S] == [4, 7, 7]
-    assert [MemTable().slots, launch.BEAT_S] == child_values() == before
+            assert [MemTable().slots, launch.HEARTBEAT_S] == child_values() == [16, 7]
+        assert [MemTable().slots, launch.HEARTBEAT_S, requests.HEARTBEAT_S] == [4, 7, 7]
+    assert [MemTable().slots, launch.HEARTBEAT_S] == child_values() == before
     assert os.environ == environment
 
 

@@ -17,7 +17,7 @@ cdef extern from *:
 cdef struct Words:                       # docs/internals/formats/shared.md says what each word means
     uint64_t[8] header
     uint64_t lock, sequence, end, pending, epoch, open, manifest, sync_wanted
-    uint64_t segment, capacity, settled, failed, names, term, holder, beat, slots
+    uint64_t segment, capacity, settled, failed, names, term, maintainer, heartbeat, slots
     uint64_t events, helper, starting
     uint64_t reserved, retired, terminated, closed
     uint64_t pace, due                  # these two have a cache line of their own

@@ -1,7 +1,7 @@
 """The control page: one page of memory that all processes of a shared directory map.
 
 This module implements the lock on the end of the log, detects the death of the lock's owner, and paces writers. db.pyx appends the
-records. nokv/engine/shared chooses the holder and sets the pace.
+records. nokv/engine/shared chooses the maintainer and sets the pace.
 
 Each ControlPage object has a slot: a number that is never reused, and a kernel lock on the byte with that offset in the page's
 file. The lock word contains a slot. The kernel releases the byte when the process dies, and only then may another process take over
@@ -130,7 +130,7 @@ cdef extern from *:
 cdef enum:
     SPINS = 200                     # attempts to get the lock before each sleep; an append holds it only briefly
     PID_BITS = 22                   # the low bits of a slot are the process id, which only messages use
-    HOLDER_BYTE = 0                 # the process that has locked this byte is the holder
+    MAINTAINER_BYTE = 0                 # the process that has locked this byte is the maintainer
     SLOTS_START = 1 << PID_BITS     # no slot is below this, which leaves the first bytes for other locks
 
 cdef uint64_t HELPER_SLOTS = <uint64_t>1 << 62  # this bit is set in the slot of a helper process
@@ -258,9 +258,9 @@ cdef class ControlPage:
             return True
         return checked(nokv_bytes_are_taken(fd, slot + 1, 0)) == 1
 
-    def has_holder(self):
-        """Return True if another slot has claimed the holder's role."""
-        return checked(nokv_bytes_are_taken(self.descriptor.entry.fd, HOLDER_BYTE, 1)) == 1
+    def has_maintainer(self):
+        """Return True if another slot has claimed the maintainer's role."""
+        return checked(nokv_bytes_are_taken(self.descriptor.entry.fd, MAINTAINER_BYTE, 1)) == 1
 
     def is_taken(self, uint64_t slot):
         """Return True if the process with this slot is still a member."""
@@ -295,8 +295,8 @@ cdef class ControlPage:
         return owner != 0 and (owner != self.slot or self.reserver != <unsigned long>PyThread_get_thread_ident())
 
     def claim(self):
-        """Become the holder until the descriptor is closed. Return False if there already is a holder."""
-        return checked(nokv_take_byte(self.descriptor.entry.fd, HOLDER_BYTE)) == 1
+        """Become the maintainer until the descriptor is closed. Return False if there already is a maintainer."""
+        return checked(nokv_take_byte(self.descriptor.entry.fd, MAINTAINER_BYTE)) == 1
 
     cdef int acquire(self) except -1:
         """Take the lock on the end of the log: spin, and then sleep for longer and longer. Raises Busy after `timeout_s`."""

@@ -8,10 +8,10 @@ from nokv.engine.sst.options import LsmOptions
 from nokv.env.files import OsFiles
 from nokv.env.ports import Clock
 
-__all__ = ["HolderKind", "Setup"]
+__all__ = ["MaintainerKind", "Setup"]
 
 
-class HolderKind(enum.IntEnum):
+class MaintainerKind(enum.IntEnum):
     """The values of the control page's word HELPER."""
 
     MEMBER = 0
@@ -27,4 +27,4 @@ class Setup(NamedTuple):
     clock: Clock
     options: EngineOptions
     lsm_options: LsmOptions
-    in_process: bool = False  # this member runs the holder on threads of its own, and starts no helper
+    in_process: bool = False  # this member runs the maintainer on threads of its own, and starts no helper

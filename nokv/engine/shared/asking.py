@@ -1,4 +1,4 @@
-"""A member's side of a request to the holder. A process that only reads and writes never imports this."""
+"""A member's side of a request to the maintainer. A process that only reads and writes never imports this."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import Any
 from nokv._ext.shared.controlpage import ControlPage
 from nokv._platform import LINUX
 from nokv.engine.shared.folder import STOPPED_S, Folder, Word
-from nokv.engine.shared.requests import BEAT_S, connect, read_message
+from nokv.engine.shared.requests import HEARTBEAT_S, connect, read_message
 from nokv.env.descriptors import fill_standard_descriptors
 from nokv.errors import Busy, Indeterminate
 
@@ -22,7 +22,7 @@ ONCE = frozenset({"drop_family", "ingest"})  # requests that must not be repeate
 
 
 def send(folder: Folder, request: bytes, operation: str, timer: StallTimer) -> list[Any] | None:
-    """Send a request to the holder and return the answer. Return None if it should be sent again."""
+    """Send a request to the maintainer and return the answer. Return None if it should be sent again."""
     fill_standard_descriptors()
     with socket.socket(socket.AF_UNIX) as connection:
         term = folder.page[Word.TERM]
@@ -40,19 +40,19 @@ def continue_helper(folder: Folder) -> None:
 def _exchange(
     connection: socket.socket, request: bytes, operation: str, term: int, timer: StallTimer
 ) -> list[Any] | None:
-    """Send a request and return the answer, or None if it should be sent again. The holder replies "begun" before it
-    starts to work."""
+    """Send a request and return the answer, or None if it should be sent again. The maintainer replies "begun" before
+    it starts to work."""
     page = timer.page
 
     def receive(size: int) -> bytes:
         while True:
-            replaced = page[Word.TERM] != term  # a child of the dead holder may keep the connection open
+            replaced = page[Word.TERM] != term  # a child of the dead maintainer may keep the connection open
             try:
                 return connection.recv(size)
             except TimeoutError:
                 if replaced:
                     return b""
-                timer.spend(BEAT_S, connected=True)
+                timer.spend(HEARTBEAT_S, connected=True)
                 if timer.silent_s >= STOPPED_S and page[Word.HELPER]:
                     _continue_peer(connection, page)
 
@@ -79,27 +79,27 @@ def _continue_peer(connection: socket.socket, page: ControlPage) -> None:
         if LINUX:  # the helper may be in another PID namespace, and the kernel names it as ours does, or as 0
             pid, _uid, _gid = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
         else:
-            pid = page[Word.HOLDER]
+            pid = page[Word.MAINTAINER]
         if pid > 0:
             os.kill(pid, signal.SIGCONT)
 
 
 class StallTimer:
-    """Raises Busy if the holder or a writer makes no progress. It adds up pauses instead of reading the clock, because
-    this process may have been stopped itself."""
+    """Raises Busy if the maintainer or a writer makes no progress. It adds up pauses instead of reading the clock,
+    because this process may have been stopped itself."""
 
     def __init__(self, page: ControlPage) -> None:
         self.page = page
-        self._heartbeats = page[Word.BEAT]
-        self.silent_s = 0.0  # the time since the holder's last heartbeat
+        self._heartbeats = page[Word.HEARTBEAT]
+        self.silent_s = 0.0  # the time since the maintainer's last heartbeat
         self._writing = page[Word.LOCK], page[Word.SEQUENCE]  # the lock's owner and the sequence at the last check
         self._stuck_s = 0.0  # the time for which one slot has had the lock without writing
 
     def spend(self, pause_s: float, *, connected: bool) -> None:
-        """Count a pause in the wait for an answer. Heartbeats count only if the member is `connected` to the holder."""
+        """Count a pause in the wait for an answer. The maintainer's heartbeats count only while `connected`."""
         page = self.page
 
-        # A holder that waits for a stopped member still sends heartbeats, so watch the lock too.
+        # A maintainer that waits for a stopped member still sends heartbeats, so watch the lock too.
         owner, sequence = page[Word.LOCK], page[Word.SEQUENCE]
         is_stuck = owner != 0 and (owner, sequence) == self._writing
         self._writing = owner, sequence
@@ -107,10 +107,10 @@ class StallTimer:
         if self._stuck_s >= page.timeout_s:
             raise page.stopped(owner)
 
-        earlier, self._heartbeats = self._heartbeats, page[Word.BEAT]
+        earlier, self._heartbeats = self._heartbeats, page[Word.HEARTBEAT]
         self.silent_s = 0.0 if connected and earlier != self._heartbeats else self.silent_s + pause_s
         if self.silent_s >= page.timeout_s:
             raise Busy(
-                f"{page.path}: process {page[Word.HOLDER]} holds it and has not answered for {page.timeout_s:g} s",
+                f"{page.path}: process {page[Word.MAINTAINER]} holds it and has not answered for {page.timeout_s:g} s",
                 hint="let that process continue (Ctrl-Z and debuggers stop one), or end it: another one takes over",
             )

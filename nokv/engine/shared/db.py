@@ -12,19 +12,19 @@ and the manifest, except that every read catches up first:
 
     put, write, commit    this process appends to the log, under the control page's lock (_ext/shared/db.pyx)
     get, scan, snapshot   this process follows the log to its end, and then reads its own tail (tail.py)
-    flush, compact, ...   requests to the holder (member.py, holder.py), as is the next segment of the log
+    flush, compact, ...   requests to the maintainer (member.py, maintainer.py), as is the next segment of the log
 
 Three invariants hold:
 
 1. The log is the only order of writes. A write has happened once the control page's sequence includes it, and every
    read that begins later sees it, in any process.
 2. No write passes through another process. So none is in flight when that process dies, and none is sent twice.
-3. Only one process at a time changes the manifest, the tables or the list of segments. That role is the *holder*.
+3. Only one process at a time changes the manifest, the tables or the list of segments. That role is the *maintainer*.
 
-The holder is normally a helper process, so that no member waits for another member's GIL. Starting one costs more than
-a short program takes in all, so there is none until there is work for it. Until then a process that writes rarely syncs
-each write itself. The files have the formats of any other directory, so a takeover after the holder's death is an
-ordinary recovery. docs/internals/formats/shared.md describes the control page and the locks.
+The maintainer is normally a helper process, so that no member waits for another member's GIL. Starting one costs more
+than a short program takes in all, so there is none until there is work for it. Until then a process that writes rarely
+syncs each write itself. The files have the formats of any other directory, so a takeover after the maintainer's death
+is an ordinary recovery. docs/internals/formats/shared.md describes the control page and the locks.
 """
 
 from __future__ import annotations
@@ -81,9 +81,9 @@ __all__ = ["SharedDB"]
 
 UNMAP_S = 5.0  # a member that does not read unmaps removed tables after this time
 WATCHED_BYTES = 32 << 20  # a member that has mapped this much gets the thread that does so
-CHECK_NS = 50_000_000  # a process that writes checks this often that a holder exists, which syncs for it
-# Without a holder, a process may spend this much time on its own syncs at once, and this share of its time in the long
-# run. Beyond that, starting a helper is cheaper. A sync counts as at least SYNC_S_MIN.
+CHECK_NS = 50_000_000  # a process that writes checks this often that a maintainer exists, which syncs for it
+# Without a maintainer, a process may spend this much time on its own syncs at once, and this share of its time in the
+# long run. Beyond that, starting a helper is cheaper. A sync counts as at least SYNC_S_MIN.
 OWN_SYNCS_S, OWN_SYNCS_SHARE, SYNC_S_MIN = 0.05, 0.01, 0.001
 START_RETRY_S = 3.0  # the pause before a process starts another helper for its syncs
 CLEANED_BYTES_MIN = 8 << 20  # in a smaller directory, garbage starts no helper
@@ -170,7 +170,7 @@ class SharedDB(SharedCore, DB):
         return page is not None and bool(page[Word.FAILED])
 
     def _ask(self, operation: str, *arguments: object) -> Any:
-        """Send a request to the holder, and return its answer. See `Member.ask`."""
+        """Send a request to the maintainer, and return its answer. See `Member.ask`."""
         self._check_open()
         member, page = self._membership()
         page.check_outside()
@@ -277,14 +277,14 @@ class SharedDB(SharedCore, DB):
                         raise
             return
 
-        # or the segment is full, or the holder has taken the log for itself.
+        # or the segment is full, or the maintainer has taken the log for itself.
         lacks_room = not usable or (writer is not None and not writer.fits(size))
         if lacks_room and not member.make_room_alone(epoch, size):
             self._ask_for_room(member, epoch, size, usable=usable, deletes=deletes)
 
     @staticmethod
     def _ask_for_room(member: Member, epoch: int, size: int, *, usable: bool, deletes: bool) -> None:
-        """Wait until the holder lets members append. On a full disk, a record that only deletes may use the reserve."""
+        """Wait until the maintainer lets members append. On a full disk, deletes may use the reserve."""
         try:
             if usable:
                 member.ask("room", epoch, size)
@@ -295,7 +295,7 @@ class SharedDB(SharedCore, DB):
                 raise
             try:
                 member.ask("room_for_deletes", epoch, size)
-            except NotSupported:  # the holder is of an earlier release
+            except NotSupported:  # the maintainer is of an earlier release
                 raise error from None
 
     def _await_turn(self, page: ControlPage, *, reserve: bool = False) -> None:
@@ -336,27 +336,28 @@ class SharedDB(SharedCore, DB):
         if member is None or page is None:
             return
         with contextlib.suppress(NoKVError, OSError):
-            if not _has_syncing_holder(page):
-                self._start_holder_for_syncs(member, page, now)
+            if not _has_syncing_maintainer(page):
+                self._start_maintainer_for_syncs(member, page, now)
                 # A helper takes a while to start. This process syncs meanwhile, and comes here with each write.
-                if not member.in_process and not _has_syncing_holder(page):
+                if not member.in_process and not _has_syncing_maintainer(page):
                     self._sync_and_charge(page, now)
                     return
             self._start_at = 0.0
             self._check_at_ns = time.monotonic_ns() + CHECK_NS
 
-    def _start_holder_for_syncs(self, member: Member, page: ControlPage, now: float) -> None:
-        """Start a holder, unless it is cheaper that this process goes on syncing its own writes."""
+    def _start_maintainer_for_syncs(self, member: Member, page: ControlPage, now: float) -> None:
+        """Start a maintainer, unless it is cheaper that this process goes on syncing its own writes."""
         is_affordable = self._own_syncs_paid_at - now < OWN_SYNCS_S / OWN_SYNCS_SHARE
-        never_had_holder = not page[Word.HOLDER] and not member.in_process  # one that has ended may have left work
-        if (never_had_holder and is_affordable and self._may_sync_alone()) or now < self._start_at:
+        # A maintainer that has ended may have left work for the next one.
+        never_had_maintainer = not page[Word.MAINTAINER] and not member.in_process
+        if (never_had_maintainer and is_affordable and self._may_sync_alone()) or now < self._start_at:
             return
         self._start_at = now + START_RETRY_S
         with contextlib.suppress(NoKVError, ImportError):  # the caller then syncs by itself
-            member.provide_holder_soon()
+            member.provide_maintainer_soon()
 
     def _sync_and_charge(self, page: ControlPage, began: float) -> None:
-        """Sync without a holder, and charge the time since `began` to this process's share."""
+        """Sync without a maintainer, and charge the time since `began` to this process's share."""
         self._dirty = False  # first, because another thread may write during the sync
         is_synced = False
         try:
@@ -368,7 +369,7 @@ class SharedDB(SharedCore, DB):
         self._own_syncs_paid_at = max(self._own_syncs_paid_at, began) + cost_s / OWN_SYNCS_SHARE
 
     def _after_delete(self) -> None:
-        """Start a helper if the deletes may have made enough garbage, because only a holder cleans up.
+        """Start a helper if the deletes may have made enough garbage, because only a maintainer cleans up.
 
         The compiled code calls this when `_delete_check_at_ns` has passed. The write has happened, so no error is
         raised."""
@@ -376,17 +377,17 @@ class SharedDB(SharedCore, DB):
         if member is None or page is None:
             return
         with contextlib.suppress(NoKVError, OSError, ImportError):
-            if not page.has_holder() and self.table_bytes() >= CLEANED_BYTES_MIN:
+            if not page.has_maintainer() and self.table_bytes() >= CLEANED_BYTES_MIN:
                 # Without range deletes and value files, a delete frees at most one value that fits into a table.
                 is_bounded = not self._range_deletes and not self._fresh()._view.version.values
                 value_bytes_max = self._setup.lsm_options.value_file_threshold
                 if is_bounded and 0 < self._deletes * value_bytes_max < WASTE_BYTES_MIN:
                     return
-                member.provide_holder_soon()
+                member.provide_maintainer_soon()
         self._delete_check_at_ns = time.monotonic_ns() + CHECK_NS
 
     def _may_sync_alone(self) -> bool:
-        """Return False if the segment has been hard-linked, which makes it part of a backup. A holder moves on."""
+        """Return False if the segment has been hard-linked, which makes it part of a backup. A maintainer moves on."""
         if (writer := self._writer) is None:
             return False
         _device, _inode, links, *_ = self._files.identity(self._segment_path(writer.number))
@@ -402,7 +403,7 @@ class SharedDB(SharedCore, DB):
             self._sync_log()
 
     def _sync_alone(self, page: ControlPage) -> bool:
-        """Sync the log without the holder. Return False if that is not possible."""
+        """Sync the log without the maintainer. Return False if that is not possible."""
         # 1. Syncing the mapped segment suffices only if it is the active one, and all earlier ones are on disk. These
         # words are read without the lock, so the epoch is read before and after the end.
         settled = page[Word.SETTLED]
@@ -427,7 +428,7 @@ class SharedDB(SharedCore, DB):
         # 3. Record how far the log is on disk. If another process's sync has failed, this one's success proves nothing.
         if not page[Word.FAILED]:
             self._synced_end = max(self._synced_end, (writer.number, end))
-        if not page[Word.HOLDER]:  # without this mark, the next open would have to copy the segment
+        if not page[Word.MAINTAINER]:  # without this mark, the next open would have to copy the segment
             with contextlib.suppress(Busy):
                 self._mark(epoch, TYPE_SYNCED, struct.pack("<QQ", writer.number, end))
         return not page[Word.FAILED]
@@ -437,17 +438,17 @@ class SharedDB(SharedCore, DB):
 
     def _sync_log(self) -> None:
         writes = self._count_writes()  # first, because another thread may write during the sync
-        self._sync_or_ask_holder()
+        self._sync_or_ask_maintainer()
         self._synced_writes = writes
 
-    def _sync_or_ask_holder(self) -> None:
+    def _sync_or_ask_maintainer(self) -> None:
         member, page = self._membership()
         if page[Word.CLOSED] == page[Word.EPOCH] and not page[Word.FAILED]:
             if not page[Word.EPOCH]:  # a page that has been lost reads as zeros
                 member.folder.check_page()
-            return  # a holder has synced everything and closed, and nothing can be appended before the next one
+            return  # a maintainer has synced everything and closed, and nothing can be appended before the next one
         try:
-            if self._writer is None and not page[Word.HOLDER]:
+            if self._writer is None and not page[Word.MAINTAINER]:
                 self._remove_obstacle(0, deletes=False)  # map the segment, so that the sync needs no helper
             if self._sync_alone(page):
                 return
@@ -508,23 +509,23 @@ class SharedDB(SharedCore, DB):
         self._ask("drop_family", name)
         self._see_families()
 
-    # -- the holder's work --------------------------------------------------------------------------------------------
+    # -- the maintainer's work -----------------------------------------------------------------------------------------
     def _flush_now(self) -> None:
         self._ask("flush")
 
     def compact(self, start: bytes | None = None, end: bytes | None = None) -> None:
-        """Have the holder compact the database or a range of it. See `DB.compact`."""
+        """Have the maintainer compact the database or a range of it. See `DB.compact`."""
         if start is None and end is None:
             self._ask("compact")
         else:
             self._compact_family(0, start, end)
 
     def _compact_garbage(self, size: int) -> None:
-        """Have the holder free about `size` bytes, if there is that much garbage. Unlike `compact`, this needs little
-        additional room."""
+        """Have the maintainer free about `size` bytes, if there is that much garbage. Unlike `compact`, this needs
+        little additional room."""
         try:
             self._ask("compact_garbage", size)
-        except NotSupported:  # the holder is of release 0.4.0
+        except NotSupported:  # the maintainer is of release 0.4.0
             self.flush()
 
     def _compact_family(self, number: int, start: Buffer | None, end: Buffer | None) -> None:
@@ -579,7 +580,7 @@ class SharedDB(SharedCore, DB):
         raise NotSupported("a shared database has no on_flush: another process may do the flush")
 
     def stats(self) -> Stats:
-        """Return the holder's counters and gauges. The read and write counters cover only this handle."""
+        """Return the maintainer's counters and gauges. The read and write counters cover only this handle."""
         stats: dict[str, Any] = self._ask("stats")
         tail = self._fresh()
         member, page = self._membership()
@@ -591,8 +592,8 @@ class SharedDB(SharedCore, DB):
         stats["write"].update(pauses=page.pauses, paused_ms=int(page.paused_s * 1000))
         stats["read"] = {"gets": self._earlier_gets + tail._gets, "scans": self._earlier_scans + tail._scans}
         stats["shared"] = {
-            "holder_pid": page[Word.HOLDER],
-            "is_holder": member.holder is not None,
+            "holder_pid": page[Word.MAINTAINER],
+            "is_holder": member.maintainer is not None,
             "takeovers": page[Word.TERM] - 1,
         }
         return cast("Stats", stats)
@@ -634,7 +635,7 @@ class SharedDB(SharedCore, DB):
 
     # -- closing ------------------------------------------------------------------------------------------------------
     def close(self) -> None:
-        """Sync this process's writes and leave the directory. If this process is the holder, another one takes over.
+        """Sync this process's writes and leave the directory. If it is the maintainer, another one takes over.
 
         Closing twice is harmless. An interrupt (Ctrl-C) ends the wait, but the close continues in the background."""
         if self._member is not None and self._member.pid != os.getpid():
@@ -654,10 +655,10 @@ class SharedDB(SharedCore, DB):
         self._withdraw_ticket()
 
         try:
-            # 2. Make this handle's writes durable. A holder in this process does that when it closes, below.
+            # 2. Make this handle's writes durable. A maintainer in this process does that when it closes, below.
             self._report_failure()
             if not self.closed and not self._has_log_failed:
-                if self._dirty and self._member is not None and self._member.holder is None:
+                if self._dirty and self._member is not None and self._member.maintainer is None:
                     with contextlib.suppress(Closed):  # by another thread
                         self._sync_log()
                 self._closed_synced = True
@@ -687,15 +688,15 @@ class SharedDB(SharedCore, DB):
             raise ReadOnly(f"{self.path}: the last writes may not be on the disk: {cause}", cause=cause, hint=hint)
 
     def _await_cleaning_helper(self) -> None:
-        """Start a holder and wait for it, if this is the last member and the holder's close would remove garbage.
+        """Start a maintainer and wait for it, if its close would remove garbage and this is the last member.
 
         The wait is needed, because a helper that arrives after the last member has left does nothing."""
         member, page = self._member, self._page
         if member is None or page is None or page[Word.SEQUENCE] == self._joined_sequence:
             return
-        # If no holder can start, for example while Python shuts down, the garbage stays for a later program.
+        # If no maintainer can start, for example while Python shuts down, the garbage stays for a later program.
         with contextlib.suppress(NoKVError, OSError, ImportError, RuntimeError):
-            if page.descriptor.sees_members() or page.has_holder():
+            if page.descriptor.sees_members() or page.has_maintainer():
                 return
             versions = self._tails.manifest.read()
             if versions.current.stored_bytes() < CLEANED_BYTES_MIN or not self._earns_survey(versions, page):
@@ -724,7 +725,7 @@ class SharedDB(SharedCore, DB):
         return earns_survey(versions, written, page[Word.SEQUENCE], self._now_ms())
 
     def _record_end(self) -> None:
-        """Record how far this process has synced the log, because there may be no holder that does so at its close."""
+        """Record how far this process has synced the log, because there may be no maintainer to do that."""
         if self._synced_end != NO_END and self._files.exists(self._segment_path(self._synced_end[0])):
             record_end(self._files, f"{self.path}/{WAL_DIRECTORY}", self._synced_end)
 
@@ -748,12 +749,12 @@ class SharedDB(SharedCore, DB):
         self._forget_page()
         self._tails.forked()
         self._dirty = False
-        if member is not None and member.holder is not None:
-            member.holder.forked()
+        if member is not None and member.maintainer is not None:
+            member.maintainer.forked()
 
 
 class _SharedLog:
-    """The `Source` of a watcher. Its lock on a byte of the control page's file tells the holder to keep the log."""
+    """The `Source` of a watcher. Its lock on a byte of the control page's file tells the maintainer to keep the log."""
 
     def __init__(self, db: SharedDB) -> None:
         self._db = db
@@ -780,9 +781,9 @@ class _SharedLog:
         self._mark.close()
 
 
-def _has_syncing_holder(page: ControlPage) -> bool:
-    """Return True if there is a holder, and not just a member that has claimed the role to add a segment."""
-    return bool(page[Word.HOLDER]) and page.has_holder()
+def _has_syncing_maintainer(page: ControlPage) -> bool:
+    """Return True if there is a maintainer, and not just a member that has claimed the role to add a segment."""
+    return bool(page[Word.MAINTAINER]) and page.has_maintainer()
 
 
 def _unpickled(ticket: Ticket, path: str, arguments: dict[str, Any]) -> DB:

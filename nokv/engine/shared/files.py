@@ -1,4 +1,4 @@
-"""Files that pass between a member and the holder, which may see different file systems outside the directory."""
+"""Files that pass between a member and the maintainer, which may see different file systems outside the directory."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ __all__ = ["PinnedFiles", "scratch_path", "staged"]
 
 
 class PinnedFiles:
-    """A file port that keeps its mappings. If the holder removes a mapped file, `place` copies it from the mapping."""
+    """A file port that keeps its mappings, so that `place` can copy a file that the maintainer has removed."""
 
     def __init__(self, files: OsFiles) -> None:
         self._files = files

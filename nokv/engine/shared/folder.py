@@ -1,7 +1,7 @@
 """Joining and leaving a shared directory, through its folder `shared/`. See docs/internals/formats/shared.md.
 
 Every member has a shared lock on the directory and on LOCK. That keeps out an open without `shared=True`, even while
-there is no holder. Members join and leave one at a time, under a lock on the folder. The first member creates a new
+there is no maintainer. Members join and leave one at a time, under a lock on the folder. The first member creates a new
 control page, so files that a crash or a copy left in the folder are never trusted. A user's own folder of this name is
 used as it is: its files and its permissions stay.
 
@@ -95,8 +95,8 @@ class Word(enum.IntEnum):
     FAILED = 19
     NAMES = 20
     TERM = 21
-    HOLDER = 22
-    BEAT = 23
+    MAINTAINER = 22
+    HEARTBEAT = 23
     HELPER = 26
     STARTING = 27
     RESERVED = 28
@@ -123,7 +123,7 @@ def check_header(data: bytes, path: str) -> None:
 
 
 def retire(page: ControlPage) -> bool:
-    """Make all reads and writes fail from now on. Return True once no append is under way and the holder has ended."""
+    """Make all reads and writes fail from now on. Return True once all appends and the maintainer have ended."""
     page[Word.RETIRED] = page[Word.FAILED] = 1
     page.count(Word.MANIFEST)  # every read then takes the slow path, which looks at RETIRED
     page.wake()
@@ -131,7 +131,7 @@ def retire(page: ControlPage) -> bool:
     with contextlib.suppress(OSError, NoKVError):  # a process is stopped, or another thread has closed the page
         page.position()  # this waits for the lock
         for _ in range(int(DYING_S / PAUSE_S)):
-            if not page.has_holder():
+            if not page.has_maintainer():
                 return True
             time.sleep(PAUSE_S)
     return False
@@ -239,7 +239,7 @@ class Folder:
 
     @property
     def is_removed(self) -> bool:
-        """Whether the control page's file has been removed, and with it the way to the holder."""
+        """Whether the control page's file has been removed, and with it the way to the maintainer."""
         with contextlib.suppress(OSError):  # this member has left
             return not os.fstat(self.page.descriptor.fileno()).st_nlink
         return False
@@ -361,8 +361,8 @@ class Folder:
         return ControlPage(self._map, descriptor, self.path, TIMEOUT_S, self._helper)
 
     def claim(self) -> ControlPage | None:
-        """Become the holder, and return a control page with a slot for that role. Return None if another process was
-        faster."""
+        """Become the maintainer, and return a control page with a slot for that role. Return None if another process
+        was faster."""
         page = ControlPage(self._map, self.open_page(), self.path, TIMEOUT_S, self._helper)
         return page if page.claim() else None
 
@@ -409,7 +409,7 @@ class Folder:
                 if closing is not None and _outlive_helper(closing, continue_helper):
                     if os.fstat(closing.fileno()).st_nlink:  # the helper has died before it removed the folder
                         finish_first(self._release)
-                    ended_helper = self.page[Word.HOLDER] if self.page[Word.HELPER] else 0
+                    ended_helper = self.page[Word.MAINTAINER] if self.page[Word.HELPER] else 0
                 reap_helpers(ended_helper)
 
     def _release(self) -> None:

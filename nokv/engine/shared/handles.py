@@ -65,8 +65,8 @@ class SharedTransaction(PointTransaction, Transaction):
         tail = db._fresh()
         if tail.versions.last_sequence <= sequence:
             return super()._changed(tail, sequence, ranges, False)
-        # Newer writes have been flushed, and the holder may have dropped their sequence numbers and tombstones. Compare
-        # the values instead: a transaction that would read the same again is equivalent to one that runs now.
+        # Newer writes have been flushed, and the maintainer may have dropped their sequence numbers and tombstones.
+        # Compare the values instead: a transaction that would read the same again is equivalent to one that runs now.
         for lower, upper in ranges:
             family, start, end = split_range((lower, upper))
             then, now = self._reader(family).scan(start, end), compiled.Family(tail, "", family).scan(start, end)

@@ -1,4 +1,4 @@
-"""The helper process: it runs the holder and nothing else, so no member depends on another member's GIL or state.
+"""The helper process: it runs the maintainer and nothing else, so no member depends on another member's GIL or state.
 
 It inherits a descriptor of the directory, and reports its start on standard output, which is a socket. It
 ends with the last member. If that member closes, the helper closes the engine while the member waits. If it was killed,
@@ -22,7 +22,7 @@ from typing import NoReturn
 
 from nokv._ext.shared.controlpage import Descriptor
 from nokv.engine.options import make_options
-from nokv.engine.shared.arguments import HolderKind, Setup
+from nokv.engine.shared.arguments import MaintainerKind, Setup
 from nokv.engine.shared.folder import CLOSING_BYTE, Folder, Word
 from nokv.engine.shared.launch import LIMITS, is_limited
 from nokv.engine.shared.member import Member
@@ -56,7 +56,7 @@ def main(directory: int, settings: str) -> NoReturn:
     except Exception as error:  # the member that started us raises it
         report(encode_error(error))
         os._exit(1)
-    if member.holder is not None:
+    if member.maintainer is not None:
         threading.Thread(target=_end_with_members, args=(member, waiting), name="nokv-end", daemon=True).start()
         threading.Thread(target=_end_on_sigterm, args=(member,), name="nokv-end", daemon=True).start()
     else:
@@ -79,7 +79,7 @@ def _join(directory: int, path: str, options: dict[str, object]) -> Member:
     os.fchdir(directory)
     files = OsFiles().hold(path, found_at=".")
     os.chdir("/")
-    kind = HolderKind.LIMITED_HELPER if is_limited() else HolderKind.HELPER
+    kind = MaintainerKind.LIMITED_HELPER if is_limited() else MaintainerKind.HELPER
     member = Member(Setup(path, files, SystemClock(), *make_options(options), in_process=True), exit_if_retired, kind)
     member.join()
     return member
@@ -107,7 +107,7 @@ def _end_with_members(member: Member, descriptor: Descriptor) -> None:
     outlive_members(member.folder, descriptor)
     if not member.folder.has_lost_page:
         member.leave(wait=False)  # This writes to the page, and may be the store that the disk refuses.
-    if member.folder.has_lost_page:  # a close would need it, to wake the holder and to find the end of the log
+    if member.folder.has_lost_page:  # a close would need it, to wake the maintainer and to find the end of the log
         os._exit(0)
 
 

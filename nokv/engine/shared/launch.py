@@ -21,7 +21,7 @@ import nokv.engine.shared.asking  # a deployment may remove NoKV's files before 
 from nokv.engine.shared.arguments import Setup
 from nokv.engine.shared.folder import TIMEOUT_S
 from nokv.engine.shared.orphans import reap_helpers
-from nokv.engine.shared.requests import BEAT_S, outcome, read_message
+from nokv.engine.shared.requests import HEARTBEAT_S, outcome, read_message
 from nokv.env.descriptors import fill_standard_descriptors
 from nokv.env.locks import interrupt_safe
 
@@ -43,14 +43,14 @@ os.register_at_fork(before=_spawning.acquire, after_in_parent=_spawning.release,
 
 
 def is_limited() -> bool:
-    """Return True if this process has hard resource limits that could keep a holder from doing its work."""
+    """Return True if this process has hard resource limits that could keep a maintainer from doing its work."""
     if any(resource.getrlimit(limit)[1] != resource.RLIM_INFINITY for limit in LIMITS):
         return True
     return 0 <= resource.getrlimit(resource.RLIMIT_NOFILE)[1] < FILES_MIN
 
 
 def start_helper(setup: Setup, waiting: Callable[[], object] = bool, slot: int = 0) -> bool:
-    """Start a helper, and wait until it or another process is the holder. Raises what the helper's open raised.
+    """Start a helper, and wait until it or another process is the maintainer. Raises what the helper's open raised.
     `waiting` is called ten times a second meanwhile. `slot` is that of the calling member.
 
     Return False, with a warning, if no helper can be started here."""
@@ -114,7 +114,7 @@ def _run(python: str, setup: Setup, waiting: Callable[[], object] | None, slot: 
         process.wait()  # only for the process that detaches the helper
         if waiting is None:
             return []
-        ours.settimeout(BEAT_S)
+        ours.settimeout(HEARTBEAT_S)
         read_message(partial(_receive, ours, waiting, TIMEOUT_S))  # the helper has started
         return read_message(partial(_receive, ours, waiting, math.inf))  # a recovery takes as long as the log is
 
@@ -124,7 +124,7 @@ def _receive(connection: socket.socket, waiting: Callable[[], object], timeout_s
         waiting()
         with contextlib.suppress(TimeoutError):
             return connection.recv(size)
-        timeout_s -= BEAT_S
+        timeout_s -= HEARTBEAT_S
     raise TimeoutError("the helper does not start")
 
 

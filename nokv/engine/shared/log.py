@@ -1,9 +1,9 @@
-"""The holder's side of the log. It creates, syncs and frees segments like any `Wal`, but lends the end to the members.
+"""The maintainer's side of the log. It manages the segments like any `Wal`, but lends the end to the members.
 
 `Wal` touches the end of the log only under its `_lock`. While the log is lent, that lock includes the lock of the
 control page. Acquiring it moves the active segment's end to where the members have stopped, and releasing it tells them
-where to continue. The page is marked as closed in between. If the holder dies there, members wait until the next holder
-has recovered the log.
+where to continue. The page is marked as closed in between. If the maintainer dies there, members wait until the next
+maintainer has recovered the log.
 """
 
 from __future__ import annotations
@@ -72,15 +72,15 @@ class LentWal(Wal):
 
     has_refused = True  # Each member reports a failure itself.
     lent = False  # members may append
-    leaving = False  # the holder wants to close, and waits no longer for a member that is stopped with the lock
+    leaving = False  # the maintainer wants to close, and waits no longer for a member that is stopped with the lock
     _page: ControlPage | None = None
-    _named = 0  # the segment that this holder last wrote to the control page
+    _named = 0  # the segment that this maintainer last wrote to the control page
     _read_to = (0, 0)  # segment and offset up to which the engine's memtables have the members' records
 
     def __init__(self, *arguments: Any, walk: Walk, first_needed: int, **options: Any) -> None:
         """Open the log without passing its records to the engine's `walk`. They count as unread, so members need not
-        wait for the replay, and they are flushed one memtable at a time. Even a holder that dies soon leaves less work
-        for the next one."""
+        wait for the replay, and they are flushed one memtable at a time. Even a maintainer that dies soon leaves less
+        work for the next one."""
         self.found_sequence = 0
         super().__init__(*arguments, walk=self._pass_over, first_needed=first_needed, **options)
         self._read_to = max(first_needed, self._segments[0].number), DATA_START
@@ -132,7 +132,7 @@ class LentWal(Wal):
             self._named = 0  # the epoch ends here, because the engine may now leave the segment and remove it
 
     def lock_page(self, stack: contextlib.ExitStack) -> None:
-        """Lock the control page until `stack` closes. This waits for a stopped member unless the holder is leaving."""
+        """Lock the control page until `stack` closes. This waits for a stopped member unless `leaving` is set."""
         while True:
             try:
                 return stack.enter_context(self.page)

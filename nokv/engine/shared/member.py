@@ -1,21 +1,21 @@
-"""A process's membership in a shared directory: joining, finding or starting the holder, and leaving.
+"""A process's membership in a shared directory: joining, finding or starting the maintainer, and leaving.
 
-db.py explains the design. This module solves one part of it: at most one process may be the holder, any process may
-die or be stopped at any time, and most programs should never pay for starting a holder.
+db.py explains the design. This module solves one part of it: at most one process may be the maintainer, any process may
+die or be stopped at any time, and most programs should never pay for starting a maintainer.
 
-The kernel decides who the holder is. It is the owner of a lock on one byte of the control page's file, so the role is
-free as soon as its process has died, without an election or a timeout. A member that needs the holder sends its request
-(`ask`). If no process listens, it starts a helper process, which claims the role, and sends the request again. Two
-members may do that at once, and then one of the helpers finds the byte locked and exits. For short work, such as the
-recovery of the log or a new segment, a member claims the role itself and gives it back at once (`_resume`).
+The kernel decides who the maintainer is. It is the owner of a lock on one byte of the control page's file, so the role
+is free as soon as its process has died, without an election or a timeout. A member that needs the maintainer sends its
+request (`ask`). If no process listens, it starts a helper process, which claims the role, and sends the request again.
+Two members may do that at once, and then one of the helpers finds the byte locked and exits. For short work, such as
+the recovery of the log or a new segment, a member claims the role itself and gives it back at once (`_resume`).
 
-A member with `in_process` starts no helper, and runs the holder on threads of its own. The helper process is itself
+A member with `in_process` starts no helper, and runs the maintainer on threads of its own. The helper process is itself
 such a member. So is a program that has passed its own clock, or that cannot start a Python interpreter.
 
-A member normally has no thread. It gets one if it runs the holder, or if it has mapped so much that it must let go of
-removed files while it is idle. That thread wakes ten times a second while processes write, and otherwise sleeps on the
-control page. The modules for holders, helpers and requests are imported on first use, because a short program pays for
-each import. `Member.check` states the invariants.
+A member normally has no thread. It gets one if it runs the maintainer, or if it has mapped so much that it must let go
+of removed files while it is idle. That thread wakes ten times a second while processes write, and otherwise sleeps on
+the control page. The modules for maintainers, helpers and requests are imported on first use, because a short program
+pays for each import. `Member.check` states the invariants.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from nokv._ext.shared.controlpage import ControlPage
 from nokv.engine.background.signal import Signal, Wakeup
 from nokv.engine.directory.checks import typed_os_errors
 from nokv.engine.directory.contents import WAL_DIRECTORY
-from nokv.engine.shared.arguments import HolderKind, Setup
+from nokv.engine.shared.arguments import MaintainerKind, Setup
 from nokv.engine.shared.folder import Folder, Word
 from nokv.engine.shared.resume import resume_log
 from nokv.engine.wal.reserve import Reserve
@@ -44,7 +44,7 @@ from nokv.env.signals import finish_first
 from nokv.errors import Busy, Closed, NoKVError, ReadOnly
 
 if TYPE_CHECKING:
-    from nokv.engine.shared.holder import Holder
+    from nokv.engine.shared.maintainer import Maintainer
 
 __all__ = ["Member", "sleep_on"]
 
@@ -52,16 +52,16 @@ WATCH_S = 0.1  # how often a member's thread looks at the control page while pro
 SLEEP_S_MAX = 20.0  # a process that has lost the control page on a full disk cannot wake a thread that sleeps on it
 RETRY_S = 2.0  # the pause after a failed takeover, unless a caller is waiting
 PAUSE_S = 0.005
-RESUME_PAUSES = 100  # how long a joining member polls for another one's recovery before it asks for a holder
+RESUME_PAUSES = 100  # how long a joining member polls for another one's recovery before it asks for a maintainer
 START_MS = 500  # a member that starts a helper announces that ten times a second, and is replaced after this silence
 
 
 class _Resumed(enum.Enum):
-    """The outcome of a member's attempt to open the log without a holder."""
+    """The outcome of a member's attempt to open the log without a maintainer."""
 
-    FAILED = enum.auto()  # the caller has to ask a holder
+    FAILED = enum.auto()  # the caller has to ask a maintainer
     DONE = enum.auto()  # this member or another one has done it
-    LOG_IS_LONG = enum.auto()  # this member has done it, and a holder should now flush the log
+    LOG_IS_LONG = enum.auto()  # this member has done it, and a maintainer should now flush the log
 
 
 class Member:
@@ -72,13 +72,13 @@ class Member:
 
     folder: Folder  # set by `join`, and missing if that could not lock the directory
 
-    def __init__(self, setup: Setup, on_wake: Callable[[], bool], kind: HolderKind = HolderKind.MEMBER) -> None:
+    def __init__(self, setup: Setup, on_wake: Callable[[], bool], kind: MaintainerKind = MaintainerKind.MEMBER) -> None:
         self.pid = os.getpid()
         self.in_process = setup.in_process  # also becomes True if no helper process can be started
-        self.holder: Holder | None = None  # set while this member's thread is the holder
+        self.maintainer: Maintainer | None = None  # set while this member's thread is the maintainer
         self._setup = setup
         self._kind = kind
-        self._is_helper = kind is not HolderKind.MEMBER
+        self._is_helper = kind is not MaintainerKind.MEMBER
         self._spawned_in = -1  # the term in which this member last started a helper without waiting
         self._leaving = False  # once set, it stays set, and requests raise Closed
 
@@ -96,19 +96,19 @@ class Member:
         """Assert the invariants of a member that has joined. The models call this after every step."""
         page = self.folder.page
         with self._mutex:
-            has_thread, holder = self._thread is not None, self.holder
+            has_thread, maintainer = self._thread is not None, self.maintainer
         assert self.in_process or not self._is_helper, "a helper process would start another one"
-        assert holder is None or self.in_process, "a member that leaves the work to helpers is the holder"
-        assert holder is None or has_thread, "no thread ticks the holder"
+        assert maintainer is None or self.in_process, "a member that leaves the work to helpers is the maintainer"
+        assert maintainer is None or has_thread, "no thread ticks the maintainer"
         if self._left.is_set():
             assert self._leaving, "the thread has ended, but requests are still accepted"
-            assert self.holder is None, "the holder has outlived the member's thread"
+            assert self.maintainer is None, "the maintainer has outlived the member's thread"
         if self._leaving:
             return
         assert not self.folder.has_left, "the member has lost its slot"
-        if holder is not None:
-            assert page.has_holder(), "the holder has lost its lock"
-            assert page[Word.HOLDER] == self.pid, "the control page names another holder"
+        if maintainer is not None:
+            assert page.has_maintainer(), "the maintainer has lost its lock"
+            assert page[Word.MAINTAINER] == self.pid, "the control page names another maintainer"
 
         with page:  # Other members append meanwhile, so the words are consistent only under the lock.
             assert page[Word.SETTLED] <= page[Word.EPOCH], "a future epoch counts as synced"
@@ -127,11 +127,11 @@ class Member:
             with typed_os_errors(self._setup.path), collector_paused:
                 finish_first(self._enter)
                 page = self.folder.page
-                wants_holder = self._replace_limited_helper()
-                if not wants_holder and not self.in_process:
-                    wants_holder = self._resume() is _Resumed.LOG_IS_LONG
+                wants_maintainer = self._replace_limited_helper()
+                if not wants_maintainer and not self.in_process:
+                    wants_maintainer = self._resume() is _Resumed.LOG_IS_LONG
 
-            # 2. A member that runs holders itself tries to become one in the first tick of its thread.
+            # 2. A member that runs maintainers itself tries to become one in the first tick of its thread.
             if self.in_process:
                 self._start_thread()
                 _wait(self._has_ticked)
@@ -144,9 +144,10 @@ class Member:
                     raise self._refusal
             elif not page[Word.SEGMENT]:  # No process has recovered the log yet.
                 self.ask("wait")
-            elif wants_holder:
-                with contextlib.suppress(NoKVError):  # the log can be read, and the write that needs a holder raises it
-                    self.provide_holder()
+            elif wants_maintainer:
+                # The log can be read even after an error, and the write that needs a maintainer raises it again.
+                with contextlib.suppress(NoKVError):
+                    self.provide_maintainer()
         except BaseException:
             self._error = None
             self.leave()
@@ -159,7 +160,7 @@ class Member:
         self.folder = reserve.spend(lambda: Folder(files, path, helper=self._is_helper))
 
     def _resume(self, room: int | None = None, epoch: int = 0) -> _Resumed:
-        """Recover the log as a temporary holder, or wait briefly while another process does so.
+        """Recover the log as a temporary maintainer, or wait briefly while another process does so.
 
         With `room`, add a segment that takes a record of this size, unless the `epoch` is over."""
         folder, outcome = self.folder, _Resumed.FAILED
@@ -170,7 +171,7 @@ class Member:
         def resume() -> None:
             nonlocal outcome
             if (page := folder.claim()) is not None:
-                with contextlib.closing(page.descriptor):  # this gives the holder's role back
+                with contextlib.closing(page.descriptor):  # this gives the maintainer's role back
                     if not is_done():
                         outcome = _Resumed.LOG_IS_LONG if resume_log(self._setup, page, room) else _Resumed.DONE
 
@@ -185,13 +186,13 @@ class Member:
         return _Resumed.FAILED
 
     def make_room_alone(self, epoch: int, size: int) -> bool:
-        """Add a segment to the log, if there has been no holder or the last one has closed. Return False if the caller
-        has to ask a holder instead. A log that has become long gets a helper."""
+        """Add a segment to the log, if there has been no maintainer or the last one has closed. Return False if the
+        caller has to ask a maintainer instead. A log that has become long gets a helper."""
         page = self.folder.page
         if self.in_process or page[Word.FAILED] or self._is_starting():
             return False
-        # A holder that has died, unlike one that has closed, may have left work that only the next holder can finish.
-        if page[Word.HOLDER] and (page[Word.CLOSED] != epoch or page.has_holder()):
+        # A maintainer that has died, unlike one that has closed, may have left work that only the next one can finish.
+        if page[Word.MAINTAINER] and (page[Word.CLOSED] != epoch or page.has_maintainer()):
             return False
         self._check_joined()
         with collector_paused:  # a finalizer that wrote here would wait for this very call
@@ -199,25 +200,25 @@ class Member:
             resumed = self._resume(size, epoch)
         try:
             if resumed is _Resumed.LOG_IS_LONG:
-                self.provide_holder()
-            elif page[Word.HOLDER]:  # the members have needed one before, and their next writes may leave garbage
-                self.provide_holder_soon()
+                self.provide_maintainer()
+            elif page[Word.MAINTAINER]:  # the members have needed one before, and their next writes may leave garbage
+                self.provide_maintainer_soon()
         except ImportError as error:  # a deployment has removed NoKV's files, and the segment is there without them
             message = f"{self._setup.path}: no helper process ({error}), so the log grows until this program restarts"
             warnings.warn(message, RuntimeWarning, stacklevel=1)
         return resumed is not _Resumed.FAILED and bool(page[Word.OPEN])
 
     def _await_other_member(self) -> None:
-        """Wait briefly while another member adds a segment. It then has the holder's lock, but leaves HOLDER at 0."""
+        """Wait briefly while another member adds a segment. It then has the role, but leaves MAINTAINER at 0."""
         page = self.folder.page
         for _ in range(RESUME_PAUSES):
-            if page[Word.HOLDER] or not page.has_holder():
+            if page[Word.MAINTAINER] or not page.has_maintainer():
                 return
             time.sleep(PAUSE_S)
 
     def leave(self, *, wait: bool = True) -> None:
-        """Leave the directory, and raise any error of the holder's close. An interrupt ends the wait for that close,
-        which continues in the background."""
+        """Leave the directory, and raise any error of the maintainer's close. An interrupt ends the wait for that
+        close, which continues in the background."""
         with self._mutex:
             was_leaving, self._leaving = self._leaving, True
             if self._thread is None:
@@ -226,9 +227,9 @@ class Member:
                         self.folder.leave(self._continue_helper)
                 return
 
-        # The thread closes the holder and leaves the folder, so that an interrupt of the caller cannot stop halfway.
-        if (holder := self.holder) is not None:
-            holder.hurry()
+        # The thread closes the maintainer and leaves the folder, so that an interrupt cannot stop that halfway.
+        if (maintainer := self.maintainer) is not None:
+            maintainer.hurry()
         self._wake()
         if wait:
             _wait(self._left)
@@ -268,7 +269,7 @@ class Member:
         self.folder.page.wake()
 
     def _run(self) -> None:
-        """Tick until the member leaves. Then close the holder, if this is it, and leave the folder."""
+        """Tick until the member leaves. Then close the maintainer, if this is it, and leave the folder."""
         try:
             with typed_os_errors(self._setup.path), contextlib.ExitStack() as stack:
                 stack.callback(self.folder.leave, self._continue_helper)
@@ -276,7 +277,7 @@ class Member:
                 with collector_paused:  # a finalizer that used the handle here would wait for this very tick
                     pause_s = self._tick()
                     self._has_ticked.set()
-                while not self._leaving or (self.holder is not None and not self.holder.may_close()):
+                while not self._leaving or (self.maintainer is not None and not self.maintainer.may_close()):
                     self._pause(pause_s)
                     pause_s = self._tick()
         except Exception as error:  # `join`, `ask` or `leave` raises it
@@ -291,7 +292,7 @@ class Member:
         page = self.folder.page
         if pause_s is None:
             ticket = page.arm()  # first, so that anything that happens after the checks below ends the sleep
-            is_retiring = self.holder is not None and self.holder.retiring
+            is_retiring = self.maintainer is not None and self.maintainer.retiring
             if not self._wakes.is_pending() and self._seen == self._activity() and not is_retiring:
                 sleep_on(page, ticket, SLEEP_S_MAX)
         self._wakes.take(pause_s or 0)
@@ -302,17 +303,17 @@ class Member:
         return page[Word.SEQUENCE], page[Word.MANIFEST], page[Word.EPOCH]
 
     def _tick(self) -> float | None:
-        """Do the holder's periodic work, or try to become the holder.
+        """Do the maintainer's periodic work, or try to become the maintainer.
 
         Return the time until the next tick, or None if there is nothing to do until a process writes."""
         seen_before, self._seen = self._seen, self._activity()
         busy = self._on_wake() or seen_before != self._seen or self._leaving
-        if self.holder is not None:
-            busy = self.holder.tick() or busy
-            self._leaving = self._leaving or self.holder.retiring
+        if self.maintainer is not None:
+            busy = self.maintainer.tick() or busy
+            self._leaving = self._leaving or self.maintainer.retiring
         elif self._is_helper and seen_before:
-            return WATCH_S  # a helper that has not become the holder in its first tick is about to leave
-        elif self.in_process and not self._leaving and not self.folder.page.has_holder():
+            return WATCH_S  # a helper that has not become the maintainer in its first tick is about to leave
+        elif self.in_process and not self._leaving and not self.folder.page.has_maintainer():
             try:
                 self._take_over()
             except Busy:  # a member is stopped with the control page's lock: `ask` waits for that
@@ -324,46 +325,46 @@ class Member:
 
         if not busy:
             return None
-        if self.holder is None or self._leaving:
+        if self.maintainer is None or self._leaving:
             return WATCH_S
-        return self._setup.options.sync_interval_ms / 1000  # the holder's tick is the members' background sync
+        return self._setup.options.sync_interval_ms / 1000  # the maintainer's tick is the members' background sync
 
     def _take_over(self) -> None:
-        """Become the holder, unless another process is faster."""
-        from nokv.engine.shared.holder import Holder
+        """Become the maintainer, unless another process is faster."""
+        from nokv.engine.shared.maintainer import Maintainer
 
         with typed_os_errors(self._setup.path):
             if (page := self.folder.claim()) is not None:
                 page[Word.STARTING] = 0
-                self.holder = Holder(self._setup, self.folder, page, self._kind)
-                self.holder.begin()  # only now, so that a caller that gets an answer finds `holder` set
+                self.maintainer = Maintainer(self._setup, self.folder, page, self._kind)
+                self.maintainer.begin()  # only now, so that a caller that gets an answer finds `maintainer` set
 
     def _resign(self) -> None:
-        if self.holder is not None:
+        if self.maintainer is not None:
             try:
-                self.holder.close()
+                self.maintainer.close()
             finally:
-                self.holder = None
+                self.maintainer = None
 
     # -- helper processes ---------------------------------------------------------------------------------------------
-    def provide_holder(self) -> None:
-        """Start a helper if there is no holder, or let this member's thread become the holder. Raises the errors of the
-        helper's open. Another process may still be starting one when this returns."""
-        if not self.in_process and not self.folder.page.has_holder():
+    def provide_maintainer(self) -> None:
+        """Start a helper if there is no maintainer, or let this member's thread become the maintainer. Raises the
+        errors of the helper's open. Another process may still be starting one when this returns."""
+        if not self.in_process and not self.folder.page.has_maintainer():
             self.folder.page.position()  # raises Busy behind a stopped writer, which a helper could not pass either
             self._start_helper()
         if self.in_process:  # `_start_helper` sets this if it cannot start one
             self._start_thread()
             self._wake()
 
-    def provide_holder_soon(self) -> None:
-        """Start a helper if there is no holder, without waiting for it.
+    def provide_maintainer_soon(self) -> None:
+        """Start a helper if there is no maintainer, without waiting for it.
 
-        If the last helper that was started this way never became the holder, this waits, so that its error shows."""
+        If the last helper that was started this way never took the role, this waits, so that its error shows."""
         page = self.folder.page
         if self.in_process or self._spawned_in == page[Word.TERM]:
-            self.provide_holder()
-        elif not page.has_holder() and not self._is_starting():
+            self.provide_maintainer()
+        elif not page.has_maintainer() and not self._is_starting():
             from nokv.engine.shared.launch import spawn_helper
 
             self._spawned_in = page[Word.TERM]
@@ -373,7 +374,7 @@ class Member:
                 page[Word.STARTING] = _monotonic_ms() + START_MS - 1
             else:
                 page[Word.STARTING] = 0
-                self.provide_holder()
+                self.provide_maintainer()
 
     def _is_starting(self) -> bool:
         """Return True if some member has recently announced that it is starting a helper."""
@@ -404,32 +405,33 @@ class Member:
     def _replace_limited_helper(self) -> bool:
         """End a helper whose resource limits this process does not have. Return True if there was one."""
         page = self.folder.page
-        if page[Word.HELPER] != HolderKind.LIMITED_HELPER or self._is_helper:
+        if page[Word.HELPER] != MaintainerKind.LIMITED_HELPER or self._is_helper:
             return False
         from nokv.engine.shared.asking import StallTimer, send
         from nokv.engine.shared.launch import is_limited
         from nokv.engine.shared.requests import encode
 
-        if is_limited() or not page.has_holder():
+        if is_limited() or not page.has_maintainer():
             return False
         with contextlib.suppress(OSError, Busy):
             self._announce_start()  # so that the limited member leaves it to us
             send(self.folder, encode("retire"), "retire", StallTimer(page))
             for _ in range(int(RETRY_S / PAUSE_S)):
-                if not page.has_holder():
+                if not page.has_maintainer():
                     break
                 self._announce_start()
                 time.sleep(PAUSE_S)
         page[Word.STARTING] = 0
         return True
 
-    # -- asking the holder --------------------------------------------------------------------------------------------
+    # -- asking the maintainer -----------------------------------------------------------------------------------------
     def ask(self, operation: str, *arguments: object) -> Any:
-        """Send a request to the current or next holder, and return its answer. There is no time limit while the holder
-        sends heartbeats.
+        """Send a request to the current or next maintainer, and return its answer. There is no time limit while the
+        maintainer sends heartbeats.
 
-        Raises the error of the holder or of a failed takeover. Raises Busy if the holder or a writer is stopped. Raises
-        Indeterminate if that happens, or the holder dies, during a request that cannot be repeated."""
+        Raises the error of the maintainer or of a failed takeover. Raises Busy if the maintainer or a writer is
+        stopped. Raises Indeterminate if that happens, or the maintainer dies, during a request that cannot be
+        repeated."""
         from nokv.engine.shared.asking import StallTimer, send
         from nokv.engine.shared.requests import encode, outcome
 
@@ -444,14 +446,14 @@ class Member:
                 if (answer := send(self.folder, request, operation, timer)) is not None:
                     return outcome(answer)
 
-                # There is no holder, or it has ended before it answered. Provide one, and send the request again.
+                # There is no maintainer, or it has ended before it answered. Provide one, and send the request again.
                 try:
-                    if page[Word.FAILED] and not self.in_process and not page.has_holder():
+                    if page[Word.FAILED] and not self.in_process and not page.has_maintainer():
                         cause, hint = "a write or a sync failed", "close it in all processes and reopen"
                         raise ReadOnly(f"{page.path} is read-only: {cause}", cause=cause, hint=hint)
                     self._check_joined()
-                    self.provide_holder()
-                    page.wake()  # a holder whose socket has been removed notices that
+                    self.provide_maintainer()
+                    page.wake()  # a maintainer whose socket has been removed notices that
                 except OSError:
                     self._check_joined()  # another thread has closed the descriptors
                     raise

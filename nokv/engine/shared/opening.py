@@ -40,7 +40,7 @@ def open_shared(
     with typed_os_errors(path):
         files = cast(OsFiles, held_files(path, create, False, OsFiles()))
         if not files.exists(f"{path}/CURRENT"):
-            if create:  # another process may be making the database right now, so the holder checks the rest
+            if create:  # another process may be making the database right now, so the maintainer checks the rest
                 refuse_other_store(files, path)
             else:
                 check_new(files, path, create, False)

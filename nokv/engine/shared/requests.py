@@ -1,4 +1,4 @@
-"""Requests from members to the holder, through the socket in `shared/`. Each connection carries one request.
+"""Requests from members to the maintainer, through the socket in `shared/`. Each connection carries one request.
 
 Keys are never read or written this way. docs/internals/formats/shared.md lists the messages.
 """
@@ -29,7 +29,7 @@ __all__ = ["Server", "connect", "encode", "encode_error", "outcome", "read_messa
 
 MESSAGE_BYTES_MAX = 16 << 20
 ADDRESS_BYTES_MAX = 103  # the longest path of a socket on macOS
-BEAT_S = 0.1  # the interval of the holder's heartbeats, and so of all checks for them
+HEARTBEAT_S = 0.1  # the interval of the maintainer's heartbeats, and so of all checks for them
 _FRAME = struct.Struct("<II")  # the length and the checksum of a message
 
 
@@ -64,7 +64,7 @@ def _exactly(receive: Callable[[int], bytes], size: int) -> bytes:
 
 
 def outcome(answer: list[Any]) -> Any:
-    """Return the value of an answer, or raise the holder's error that it contains."""
+    """Return the value of an answer, or raise the maintainer's error that it contains."""
     match answer:
         case ["ok", value]:
             return value
@@ -100,8 +100,8 @@ def _address(folder: Folder) -> Iterator[str]:
 
 
 def connect(connection: socket.socket, folder: Folder) -> bool:
-    """Connect to the holder. Return False if no process is listening."""
-    connection.settimeout(BEAT_S)
+    """Connect to the maintainer. Return False if no process is listening."""
+    connection.settimeout(HEARTBEAT_S)
     try:
         with _address(folder) as address:
             connection.connect(address)
@@ -120,7 +120,7 @@ class Server:
         self._heartbeat = heartbeat
         self._stopping = False
         self._serving: list[threading.Thread] = []
-        self._thread = threading.Thread(target=self._listen, name="nokv-holder", daemon=True)
+        self._thread = threading.Thread(target=self._listen, name="nokv-maintainer", daemon=True)
         fill_standard_descriptors()
         with contextlib.ExitStack() as undo:
             self._listener = undo.enter_context(socket.socket(socket.AF_UNIX))
@@ -134,7 +134,7 @@ class Server:
                 self._listener.bind(address)
             folder.admit(SOCKET, folder.inside.fd, 0o600)
             self._listener.listen(socket.SOMAXCONN)
-            self._listener.settimeout(BEAT_S)
+            self._listener.settimeout(HEARTBEAT_S)
             self._thread.start()
             undo.pop_all()
 
@@ -149,14 +149,14 @@ class Server:
         busy = True
         while not self._stopping:
             try:
-                if selector.select(BEAT_S if busy else None) and not self._stopping:
+                if selector.select(HEARTBEAT_S if busy else None) and not self._stopping:
                     fill_standard_descriptors()
                     connection, _ = self._listener.accept()
                     self._begin(connection)
             except TimeoutError:
                 pass
-            except OSError:  # out of descriptors; without heartbeats, members report the holder as stalled
-                time.sleep(0 if self._stopping else BEAT_S)
+            except OSError:  # out of descriptors; without heartbeats, members report the maintainer as stalled
+                time.sleep(0 if self._stopping else HEARTBEAT_S)
                 continue
             busy = self._heartbeat() or any(map(threading.Thread.is_alive, self._serving))
 
@@ -173,7 +173,7 @@ class Server:
         """Answer one request. "begun" tells the member that it may have taken effect, even if no answer follows."""
 
         def receive(size: int) -> bytes:
-            for _ in range(int(TIMEOUT_S / BEAT_S)):
+            for _ in range(int(TIMEOUT_S / HEARTBEAT_S)):
                 try:
                     return connection.recv(size)
                 except TimeoutError:
@@ -182,7 +182,7 @@ class Server:
             return b""
 
         with connection, contextlib.suppress(OSError, EOFError):  # the member has gone, or has stopped waiting
-            connection.settimeout(BEAT_S)
+            connection.settimeout(HEARTBEAT_S)
             try:
                 request = read_message(receive)
                 connection.settimeout(TIMEOUT_S)
@@ -207,7 +207,7 @@ class Server:
         for thread in self._serving:
             while thread.is_alive():
                 self._heartbeat()
-                thread.join(BEAT_S)
+                thread.join(HEARTBEAT_S)
 
     def close_sockets(self) -> None:
         """Close this process's descriptors. In the child of a fork, that does not affect the parent's server."""

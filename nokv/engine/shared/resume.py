@@ -1,8 +1,8 @@
-"""A member opens the log by itself, so that a directory without background work needs no holder.
+"""A member opens the log by itself, so that a directory without background work needs no maintainer.
 
-It takes the holder's role for that time only. The first member syncs what an earlier process has left, and creates a
-new database. A member that has no room for its record adds a segment. Afterwards the control page is as a holder would
-leave it, and members append until the segment is full.
+It takes the maintainer's role for that time only. The first member syncs what an earlier process has left, and creates
+a new database. A member that has no room for its record adds a segment. Afterwards the control page is as a maintainer
+would leave it, and members append until the segment is full.
 """
 
 from __future__ import annotations
@@ -25,22 +25,22 @@ from nokv.errors import ReadOnly
 
 __all__ = ["resume_log"]
 
-# Without a holder nothing is flushed, and each open reads the whole log. It may grow as long as that costs far less
+# Without a maintainer nothing is flushed, and each open reads the whole log. It may grow as long as that costs far less
 # than starting a helper.
 LOG_BYTES_MAX = 8 << 20
 LOG_WRITES_MAX = 2048
 
 
 def resume_log(setup: Setup, page: ControlPage, room: int | None = None) -> bool:
-    """Recover the log, and let members append. Return True if a holder has work, because the log is long.
+    """Recover the log, and let members append. Return True if a maintainer has work, because the log is long.
 
-    `page` has claimed the holder's role. With `room`, members continue in a new segment that takes a record of that
+    `page` has claimed the maintainer's role. With `room`, members continue in a new segment that takes a record of that
     size. Raises the errors of an open."""
     check_end(setup.files, setup.path, page)
 
     # 1. If the log is in use, stop the members' appends.
     if room is not None:
-        with interrupt_safe(page):  # as at a takeover, so members wait for a holder if this process dies
+        with interrupt_safe(page):  # as at a takeover, so members wait for a maintainer if this process dies
             page[Word.OPEN] = 0
             page.count(Word.EPOCH)
         if not page[Word.SEGMENT]:  # a full disk has refused those stores, so the members have not been stopped

@@ -1,7 +1,7 @@
 """A member reads from a tail: the tables of one manifest, plus the newer part of the log in a private memtable.
 
 A tail advances with the log, and a new manifest gets a new tail. Scans and snapshots keep the tail on which they began,
-and with it the mapped tables. The holder therefore need not know about them when it compacts.
+and with it the mapped tables. The maintainer therefore need not know about them when it compacts.
 """
 
 from __future__ import annotations
@@ -148,8 +148,8 @@ class Tails:
 
     def newest(self, tail: Tail | None, page: ControlPage, flush: Callable[[], None]) -> Tail:
         """Return `tail` or a new one, with every write that has returned. `flush` is called for a very large record."""
-        # The holder flushes and frees segments at any time, without regard to readers. So this reads optimistically,
-        # and starts again from the newer manifest if a part of the log has gone.
+        # The maintainer flushes and frees segments at any time, without regard to readers. So this reads
+        # optimistically, and starts again from the newer manifest if a part of the log has gone.
         failures, has_flushed = 0, False
         for _ in range(ATTEMPTS_MAX):
             # 1. Keep the tail if its tables still have the data of the manifest, and otherwise begin a new one.
@@ -175,7 +175,8 @@ class Tails:
                     raise Corruption(
                         "the log ends too early", path=self._setup.path, expected=target, found=tail.sequence
                     )
-            except (Corruption, FileNotFoundError):  # no error if the holder has flushed and freed a segment meanwhile
+            except (Corruption, FileNotFoundError):
+                # This is no error if the maintainer has flushed and freed a segment meanwhile.
                 failures = failures + 1 if self.manifest.read() is versions else 0
                 if failures >= ATTEMPTS_SURE:
                     raise

@@ -57,6 +57,7 @@ NOT_PUBLIC: dict[str, str] = {
 # Private modules, constants and files that those tests name, and their present names. A documented one never moves.
 MOVED: dict[str, str] = {
     "before.stamp, after.stamp": "before.access_time, after.access_time",
+    "._member.holder": "._member.maintainer",
 }
 
 # The option --deselect would also drop each test whose name merely begins with a listed one.

@@ -45,7 +45,8 @@ with nokv.Cache("cache") as cache:
 """
 # The directories belong to another user and group, so without a filter new files would be given to them.
 AS_GUEST = """
-import os, sys, nokv.engine.shared.opening, nokv.engine.opening, nokv.engine.shared.resume, nokv.engine.shared.holder
+import os, sys, nokv.engine.shared.opening, nokv.engine.opening, nokv.engine.shared.resume
+import nokv.engine.shared.maintainer
 import nokv.engine.shared.launch, nokv.engine.shared.asking, nokv.engine.directory.checks, nokv.engine.reader
 from nokv.env.clock import SystemClock
 from tests.support.sandbox import install

@@ -110,7 +110,7 @@ def test_an_older_value_does_not_replace_a_damaged_one(path):
 
 
 @pytest.mark.sample(1)
-@pytest.mark.parametrize("call", ["large write", "sync", "new holder"])
+@pytest.mark.parametrize("call", ["large write", "sync", "new maintainer"])
 def test_an_older_value_does_not_come_back_when_the_newest_log_file_is_removed(tmp_path, call):
     with nokv.Cache(tmp_path, size_limit=64 << 20) as cache:
         cache["key"] = "old"

@@ -164,7 +164,7 @@ def test_a_few_deletes_start_the_helper_that_frees_their_space(tmp_path, by_rang
         db.compact()
     with nokv.open(tmp_path, shared=True, durability="process") as db:
         db.delete(keys[0])
-        assert not db._page[Word.STARTING] and not db._page.has_holder()
+        assert not db._page[Word.STARTING] and not db._page.has_maintainer()
         if by_range:
             db.delete_range(None, keys[-1])
         else:
@@ -487,7 +487,7 @@ def test_a_clear_frees_the_full_disk_of_a_shared_directory(tmp_path, monkeypatch
         return create(files, path)
 
     monkeypatch.setattr(OsFiles, "create", create_unless_full)
-    # With a clock of the caller's, the holder runs in this process.
+    # With a clock of the caller's, the maintainer runs in this process.
     with nokv.open(tmp_path, shared=True, clock=SystemClock(), write_buffer_bytes=64 << 10) as db:
         for number in range(1000):
             db.put(b"%04d" % number, os.urandom(1000))

@@ -19,7 +19,7 @@ def path(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def helper_default() -> bool:
-    """Whether handles use a helper process unless the test says otherwise. `both_holders` overrides it."""
+    """Whether handles use a helper process unless the test says otherwise. `both_maintainers` overrides it."""
     return False
 
 
@@ -27,7 +27,7 @@ def helper_default() -> bool:
 def join(path: Path, helper_default: bool) -> Iterator[Callable[..., nokv.DB]]:
     """Return a function that opens another handle in this process. The handle is a member, as a process is.
 
-    Without a helper, the handle is given a clock. It then runs the holder itself, where a test can reach into it."""
+    Without a helper, the handle is given a clock. It then is the maintainer itself, so a test can reach into it."""
     with contextlib.ExitStack() as stack:
 
         def join(helper: bool = helper_default, **options: Any) -> nokv.DB:

@@ -16,14 +16,14 @@ from nokv._platform import LINUX
 
 ENVIRONMENT = {**os.environ, "PYTHONPATH": os.pathsep.join(p for p in sys.path if p)}
 SMALL: dict[str, Any] = {"write_buffer_bytes": 128 << 10, "wal_segment_bytes": 64 << 10, "l0_files_trigger": 3}
-both_holders = pytest.mark.parametrize(
+both_maintainers = pytest.mark.parametrize(
     "helper_default",
     [
         pytest.param(False, id="member"),
         pytest.param(True, id="helper", marks=[pytest.mark.e2e, pytest.mark.long(ci=True)]),
     ],
 )
-"""Run a test with the holder in the first member, and with the helper process that users get."""
+"""Run a test with the maintainer in the first member, and with the helper process that users get."""
 
 needs_proc = pytest.mark.skipif(not LINUX, reason="only Linux shows this, in /proc")
 
@@ -58,7 +58,7 @@ def has_ended(pid: int) -> bool:
 class Other:
     """A child process that executes code with `db` defined, and reports the value of `answer`.
 
-    Unless `helper=True` is passed, the process runs the holder itself.
+    Unless `helper=True` is passed, the process runs the maintainer itself.
     """
 
     def __init__(self, path: Path, **options: Any) -> None:

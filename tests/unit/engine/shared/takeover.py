@@ -1,4 +1,4 @@
-"""A load that shows how long writers wait when a shared directory's holder keeps exiting.
+"""A load that shows how long writers wait when a shared directory's maintainer keeps exiting.
 
 Each process puts random keys as fast as it can. At fixed intervals the oldest one closes, or is killed together with
 the helper, and a new process joins. At the end, the directory must hold every acknowledged write.
@@ -39,7 +39,7 @@ class Load:
 @dataclass(frozen=True, slots=True)
 class Result:
     whole: bool  # the directory holds exactly the keys that were written
-    ended: int  # the number of holders that were ended
+    ended: int  # the number of maintainers that were ended
     pauses_s: list[float]  # for each round, the longest time in which a process finished no write
 
 
@@ -86,14 +86,14 @@ class Writers:
             raise RuntimeError("a writer has failed")
         return longest
 
-    def replace_holder(self) -> None:
-        holder = memoryview((self.path / "shared" / "board").read_bytes()).cast("Q")[Word.HOLDER]
+    def replace_maintainer(self) -> None:
+        maintainer = memoryview((self.path / "shared" / "board").read_bytes()).cast("Q")[Word.MAINTAINER]
         me = next(iter(self.running))
         del self.running[me]
         if self.load.ending == "kill":
             with contextlib.suppress(ProcessLookupError):  # the next helper has not named itself yet
-                if holder:
-                    os.kill(holder, signal.SIGKILL)
+                if maintainer:
+                    os.kill(maintainer, signal.SIGKILL)
             self.all[me].kill()
         else:
             self.words[me * STRIDE + 1] = 1
@@ -127,7 +127,7 @@ def run(path: Path, load: Load, clock: Callable[[], float] = time.monotonic) -> 
         for _ in range(load.rounds):
             pauses.append(writers.watch())
             if load.ending != "none":
-                writers.replace_holder()
+                writers.replace_maintainer()
     finally:
         writers.kill_all()
     counts = list(writers.words[: len(writers.all) * STRIDE : STRIDE])

@@ -5,10 +5,10 @@ from __future__ import annotations
 import subprocess
 import sys
 
-from tests.unit.engine.shared.processes import ENVIRONMENT, both_holders
+from tests.unit.engine.shared.processes import ENVIRONMENT, both_maintainers
 
 
-@both_holders
+@both_maintainers
 def test_commands_work_beside_the_members(join, path):
     def command(*words):
         line = [sys.executable, "-m", "nokv.cli", *words, "--workdir", str(path)]

@@ -22,7 +22,7 @@ from nokv.engine.shared.folder import Word
 from nokv.env.files import MappedLogFile
 from tests.counts import count
 from tests.support.waiting import until
-from tests.unit.engine.shared.processes import ENVIRONMENT, SMALL, both_holders, needs_proc
+from tests.unit.engine.shared.processes import ENVIRONMENT, SMALL, both_maintainers, needs_proc
 
 WORKER = """
 import itertools, mmap, struct
@@ -50,15 +50,15 @@ def test_kills_lose_nothing_and_repeat_nothing(start, path, tmp_path, helper):
     running = {}
     for me in range(kills + 3):
         worker = start(**SMALL, helper=helper)
-        holder = worker.run("answer = db.stats()['shared']['holder_pid']")
+        maintainer = worker.run("answer = db.stats()['shared']['holder_pid']")
         worker.begin(WORKER.format(acks=str(tmp_path / "acks"), me=me))
         running[worker.pid] = worker
         until(lambda me=me: acks[me] > 50)
         assert all(each.process.poll() is None for each in running.values())
         if len(running) > 3:
             if helper and me % 3:
-                os.kill(holder, signal.SIGKILL)
-            running.pop(holder if me % 3 and not helper else rng.choice(list(running))).kill()
+                os.kill(maintainer, signal.SIGKILL)
+            running.pop(maintainer if me % 3 and not helper else rng.choice(list(running))).kill()
     for worker in running.values():
         worker.kill()
     with nokv.open(path) as db:
@@ -87,7 +87,7 @@ with page:
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("holds", [False, True])
 @pytest.mark.parametrize("whole", [False, True])
-@both_holders
+@both_maintainers
 def test_a_writer_dies_with_the_lock(start, join, path, whole, holds):
     if not holds:
         join()
@@ -98,8 +98,8 @@ def test_a_writer_dies_with_the_lock(start, join, path, whole, holds):
     expected = [b"after", b"before", b"doubtful"][: 2 + whole]
     with nokv.open(path, read_only=True) as reader:
         assert list(db) == list(reader) == expected
-    for segment in (path / "wal").glob("*.wal"):  # a writer erases the torn record; a new holder leaves its segment
-        with contextlib.suppress(FileNotFoundError):  # a new holder has flushed it
+    for segment in (path / "wal").glob("*.wal"):  # a writer erases the torn record; a new maintainer leaves its segment
+        with contextlib.suppress(FileNotFoundError):  # a new maintainer has flushed it
             data = segment.read_bytes()
             assert whole or b"after" not in data or b"x" * 100 not in data
     db.flush()
@@ -174,26 +174,26 @@ def test_a_failed_sync_is_not_reported_to_a_member_that_has_synced_all_its_write
 
 
 def test_a_member_takes_over_after_the_next_write(start, join):
-    holder, db = start(), join()
-    holder.run("db.put(b'a', b'1')")
-    holder.kill()
+    maintainer, db = start(), join()
+    maintainer.run("db.put(b'a', b'1')")
+    maintainer.kill()
     db.put(b"b", b"2")
-    until(lambda: db._page[Word.HOLDER] == os.getpid())
+    until(lambda: db._page[Word.MAINTAINER] == os.getpid())
     assert db.stats()["shared"]["is_holder"] and db[b"a"] == b"1"
 
 
-def test_a_stopped_holder_is_missed_only_when_the_segment_is_full(start, join):
-    holder, db = start(), join()
+def test_a_stopped_maintainer_is_missed_only_when_the_segment_is_full(start, join):
+    maintainer, db = start(), join()
     db.sync()
     with db._page:
-        holder.stop()
+        maintainer.stop()
     db._page.timeout_s = 0.3
     db.put(b"a", b"1", sync=True)
     assert join().pop(b"a") == b"1"
-    with pytest.raises(nokv.Busy, match=f"process {holder.pid} holds it"):
+    with pytest.raises(nokv.Busy, match=f"process {maintainer.pid} holds it"):
         db.put(b"large", bytes(1 << 20))
     db._page.timeout_s = 30
-    holder.process.send_signal(signal.SIGCONT)
+    maintainer.process.send_signal(signal.SIGCONT)
     db.flush()
     assert b"large" not in db
     db.put(b"large", bytes(1 << 20))
@@ -219,7 +219,7 @@ def test_a_member_that_stops_with_the_lock_is_named(start, join):
     db.put(b"a", b"1")
     other.begin("db.write_if(nokv.WriteBatch(), lambda: os.kill(os.getpid(), signal.SIGSTOP))")
     other.wait_until_stopped()
-    db._page.timeout_s = db._member.holder._page.timeout_s = 0.1
+    db._page.timeout_s = db._member.maintainer._page.timeout_s = 0.1
     with pytest.raises(nokv.Busy, match=f"process {other.pid} has stopped"):
         db.put(b"b", b"2")
     assert dict(db) == {b"a": b"1"}
@@ -230,7 +230,7 @@ def test_a_member_that_stops_with_the_lock_is_named(start, join):
     assert other.run("db.flush(); answer = dict(db)") == {b"a": b"1"}
 
 
-@both_holders
+@both_maintainers
 def test_a_request_does_not_wait_for_ever_behind_a_stopped_member(start, join):
     join()
     db, other = join(), start()
@@ -242,50 +242,50 @@ def test_a_request_does_not_wait_for_ever_behind_a_stopped_member(start, join):
 
 
 def test_a_request_that_must_not_be_repeated_is_not(start, join):
-    holder, db = start(), join()
-    holder.run("db._member.holder.on_drop_family = lambda _: os.kill(os.getpid(), signal.SIGKILL)")
+    maintainer, db = start(), join()
+    maintainer.run("db._member.maintainer.on_drop_family = lambda _: os.kill(os.getpid(), signal.SIGKILL)")
     db.family("jobs", create=True)
     with pytest.raises(nokv.Indeterminate):
         db.drop_family("jobs")
     db.drop_family("jobs")
 
 
-@both_holders
-def test_a_child_outlives_the_holder_that_forked_it(start, join):
-    holder = start()
-    holder.run("db.put(b'parent', b'1'); jobs = db.family('jobs', create=True); before = db.snapshot()")
-    holder.run("if os.fork(): os.kill(os.getpid(), signal.SIGKILL)")  # the child goes on reading our lines
-    holder.process.wait()
+@both_maintainers
+def test_a_child_outlives_the_maintainer_that_forked_it(start, join):
+    maintainer = start()
+    maintainer.run("db.put(b'parent', b'1'); jobs = db.family('jobs', create=True); before = db.snapshot()")
+    maintainer.run("if os.fork(): os.kill(os.getpid(), signal.SIGKILL)")  # the child goes on reading our lines
+    maintainer.process.wait()
     with join() as db:  # the child has inherited no lock
         db.put(b"between", b"2")
         db.flush()
-    found = holder.run("jobs.put(b'child', b'3'); answer = list(db), list(before)")
+    found = maintainer.run("jobs.put(b'child', b'3'); answer = list(db), list(before)")
     assert found == ([b"between", b"parent"], [b"parent"])
     assert join().family("jobs")[b"child"] == b"3"
 
 
 @needs_proc
 def test_a_child_does_not_keep_the_tables_of_its_parent(start, join):
-    holder = start()
-    holder.run("nokv.engine.shared.db.UNMAP_S = 0; db.put(b'a', b'1'); db.flush()")
-    until(lambda: holder.run("answer = not db._tails.is_outdated(db._page)"))  # its thread has seen the new table
+    maintainer = start()
+    maintainer.run("nokv.engine.shared.db.UNMAP_S = 0; db.put(b'a', b'1'); db.flush()")
+    until(lambda: maintainer.run("answer = not db._tails.is_outdated(db._page)"))  # its thread has seen the new table
     child = "os.fork() or os._exit('.sst' in open('/proc/self/maps').read()); answer = os.wait()[1]"
-    until(lambda: holder.run(child) == 0)  # a thread that is using the tables at the fork keeps them in that child
+    until(lambda: maintainer.run(child) == 0)  # a thread that is using the tables at the fork keeps them in that child
 
 
-def test_a_holder_that_gets_no_threads_still_answers(start, join):
-    holder, db = start(), join()
-    holder.run("import threading\ndef refuse(_): raise RuntimeError\nthreading.Thread.start = refuse")
+def test_a_maintainer_that_gets_no_threads_still_answers(start, join):
+    maintainer, db = start(), join()
+    maintainer.run("import threading\ndef refuse(_): raise RuntimeError\nthreading.Thread.start = refuse")
     db.put(b"large", bytes(1 << 20), sync=True)
-    assert db.stats()["shared"]["holder_pid"] == holder.pid
+    assert db.stats()["shared"]["holder_pid"] == maintainer.pid
 
 
 def test_writes_go_on_when_a_full_disk_has_room_again(start, join):
-    holder, db = start(), join()
-    holder.run("import resource; resource.setrlimit(resource.RLIMIT_FSIZE, (1 << 19, -1))")
+    maintainer, db = start(), join()
+    maintainer.run("import resource; resource.setrlimit(resource.RLIMIT_FSIZE, (1 << 19, -1))")
     with pytest.raises(nokv.ReadOnly, match="no new WAL segment"):
         db.put(b"large", bytes(1 << 20))
-    holder.run("resource.setrlimit(resource.RLIMIT_FSIZE, (-1, -1))")
+    maintainer.run("resource.setrlimit(resource.RLIMIT_FSIZE, (-1, -1))")
     db.put(b"later", bytes(1 << 20))
     assert list(db) == [b"later"]
 
@@ -316,7 +316,7 @@ answer = db[b"a"]
 """
 
 
-@both_holders
+@both_maintainers
 def test_ctrl_c_at_any_moment_leaves_the_handle_usable(start, join):
     other, db = start(**SMALL), join()
     last = other.run(INTERRUPTED)
@@ -325,35 +325,35 @@ def test_ctrl_c_at_any_moment_leaves_the_handle_usable(start, join):
 
 
 def test_writes_are_synced_as_their_own_process_asked(join, monkeypatch):
-    holder, db = join(durability="process"), join()
+    maintainer, db = join(durability="process"), join()
     db.put(b"a", b"1", sync=True)
     db.put(b"b", b"1")
     end = db._writer.end
-    until(lambda: holder._member.holder._wal.active.synced >= end)
+    until(lambda: maintainer._member.maintainer._wal.active.synced >= end)
     synced, real = [], MappedLogFile.sync
     monkeypatch.setattr(MappedLogFile, "sync", lambda file, *part: (real(file, *part), synced.append(file.path)))
-    holder.put(b"c", b"1")
-    old = holder._writer.file.path
-    holder.put(b"large", bytes(1 << 20), sync=True)
-    assert old in synced and holder._writer.file.path in synced[synced.index(old) :]
+    maintainer.put(b"c", b"1")
+    old = maintainer._writer.file.path
+    maintainer.put(b"large", bytes(1 << 20), sync=True)
+    assert old in synced and maintainer._writer.file.path in synced[synced.index(old) :]
 
 
-def test_a_sync_beside_a_holder_that_closes(join, monkeypatch):
+def test_a_sync_beside_a_maintainer_that_closes(join, monkeypatch):
     monkeypatch.setattr("nokv.engine.shared.member.WATCH_S", 5)
-    holder, db = join(), join()
+    maintainer, db = join(), join()
     db.put(b"a", bytes(1 << 20), sync=True)
-    holder.close()  # it removes the segment that `db` has mapped
+    maintainer.close()  # it removes the segment that `db` has mapped
     db.sync()
 
 
 def test_a_failed_sync_ends_the_writes_of_all(join, monkeypatch):
-    holder, db = join(durability="process"), join(durability="process")
+    maintainer, db = join(durability="process"), join(durability="process")
     db.put(b"a", b"1", sync=True)
     with monkeypatch.context() as patch:
         patch.setattr(MappedLogFile, "sync", lambda *_: os.fsync(1 << 20))
         with pytest.raises(nokv.ReadOnly):
             db.sync()
-    for write in (db.sync, lambda: db.put(b"b", b""), lambda: holder.put(b"b", b"")):
+    for write in (db.sync, lambda: db.put(b"b", b""), lambda: maintainer.put(b"b", b"")):
         with pytest.raises(nokv.ReadOnly):
             write()
     assert list(db) == [b"a"]
@@ -362,10 +362,10 @@ def test_a_failed_sync_ends_the_writes_of_all(join, monkeypatch):
 @needs_proc
 def test_an_idle_member_lets_go_of_removed_files(start, join, path, monkeypatch):
     monkeypatch.setattr(shared_db, "UNMAP_S", 0)
-    holder, db = start(**SMALL), join()
-    holder.run("db.put(b'a', b'1'); db.flush()")
+    maintainer, db = start(**SMALL), join()
+    maintainer.run("db.put(b'a', b'1'); db.flush()")
     db.put(b"b", db[b"a"])
-    holder.run("db.put(b'c', bytes(1 << 20)); db.compact()")
+    maintainer.run("db.put(b'c', bytes(1 << 20)); db.compact()")
 
     def removed():
         with open("/proc/self/maps") as maps:
@@ -375,15 +375,15 @@ def test_an_idle_member_lets_go_of_removed_files(start, join, path, monkeypatch)
     assert len(db) == 3
 
 
-@both_holders
+@both_maintainers
 def test_shared_and_unshared_keep_each_other_out(join, path, monkeypatch):
     monkeypatch.setattr(folder, "DYING_S", 0.05)
     with nokv.open(path):
         with pytest.raises(nokv.Locked, match="every process must open it with shared=True"):
             join()
         assert not (path / "shared").exists()
-    holder, db = join(), join()
-    holder.close()
+    maintainer, db = join(), join()
+    maintainer.close()
     with pytest.raises(nokv.Locked, match="open it with shared=True here, too"):
         nokv.open(path)
     for command in (nokv.check, nokv.repair, nokv.destroy):
@@ -392,7 +392,7 @@ def test_shared_and_unshared_keep_each_other_out(join, path, monkeypatch):
     (path / "LOCK").unlink()
     with pytest.raises(nokv.Locked):
         nokv.open(path)
-    with join() as writer:  # Its close may need the holder's socket, which is removed below.
+    with join() as writer:  # Its close may need the maintainer's socket, which is removed below.
         writer.put(b"a", b"1")
     db.flush()
     shutil.rmtree(path / "shared")  # A second control page would let two processes append at the same offset.

@@ -1,4 +1,4 @@
-"""Members that write faster than the holder compacts, and holders that end in the middle of that work."""
+"""Members that write faster than the maintainer compacts, and maintainers that end in the middle of that work."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import nokv
 from nokv.engine.manifest.edit import FileMeta
 from nokv.engine.options import EngineOptions
 from nokv.engine.shared.folder import Word
-from nokv.engine.shared.holder import Holder
+from nokv.engine.shared.maintainer import Maintainer
 from nokv.engine.shared.pace import pace_ns_per_kib
 from nokv.engine.sst.options import LsmOptions
 from nokv.engine.tree.versions import VersionSet
@@ -26,7 +26,7 @@ MIB = 1 << 20
 
 
 def engine_of(db):
-    return db._member.holder._engine
+    return db._member.maintainer._engine
 
 
 def write(db, kib):
@@ -54,8 +54,8 @@ def test_the_pace_follows_the_room_in_level_0_and_the_work_that_is_due():
 
 
 def test_members_are_slowed_and_not_stopped_while_compaction_is_behind(join):
-    holder, db = join(**SMALL, l0_files_slow=4), join()
-    with engine_of(holder)._access.compaction:
+    maintainer, db = join(**SMALL, l0_files_slow=4), join()
+    with engine_of(maintainer)._access.compaction:
         while db.stats()["lsm"]["l0_files"] < 6:
             write(db, 40)
             db.flush()
@@ -66,8 +66,8 @@ def test_members_are_slowed_and_not_stopped_while_compaction_is_behind(join):
 
 
 def test_members_share_one_pace(join, monkeypatch):
-    """The pace is fixed, or the holder would overwrite it. A slow machine cannot break a lower bound of the time."""
-    monkeypatch.setattr("nokv.engine.shared.holder.pace_ns_per_kib", lambda *_: 1_000_000)
+    """The pace is fixed, or the maintainer would overwrite it. A slow machine cannot break a lower bound."""
+    monkeypatch.setattr("nokv.engine.shared.maintainer.pace_ns_per_kib", lambda *_: 1_000_000)
     members = [join() for _ in range(3)]
     until(lambda: members[0]._page[Word.PACE])
     began = time.monotonic()
@@ -78,7 +78,7 @@ def test_members_share_one_pace(join, monkeypatch):
 
 @pytest.mark.timeout(30)
 def test_a_pause_is_short_whatever_the_board_says(join, monkeypatch):
-    monkeypatch.setattr("nokv.engine.shared.holder.pace_ns_per_kib", lambda *_: (1 << 64) - 1)
+    monkeypatch.setattr("nokv.engine.shared.maintainer.pace_ns_per_kib", lambda *_: (1 << 64) - 1)
     db = join()
     until(lambda: db._page[Word.PACE])
     db._page[Word.DUE] = 1 << 63  # by the clock of another time namespace
@@ -113,12 +113,12 @@ def leave_a_long_log(start, kib):
 
 
 @pytest.mark.long(ci=True)
-def test_a_new_holder_lends_the_log_first_and_flushes_it_in_pieces(start, join, monkeypatch):
+def test_a_new_maintainer_lends_the_log_first_and_flushes_it_in_pieces(start, join, monkeypatch):
     leave_a_long_log(start, 1000)
     flushes = Gate(monkeypatch, "write_level0", passes=2)
     db = join(**SMALL | {"l0_files_trigger": 100})
     assert flushes.reached.wait(30)
-    assert 0 < db.stats()["lsm"]["last_sequence"] < 500  # the next holder would begin there
+    assert 0 < db.stats()["lsm"]["last_sequence"] < 500  # the next maintainer would begin there
     db._ask("wait")
     db.put(b"meanwhile", b"1", sync=True)
     assert len(db) == 1001
@@ -129,17 +129,17 @@ def test_a_new_holder_lends_the_log_first_and_flushes_it_in_pieces(start, join, 
 
 @pytest.mark.long(ci=True)
 def test_the_first_segment_after_a_takeover_does_not_wait_for_the_replay(start, join, monkeypatch):
-    """Otherwise a writer's wait could last across several holders, if each is killed before its replay ends."""
+    """Otherwise a writer's wait could last across several maintainers, if each is killed before its replay ends."""
     leave_a_long_log(start, 1000)
     flushes = Gate(monkeypatch, "write_level0")
-    # The holder's first periodic sync also begins a segment, and would let this test pass without the request.
-    monkeypatch.setattr(Holder, "tick", lambda _: True)
+    # The maintainer's first periodic sync also begins a segment, and would let this test pass without the request.
+    monkeypatch.setattr(Maintainer, "tick", lambda _: True)
     db = join(**SMALL)
     assert flushes.reached.wait(30)
     with ThreadPoolExecutor() as pool:
         try:
             pool.submit(db._ask, "room", db._page[Word.EPOCH], 0).result(20)
-            assert db._member.holder._wal.is_far_ahead()  # the next segment does wait
+            assert db._member.maintainer._wal.is_far_ahead()  # the next segment does wait
         finally:
             flushes.opened.set()
     assert len(db) == 1000
@@ -155,12 +155,12 @@ def test_a_takeover_leaves_the_members_a_segment_that_is_not_smaller(start, join
     assert db._page[Word.CAPACITY] >= capacity > 300_000
 
 
-def test_a_new_holder_keeps_the_log_of_a_memtable_that_waits_for_its_flush(join, path, monkeypatch):
+def test_a_new_maintainer_keeps_the_log_of_a_memtable_that_waits_for_its_flush(join, path, monkeypatch):
     db = join(wal_segment_bytes=64 << 10)
     write(db, 500)
     assert db.stats()["wal"]["segments"] > 5
     engine, flushes = engine_of(db), Gate(monkeypatch, "write_level0")
-    db._member.holder._read_log()
+    db._member.maintainer._read_log()
     with engine._access.write:
         engine._parts.writer.replace_memtable(engine)
     engine._parts.shorten_log(engine)
@@ -170,10 +170,10 @@ def test_a_new_holder_keeps_the_log_of_a_memtable_that_waits_for_its_flush(join,
     assert found == 500
 
 
-def test_a_holder_that_closes_hands_its_compaction_over(join, path, monkeypatch):
+def test_a_maintainer_that_closes_hands_its_compaction_over(join, path, monkeypatch):
     options = {"table_bytes": 16 << 10, "l0_files_trigger": 4}
-    holder, db, model = join(**options), join(**options), {}
-    engine = engine_of(holder)
+    maintainer, db, model = join(**options), join(**options), {}
+    engine = engine_of(maintainer)
     with engine._access.compaction:
         for _ in range(4):
             model |= write(db, 100)
@@ -182,7 +182,7 @@ def test_a_holder_that_closes_hands_its_compaction_over(join, path, monkeypatch)
     assert tables.reached.wait(30)
     made = sorted(path.glob("*.sst"))[4:]
     with ThreadPoolExecutor() as pool:
-        closing = pool.submit(holder.close)
+        closing = pool.submit(maintainer.close)
         until(lambda: engine._versions.runner.stopped)
         tables.opened.set()
         closing.result()
@@ -199,14 +199,14 @@ def test_the_last_member_finishes_its_compaction(join):
     assert not engine._versions.runner.stopped
 
 
-def test_writes_go_on_while_a_closing_holder_finishes_a_compaction_that_was_asked_for(join, monkeypatch):
-    holder, db = join(wal_segment_bytes=64 << 10), join()
+def test_writes_go_on_while_a_closing_maintainer_finishes_a_compaction_that_was_asked_for(join, monkeypatch):
+    maintainer, db = join(wal_segment_bytes=64 << 10), join()
     model, merge = write(db, 10), Gate(monkeypatch, "compact_all")
     with ThreadPoolExecutor() as pool:
         compacting = pool.submit(db.compact)
         assert merge.reached.wait(30)
-        closing = pool.submit(holder.close)
-        until(lambda: holder._member._leaving)
+        closing = pool.submit(maintainer.close)
+        until(lambda: maintainer._member._leaving)
         try:
             model |= write(db, 300)
         finally:

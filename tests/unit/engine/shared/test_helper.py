@@ -24,7 +24,7 @@ import pytest
 import nokv
 from nokv.engine.options import make_options
 from nokv.engine.shared import folder, launch, tail
-from nokv.engine.shared.holder import Setup
+from nokv.engine.shared.maintainer import Setup
 from nokv.engine.tree import ingest
 from nokv.env.clock import SystemClock
 from nokv.env.files import OsFiles
@@ -87,7 +87,7 @@ def test_an_error_of_the_helpers_open_is_raised(join, path):
     assert not (path / "shared").exists()
 
 
-def test_without_an_interpreter_a_member_is_the_holder(join, monkeypatch):
+def test_without_an_interpreter_a_member_is_the_maintainer(join, monkeypatch):
     monkeypatch.setattr(sys, "frozen", True, raising=False)
     with pytest.warns(RuntimeWarning, match="no helper process"):
         assert helper_of(join(helper=True)) == os.getpid()
@@ -213,7 +213,7 @@ def test_old_snapshots_keep_their_data_in_files(join, monkeypatch):
 
 AS_USER = """
 import os, sys, nokv
-from nokv.engine.shared import asking, helper, holder, opening  # these users may not be able to read Python's files
+from nokv.engine.shared import asking, helper, maintainer, opening  # these users may not be able to read Python's files
 os.setgroups([4000]); os.setgid(int(sys.argv[1])); os.setuid(int(sys.argv[1]))
 with nokv.open("data", shared=True) as db:
     db.put(sys.argv[1].encode(), bytes(1 << 20))

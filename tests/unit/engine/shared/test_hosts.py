@@ -113,11 +113,11 @@ class Site:
                 self.acknowledged.append(name)
                 self.longest_s, last = max(self.longest_s, self.clock.now() - last), self.clock.now()
 
-    def kill_holder(self) -> str:
-        holder = self.request("")
+    def kill_maintainer(self) -> str:
+        maintainer = self.request("")
         kind = next(self.victims)
         with contextlib.suppress(ProcessLookupError):
-            os.kill(holder, signal.SIGKILL)
+            os.kill(maintainer, signal.SIGKILL)
         if kind == "notebook":
             os.kill(self.kernel.provisioner.pid, signal.SIGKILL)
             self.start_notebook()
@@ -131,7 +131,7 @@ class Site:
 @pytest.mark.counted
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("flags", [[], pytest.param(["--preload"], marks=pytest.mark.long)], ids=["plain", "preload"])
-def test_web_workers_and_a_notebook_while_the_holder_is_killed(tmp_path, flags):
+def test_web_workers_and_a_notebook_while_the_maintainer_is_killed(tmp_path, flags):
     pytest.importorskip("gunicorn")
     pytest.importorskip("ipykernel")
     (tmp_path / "shop.py").write_text(SHOP)
@@ -143,7 +143,7 @@ def test_web_workers_and_a_notebook_while_the_holder_is_killed(tmp_path, flags):
         loads = [pool.submit(site.load) for _ in range(4)]
         until(lambda: len(site.workers) >= 4)
         for _ in range(count(3, 25, 500)):
-            killed.append(site.kill_holder())
+            killed.append(site.kill_maintainer())
             goal = len(site.acknowledged) + count(150, 600, 600)
             until(
                 lambda goal=goal: len(site.acknowledged) > goal or any(load.result() for load in loads if load.done())

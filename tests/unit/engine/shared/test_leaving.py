@@ -199,7 +199,7 @@ sys.path.insert(0, os.path.abspath("release"))
 import nokv
 with nokv.open("data", shared=True, write_buffer_bytes=1 << 20) as db:
     if sys.argv[1] == "helper":
-        db._member.provide_holder()
+        db._member.provide_maintainer()
     shutil.rmtree("release")
     for number in range(100):
         db.put(b"%d" % number, os.urandom(50_000))

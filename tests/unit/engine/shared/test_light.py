@@ -35,7 +35,7 @@ with Cache(sys.argv[1]) as cache:
     threads = os.listdir("/proc/self/task") if LINUX else sys._current_frames()
     print(cache["runs"], len(threads), *set(sys.modules) - before)
 """
-UNNEEDED = {"socket", "subprocess", "hashlib", "pickle", "logging", "random", "nokv.engine.shared.holder"}
+UNNEEDED = {"socket", "subprocess", "hashlib", "pickle", "logging", "random", "nokv.engine.shared.maintainer"}
 UNNEEDED |= {"dataclasses", "inspect"}
 UNNEEDED |= {"nokv.engine.background.compactor", "nokv.engine.sst.external", "nokv.engine.tree.verify"}
 
@@ -49,21 +49,21 @@ def test_a_short_program_needs_no_process_no_thread_and_few_modules(memory_path)
         assert words[:2] == [str(run), "1"] and not UNNEEDED & set(words)
 
 
-def test_without_a_holder_each_write_is_synced_and_marked(join, path, monkeypatch):
+def test_without_a_maintainer_each_write_is_synced_and_marked(join, path, monkeypatch):
     monkeypatch.setattr(shared_db, "OWN_SYNCS_S", 3600)
     db, other, synced, real = join(helper=True), join(helper=True, durability="process"), [], MappedLogFile.sync
     monkeypatch.setattr(MappedLogFile, "sync", lambda file, *part: (real(file, *part), synced.append(file.path)))
     for number in range(3):
         db.put(b"%d" % number, b"")
         other.put(b"other", b"")
-    assert len(synced) == 3 and not db._page.has_holder()
+    assert len(synced) == 3 and not db._page.has_maintainer()
     db.close(), other.close()
     segment = next(path.glob("wal/*.wal")).stat()
     assert len(join(helper=True)) == 4
     assert os.path.samestat(segment, next(path.glob("wal/*.wal")).stat())  # a segment without the mark is copied
 
 
-def test_a_failed_sync_without_a_holder_ends_the_writes(join, monkeypatch):
+def test_a_failed_sync_without_a_maintainer_ends_the_writes(join, monkeypatch):
     db = join(helper=True)
     with monkeypatch.context() as patch:
         patch.setattr(MappedLogFile, "sync", lambda *_: os.fsync(1 << 20))
@@ -75,9 +75,9 @@ def test_a_failed_sync_without_a_holder_ends_the_writes(join, monkeypatch):
 def test_many_writes_start_a_helper_and_replace_one_that_was_killed(join):
     threads, db = threading.active_count(), join(helper=True)
     for term in (1, 2):
-        until(lambda term=term: db.put(b"a", b"1") or (db._page[Word.TERM] == term and db._page.has_holder()))
+        until(lambda term=term: db.put(b"a", b"1") or (db._page[Word.TERM] == term and db._page.has_maintainer()))
         with db._page:
-            os.kill(db._page[Word.HOLDER], signal.SIGKILL)
+            os.kill(db._page[Word.MAINTAINER], signal.SIGKILL)
     assert threading.active_count() <= threads
 
 
@@ -88,17 +88,17 @@ def test_the_first_member_recovers_what_killed_processes_left(start, join):
         other.run(f"db[b'{number}'] = b''")
         other.kill()
     db = join(helper=True)
-    assert list(db) == [b"0", b"1"] and not db._page[Word.HOLDER]
+    assert list(db) == [b"0", b"1"] and not db._page[Word.MAINTAINER]
 
 
 @needs_proc
 def test_a_member_that_maps_much_lets_go_of_removed_files(start, join, path, monkeypatch):
     monkeypatch.setattr(shared_db, "UNMAP_S", 0)
     monkeypatch.setattr(shared_db, "WATCHED_BYTES", 1)
-    holder, db = start(**SMALL), join(helper=True)
-    holder.run("db.put(b'a', b'1'); db.flush()")
+    maintainer, db = start(**SMALL), join(helper=True)
+    maintainer.run("db.put(b'a', b'1'); db.flush()")
     assert db[b"a"] == b"1"
-    holder.run("db.put(b'a', b'2'); db.compact()")
+    maintainer.run("db.put(b'a', b'2'); db.compact()")
     until(
         lambda: (
             not any(
@@ -115,7 +115,7 @@ def test_a_helper_ends_on_sigterm_and_so_does_one_that_the_stopping_service_star
     os.kill(first := stopping.run(ask), signal.SIGTERM)
     until(lambda: has_ended(first))
     db.sync()
-    assert not db._page.has_holder()
+    assert not db._page.has_maintainer()
     second = stopping.run(ask)
     stopping.kill()
     until(lambda: has_ended(second))
@@ -134,10 +134,10 @@ def test_members_add_small_segments_themselves_until_the_log_is_long(join, path)
         assert len(db) == len(other) == number + 1 and log_bytes(path) < 3 * 300_000 * (number + 2)
     db.close(), other.close()
     db = join(helper=True, durability="process")
-    assert len(db) == 12 and not db._page[Word.HOLDER]
+    assert len(db) == 12 and not db._page[Word.MAINTAINER]
     for number in range(12, 60):
         db.put(b"%d" % number, bytes(300_000))
-    assert db._page.has_holder() and len(db) == 60
+    assert db._page.has_maintainer() and len(db) == 60
 
 
 @pytest.mark.long(ci=True)

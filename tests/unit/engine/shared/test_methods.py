@@ -20,7 +20,7 @@ from nokv.testing.clock import FakeClock
 from tests.counts import count
 from tests.support.knobs import drawn_from
 from tests.support.knobs.table import ENGINE, SHARED
-from tests.unit.engine.shared.processes import ENVIRONMENT, SMALL, both_holders
+from tests.unit.engine.shared.processes import ENVIRONMENT, SMALL, both_maintainers
 
 KEYS = [b"%d" % n for n in range(8)]
 
@@ -28,7 +28,7 @@ KEYS = [b"%d" % n for n in range(8)]
 @pytest.mark.sample(1)
 @pytest.mark.counted
 @pytest.mark.parametrize("seed", range(count(2, 20, 400)))
-@both_holders
+@both_maintainers
 @drawn_from(ENGINE, SHARED)
 def test_handles_that_come_and_go_agree_with_a_dict(join, path, seed):
     rng, model, snapshots = random.Random(seed), {}, []
@@ -69,11 +69,15 @@ def test_handles_that_come_and_go_agree_with_a_dict(join, path, seed):
 
 @pytest.mark.parametrize(
     ("word", "message"),
-    [(Word.HOLDER, "names another holder"), (Word.END, "ends outside its segment"), (Word.CLOSED, "counts as closed")],
+    [
+        (Word.MAINTAINER, "names another maintainer"),
+        (Word.END, "ends outside its segment"),
+        (Word.CLOSED, "counts as closed"),
+    ],
 )
 def test_a_members_check_finds_a_broken_invariant(join, word, message):
     db = join(sync_interval_ms=60_000)
-    db.flush()  # The holder is now idle, and does not touch the page meanwhile.
+    db.flush()  # The maintainer is now idle, and does not touch the page meanwhile.
     member, page = db._membership()
     member.check()
     right = page[word]
@@ -125,7 +129,7 @@ def test_run_repeats_a_transaction_as_often_as_it_may(join, conflicts):
     assert seen == [b"0", b"1", b"2"] and db[b"n"] == (b"3" if conflicts == 3 else b"2!")
 
 
-@both_holders
+@both_maintainers
 def test_threads_of_two_handles_count_together(join):
     handles = [join(**SMALL), join(**SMALL)]
 
@@ -138,7 +142,7 @@ def test_threads_of_two_handles_count_together(join):
     assert int(handles[0][b"n"]) == 2000
 
 
-@both_holders
+@both_maintainers
 def test_families_are_made_and_dropped_for_all(join):
     one, two = join(), join(families=["jobs"])
     jobs = one.family("jobs")
@@ -177,8 +181,8 @@ def test_the_head_of_a_queue_is_found_without_a_walk(join):
     assert two._fresh().passed < 50_000
 
 
-def test_the_holder_works_with_the_paths_of_the_member(start, join, tmp_path, monkeypatch):
-    holder, db = start(), join()
+def test_the_maintainer_works_with_the_paths_of_the_member(start, join, tmp_path, monkeypatch):
+    maintainer, db = start(), join()
     monkeypatch.chdir(tmp_path)
     db.typed(key=str, value=json)["a"] = [1]
     db.checkpoint("copy")
@@ -190,14 +194,14 @@ def test_the_holder_works_with_the_paths_of_the_member(start, join, tmp_path, mo
     db.put(b"a", b"later")
     db.ingest_sst([f"tables/{table.name}" for table in tables])
     db.put(b"b", b"2")
-    assert holder.run("answer = dict(db)") == dict(db) == {b"a": b"[1]", b"b": b"2"}
-    assert db.stats()["shared"] == {"holder_pid": holder.pid, "is_holder": False, "takeovers": 0}
+    assert maintainer.run("answer = dict(db)") == dict(db) == {b"a": b"[1]", b"b": b"2"}
+    assert db.stats()["shared"] == {"holder_pid": maintainer.pid, "is_holder": False, "takeovers": 0}
     db.check()
     with nokv.open("copy") as copy:
         assert dict(copy) == {b"a": b"[1]"}
 
 
-@both_holders
+@both_maintainers
 def test_wrong_use_is_refused(join):
     db = join()
     with pytest.raises(nokv.UsageError):
@@ -216,7 +220,7 @@ def test_wrong_use_is_refused(join):
             late()
 
 
-@both_holders
+@both_maintainers
 async def test_asyncio(join, path):
     other = join()
 
@@ -237,7 +241,7 @@ def test_the_examples_of_the_manual_work(tmp_path):
     assert (tmp_path / "data" / "CURRENT").exists()
 
 
-@both_holders
+@both_maintainers
 def test_a_transaction_uses_a_family_that_is_younger(join):
     other, db = join(), join()
     with db.snapshot() as before, db.transaction() as txn:
@@ -249,10 +253,10 @@ def test_a_transaction_uses_a_family_that_is_younger(join):
     assert other.family("jobs")[b"a"] == b"1"
 
 
-def test_a_family_is_usable_while_the_holder_is_still_making_it(join):
-    holder, db = join()._member.holder, join(families=["first"])
+def test_a_family_is_usable_while_the_maintainer_is_still_making_it(join):
+    maintainer, db = join()._member.maintainer, join(families=["first"])
     db.family("first")
-    with holder._alone() as engine:
+    with maintainer._alone() as engine:
         engine._make_families(["jobs"])
         jobs = db.family("jobs", create=True)
         with db.transaction() as txn:

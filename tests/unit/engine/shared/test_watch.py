@@ -173,8 +173,8 @@ def test_a_transaction_conflicts_if_an_empty_family_that_it_read_is_replaced(han
 
 def test_a_commit_that_is_checked_while_another_process_drops_a_family_conflicts(join, monkeypatch):
     """The two patches only fix the order of the threads. Each still calls the real method."""
-    holder = join()
-    holder.family("jobs", create=True)
+    maintainer = join()
+    maintainer.family("jobs", create=True)
     db = join()
     emptied, checked = threading.Event(), threading.Event()
     empty_family, make_room = nokv.DB._empty_family, type(db)._make_room
@@ -185,8 +185,8 @@ def test_a_commit_that_is_checked_while_another_process_drops_a_family_conflicts
         assert checked.wait(60)
 
     def replace_family():
-        holder.drop_family("jobs")
-        holder.family("jobs", create=True).put(b"owner", b"second")
+        maintainer.drop_family("jobs")
+        maintainer.family("jobs", create=True).put(b"owner", b"second")
 
     def make_room_late(handle, *arguments):
         if handle is db:

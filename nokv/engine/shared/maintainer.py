@@ -1,5 +1,5 @@
-"""The holder has the engine open, and does the work that only one process can do. It usually runs in a helper process
-(helper.py).
+"""The maintainer has the engine open, and does the work that only one process can do. It usually runs in a helper
+process (helper.py).
 
 It creates and syncs log segments, flushes, compacts and writes the manifest. Its engine receives the members' writes by
 reading the log, as a recovery does. No user reads or writes that engine. A takeover is therefore an ordinary open that
@@ -27,7 +27,7 @@ from nokv.engine.db import DB, _open_databases
 from nokv.engine.directory.checks import typed_os_errors
 from nokv.engine.directory.contents import SHARED_DIRECTORY, WAL_DIRECTORY
 from nokv.engine.directory.mode import STANDALONE, check_open, read_mode
-from nokv.engine.shared.arguments import HolderKind, Setup
+from nokv.engine.shared.arguments import MaintainerKind, Setup
 from nokv.engine.shared.folder import WATCHING_BYTE, Folder, Word
 from nokv.engine.shared.garbage import remove_garbage
 from nokv.engine.shared.log import LentWal, check_end
@@ -41,7 +41,7 @@ from nokv.errors import Corruption, NoKVError, NotSupported, ReadOnly
 if TYPE_CHECKING:
     from nokv.api.stats import Stats
 
-__all__ = ["Holder"]
+__all__ = ["Maintainer"]
 
 READ_BYTES = 256 << 10  # how much of the log is replayed before other threads may run
 LEAVING_S = 2.0  # how long a close waits for a member that is stopped with the control page's lock
@@ -60,12 +60,12 @@ class _MembersLock:
         pass
 
 
-class Holder:
-    """Opens the engine and serves the members. `page` must have claimed the holder's role.
+class Maintainer:
+    """Opens the engine and serves the members. `page` must have claimed the maintainer's role.
 
     The constructor raises the errors of an open, and releases the claim in that case."""
 
-    def __init__(self, setup: Setup, folder: Folder, page: ControlPage, kind: HolderKind) -> None:
+    def __init__(self, setup: Setup, folder: Folder, page: ControlPage, kind: MaintainerKind) -> None:
         self._setup = setup
         self._page = page
         self._folder = folder
@@ -91,7 +91,7 @@ class Holder:
 
             # 1. Stop the members' appends, so that the recovery finds the end of the log standing still.
             page.timeout_s = LEAVING_S
-            page[Word.HOLDER], page[Word.HELPER] = os.getpid(), kind
+            page[Word.MAINTAINER], page[Word.HELPER] = os.getpid(), kind
             with page:
                 page[Word.OPEN] = 0
                 page.count(Word.EPOCH)
@@ -121,7 +121,7 @@ class Holder:
         self._opened.set()
         background = self._engine._background
         if background is not None:
-            background.cleaner.measures_at_close = True  # The members' writes may be older than this holder.
+            background.cleaner.measures_at_close = True  # The members' writes may be older than this maintainer.
             if background.cleaner.may_have_waste():  # the unread log may hold deletes
                 background.reclaimer.start()
         if self._has_inherited_work:  # most opens need no more threads
@@ -148,7 +148,7 @@ class Holder:
 
     def _heartbeat(self) -> bool:
         """Count a heartbeat and set the write pace. Return True if writers are slowed. This method must not block."""
-        self._page.count(Word.BEAT)
+        self._page.count(Word.HEARTBEAT)
         if self._is_open:
             self._page[Word.PACE] = self._pace()
         return bool(self._page[Word.PACE])
@@ -167,7 +167,7 @@ class Holder:
             steps.submit(self._engine, step)
 
     def _resume_work(self, _engine: object) -> None:
-        """Resume the flushes and compactions that earlier holders have left."""
+        """Resume the flushes and compactions that earlier maintainers have left."""
         with contextlib.suppress(OSError, ReadOnly, RuntimeError):  # the next flush tries again
             background = self._engine._writable()
             background.compactor.submit(self._engine)
@@ -242,7 +242,7 @@ class Holder:
         """Run the `on_` method of a request. ConnectionAbortedError makes the member send it again."""
         self._opened.wait()
         if not self._is_open:
-            raise ConnectionAbortedError  # the open has failed: the member asks the next holder, or becomes it
+            raise ConnectionAbortedError  # the open has failed: the member asks the next maintainer, or becomes it
         method: Callable[..., object] | None = getattr(self, f"on_{operation}", None)
         if method is None:
             raise NotSupported(f"the helper of {self._setup.path} does not know the request {operation!r}")
@@ -255,13 +255,13 @@ class Holder:
 
     @contextlib.contextmanager
     def _admit(self, operation: str) -> Iterator[None]:
-        """Run requested compactions one at a time, and refuse them while the holder is leaving."""
+        """Run requested compactions one at a time, and refuse them while the maintainer is leaving."""
         if not operation.startswith("compact"):
             yield
             return
         with self._compacting:
             if self._wal.leaving:
-                raise ConnectionAbortedError  # the member asks the next holder
+                raise ConnectionAbortedError  # the member asks the next maintainer
             yield
 
     def on_wait(self) -> None:
@@ -357,12 +357,12 @@ class Holder:
         return not self._compacting.locked()
 
     def close(self) -> None:
-        """Close the engine and release the holder's role. Without other members, the result is that of an ordinary
+        """Close the engine and release the maintainer's role. Without other members, the result is that of an ordinary
         close."""
         engine = self._engine
         try:
             self.hurry()
-            # Other members have to wait for this close, so stop the compaction. The next holder resumes it.
+            # Other members have to wait for this close, so stop the compaction. The next maintainer resumes it.
             if self._page.has_others(self._member):
                 engine._versions.runner.stop()
             self._server.stop()
@@ -373,14 +373,14 @@ class Holder:
                 self._read_log()
                 self._wal.all_read()
             engine.close()
-            # A member that closes now needs no other holder for its sync.
+            # A member that closes now needs no other maintainer for its sync.
             if engine._closed_synced and self._wal.failure is None and not self._wal.lent:
                 self._page[Word.CLOSED] = self._page[Word.EPOCH]
         finally:
             self._page.descriptor.close()
 
     def forked(self) -> None:
-        """Release the engine in the child of a fork, which is not the holder."""
+        """Release the engine in the child of a fork, which is not the maintainer."""
         self._server.close_sockets()
         engine = self._engine
         engine._forked()
@@ -399,11 +399,11 @@ def _open_engine(setup: Setup) -> _Engine:
         durability="process",  # `tick` syncs for the members that want it
         mode=STANDALONE,
         # Up to `l0_files_slow`, the pace slows the members. Only batches that are too large for pacing reach this
-        # limit. The holder does not see the members' reads, so it cannot recognise a bulk load.
+        # limit. The maintainer does not see the members' reads, so it cannot recognise a bulk load.
         options=setup.options._replace(l0_files_slow=2 * setup.options.l0_files_slow, l0_load_factor=1),
         lsm_options=setup.lsm_options,
         lock=_MembersLock(),
         read_only=False,
     )
-    _open_databases.discard(engine)  # the holder closes it when the program ends
+    _open_databases.discard(engine)  # the maintainer closes it when the program ends
     return engine
