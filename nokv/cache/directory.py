@@ -54,7 +54,7 @@ T = TypeVar("T")
 
 DISKCACHE_FILE = "cache.db"
 PAGE_FILE = f"{SHARED_DIRECTORY}/{SHARED_FILES[0]}"
-CULL_BYTES_MIN = 1024
+CULL_BYTES_MIN = 1024  # `cull` treats a smaller size limit as this one
 LIST_S = 1.0  # the directory is listed at most this often, to find a later generation
 REOPEN_S = 1.0  # after a failed open, calls fail at once for this long
 NO_SPACE = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
@@ -119,6 +119,7 @@ class DirectoryStore(Store):
                         raise
                     if not attempt and _caused_by(error, (errno.ENOENT,)):
                         continue  # the directory was removed during the open, and a new one may be intact
+                    # If another process has made a later generation meanwhile, the next attempt opens that.
                     if generations(self.location)[-1] == self._generation and not self._heal(error):
                         raise
             raise Busy(f"the cache {self.location} is replaced faster than it can be opened", hint="try again")
@@ -256,6 +257,7 @@ class DirectoryStore(Store):
 
     @contextlib.contextmanager
     def room_for(self, name: bytes, size: int) -> Iterator[None]:
+        """Free the space for a large entry, and keep other processes from making room until the block has ended."""
         sweeper, limit = self.sweeper, self.size_limit
         with contextlib.ExitStack() as stack:
             if sweeper is not None and limit is not None and size <= limit // 4:  # a larger one is not stored
@@ -353,6 +355,7 @@ class DirectoryStore(Store):
 
     # -- healing ------------------------------------------------------------------------------------------------------
     def recover(self, db: Any, error: NoKVError, attempt: int = 0) -> bool:
+        """Open the database again after an error of `db`. Return True if the failed call should be repeated."""
         symptoms = (Closed, Corruption, ReadOnly, Unavailable, Locked, NotFound, InvariantError, Busy)
         if self.closed or not isinstance(error, symptoms) or isinstance(error, (Indeterminate, Malformed)):
             return False
@@ -387,6 +390,7 @@ class DirectoryStore(Store):
         return True
 
     def _seems_current(self, db: Any) -> bool:
+        """Like `_is_current`, but an error counts as False."""
         try:
             return self._is_current(db)
         except NoKVError:  # the child of a fork cannot join, and its open will show why
@@ -463,6 +467,7 @@ class DirectoryStore(Store):
 
 
 def _sync_written(db: Any) -> None:
+    """Sync after a commit. Any failure is raised as Indeterminate, so that the write is not repeated."""
     try:
         db.sync()
     except NoKVError as error:

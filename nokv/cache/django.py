@@ -14,24 +14,26 @@ from nokv.errors import NotFound
 
 __all__ = ["Backend"]
 
+IGNORED_OPTIONS = ("MAX_ENTRIES", "CULL_FREQUENCY")  # Django's own; `size_limit` takes their place
+
 # Django makes a backend for each thread or task, and closes it after each request. All of them share one open cache.
 _caches: dict[tuple[str, str], Cache] = {}
 _opening = interrupt_safe(threading.Lock())
 
 
 class Backend(BaseCache):  # type: ignore[misc]
+    """Django's cache interface on a `nokv.Cache`. LOCATION is a directory or the address of a cluster."""
+
     def __init__(self, location: str, params: dict[str, Any]) -> None:
         super().__init__(params)
         given = params.get("OPTIONS", {})
-        options = {
-            name.lower(): value for name, value in given.items() if name not in ("MAX_ENTRIES", "CULL_FREQUENCY")
-        }
-        name = str(location), repr(options)
-        if name not in _caches:
+        options = {name.lower(): value for name, value in given.items() if name not in IGNORED_OPTIONS}
+        identity = str(location), repr(options)
+        if identity not in _caches:
             with _opening:
-                if name not in _caches:
-                    _caches[name] = Cache(location, **options)
-        self.cache = _caches[name]
+                if identity not in _caches:  # another thread may have opened it meanwhile
+                    _caches[identity] = Cache(location, **options)
+        self.cache = _caches[identity]
 
     def get(self, key: str, default: Any = None, version: int | None = None) -> Any:
         return self.cache.get(self.make_and_validate_key(key, version), default)
@@ -47,12 +49,12 @@ class Backend(BaseCache):  # type: ignore[misc]
 
     def incr(self, key: str, delta: int = 1, version: int | None = None) -> Any:
         try:
-            return self.cache.incr(self.make_and_validate_key(key, version), delta, None)
+            return self.cache.incr(self.make_and_validate_key(key, version), delta, default=None)
         except NotFound:
             raise ValueError(f"Key '{key}' not found") from None
 
     async def aincr(self, key: str, delta: int = 1, version: int | None = None) -> Any:
-        """The inherited method reads and then writes, which is not atomic."""
+        """Run `incr` on a thread. The inherited method reads and then writes, which is not atomic."""
         from asgiref.sync import sync_to_async
 
         return await sync_to_async(self.incr)(key, delta, version)
@@ -70,5 +72,5 @@ class Backend(BaseCache):  # type: ignore[misc]
         return self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
 
     def _storable(self, value: Any) -> Any:
-        """The template tag {% cache %} stores a subclass of str, and is content with plain text."""
+        """Turn a SafeString into plain text, which needs no serializer. The template tag {% cache %} stores those."""
         return str.__str__(value) if type(value) is SafeString and not self.cache._serializer else value

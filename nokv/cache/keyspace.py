@@ -53,6 +53,7 @@ class FamilyKeys(Adapter):
     def __init__(self, handle: Any, family: Any) -> None:
         super().__init__(handle)
         self._family = family
+        # A transaction takes the family as an argument. For a database, the family object has the methods.
         is_transaction = hasattr(handle, "commit")
         for name in KEY_METHODS:
             method = partial(getattr(handle, name), family=family) if is_transaction else getattr(family, name)

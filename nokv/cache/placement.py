@@ -18,21 +18,25 @@ from nokv.errors import NotSupported
 __all__ = ["FAMILY", "find_keyspace", "make_keyspace"]
 
 FAMILY = "nokv.cache"
+SETTINGS, SWEEP_STATE = b"c", b"s"  # two rows of a cache, after its prefix
 
 
 def find_keyspace(db: Any, prefix: bytes, txn: Any = None) -> Any:
     """Return the keys of an existing cache, or None. With `txn`, that transaction does the reading."""
     reader = db if txn is None else txn
-    if reader.get(prefix + b"c") is not None:
+    if reader.get(prefix + SETTINGS) is not None:  # it is in the plain family
         return db
     family = _family(db, create=False)
-    if family is not None and FamilyKeys(reader, family).get(prefix + b"c") is not None:
+    if family is not None and FamilyKeys(reader, family).get(prefix + SETTINGS) is not None:
         return FamilyKeys(db, family)
+
+    # An earlier release has written its keys without the mark. Such rows may also be the program's, which EarlierKeys
+    # tells by their content. Its module is imported only if there are any.
     unmarked = prefix.removeprefix(MARK)
-    if any(reader.get_many([unmarked + b"c", unmarked + b"s"])):
+    if any(reader.get_many([unmarked + SETTINGS, unmarked + SWEEP_STATE])):
         from nokv.cache.earlier import EarlierKeys
 
-        if any(EarlierKeys(reader, prefix).get_many([prefix + b"c", prefix + b"s"])):
+        if any(EarlierKeys(reader, prefix).get_many([prefix + SETTINGS, prefix + SWEEP_STATE])):
             return EarlierKeys(db, prefix)
     return None
 
@@ -51,19 +55,20 @@ def make_keyspace(db: Any, prefix: bytes, settings: bytes, *, holds_only_caches:
             if family is None:
                 write(txn)
             else:
-                txn.delete(prefix + b"c")  # this conflicts with a process that has chosen the plain family
+                txn.delete(prefix + SETTINGS)  # this conflicts with a process that has chosen the plain family
                 write(FamilyKeys(txn, family))
             return None
 
         return db.run(step)
 
+    # Copy any entries of an earlier release first. The settings come last, because they make the cache exist.
     if list(db.scan(prefix=prefix.removeprefix(MARK), values=False, limit=1)):
         from nokv.cache.earlier import copying_steps
 
         for copy in copying_steps(db, prefix):
             if (found := unless_created(copy)) is not None:
                 return found
-    found = unless_created(lambda txn: txn.put(prefix + b"c", settings))
+    found = unless_created(lambda txn: txn.put(prefix + SETTINGS, settings))
     return keyspace if found is None else found
 
 

@@ -38,7 +38,7 @@ def decode_settings(data: bytes | None) -> Settings | None:
     """Return stored settings, or None if `data` is something else."""
     with contextlib.suppress(Malformed, ValueError, TypeError, OverflowError):
         if data and isinstance(settings := decode_value(data, None), dict) and "size_limit" in settings:
-            limit_of(settings)
+            limit_of(settings)  # this raises if the limit is not a number
             return settings
     return None
 

@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from copy import copy
 from itertools import groupby
+from operator import itemgetter
 from typing import Any, Self
 
 __all__ = ["Blobs", "Key"]
@@ -47,22 +48,23 @@ class Blobs:
     def sizes(
         self, start: Key, end: Key | None = None, *, reverse: bool = False, limit: int | None = None
     ) -> Iterator[tuple[Key, int]]:
-        """Yield the keys in [start, end) with their sizes. Without `end`, `start` is the first parts of the keys."""
+        """Yield the keys in [start, end) with their sizes. Without `end`, yield those that begin with `start`."""
         bounds = {"prefix": (_SIZE, *start)} if end is None else {"start": (_SIZE, *start), "end": (_SIZE, *end)}
         return ((key[1:], size) for key, size in self._sizes.scan(**bounds, reverse=reverse, limit=limit))
 
     def items(self, prefix: Key) -> Iterator[tuple[Key, bytes]]:
         """Yield the keys that begin with these parts, with their values."""
         rows = self._pieces.scan(prefix=(_DATA, *prefix))
-        for key, pieces in groupby(rows, lambda row: row[0][1:-1]):
-            yield key, b"".join(piece for _, piece in pieces)
+        pieces = ((tuple(key), piece) for (_kind, *key, _number), piece in rows)
+        for key, of_key in groupby(pieces, itemgetter(0)):
+            yield key, b"".join(piece for _, piece in of_key)
 
     def read(self, key: Key, start: int = 0, stop: int | None = None) -> bytes | None:
         """Return `value[start:stop]`, or None if the key is missing. Neither bound may be negative."""
         first = start // PIECE_BYTES
         end = _PIECES_MAX if stop is None else max(first + 1, _piece_count(stop))
         pieces = [piece for _, piece in self._pieces.scan(start=(_DATA, *key, first), end=(_DATA, *key, end))]
-        if not pieces:
+        if not pieces:  # The key is missing, or `start` is beyond its last piece.
             return None if first == 0 or self.size(key) is None else b""
         skipped = first * PIECE_BYTES
         return b"".join(pieces)[start - skipped : None if stop is None else max(0, stop - skipped)]
@@ -89,6 +91,7 @@ class Blobs:
                 view.delete_range((kind, *start), (kind, *end))
 
     def _delete_pieces(self, key: Key, first: int) -> None:
+        """Delete the pieces of the stored value from number `first` on."""
         size = self.size(key)
         for number in () if size is None else range(first, _piece_count(size)):
             self._pieces.delete((_DATA, *key, number))

@@ -38,7 +38,7 @@ from nokv.compat.blobs import Blobs
 __all__ = ["NoKVSaver"]
 
 _HEAD, _STATE, _WRITE = "head", "state", "write"
-_NO_TASK = ("", 0)
+_NO_TASK = ("", 0)  # the task and the index in the key of a head or a state
 
 
 class _Place(NamedTuple):

@@ -42,9 +42,9 @@ VERSION = 1
 LABELS, VALUES = b"\0", b"\1"  # the first byte of an engine key; the empty key holds the comparator's name
 LABEL_BYTES = 16
 NUMBER_BYTES = 8
-SPACE = 1 << 8 * LABEL_BYTES  # above all labels; as a neighbour's label, it means that there is no greater key
+SPACE = 1 << (8 * LABEL_BYTES)  # above all labels; as a neighbour's label, it means that there is no greater key
 NO_SMALLER = -1  # likewise, there is no smaller key
-STRIDE = 1 << 64
+STRIDE = 1 << 64  # the distance of a new first or last key from its neighbour
 RUN_BITS = 16  # in a sorted run, a key uses 2^-16 of the gap
 FULL_BITS = 4  # a window of 2^(4i) labels holds less than 2^i keys
 
@@ -350,6 +350,7 @@ class _Draft:
         return moved
 
     def batch(self, family: int) -> WriteBatch:
+        """Return the engine's writes for all operations so far."""
         batch = WriteBatch()
         for label in self._gone - self._fresh.keys():
             batch.delete(_label_key(label), family)

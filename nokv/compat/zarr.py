@@ -22,15 +22,15 @@ __all__ = ["NoKVStore"]
 
 PAGE_KEYS = 1_000
 """A listing reads this many keys at a time."""
-_LAST_CHARACTER = chr(0x10FFFF)
+_LAST_CHARACTER = chr(0x10FFFF)  # a prefix with this character is the end of the keys that begin with the prefix
 _AFTER_SLASH = chr(ord("/") + 1)
 
 
 class NoKVStore(Store):
     """Keeps zarr's objects in one family of `db`, which `nokv.open` or `nokv.connect` has returned.
 
-    The family is created unless the store is `read_only`. Closing the store leaves `db` open. The store can be pickled
-    whenever `db` can.
+    A missing family is created, even for a store that is `read_only`, because zarr expects that to open as an empty
+    one. Closing the store leaves `db` open. The store can be pickled whenever `db` can.
     """
 
     supports_writes = True
@@ -123,11 +123,12 @@ class NoKVStore(Store):
                 if child not in seen:
                     seen.add(child)
                     yield child
-            # If the page ends inside a child, jump over the rest of it, which may be millions of chunks.
+            # If the page ends inside a child, jump over its other keys, which may be millions of chunks.
             start = page[-1] + "\0" if page[-1] == folder + child else folder + child + _AFTER_SLASH
 
     # -- writing ------------------------------------------------------------------------------------------------------
     def _change(self, change: Callable[[Blobs], None]) -> None:
+        """Call `change` inside a transaction, and again after a conflict."""
         self._check_writable()
         self._is_open = True
         self.db.run(lambda transaction: change(self._blobs.within(transaction)))

@@ -15,6 +15,8 @@ __all__ = ["after_atexit"]
 
 
 class _Last:
+    """Calls a function when it is released, if that happens at the exit. `atexit` calls `arm` first."""
+
     def __init__(self, function: Callable[[], None]) -> None:
         self._function = function
         self._due = False

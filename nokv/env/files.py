@@ -74,6 +74,7 @@ __all__ = [
 # dirties a whole folio, and every later sync would write up to a megabyte instead of a page.
 ZEROED_BYTES_MAX = 1 << 20
 BLOCK_BYTES = 4096
+STAT_BLOCK_BYTES = 512  # the unit of `st_blocks`
 READABLE = stat.S_IRUSR | stat.S_IRGRP | stat.S_IROTH
 EXTENTS_MAX = 100  # maximum number of extents that are examined to find a file's last one
 _HERE = Directory()  # always refers to the process's current directory
@@ -421,7 +422,7 @@ class OsFiles:
         except OSError:
             return 0
         # ZFS counts the blocks of a file only some seconds after they were written.
-        has_blocks = about.st_blocks * 512 >= about.st_size // 2 or self._reserve_inode == about.st_ino
+        has_blocks = about.st_blocks * STAT_BLOCK_BYTES >= about.st_size // 2 or self._reserve_inode == about.st_ino
         return about.st_size if stat.S_ISREG(about.st_mode) and about.st_nlink == 1 and has_blocks else 0
 
     def reserve(self, path: str, size: int, piece_bytes: int) -> None:
@@ -449,6 +450,7 @@ class OsFiles:
         self.reserve(path, size, piece_bytes)
 
     def data_end(self, path: str) -> int:
+        """Jump from hole to hole, and return the end of the last data. See `Files.data_end`."""
         if not hasattr(os, "SEEK_DATA"):
             return self.size(path)
         fd = self._open(path, os.O_RDONLY)

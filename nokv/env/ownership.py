@@ -25,7 +25,7 @@ PARTIAL = "nokv-partial-"  # begins the name of a file or folder whose content d
 
 
 def partial_path(path: str) -> str:
-    """Return the path under which a file is written, if only its last bytes identify it."""
+    """Return a temporary name beside `path` that shows the file to be ours, even while its content does not."""
     folder, slash, name = path.rpartition("/")
     return f"{folder}{slash}{PARTIAL}{name}"
 
@@ -78,7 +78,6 @@ def make_folder(files: Files, path: str) -> None:
 
 def in_the_way(path: str, inside: str = "") -> UsageError:
     """Return the error for a user's file that has a name which NoKV needs, or is `inside` a folder of such a name."""
-    return UsageError(
-        f"NoKV needs the name {path}, and does not recognise {f'{inside} in it' if inside else 'what is there'}",
-        hint="move it away, or give NoKV a directory of its own",
-    )
+    what = f"{inside} in it" if inside else "what is there"
+    hint = "move it away, or give NoKV a directory of its own"
+    return UsageError(f"NoKV needs the name {path}, and does not recognise {what}", hint=hint)

@@ -26,6 +26,7 @@ class Passed:
 
     def add(self, operations: int, begin: Instant, end: Instant) -> None:
         """Count `operations` operations that each lasted from `begin` to `end`."""
+        (began_ns, began_processor_ns), (ended_ns, ended_processor_ns) = begin, end
         self.operations += operations
-        self.elapsed_ns += operations * (end[0] - begin[0])
-        self.processor_ns += operations * (end[1] - begin[1])
+        self.elapsed_ns += operations * (ended_ns - began_ns)
+        self.processor_ns += operations * (ended_processor_ns - began_processor_ns)

@@ -11,9 +11,7 @@ __all__ = ["FakeClock", "FakeSchedulingClock"]
 
 
 class FakeClock:
-    """A `nokv.env.Clock`. `advance_*` moves both the monotonic and the wall clock, and `jump_wall_ms` only
-    the latter.
-    """
+    """A `nokv.env.Clock`. `advance_*` moves both of its clocks, and `jump_wall_ms` only the wall clock."""
 
     def __init__(self, *, monotonic_ns: int = 1_000_000_000, time_ms: int = 1_700_000_000_000) -> None:
         self._monotonic_ns = monotonic_ns

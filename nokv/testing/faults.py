@@ -34,6 +34,7 @@ class Fault:
     calls: int = 0
 
     def strikes(self, kind: str, path: str) -> bool:
+        """Count a call if it matches, and return True if the fault affects it."""
         if kind != self.kind or self.path not in path:
             return False
         self.calls += 1
@@ -55,7 +56,7 @@ class FaultFiles:
     def __init__(self, inner: Files) -> None:
         self.inner = inner
         self.faults: list[Fault] = []
-        self.struck: list[tuple[str, str]] = []
+        self.struck: list[tuple[str, str]] = []  # the kind and the path of each call that a fault has affected
         self._mutex = threading.Lock()
 
     def hold(self, path: str) -> FaultFiles:
@@ -98,6 +99,7 @@ class FaultFiles:
             self.faults.clear()
 
     def _strike(self, kind: str, path: str) -> Fault | None:
+        """Raise the error of a fault that affects this call. Return a "short" or a "lie" fault to the caller."""
         with self._mutex:
             hits = [fault for fault in self.faults if fault.strikes(kind, path)]  # Every fault counts the call.
             if not hits:

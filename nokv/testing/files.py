@@ -225,11 +225,11 @@ class CrashFiles:
                 number = self._begin("lock", path)
                 self._change(number, [(parent, name, Inode())])
             inode = self._inode(path)
-            holders = self._locks.setdefault(id(inode), [])
-            if holders and not (shared and all(holder.shared for holder in holders)):
+            locks = self._locks.setdefault(id(inode), [])
+            if locks and not (shared and all(other.shared for other in locks)):
                 raise BlockingIOError(errno.EWOULDBLOCK, os.strerror(errno.EWOULDBLOCK), path)
             lock = _CrashLock(self, inode, shared)
-            holders.append(lock)
+            locks.append(lock)
             return lock
 
     # -- crashes ------------------------------------------------------------------------------------------------------
@@ -393,9 +393,9 @@ class _CrashLock:
 
     def release(self) -> None:
         with self._files._mutex:
-            holders = self._files._locks.get(id(self._inode), [])
-            if self in holders:
-                holders.remove(self)
+            locks = self._files._locks.get(id(self._inode), [])
+            if self in locks:
+                locks.remove(self)
 
 
 def _conforms(files: Callable[[], Files]) -> None:

@@ -75,7 +75,7 @@ class NameChange:
     """An atomic change that adds and removes names in one or two directories."""
 
     number: int
-    effects: list[tuple[Directory, str, Node | None]]
+    effects: list[tuple[Directory, str, Node | None]]  # each gives a name a node, or with None removes it
 
     def apply(self, names: dict[str, Node], directory: Directory) -> None:
         """Apply the effects on `directory` to `names`, which is one version of its entries."""
@@ -125,6 +125,7 @@ Node = Inode | Directory
 
 
 def _store(buffer: bytearray, offset: int, data: bytes) -> None:
+    """Write `data` at `offset`, and fill any gap before it with zeros."""
     if len(buffer) < offset:
         buffer.extend(bytes(offset - len(buffer)))
     buffer[offset : offset + len(data)] = data
@@ -150,11 +151,13 @@ class _Copier:
     def __init__(self, mode: CrashMode, rng: random.Random, torn: PendingWrite | None) -> None:
         self.mode = mode
         self.rng = rng
-        self.torn = torn
+        self.torn = torn  # the write that survives only in part
+
+        # The copies so far, by the ids of their sources.
         self.inodes: dict[int, Inode] = {}
         self.directories: dict[int, Directory] = {}
-        self.sources: list[Directory] = []
-        self.kept_changes: dict[int, bool] = {}
+        self.sources: list[Directory] = []  # the directories that have been copied
+        self.kept_changes: dict[int, bool] = {}  # by id, so that a rename has one fate in both of its directories
 
     def directory(self, source: Directory) -> Directory:
         copy = self.directories.get(id(source))
@@ -215,11 +218,13 @@ class _Copier:
         return copy
 
     def _tear(self, write: PendingWrite) -> bytes:
+        """Return the start of a write, cut at a random boundary of a sector."""
         first_boundary = (write.offset // SECTOR_BYTES + 1) * SECTOR_BYTES - write.offset
         cuts = [0, *range(first_boundary, len(write.data), SECTOR_BYTES)]
         return write.data[: cuts[self.rng.randrange(len(cuts))]]
 
     def _put_random_sectors(self, copy: Inode, pending: list[PendingWrite]) -> None:
+        """Split the writes by sector, and keep a random number of the oldest pieces of each sector."""
         sectors: dict[int, list[tuple[int, bytes]]] = {}
         for write in pending:
             position = 0

@@ -173,8 +173,8 @@ class Cache(FrontCore):
         self._store.set_timeout(timeout)
         self.read_only = self._cache.read_only
         self._current = _Current(self._cache)
-        self._views = set()
-        self._record_type = Record
+        self._views = set()  # The compiled `get` takes its slow path while any thread is in a transaction,
+        self._record_type = Record  # and passes values of this type to the Disk.
 
         # 3. Create the Disk, whose arguments are the settings that begin with "disk_".
         known = DEFAULT_SETTINGS | (self._store.settings if self._hooked else {}) | settings
@@ -405,6 +405,7 @@ class Cache(FrontCore):
         def is_due(expires_ms: int, _tag: bytes) -> bool:
             return 0 < expires_ms < int(now * 1000)
 
+        # Deadlines are rounded up to whole milliseconds. A name whose entry still exists is left out anyway.
         names = self._current_entries.expired_names(math.ceil(now * 1000) + 1)
         for start in range(0, len(names), ROWS_PER_TRANSACTION):
             self._atomically(functools.partial(unlist, names=names[start : start + ROWS_PER_TRANSACTION]), retry)
@@ -460,11 +461,13 @@ class Cache(FrontCore):
         expire = None if row.expires_at is None else row.expires_at - time.time()
         if (expire is not None and expire <= 0) or not (row.raw or self._pickles):
             return False
-        if not row.raw:
+        if not row.raw:  # The key is a pickle.
             try:
                 key = self._stored_key(self._disk.get(key, False))
             except Exception:  # loading a pickle may raise anything, for example if its class is gone
                 return False
+
+        # The value is not decoded. A pickle stays one, and any mode that only a Disk understands is kept with it.
         if row.mode == MODE_PICKLE and not self._hooked:
             value = Pickled(value)
         elif not MODE_RAW <= row.mode <= MODE_TEXT:
@@ -644,7 +647,7 @@ class Cache(FrontCore):
     def close(self) -> None:
         """Close the directory. As in diskcache, the next call opens it again."""
         self._save_counts()
-        getattr(self._disk, "_readers", []).clear()
+        getattr(self._disk, "_readers", []).clear()  # temporary files; a subclass may have skipped `Disk.__init__`
         self._store.release()
 
     def __enter__(self) -> Self:
@@ -742,6 +745,7 @@ def _checked(settings: dict[str, Any]) -> dict[str, Any]:
 
 
 def _plain(value: Any) -> Any:
+    """Turn a memoryview, which is how a Disk hands a blob to SQLite, into bytes."""
     return bytes(value) if isinstance(value, memoryview) else value
 
 

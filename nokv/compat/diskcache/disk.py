@@ -13,7 +13,7 @@ from nokv.errors import NotSupported, UsageError
 
 __all__ = ["ENOVAL", "UNKNOWN", "Disk", "JSONDisk"]
 
-MODE_NONE, MODE_RAW, MODE_BINARY, MODE_TEXT, MODE_PICKLE = range(5)
+MODE_NONE, MODE_RAW, MODE_BINARY, MODE_TEXT, MODE_PICKLE = range(5)  # diskcache's numbers for how a value is stored
 NAMED_FILES_MAX = 64
 
 
@@ -47,7 +47,8 @@ class _Reader(io.BytesIO):
         import tempfile
 
         fill_standard_descriptors()
-        self._kept.append(file := tempfile.NamedTemporaryFile(prefix="nokv-value-"))  # noqa: SIM115
+        file = tempfile.NamedTemporaryFile(prefix="nokv-value-")  # noqa: SIM115
+        self._kept.append(file)  # the file is removed when it drops out of there
         file.write(self._value)
         file.flush()
         return file.name

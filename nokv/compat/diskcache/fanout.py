@@ -22,10 +22,10 @@ class FanoutCache(Cache):
     ) -> None:
         super().__init__(directory, timeout, disk, **settings)
         self._shards = shards
-        self._parts: dict[tuple[str, str], Any] = {}
+        self._parts: dict[tuple[str, str], Any] = {}  # the named caches, deques and indexes, by kind and name
 
     def reset(self, key: str, value: Any = ENOVAL, update: bool = True) -> Any:
-        """As `Cache.reset`. The constructor takes the whole size limit, and this method that of one shard."""
+        """Store or read a setting. As in diskcache, the size limit here is that of one shard, not of the whole."""
         if key != "size_limit" or value is None:
             return super().reset(key, value, update)
         whole = super().reset(key, value if value is ENOVAL else byte_count(value, key) * self._shards, update)
@@ -34,14 +34,14 @@ class FanoutCache(Cache):
     def cache(self, name: str, timeout: float = 60, disk: type[Disk] | None = None, **settings: Any) -> Cache:
         """Return the cache of this name, which has a subdirectory."""
         if ("cache", name) not in self._parts:
-            self._parts["cache", name] = self._part("cache", name, timeout, disk, settings)
+            self._parts["cache", name] = self._part("cache", name, settings, timeout, disk)
         part: Cache = self._parts["cache", name]
         return part
 
     def deque(self, name: str, maxlen: int | None = None) -> Deque:
         """Return the deque of this name, which has a subdirectory."""
         if ("deque", name) not in self._parts:
-            cache = self._part("deque", name, 60, None, {"eviction_policy": "none"})
+            cache = self._part("deque", name, {"eviction_policy": "none"})
             self._parts["deque", name] = Deque.fromcache(cache, maxlen=maxlen)
         part: Deque = self._parts["deque", name]
         return part
@@ -49,12 +49,15 @@ class FanoutCache(Cache):
     def index(self, name: str) -> Index:
         """Return the index of this name, which has a subdirectory."""
         if ("index", name) not in self._parts:
-            cache = self._part("index", name, 60, None, {"eviction_policy": "none"})
+            cache = self._part("index", name, {"eviction_policy": "none"})
             self._parts["index", name] = Index.fromcache(cache)
         part: Index = self._parts["index", name]
         return part
 
-    def _part(self, kind: str, name: str, timeout: float, disk: type[Disk] | None, settings: dict[str, Any]) -> Cache:
+    def _part(
+        self, kind: str, name: str, settings: dict[str, Any], timeout: float = 60, disk: type[Disk] | None = None
+    ) -> Cache:
+        """Open the cache in the subdirectory for this kind and name."""
         path = os.path.join(self._cache.location, kind, *name.split("/"))
         return Cache(path, timeout, disk or type(self._disk), **self._arguments | settings)
 

@@ -17,8 +17,10 @@ __all__ = ["Row", "read_rows", "read_settings"]
 
 
 class Row(NamedTuple):
+    """One entry in diskcache's table."""
+
     key: Any
-    raw: bool
+    raw: bool  # False if the key is a pickle
     expires_at: float | None
     tag: Any
     mode: int
@@ -44,6 +46,7 @@ def read_rows(directory: str) -> Iterator[Row | None]:
 
 
 def _with_file(row: Row, folder: Path, filename: str) -> Row | None:
+    """Return the row with the value from its file. Return None if that is unreadable or outside the cache."""
     if not (path := (folder / filename).resolve()).is_relative_to(folder):
         return None
     try:
@@ -53,6 +56,7 @@ def _with_file(row: Row, folder: Path, filename: str) -> Row | None:
 
 
 def _databases(directory: str) -> list[Path]:
+    """Return the SQLite file of a Cache, or those of the shards of a FanoutCache. Raises NotFound."""
     top = Path(directory).absolute()
     if not (files := [*top.glob(DISKCACHE_FILE), *sorted(top.glob(f"[0-9][0-9][0-9]/{DISKCACHE_FILE}"))]):
         raise NotFound(f"{top} holds no cache of diskcache", hint="check the path")

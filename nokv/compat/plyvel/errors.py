@@ -34,7 +34,7 @@ class Translated:
     """A context manager that raises NoKV's errors as plyvel's, and a comparator's exception unchanged."""
 
     def __init__(self, closed: str) -> None:
-        self.closed = closed
+        self.closed = closed  # the message for a closed handle
 
     def __enter__(self) -> None:
         return None

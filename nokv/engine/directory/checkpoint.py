@@ -27,6 +27,7 @@ from nokv.errors import PreconditionFailed
 __all__ = ["new_log", "write_checkpoint", "write_manifest"]
 
 FIRST_LOG_NUMBER = 1  # the number of a new log's first segment
+SEGMENT_BYTES = 1 << 20  # the size limit of a segment while the empty log is created
 
 
 def write_checkpoint(
@@ -52,6 +53,7 @@ def write_checkpoint(
         names = [table_name(meta.number) for meta in tables] + [value_name(meta.number) for meta in values]
         for name in names:
             place(files, f"{source}/{name}", f"{directory}/{name}")
+        # The manifest gets the next free file number.
         number = max([0, *(meta.number for meta in tables), *(meta.number for meta in values)]) + 1
         write_manifest(files, directory, number, tables, families, last_sequence, FIRST_LOG_NUMBER, values)
     except BaseException:
@@ -67,7 +69,7 @@ def write_checkpoint(
 def new_log(files: Files, directory: str) -> None:
     """Durably create an empty write-ahead log."""
     files.makedirs(directory)
-    Wal(files, directory, 1 << 20, ()).close()
+    Wal(files, directory, SEGMENT_BYTES, ()).close()
 
 
 def write_manifest(
@@ -101,6 +103,7 @@ def write_manifest(
 
 
 def _empty(files: Files, directory: str) -> None:
+    """Remove what a failed checkpoint has written."""
     log = f"{directory}/{WAL_DIRECTORY}"
     if files.exists(log):
         for name in files.listdir(log):

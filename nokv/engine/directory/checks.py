@@ -54,9 +54,9 @@ def _hold(files: Files, path: str) -> Files:
 
 def absent_hint(read_only: bool) -> str:
     """Return the hint for an open that finds no database and may not create one."""
-    return (
-        "check the path: read_only=True makes no database" if read_only else "check the path, or create=True makes one"
-    )
+    if read_only:
+        return "check the path: read_only=True makes no database"
+    return "check the path, or create=True makes one"
 
 
 def directory_name(path: str | os.PathLike[str]) -> str:
@@ -65,31 +65,33 @@ def directory_name(path: str | os.PathLike[str]) -> str:
 
 
 @contextlib.contextmanager
-def typed_os_errors(name: str, verb: str = "opened") -> Iterator[None]:
-    """Convert an OSError of an operation on the directory `name` to a NoKV error. `verb` completes "cannot be ..."."""
+def typed_os_errors(name: str, action: str = "opened") -> Iterator[None]:
+    """Convert an OSError of an operation on the directory `name` to a NoKV error.
+
+    `action` completes "cannot be ..." in the message, and selects the hint."""
     try:
         yield
     except OSError as error:
         what = f"{error.strerror or error}" + (f": {error.filename}" if error.filename else "")
         if error.errno == errno.EROFS:
             hint = "mount its file system for writing"
-            if verb == "opened":
+            if action == "opened":
                 hint = f"open it with read_only=True, or {hint}"
             raise ReadOnly(f"{name} cannot be written: {what}", cause=str(error), hint=hint) from error
-        if verb == "read":
+        if action == "read":
             raise Unavailable(f"{name} cannot be read: {what}", hint="check the disk, then try again") from error
         if error.errno in (errno.EACCES, errno.EPERM):
             raise ReadOnly(
                 f"{name} cannot be written: {what}", cause=str(error), hint="check its permissions"
             ) from error
         if error.errno == errno.ENOTDIR:
-            hint = "a database is a directory" if verb == "opened" else "give a directory"
+            hint = "a database is a directory" if action == "opened" else "give a directory"
             raise UsageError(f"{name}: a part of its path is a file", hint=hint) from error
         if error.errno in (errno.ENAMETOOLONG, errno.ELOOP):
-            raise UsageError(f"{name} cannot be {verb}: {what}", hint="give another path") from error
+            raise UsageError(f"{name} cannot be {action}: {what}", hint="give another path") from error
         if error.errno == errno.ENOENT:
-            raise Unavailable(f"{name} cannot be {verb}: {what}", hint="check the path") from error
-        raise Unavailable(f"{name} cannot be {verb}: {what}", hint="free some space, or check the disk") from error
+            raise Unavailable(f"{name} cannot be {action}: {what}", hint="check the path") from error
+        raise Unavailable(f"{name} cannot be {action}: {what}", hint="free some space, or check the disk") from error
 
 
 def check_writable(files: Files, path: str) -> None:

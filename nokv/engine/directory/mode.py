@@ -41,16 +41,20 @@ FORMAT = 1
 MODE_BYTES_MAX = 4096
 
 _TRANSITIONS = {(STANDALONE, PREPARING), (PREPARING, SEEDED), (SEEDED, CLUSTER), (CLUSTER, CLUSTER)}
+# For each mode, the command that a user runs next. It is the hint when another program is refused.
 _NEXT_COMMAND = {
     PREPARING: "nokv migrate init --db {path}  # it was interrupted, and the same command finishes it",
     SEEDED: "nokv serve --workdir {path}",
     CLUSTER: "nokv serve --workdir {path}",
     STANDALONE: "`nokv migrate run --db {path} --keep` does every step; the first is: nokv migrate init --db {path}",
 }
+# For the mode that a program expects, the modes that it may open.
 _ACCEPTS = {STANDALONE: (STANDALONE,), PREPARING: (PREPARING,), SEEDED: (SEEDED,), CLUSTER: (SEEDED, CLUSTER)}
 
 
 class ModeRecord(NamedTuple):
+    """The contents of the mode file. The defaults describe a directory that has none."""
+
     mode: str = STANDALONE
     store_id: int = 0
     region_id: int = 0
@@ -59,6 +63,7 @@ class ModeRecord(NamedTuple):
 
 
 def read_mode(path: str, files: Files) -> ModeRecord:
+    """Return the record of a directory. Raises Corruption, and NotSupported for a newer format."""
     name = f"{path}/{MODE_FILE}"
     if not files.exists(name):
         return ModeRecord()
@@ -68,6 +73,11 @@ def read_mode(path: str, files: Files) -> ModeRecord:
         if not file_mode(files, name):  # a rollback has just removed it
             return ModeRecord()
         raise in_the_way(name) from None
+    return _decode(data, name)
+
+
+def _decode(data: bytes, name: str) -> ModeRecord:
+    # 1. Parse the JSON.
     if len(data) > MODE_BYTES_MAX:
         raise Corruption(
             "mode file is too large", path=name, offset=0, expected=f"<= {MODE_BYTES_MAX}", found=len(data)
@@ -80,20 +90,23 @@ def read_mode(path: str, files: Files) -> ModeRecord:
         raise Corruption(f"mode file is not JSON: {error}", path=name, offset=getattr(error, "pos", 0)) from error
     if not isinstance(fields, dict):
         raise Corruption("mode file is not a JSON object", path=name, offset=0)
-    found = fields.pop("crc32c", None)
+
+    # 2. Check the format and the checksum. A newer format comes first, because it may compute its checksum differently.
+    checksum = fields.pop("crc32c", None)
     version = fields.get("format")
-    if isinstance(version, int) and not isinstance(version, bool) and version > FORMAT:
+    if type(version) is int and version > FORMAT:
         raise NotSupported(f"{name}: format {version} is newer than this program reads ({FORMAT})", hint="upgrade nokv")
-    if found != json_checksum(fields):
-        raise Corruption(
-            "mode file's checksum is wrong", path=name, offset=0, expected=json_checksum(fields), found=found
-        )
+    expected = json_checksum(fields)
+    if checksum != expected:
+        raise Corruption("mode file's checksum is wrong", path=name, offset=0, expected=expected, found=checksum)
     if version != FORMAT:
         raise Corruption("mode file's format is unknown", path=name, offset=0, expected=FORMAT, found=version)
+
+    # 3. Check the values.
     if fields.get("mode") not in MODES or fields.get("role") not in ROLES:
         raise Corruption("mode file names an unknown mode or role", path=name, offset=0, found=fields.get("mode"))
     ids = [fields.get(field) for field in ("store_id", "region_id", "peer_id")]
-    if not all(isinstance(value, int) and not isinstance(value, bool) and 0 <= value < 1 << 64 for value in ids):
+    if not all(type(value) is int and 0 <= value < 1 << 64 for value in ids):
         raise Corruption("mode file holds a bad id", path=name, offset=0, found=ids)
     return ModeRecord(fields["mode"], fields["store_id"], fields["region_id"], fields["peer_id"], fields["role"])
 

@@ -1,4 +1,4 @@
-"""What a member knows about how the directory was opened, and what it is."""
+"""The arguments with which a member has opened the directory, and the kinds of maintainers."""
 
 import enum
 from typing import NamedTuple

@@ -22,8 +22,8 @@ Three invariants hold:
 3. Only one process at a time changes the manifest, the tables or the list of segments. That role is the *maintainer*.
 
 The maintainer is normally a helper process, so that no member waits for another member's GIL. Starting one costs more
-than a short program takes in all, so there is none until there is work for it. Until then a process that writes rarely
-syncs each write itself. The files have the formats of any other directory, so a takeover after the maintainer's death
+than a short program takes in all, so there is none until there is work for it. Until then, a process with few writes
+syncs each of them itself. The files have the formats of any other directory, so a takeover after the maintainer's death
 is an ordinary recovery. docs/internals/formats/shared.md describes the control page and the locks.
 """
 
@@ -217,6 +217,7 @@ class SharedDB(SharedCore, DB):
             self._names = names
 
     def _set_tail(self, tail: Tail | None) -> None:
+        """Make reads use `tail`. The previous one stops following the log, and its counts are kept."""
         old, self._tail = self._tail, tail
         if old is not None and old is not tail:
             old.retire()
@@ -387,7 +388,7 @@ class SharedDB(SharedCore, DB):
         self._delete_check_at_ns = time.monotonic_ns() + CHECK_NS
 
     def _may_sync_alone(self) -> bool:
-        """Return False if the segment has been hard-linked, which makes it part of a backup. A maintainer moves on."""
+        """Return False if the segment is hard-linked into a backup, so that a maintainer should begin a new one."""
         if (writer := self._writer) is None:
             return False
         _device, _inode, links, *_ = self._files.identity(self._segment_path(writer.number))
@@ -509,7 +510,7 @@ class SharedDB(SharedCore, DB):
         self._ask("drop_family", name)
         self._see_families()
 
-    # -- the maintainer's work -----------------------------------------------------------------------------------------
+    # -- the maintainer's work ----------------------------------------------------------------------------------------
     def _flush_now(self) -> None:
         self._ask("flush")
 
@@ -591,7 +592,7 @@ class SharedDB(SharedCore, DB):
         stats["write"].update(batches=self._batches, bytes=self._written_bytes)
         stats["write"].update(pauses=page.pauses, paused_ms=int(page.paused_s * 1000))
         stats["read"] = {"gets": self._earlier_gets + tail._gets, "scans": self._earlier_scans + tail._scans}
-        stats["shared"] = {
+        stats["shared"] = {  # The released keys call the maintainer the holder.
             "holder_pid": page[Word.MAINTAINER],
             "is_holder": member.maintainer is not None,
             "takeovers": page[Word.TERM] - 1,
@@ -622,13 +623,15 @@ class SharedDB(SharedCore, DB):
     def _mark_sent(self) -> None:
         """Let the receivers of a pickle keep the directory open until this handle closes."""
         with contextlib.suppress(NoKVError):  # the child of a fork cannot join, and the receiver's open will show why
-            self._membership()[0].folder.mark_sent()
+            member, _ = self._membership()
+            member.folder.mark_sent()
 
     def _keep_while_sent(self, copy: object) -> None:
         """Keep `copy` only until its sender closes. It is this handle or a cache on it, from another process."""
         from nokv.engine.shared.workers import keep_while_sent
 
-        keep_while_sent(self._membership()[0].folder, copy)
+        member, _ = self._membership()
+        keep_while_sent(member.folder, copy)
 
     def __repr__(self) -> str:
         return f"<nokv.DB {self.path!r} shared, {'closed' if self.closed else 'open'}>"

@@ -20,7 +20,7 @@ class PinnedFiles:
 
     def __init__(self, files: OsFiles) -> None:
         self._files = files
-        self._mapped: dict[str, Buffer] = {}
+        self._mapped: dict[str, Buffer] = {}  # by path
 
     def map_file(self, path: str) -> Buffer:
         if path not in self._mapped:
@@ -33,6 +33,7 @@ class PinnedFiles:
         except FileNotFoundError:
             if source not in self._mapped:
                 raise
+            # `place` then copies the file, as it does for a link to another file system.
             raise OSError(errno.EXDEV, "the file exists only as a mapping", source) from None
 
     def absolute(self, path: str) -> str:

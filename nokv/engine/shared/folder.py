@@ -79,32 +79,32 @@ FIRST_HEADER = _header(1)  # written by release 0.2.0
 class Word(enum.IntEnum):
     """The indexes of the control page's words, as in `Words` of controlpage.pxd.
 
-    docs/internals/formats/shared.md says what each word means."""
+    A *slot* identifies a member by a locked byte of the page's file. docs/internals/formats/shared.md has more."""
 
-    LOCK = 8
-    SEQUENCE = 9
-    END = 10
-    PENDING = 11
-    EPOCH = 12
-    OPEN = 13
-    MANIFEST = 14
-    SYNC_WANTED = 15
-    SEGMENT = 16
-    CAPACITY = 17
-    SETTLED = 18
-    FAILED = 19
-    NAMES = 20
-    TERM = 21
-    MAINTAINER = 22
-    HEARTBEAT = 23
-    HELPER = 26
-    STARTING = 27
-    RESERVED = 28
-    RETIRED = 29
-    TERMINATED = 30
-    CLOSED = 31
-    PACE = 32
-    DUE = 33
+    LOCK = 8  # the slot that may append now, or 0
+    SEQUENCE = 9  # the newest operation in the log
+    END = 10  # where the next record goes in the active segment
+    PENDING = 11  # where the record ends that is being written
+    EPOCH = 12  # rises whenever members must map the active segment again
+    OPEN = 13  # 0 while only the maintainer may touch the log
+    MANIFEST = 14  # rises when the manifest has changed
+    SYNC_WANTED = 15  # the sequence of the last write that wants a background sync
+    SEGMENT = 16  # the number of the active segment, or 0 before the recovery
+    CAPACITY = 17  # the size of that segment
+    SETTLED = 18  # the epoch in which all older segments are known to be on disk
+    FAILED = 19  # 1 after a failed write or sync
+    NAMES = 20  # rises when the families may have changed
+    TERM = 21  # how many maintainers there have been
+    MAINTAINER = 22  # the process id of the last one
+    HEARTBEAT = 23  # rises while the maintainer works on a request
+    HELPER = 26  # the MaintainerKind
+    STARTING = 27  # the time in ms at which a member last announced that it is starting a helper
+    RESERVED = 28  # the slot of the only member that may append, or 0
+    RETIRED = 29  # 1 if a cache has replaced this database
+    TERMINATED = 30  # the time in ms at which a helper last got SIGTERM
+    CLOSED = 31  # the epoch in which a maintainer has synced everything and closed
+    PACE = 32  # the delay in nanoseconds for each KiB of log
+    DUE = 33  # the time until which the writes so far have been paid for
 
 
 def check_header(data: bytes, path: str) -> None:

@@ -10,7 +10,7 @@ from nokv.engine.tree.versions import VersionSet
 __all__ = ["remove_garbage"]
 
 GARBAGE_SHARE_MIN = 0.1  # a value file with less garbage is not worth copying
-COPIED_SHARE_MAX = 0.12  # of the database, by one merge
+COPIED_SHARE_MAX = 0.12  # the share of the database that one merge may copy
 
 
 def remove_garbage(
@@ -19,19 +19,25 @@ def remove_garbage(
     """Merge level 0 down, which finds the values that it hides. Then collect the value files with the most garbage,
     until the database is `size` bytes smaller. The last arguments and the result are those of a compactor's `Merge`."""
     wanted_bytes = versions.current.stored_bytes() - size
+
+    # 1. Finish a compaction that was interrupted.
     if versions.runner.unfinished is not None:
         versions.maybe_compact(snapshots, expired_ms)
         after_step()
+
+    # 2. Merge level 0, and then run the compactions that this makes due.
     levels = versions.current.files()
-    step: Compaction | None
+    compaction: Compaction | None
     if _may_merge_level0(versions):
-        step = merge_into(levels, levels[0], 1, "asked for")
+        compaction = merge_into(levels, levels[0], 1, "asked for")
     else:
-        step = pick_compaction(levels, versions.options, l0_tables=0)
-    while step is not None:
-        versions.run(step, snapshots, expired_ms, frugal=True)
+        compaction = pick_compaction(levels, versions.options, l0_tables=0)
+    while compaction is not None:
+        versions.run(compaction, snapshots, expired_ms, frugal=True)
         after_step()
-        step = pick_compaction(versions.current.files(), versions.options, l0_tables=0)
+        compaction = pick_compaction(versions.current.files(), versions.options, l0_tables=0)
+
+    # 3. Collect value files, a few at a time, because their live values exist twice during the copy.
     while versions.current.stored_bytes() > wanted_bytes and (files := _worst_files(versions)):
         versions.collect_values(files, snapshots, expired_ms, after_step)
     return True

@@ -25,6 +25,7 @@ class SharedFamily(Family):
         return self.id
 
     def _reads(self) -> compiled.Family:
+        """Return this family in a tail that is up to date."""
         return compiled.Family(self._db._fresh(), self.name, self._number())
 
     def get(self, key: Any, default: Any = None) -> Any:
@@ -45,7 +46,7 @@ class SharedFamily(Family):
 class SharedTransaction(PointTransaction, Transaction):
     """A transaction that is serializable among all processes that share the directory."""
 
-    _compared: list[Range] | None = None
+    _compared: list[Range] | None = None  # the ranges of the last call of `_changed`
 
     def _begin_general(self, db: Any, sync: bool | None, snapshot: Snapshot | None) -> None:
         """Set up the state of `Transaction`, so that it continues at the snapshot of the compiled transaction."""
@@ -61,10 +62,12 @@ class SharedTransaction(PointTransaction, Transaction):
         return self._compared
 
     def _changed(self, db: Any, sequence: int, ranges: list[Range], _tables: bool) -> Range | None:
+        """Return one of the ranges that has changed since `sequence`, or None."""
         self._compared = ranges
         tail = db._fresh()
         if tail.versions.last_sequence <= sequence:
             return super()._changed(tail, sequence, ranges, False)
+
         # Newer writes have been flushed, and the maintainer may have dropped their sequence numbers and tombstones.
         # Compare the values instead: a transaction that would read the same again is equivalent to one that runs now.
         for lower, upper in ranges:

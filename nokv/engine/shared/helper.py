@@ -38,6 +38,8 @@ POLL_S = 0.5
 
 
 def main(directory: int, settings: str) -> NoReturn:
+    """Run the helper process. `directory` is the inherited descriptor, and `settings` the JSON from launch.py."""
+    # 1. Become independent of the output, the signals and the limits of the member that has started this process.
     report = partial(_report, os.dup(1))
     os.dup2(2, 1)  # That is the null device. Nothing that is printed may reach the socket.
     name_helper()
@@ -47,6 +49,8 @@ def main(directory: int, settings: str) -> NoReturn:
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])  # for all threads; one of them waits for it
     _lift_limits()
     report(encode("begun"))
+
+    # 2. Join the directory, which claims the maintainer's role if it is free.
     arguments = json.loads(settings)
     try:
         member = _join(directory, arguments["path"], arguments["options"])
@@ -56,6 +60,8 @@ def main(directory: int, settings: str) -> NoReturn:
     except Exception as error:  # the member that started us raises it
         report(encode_error(error))
         os._exit(1)
+
+    # 3. Arrange for the end, and wait for it. The member's thread does the work meanwhile.
     if member.maintainer is not None:
         threading.Thread(target=_end_with_members, args=(member, waiting), name="nokv-end", daemon=True).start()
         threading.Thread(target=_end_on_sigterm, args=(member,), name="nokv-end", daemon=True).start()
@@ -69,6 +75,8 @@ def main(directory: int, settings: str) -> NoReturn:
 
 
 def _join(directory: int, path: str, options: dict[str, object]) -> Member:
+    """Join as a member that runs the maintainer itself."""
+
     def exit_if_retired() -> bool:
         if member.folder.page[Word.RETIRED]:  # a close would write into a directory that is being removed
             os._exit(0)
@@ -104,6 +112,7 @@ def _end_with_stopped_starter(member: Member, slot: int) -> None:
 
 
 def _end_with_members(member: Member, descriptor: Descriptor) -> None:
+    """Wait until the last member has gone, and then leave."""
     outlive_members(member.folder, descriptor)
     if not member.folder.has_lost_page:
         member.leave(wait=False)  # This writes to the page, and may be the store that the disk refuses.
@@ -125,7 +134,8 @@ def outlive_members(folder: Folder, descriptor: Descriptor) -> None:
 def _lift_limits() -> None:
     """Drop the resource limits that were inherited from the member, as far as the system allows."""
     for limit in (*LIMITS, resource.RLIMIT_NOFILE):
-        for value in (resource.getrlimit(limit)[1], resource.RLIM_INFINITY):
+        _soft, hard = resource.getrlimit(limit)
+        for value in (hard, resource.RLIM_INFINITY):  # only a privileged process may go beyond the hard limit
             with contextlib.suppress(OSError, ValueError):
                 resource.setrlimit(limit, (value, value))
 

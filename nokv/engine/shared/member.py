@@ -424,7 +424,7 @@ class Member:
         page[Word.STARTING] = 0
         return True
 
-    # -- asking the maintainer -----------------------------------------------------------------------------------------
+    # -- asking the maintainer ----------------------------------------------------------------------------------------
     def ask(self, operation: str, *arguments: object) -> Any:
         """Send a request to the current or next maintainer, and return its answer. There is no time limit while the
         maintainer sends heartbeats.

@@ -21,6 +21,7 @@ __all__ = ["open_shared", "refuse_options"]
 
 
 def refuse_options(**given: object) -> None:
+    """Raise UsageError if any of these options is set, because a shared directory cannot have it."""
     for name, value in given.items():
         if value:
             hint = "read_only=True alone looks at a shared directory" if name == "read_only" else "leave one out"
@@ -36,19 +37,22 @@ def open_shared(
     options: EngineOptions,
     lsm_options: LsmOptions,
 ) -> SharedDB:
+    """Check the directory, join it, and create the missing `families`."""
     refuse_options(wal_retainers=options.wal_retainers)
     with typed_os_errors(path):
-        files = cast(OsFiles, held_files(path, create, False, OsFiles()))
+        files = cast(OsFiles, held_files(path, create, read_only=False, files=OsFiles()))
         if not files.exists(f"{path}/CURRENT"):
             if create:  # another process may be making the database right now, so the maintainer checks the rest
                 refuse_other_store(files, path)
             else:
-                check_new(files, path, create, False)
+                check_new(files, path, create, read_only=False)
         check_open(path, STANDALONE, read_mode(path, files))
+
     # A clock of the caller's cannot be handed to a helper process.
-    db = SharedDB(Setup(path, files, clock or SystemClock(), options, lsm_options, clock is not None), durability)
+    setup = Setup(path, files, clock or SystemClock(), options, lsm_options, in_process=clock is not None)
+    db = SharedDB(setup, durability)
     try:
-        db._membership()
+        db._membership()  # this joins the directory
         db._make_families(families)
     except BaseException:
         db.close()

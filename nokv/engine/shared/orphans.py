@@ -12,7 +12,8 @@ from nokv._platform import LINUX
 __all__ = ["name_helper", "reap_helpers"]
 
 NAME = b"nokv-helper"
-ENDING_S, PAUSE_S = 1.0, 0.001
+ENDING_S = 1.0  # how long to wait for a helper that is about to end
+PAUSE_S = 0.001
 
 
 def name_helper() -> None:
@@ -22,12 +23,17 @@ def name_helper() -> None:
 
 
 def reap_helpers(ending: int = 0) -> None:
-    """Collect the helpers among this process's children that have ended. The one with the id `ending` is about to."""
+    """Collect the helpers among this process's children that have ended.
+
+    `ending` is the id of a helper that is about to end and is waited for, or 0."""
     with contextlib.suppress(OSError):  # it is gone, or another process is its parent
         for _ in range(int(ENDING_S / PAUSE_S) if ending else 0):
             if not _is_helper(ending) or os.waitpid(ending, os.WNOHANG)[0]:
                 break
             time.sleep(PAUSE_S)
+
+    # WNOWAIT only looks at an ended child, so the program can still collect its own children. The search ends at
+    # the first of those, because the kernel would report it again.
     with contextlib.suppress(OSError):  # there are no children
         while LINUX and (ended := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)):
             if not _is_helper(ended.si_pid):

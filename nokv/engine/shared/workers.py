@@ -41,6 +41,7 @@ def keep_while_sent(folder: Folder, copy: object) -> None:
 
 
 def _keep(folder: Folder, mark: Descriptor, copy: weakref.ref[object]) -> None:
+    """Wait until no sender is left, drop the copy, and only then unlock KEPT_BYTE. This runs on its own thread."""
     with contextlib.closing(mark):
         while mark.is_marked(SENT_BYTE) and not folder.has_left:
             time.sleep(POLL_S)

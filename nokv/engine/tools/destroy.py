@@ -57,12 +57,16 @@ def remove_database(files: Files, path: str, *, by_name: bool = False) -> None:
     """Remove the files of a database that no process writes any more. With `by_name`, the caller knows that NoKV has
     made the whole directory, so the content of a file need not prove it."""
     log, shared = f"{path}/{WAL_DIRECTORY}", f"{path}/{SHARED_DIRECTORY}"
+
+    # 1. Remove the two folders. A `shared/` with other permissions is the user's, and stays.
     _remove(files, log, [name for name in _list(files, log) if by_name or is_log_file(files, f"{log}/{name}")])
     _remove_folder(files, log)
     if stat.S_ISDIR(mode := file_mode(files, shared)):
         _remove(files, shared, _list(files, shared) if by_name else own_shared_files(files, shared))
         if mode & 0o777 in SHARED_MODES:
             _remove_folder(files, shared)
+
+    # 2. Remove the files at the top.
     named = {CURRENT, *filter(is_ours, files.listdir(path))} if by_name else _named_files(files, path)
     own = [name for name in files.listdir(path) if name in named or _is_own(files, path, name)]
     # These two go last, so that a repeated call still finds a database.
@@ -75,6 +79,7 @@ def is_ours(name: str) -> bool:
 
 
 def _is_own(files: Files, path: str, name: str) -> bool:
+    """Return True if the content of a file shows that it is ours. The lock file and an origin are empty."""
     if name == LOCK_FILE or origin_number(name) is not None:
         return read_part(files, f"{path}/{name}", 0, 1) == b""
     return is_own(files, f"{path}/{name}")
@@ -90,6 +95,7 @@ def _named_files(files: Files, path: str) -> set[str]:
         for edit in edits:
             names |= {table_name(meta.number) for meta in edit.added}
             names |= {value_name(meta.number) for meta in edit.values_added}
+            # A table that an edit both removes and adds has only moved to another level.
             names -= {table_name(number) for number in set(edit.removed) - {meta.number for meta in edit.added}}
     return names
 

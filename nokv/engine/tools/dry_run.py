@@ -12,9 +12,9 @@ import tempfile
 from collections.abc import Callable
 from dataclasses import replace
 
-from nokv.engine.directory.checks import directory_name, typed_os_errors
+from nokv.engine.directory.checks import LOCK_FILE, directory_name, typed_os_errors
 from nokv.engine.directory.contents import WAL_DIRECTORY
-from nokv.engine.directory.mode import STANDALONE, check_open, read_mode
+from nokv.engine.directory.mode import MODE_FILE, STANDALONE, check_open, read_mode
 from nokv.engine.manifest.log import CURRENT
 from nokv.engine.tools.destroy import is_ours, locked
 from nokv.engine.tools.repair import LOST, RepairReport, repair
@@ -22,11 +22,11 @@ from nokv.env.files import OsFiles
 
 __all__ = ["dry_run_repair"]
 
-OTHERS = frozenset({CURRENT, LOST, WAL_DIRECTORY, "LOCK", "MODE.json"})
+FIXED_NAMES = frozenset({CURRENT, LOST, WAL_DIRECTORY, LOCK_FILE, MODE_FILE})  # the view has these too
 
 
 class _ViewFiles(OsFiles):
-    """Takes each link of the view for the file that it stands for. A repair leaves other links alone."""
+    """Reports a link as the file that it leads to, because a repair would otherwise leave the view's links alone."""
 
     def mode(self, path: str) -> int:
         return super().mode(os.readlink(path) if os.path.islink(path) else path)
@@ -37,7 +37,8 @@ def dry_run_repair(path: str, progress: Callable[[int, int], None] | None = None
     path, files = directory_name(path), OsFiles()
 
     def foreign(folder: str, names: list[str]) -> list[str]:
-        return [name for name in names if folder == path and name not in OTHERS and not is_ours(name)]
+        """Return the user's own files, which the view leaves out."""
+        return [name for name in names if folder == path and name not in FIXED_NAMES and not is_ours(name)]
 
     with typed_os_errors(path), locked(files, path, shared=True):
         check_open(path, STANDALONE, read_mode(path, files))

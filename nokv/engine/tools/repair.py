@@ -66,7 +66,7 @@ __all__ = ["CheckReport", "LostRange", "RepairReport", "check", "destroy", "repa
 
 LOST = "lost"
 NOTED_RANGES_MAX = 20  # the notes name no more; `lost_ranges` has all
-# kinds (docs/internals/formats/sst.md)
+# The kinds of entries (docs/internals/formats/sst.md)
 DELETE, PUT, EXPIRING_PUT, RANGE_DELETE, REFERENCE, EXPIRING_REFERENCE = range(6)
 EXPIRY_BYTES = 8  # an expiring value or reference begins with its expiry time
 FAMILY_ID_MAX = 255
@@ -530,10 +530,10 @@ class _Repair:
         return writes, range_deletes
 
     def _note_missing_log(self) -> None:
-        """Add a note if a part of the log is missing, unless the tables have every write from before the rest."""
+        """Add a note if a part of the log is missing, unless the tables have all writes that it held."""
         found = self.found
-        rest_follows_tables = 0 < found.log_sequence <= found.last_sequence + 1
-        if found.log_gap and not rest_follows_tables:
+        log_follows_tables = 0 < found.log_sequence <= found.last_sequence + 1
+        if found.log_gap and not log_follows_tables:
             self.notes.append("writes that only the missing part of the log held are lost")
 
     # -- switching over -----------------------------------------------------------------------------------------------
