@@ -24,7 +24,7 @@ cdef extern from "gilhandoff.h":
     int nokv_handoff_load(const nokv_handoff* t) noexcept nogil
     void nokv_handoff_add(nokv_handoff* t, int n) noexcept nogil
     void nokv_handoff_wait(nokv_handoff* t, long long now, long long limit, long long cooldown) noexcept nogil
-    void nokv_handoff_rest_until(nokv_handoff* t, long long when) noexcept nogil
+    void nokv_handoff_cool_until(nokv_handoff* t, long long when) noexcept nogil
     bint nokv_handoff_begin(nokv_handoff* t, long long now) noexcept nogil
     void nokv_handoff_end(nokv_handoff* t) noexcept nogil
     int pthread_atfork(void (*prepare)() noexcept nogil, void (*parent)() noexcept nogil, void (*child)() noexcept nogil) nogil
@@ -71,7 +71,7 @@ cdef void gil_give_way() noexcept:
         nokv_handoff_end(&handoff)
     cdef long long returned = nokv_monotonic_ns()
     if returned - now >= COOLDOWN_NS:   # Another thread has had a whole switch interval, so the writer gets one too.
-        nokv_handoff_rest_until(&handoff, returned + COOLDOWN_NS)
+        nokv_handoff_cool_until(&handoff, returned + COOLDOWN_NS)
 
 
 def expect():
@@ -97,7 +97,7 @@ def end():
 
 def hold_on():
     """Stop writers from yielding the GIL for the next 50 us. Call this after a writer has stalled."""
-    nokv_handoff_rest_until(&handoff, nokv_monotonic_ns() + BUSY_NS)
+    nokv_handoff_cool_until(&handoff, nokv_monotonic_ns() + BUSY_NS)
 
 
 def needed():
