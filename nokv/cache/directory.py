@@ -32,7 +32,7 @@ from nokv.cache.store import ATTEMPTS_MAX, NOTE_S, UNOPENED, Batch, Store, log
 from nokv.cache.sweeper import STEPS_PER_LIMIT, Sweeper, engine_options
 from nokv.engine.copies import forget
 from nokv.engine.directory.contents import SHARED_DIRECTORY, SHARED_FILES
-from nokv.engine.directory.holder import has_shared_lock
+from nokv.engine.directory.lock_owner import has_shared_lock
 from nokv.env.ownership import in_the_way
 from nokv.errors import (
     Busy,

@@ -9,7 +9,7 @@ from typing import Unpack
 
 from nokv.engine.db import DB
 from nokv.engine.directory.checks import LOCK_FILE, check_writable, directory_name, held_files, typed_os_errors
-from nokv.engine.directory.holder import DYING_S, refusal, wait_for_helper
+from nokv.engine.directory.lock_owner import DYING_S, refusal, wait_for_helper
 from nokv.engine.directory.mode import MODES, STANDALONE, check_open, read_mode
 from nokv.engine.options import DURABILITIES, Durability, EngineOptions, Options, make_options
 from nokv.engine.sst.options import LsmOptions

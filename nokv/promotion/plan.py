@@ -20,7 +20,7 @@ from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING
 
 from nokv.engine.directory.contents import require_directory
-from nokv.engine.directory.holder import is_shared
+from nokv.engine.directory.lock_owner import is_shared
 from nokv.engine.directory.mode import CLUSTER, PREPARING, SEEDED, read_mode
 from nokv.env.files import OsFiles
 from nokv.env.ports import Files

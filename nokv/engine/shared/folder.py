@@ -27,7 +27,7 @@ from nokv._ext.base.disk import Directory, LogMap, inherit, may_chown, overwrite
 from nokv._ext.shared.controlpage import ControlPage, Descriptor
 from nokv.engine.directory.checks import LOCK_FILE
 from nokv.engine.directory.contents import SHARED_DIRECTORY, SHARED_FILES, SHARED_MAGIC, SHARED_MODES, own_shared_files
-from nokv.engine.directory.holder import refusal
+from nokv.engine.directory.lock_owner import refusal
 from nokv.engine.shared.orphans import reap_helpers
 from nokv.env.files import OsFiles, is_linked_lock
 from nokv.env.locks import collector_paused

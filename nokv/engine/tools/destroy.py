@@ -18,7 +18,7 @@ from nokv.engine.directory.contents import (
     own_shared_files,
     require_database,
 )
-from nokv.engine.directory.holder import is_shared
+from nokv.engine.directory.lock_owner import is_shared
 from nokv.engine.directory.mode import STANDALONE, check_open, read_mode
 from nokv.engine.keyversions import origin_number
 from nokv.engine.manifest.log import CURRENT, manifest_number, read_current, read_manifest

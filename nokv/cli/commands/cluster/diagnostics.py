@@ -188,11 +188,11 @@ def blockers(target: Target, limit: int, output: str) -> None:
 
 def _writer_of(workdir: str) -> tuple[str, int | None]:
     """Describe the process that has a directory open for writing, and return its id if that is known."""
-    from nokv.engine.directory.holder import holder_of, is_shared
+    from nokv.engine.directory.lock_owner import is_shared, owner_of
 
     if is_shared(workdir):
         return "it is open with shared=True, so only processes that share it can write", None
-    if pid := holder_of(os.path.join(workdir, "LOCK")):
+    if pid := owner_of(os.path.join(workdir, "LOCK")):
         who = "this session" if pid == os.getpid() else f"process {pid}"
         return f"{who} has it open for writing, so others can only read", pid
     return "no process is known to have it open for writing", None

@@ -18,7 +18,7 @@ import pytest
 
 import nokv
 from nokv._ext.shared.controlpage import Descriptor
-from nokv.engine.directory import holder as refusals
+from nokv.engine.directory import lock_owner as refusals
 from nokv.engine.shared import folder, helper, launch
 from nokv.engine.shared.folder import CLOSING_BYTE, Folder, Word
 from nokv.env.files import OsFiles
@@ -175,7 +175,9 @@ def test_an_open_waits_for_a_slot_that_is_about_to_be_freed(start, path, monkeyp
     """The member stands for the child of a killed one, which keeps its parent's locks for a moment."""
     member = start(helper=False)
     member.run("db[b'a'] = b'1'")
-    monkeypatch.setattr("nokv.engine.directory.holder.sleep", lambda _: member.process.poll() is None and member.kill())
+    monkeypatch.setattr(
+        "nokv.engine.directory.lock_owner.sleep", lambda _: member.process.poll() is None and member.kill()
+    )
     with nokv.open(path) as db:
         assert dict(db) == {b"a": b"1"}
 

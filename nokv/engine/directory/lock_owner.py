@@ -1,4 +1,4 @@
-"""Finds out which process has a directory open, for the error message of an open that is refused."""
+"""Finds out which process owns the lock of a directory, so that a refused open can name it or wait for it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from nokv.engine.directory.contents import SHARED_DIRECTORY, SHARED_FILES
 from nokv.env.descriptors import fill_standard_descriptors
 from nokv.errors import Locked
 
-__all__ = ["DYING_S", "has_shared_lock", "is_shared", "refusal", "wait_for_helper"]
+__all__ = ["DYING_S", "has_shared_lock", "is_shared", "owner_of", "refusal", "wait_for_helper"]
 
 
 HELPER_END_S = 30.0
@@ -22,7 +22,7 @@ PAUSE_S = 0.002
 
 def refusal(path: str, *, shared: bool = False) -> Locked:
     """Return the error for an open whose lock is taken. `shared` says that the open wanted to share the directory."""
-    owner = holder_of(f"{path}/LOCK")
+    owner = owner_of(f"{path}/LOCK")
     which = f" (process {owner})" if owner else ""
     if shared:
         return Locked(
@@ -91,7 +91,7 @@ def wait_for_helper(path: str, members_s: float = 0.0) -> None:
             sleep(PAUSE_S)
 
 
-def holder_of(lock_file: str) -> int:
+def owner_of(lock_file: str) -> int:
     """Return the id of the process that has locked this file, or 0 if it is unknown."""
     if not LINUX:
         return 0
