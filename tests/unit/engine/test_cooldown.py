@@ -5,7 +5,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from nokv.engine.background.cooldown import COOLDOWN_NS_MAX, POLL_NS, TIME_FACTOR, WRITTEN_PER_LOGGED, Cooldown
+from nokv.engine.background.cooldown import (
+    COOLDOWN_NS_MAX,
+    POLL_NS,
+    QUIET_POLLS_MAX,
+    TIME_FACTOR,
+    WRITTEN_PER_LOGGED,
+    Cooldown,
+)
 from nokv.testing.clock import FakeClock
 from tests.support.knobs import knobs
 from tests.unit.engine.stepped_db import SteppedDB
@@ -16,11 +23,12 @@ TABLE_NS = 5 * POLL_NS
 @pytest.mark.parametrize(
     ("took_ns", "logged_during", "logged_per_poll", "awaited_after", "polls"),
     [
-        (TABLE_NS, 1, 0, None, 5 * TIME_FACTOR),
+        (TABLE_NS, 1, 1, None, 5 * TIME_FACTOR),
         (TABLE_NS, 0, 0, None, 0),  # Nobody was writing.
         (TABLE_NS, 400, 200, None, 3),  # The writes have paid for the table.
         (TABLE_NS, 1, 0, 2, 2),
-        (COOLDOWN_NS_MAX, 1, 0, None, COOLDOWN_NS_MAX // POLL_NS),
+        (COOLDOWN_NS_MAX, 1, 1, None, COOLDOWN_NS_MAX // POLL_NS),
+        (COOLDOWN_NS_MAX, 1, 0, None, QUIET_POLLS_MAX),  # The server stops, or has only logged a heartbeat's number.
     ],
 )
 def test_how_long_a_cooldown_lasts(took_ns, logged_during, logged_per_poll, awaited_after, polls):
@@ -56,6 +64,7 @@ def test_a_long_compaction_pauses_between_its_tables(waits, monkeypatch):
 
         def sleep(seconds):
             polls.append(seconds)
+            db.put(b"beside", b"")
             if waits == "a stop":
                 runner.stop()
             elif waits == "a writer":
