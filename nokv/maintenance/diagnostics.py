@@ -184,14 +184,13 @@ async def hot(cluster: Survey, *, seconds: float, limit: int) -> Hot:
     """Count keys on all stores for `seconds`, and return the `limit` busiest ones of each kind."""
     answers = await cluster.ask_stores(lambda store: store.hot_keys(seconds, limit, TIMEOUT_S))
     cluster.require(answers)
+    clients = [client for answer in answers.values() for client in answer.clients]
     return {
         "seconds": seconds,
         "reads": _busiest([answer.reads for answer in answers.values()], seconds, limit),
         "writes": _busiest([answer.writes for answer in answers.values()], seconds, limit),
         "conflicts": _busiest([answer.conflicts for answer in answers.values()], seconds, limit),
-        "clients": _busiest_clients([client for answer in answers.values() for client in answer.clients], seconds)[
-            :limit
-        ],
+        "clients": _busiest_clients(clients, seconds)[:limit],
         "missing": cluster.missing(),
     }
 
@@ -287,6 +286,8 @@ class LockRow(TypedDict):
 
 
 class HoldRow(TypedDict):
+    """A GC pin: a snapshot, a timestamp or a watcher's position, which keeps the safe point from advancing."""
+
     kind: str
     client: str
     age_ms: int
@@ -310,7 +311,7 @@ class SafePointRow(TypedDict):
 
 
 class Blockers(TypedDict):
-    safe_point: SafePointRow | None  # None if the lease holder has not answered
+    safe_point: SafePointRow | None  # None if the leaseholder has not answered
     locks: list[LockRow]  # Each list begins with the oldest.
     snapshots: list[HoldRow]
     watchers: list[WatcherRow]

@@ -136,6 +136,7 @@ class SnapshotStreams:
         open_file: Callable[[str], BinaryIO],
         stalled: asyncio.Timeout,
     ) -> None:
+        # Under a rate limit, each send takes an eighth of a second's bytes, which keeps the bursts short.
         step = self._endpoint.options.snapshot_bytes_per_s // 8 or UNFRAMED_SEND_BYTES
 
         def send(name: str, offset: int, size: int) -> None:
@@ -176,6 +177,7 @@ class SnapshotStreams:
         """Serve an InstallSnapshot call. It acknowledges once after the header and once after the last chunk."""
         staging: SnapshotStaging | None = None
         try:
+            # 1. Check the header, and let the receiver accept or refuse the offer.
             first = await anext(requests, None)
             if first is None or not first.HasField("header"):
                 raise Corruption("snapshot stream: the first chunk has no header")
@@ -186,7 +188,9 @@ class SnapshotStreams:
                 staging = self.receiver.begin(offer)
             elif offer.total_bytes:
                 raise UsageError("this process takes no snapshot files")
-            # A proxy, which may read the frames, connects from a port of its own.
+
+            # 2. Receive the files. They may bypass the framing of HTTP/2 only on a direct connection. A proxy, which
+            #    may read the frames, connects from another port than the one that the sender has named.
             if staging is not None and 0 < first.header.port == context.connection.ports()[1]:
                 _check_pieces(first.header)
                 with _borrowed(context.connection) as (incoming, thread):
@@ -197,6 +201,8 @@ class SnapshotStreams:
             else:
                 yield raft_pb2.SnapshotAck(accepted=True)
                 await self._stage(requests, offer, staging)
+
+            # 3. Verify them. Raft gets the message only after that.
             if staging is not None:
                 await _verified(staging)
                 staging.finish()

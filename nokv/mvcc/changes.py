@@ -60,6 +60,7 @@ class ChangePage(NamedTuple):
 
 
 def encode_page(page: ChangePage) -> bytes:
+    """Pack a page as four results of reads: its changes as the pairs of a scan, `end`, `resolved_ts` and `lock`."""
     put = _PUT_WITH_EXPIRY if page.has_expiries else _PUT
     pairs = [
         (key, _HEAD.pack(_DELETE_RANGE, commit_ts) + end)
@@ -78,16 +79,19 @@ def decode_page(packed: bytes) -> ChangePage:
         raise Corruption(f"a store's answer is malformed: {error}") from error
     match results:
         case [(list(pairs), _), bytes(end), int(resolved_ts), None | KeyLocked() as lock]:
-            changes, kinds = [_decode_change(*pair) for pair in pairs], {data[0] for _, data in pairs}
-            if not kinds >= {_PUT, _PUT_WITH_EXPIRY}:
+            changes = [_decode_change(key, data) for key, data in pairs]
+            kinds = {data[0] for _, data in pairs}
+            if not (_PUT in kinds and _PUT_WITH_EXPIRY in kinds):  # Either all puts of a page have an expiry, or none.
                 return ChangePage(changes, end, resolved_ts, lock, _PUT_WITH_EXPIRY in kinds)
     raise Corruption("a request for changes was answered with something else")
 
 
 def _decode_change(key: bytes, data: bytes) -> RawChange:
     kind = data[0] if data else 0
-    if not _PUT <= kind <= _PUT_WITH_EXPIRY or len(data) < _HEAD.size + EXPIRY.size * (kind == _PUT_WITH_EXPIRY):
+    size_min = _HEAD.size + (EXPIRY.size if kind == _PUT_WITH_EXPIRY else 0)
+    if not _PUT <= kind <= _PUT_WITH_EXPIRY or len(data) < size_min:
         raise Corruption(f"a store has sent a malformed change: {data[: _HEAD.size].hex()}")
-    commit_ts, rest = _HEAD.unpack_from(data)[1], data[_HEAD.size :]
-    value = rest if kind in (_PUT, _PUT_WITH_EXPIRY) else None
-    return RawChange(commit_ts, key, value, rest if kind == _DELETE_RANGE else None)
+    _, commit_ts = _HEAD.unpack_from(data)
+    body = data[_HEAD.size :]  # the value of a put, or the end of a deleted range
+    value = body if kind in (_PUT, _PUT_WITH_EXPIRY) else None
+    return RawChange(commit_ts, key, value, body if kind == _DELETE_RANGE else None)

@@ -31,7 +31,7 @@ __all__ = [
 ]
 
 Guard = Callable[[RegionView], None]
-"""It gets the view of the step's own transaction (`RegionView.for_transaction`)."""
+"""A check that may refuse a step. It gets the view of the step's own transaction (`RegionView.for_transaction`)."""
 
 
 class Undecided(PreconditionFailed):
@@ -103,10 +103,10 @@ def guard_finish(step: Step, decided: bytes | None, view: RegionView) -> None:
 def guard_commit(step: CommitLocks, decided: bytes | None, view: RegionView) -> None:
     """Like `guard_finish`. If the step commits the primary key, that must also be its first key."""
     guard_finish(step, decided, view)
-    for at, key in enumerate(step.keys):
+    for position, key in enumerate(step.keys):
         lock = lock_of(view, key, step.start_ts)
         if lock is not None and lock.primary == key:
-            if at:
+            if position > 0:
                 raise PrimaryNotFirst(key)
             return
 

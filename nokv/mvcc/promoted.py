@@ -42,11 +42,12 @@ class Segment(NamedTuple):
     def engine_range(self) -> tuple[bytes | None, bytes | None]:
         """Return the bounds of this segment in its engine family."""
         assert self.space is not None
-        if not self.skip:
+        if not self.skip:  # Outside the reserved area, raw keys are stored as they are.
             return self.low or None, self.high or None
         low = self.space.unwrap(self.low) or None
         if self.high.startswith(self.space.prefix):
             return low, self.space.unwrap(self.high)
+        # The segment reaches to the end of its prefix. In the plain family, the keys after the area follow from there.
         return low, None if self.space.id else AREA_END
 
 
@@ -72,7 +73,7 @@ class PromotedData:
         return None if space is None else self.family(space, snapshot).get(space.unwrap(raw))
 
     def get_many(self, keys: list[bytes], snapshot: Any = None) -> list[bytes | None]:
-        if max(keys, default=b"") < RESERVED:
+        if max(keys, default=b"") < RESERVED:  # All are plain keys that need no translation, as is usual.
             return self.family(PLAIN, snapshot).get_many(keys)  # type: ignore[no-any-return]
         return [self.get(raw, snapshot) for raw in keys]
 
@@ -92,12 +93,12 @@ class PromotedData:
 
     def scan(self, low: bytes, high: bytes, *, reverse: bool = False, values: bool = True) -> Iterator[Pair]:
         """Yield the raw keys of [low, high) with their values. Without `values`, these are empty and are not read."""
-        if low >= AREA_END or (high and high <= RESERVED):
+        if low >= AREA_END or (high and high <= RESERVED):  # The range has only plain keys that need no translation.
             rows: Iterator[Any] = self._engine.scan(low or None, high or None, reverse=reverse, values=values)
             return rows if values else zip(rows, repeat(b""))
         segments = [segment for segment in self.segments(low, high) if segment.space is not None]
         ordered = reversed(segments) if reverse else segments
-        return chain.from_iterable(self._scan(one, reverse=reverse, values=values) for one in ordered)
+        return chain.from_iterable(self._scan(segment, reverse=reverse, values=values) for segment in ordered)
 
     def segments(self, low: bytes, high: bytes) -> list[Segment]:
         """Divide [low, high) into segments, in order."""
@@ -122,7 +123,9 @@ class PromotedData:
         for segment in self.segments(low, high):
             if segment.space is not None:
                 start, end = segment.engine_range()
-                ranges[segment.space.name] = ranges.get(segment.space.name, (start,))[0], end  # plain segments adjoin
+                # The plain family has several segments. They adjoin in the engine, so each extends the first.
+                first_start, _ = ranges.get(segment.space.name, (start, end))
+                ranges[segment.space.name] = first_start, end
         return [(name, start, end) for name, (start, end) in ranges.items()]
 
     def raw_key(self, family: str, key: bytes) -> bytes:
@@ -143,6 +146,10 @@ class PromotedData:
 
 
 def _segments_of(spaces: list[Keyspace]) -> list[Segment]:
+    """Divide all raw keys into segments, given the promoted families in the order of their ids.
+
+    The plain family has three: the keys before the reserved area, those that are escaped into it, and those after it.
+    """
     segments = [
         Segment(b"", RESERVED, PLAIN),
         Segment(RESERVED, PLAIN.prefix, None),

@@ -55,15 +55,22 @@ def lock_ranges(
     """
     if ranges and start_ts < collected_ts:
         return Answer(Outcome.TOO_OLD, collected_ts, ranges[0][0])
+
+    # 1. Take nothing while another transaction has locked an overlapping range.
     for low, high in ranges:
         other = view.ranges.lock_in(low, high, TS_MAX, (start_ts,))
         if other is not None:
-            return Answer(Outcome.LOCKED, decode_lock(other[1]).start_ts, *other)
+            locked_key, other_lock = other
+            return Answer(Outcome.LOCKED, decode_lock(other_lock).start_ts, locked_key, other_lock)
+
+    # 2. Take the range locks that an earlier attempt has not taken.
     kind = RangeKind.DROP_LOCK if drops else RangeKind.LOCK
     for low, high in ranges:
         record = RangeRecord(kind, low, high, start_ts, 0, primary, ttl_ms)
         if record.key not in view.ranges.locks:
             batch.put(record.key, encode_range(record), FAMILY_LOCK)
+
+    # 3. Report a lock on a single key, which the client must wait for or resolve.
     for low, high in ranges:
         for key, lock in scan_locks(view, low, high):
             if lock.start_ts != start_ts:

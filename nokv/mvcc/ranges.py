@@ -266,10 +266,8 @@ class RangeDeletes:
         for key, record in self.records.items():
             if record.low < border and (not record.high or border < record.high):
                 changes.append((key, None))
-                changes += [
-                    (half.key, encode_range(half))
-                    for half in (replace(record, high=border), replace(record, low=border))
-                ]
+                halves = replace(record, high=border), replace(record, low=border)
+                changes += [(half.key, encode_range(half)) for half in halves]
         return changes
 
     # -- for readers and writers --------------------------------------------------------------------------------------

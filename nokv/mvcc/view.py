@@ -110,6 +110,8 @@ class RegionView:
 
 
 class _Overlay:
+    """A stored family, to which a subclass adds what the range records imply."""
+
     def __init__(self, stored: NamedView, ranges: RangeDeletes) -> None:
         self.id = stored.id
         self._stored = stored

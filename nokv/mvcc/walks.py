@@ -11,6 +11,7 @@ __all__ = ["walks"]
 
 PAGE_BYTES = 4 << 20
 RESIDENT_PAGES_MAX = 8
+"""The mapped tables are released after this many pages, so the process does not grow with the directory."""
 
 
 def walks(db: Store, sequence: int, family: int, *, expired_ms: int = 0) -> Iterator[Walk]:

@@ -437,9 +437,8 @@ class GarbageCollector:
             run.ranges.popleft()
             self._next_range(run)
             return
-        if run.findings is not None and run.findings.may_cut(
-            key := user_key(FAMILY_WRITE, next_key, run.view.promoted)
-        ):
+        key = user_key(FAMILY_WRITE, next_key, run.view.promoted)
+        if run.findings is not None and run.findings.may_cut(key):
             run.findings = run.region.plan.cut(run.findings, key)
             if run.done is None:  # The rest stays due, but another section may be more urgent.
                 self._end(run)
@@ -461,9 +460,8 @@ class GarbageCollector:
         """Write deletes together with the new collected timestamp, so that a crash undoes both or neither."""
         applier, region, count = run.peer.applier, run.peer.region, len(batch)
         before = RangeSafePoints(applier.collected_ts, applier.kept)
-        pieces = divide(
-            region.start_key, region.end_key, before, RangeSafePoints(timestamp, run.range_safe_points.kept)
-        )
+        swept = RangeSafePoints(timestamp, run.range_safe_points.kept)
+        pieces = divide(region.start_key, region.end_key, before, swept)
         collected = from_pieces(max(timestamp, before.timestamp), pieces)
         self._storage.meta.put_records(
             batch, collected_records(region.region_id, collected, had_kept=bool(before.kept))

@@ -99,7 +99,7 @@ def _further_rows(db: DB, sequence: int, load: KeyLoad) -> list[Row]:
     keys, locked, promoted = load.keys, load.locked_keys, load.view.promoted
     rows = [(lock_family, key) for key in map(encode_key, keys) if key in locked] if locked else []
     _, missing = committed_many(db, sequence, keys, load.ts, write_family, default_family, Lifetimes(0), unread=rows)
-    return rows + [row for at in missing if (row := promoted.row_of(keys[at])) is not None]
+    return rows + [row for position in missing if (row := promoted.row_of(keys[position])) is not None]
 
 
 def _read_large_values(load: KeyLoad) -> None:

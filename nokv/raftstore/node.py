@@ -204,13 +204,11 @@ class StoreNode:
             return "recovering"
         if problems := self.link.problems():
             return "; ".join(problems[:PROBLEMS_SHOWN_MAX])
-        leaderless = self.store.leaders.leaderless()
-        names = ", ".join(str(peer.region_id) for peer in leaderless[:PROBLEMS_SHOWN_MAX])
-        if leaderless:
+        if leaderless := self.store.leaders.leaderless():
+            names = ", ".join(str(peer.region_id) for peer in leaderless[:PROBLEMS_SHOWN_MAX])
             return f"no leader in {len(leaderless)} of its regions: {names}"
-        behind = sorted({*self.store.replicas.catching_up.regions(), *self.store.storage.gaps.awaited})
-        names = ", ".join(map(str, behind[:PROBLEMS_SHOWN_MAX]))
-        if behind:
+        if behind := sorted({*self.store.replicas.catching_up.regions(), *self.store.storage.gaps.awaited}):
+            names = ", ".join(map(str, behind[:PROBLEMS_SHOWN_MAX]))
             return f"it is catching up in {len(behind)} of its regions: {names}"
         return self.link.heartbeats.problem
 
@@ -235,18 +233,23 @@ class StoreNode:
             raise
 
     async def _start(self) -> None:
+        # 1. Open the directory, and take the address. Each part joins `_closing` as soon as it needs to be closed.
         self._closing.append(self.control.close)
         record = self._mode_gate()
         raftlog = self._open_directory()
         server = self._ports.server(MESSAGE_BYTES_MAX, self.cluster)
         self._closing.append(lambda: server.stop(STOP_GRACE_S))
         self.address = bind(server, self.config.address, self.config.tls, self.config.advertise_address)
+
+        # 2. Build the store, and make the first attempt to claim its id.
         self._make_store(Storage(self.config.store_id, self.address, self.db, raftlog, self.files))
         kv = KvService(self.store, self._peers, self._ports.finish_lock)
         self._closing += [self.transport.close, kv.end_streams, self.store.close, self.host.stop]
         self._open_store()
         self._connect(record.mode)
         await self.link.registrar.begin()
+
+        # 3. Serve. Only now does a promoted directory change its mode and lose its seed.
         await self._serve(server, kv)
         self._start_loops()
         self._become_cluster(record)
@@ -403,9 +406,8 @@ class StoreNode:
         self.link.start(self._tasks, self.transport)
         store, ports = self.store, self._ports
         if ports.finish_lock is not None:
-            self._tasks.loop(
-                LockReaper(store.storage.locked_keys, store.leaders, store.timestamps.now_ms, ports.finish_lock).run()
-            )
+            reaper = LockReaper(store.storage.locked_keys, store.leaders, store.timestamps.now_ms, ports.finish_lock)
+            self._tasks.loop(reaper.run())
         if ports.client is not None and ports.send_step is not None:
             outcomes = OutcomeCollector(self.db, store.leaders, store.timestamps.now_ms, self._tasks.background)
             self._tasks.loop(outcomes.run(ports.client.lock_owners, ports.send_step))

@@ -70,13 +70,16 @@ def pack_applied(uint8_t version, uint8_t kind, state):
     cdef tuple lists = (tuple(conf.voters), tuple(conf.learners), tuple(conf.voters_outgoing), tuple(conf.learners_next))
     undated = state.undated
     cdef tuple ids, spans = () if undated is None else tuple(undated)
+    # The head is followed by 8 bytes for each member, by the count and the 16 bytes of each span, and by a checksum.
     cdef size_t size = HEAD_BYTES + 4 + (0 if undated is None else 4 + 16 * len(spans))
     cdef uint16_t count
     for ids in lists:
         size += 8 * len(ids)
     cdef bytes record = PyBytes_FromStringAndSize(NULL, size)
     cdef uint8_t* start = <uint8_t*>PyBytes_AS_STRING(record)
-    cdef uint8_t* p = start + 29
+    cdef uint8_t* p = start + 29        # the four counts, which end the head
+
+    # 1. The head. The flag `auto_leave` is stored in two bytes.
     start[0], start[1] = version, kind
     put_fixed64(start + 2, state.index)
     put_fixed64(start + 10, state.term)
@@ -89,6 +92,8 @@ def pack_applied(uint8_t version, uint8_t kind, state):
         count = <uint16_t>len(ids)
         p[0], p[1] = count & 0xFF, count >> 8
         p += 2
+
+    # 2. The members, and the spans of undated writes if the region records them.
     for ids in lists:
         for member in ids:
             put_fixed64(p, member)

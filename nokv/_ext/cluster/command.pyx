@@ -358,10 +358,11 @@ def unpack_reads(bytes group not None, bytes start not None, bytes end not None)
             if flags & ~(SCAN_REVERSE | SCAN_KEYS_ONLY | SCAN_VERSIONS | SCAN_LOCKS | SCAN_FAMILIES | SCAN_CHANGES):
                 raise _malformed("reads")
             low, high = key[:key_size], stop[:stop_size]
+            # An empty or reversed scan is not refused for lying below the range, because it reads no key there.
             if (end and low >= end) or (high and high <= start and high > low):
                 raise KeyNotInRegion("the scan does not touch the region's range")
             low = max(low, start)
-            high = min(high, end) if high and end else (high or end)
+            high = min(high, end) if high and end else (high or end)    # An empty bound is the greatest.
             out.append((low, high, limit, flags))
             all_gets = False
         else:
@@ -491,6 +492,8 @@ def pack_parts(uint64_t proposal_id, uint64_t floor_ts, uint64_t commit_ts, byte
     cdef uint64_t number = 0, count
     if part_bytes == 0:
         raise ValueError("a part has at least one byte")
+
+    # 1. The batch is `head`, then `group`, then the checksum in `tail`, exactly as `pack_batch` would pack it.
     head.fixed64(proposal_id)
     head.fixed64(floor_ts)
     head.varint(1)
@@ -500,6 +503,8 @@ def pack_parts(uint64_t proposal_id, uint64_t floor_ts, uint64_t commit_ts, byte
         raise MemoryError("packing a message")
     put_fixed32(tail.data, crc32c(crc32c(0, head.data, head.size), data, size))
     tail.size = CRC_BYTES
+
+    # 2. Each part holds the bytes [at, end) of that sequence, and takes them from whichever of the three they are in.
     total = head.size + size + CRC_BYTES
     count = (total + part_bytes - 1) // part_bytes
     for at in range(0, total, part_bytes):
@@ -548,7 +553,7 @@ def batch_proposal_id(bytes payload not None):
     """Return the proposal_id of a batch, or of a part, that this process packed."""
     if PyBytes_GET_SIZE(payload) < 10:
         raise _malformed("command batch")
-    return get_fixed64(<const uint8_t*>PyBytes_AS_STRING(payload) + 2)
+    return get_fixed64(<const uint8_t*>PyBytes_AS_STRING(payload) + 2)     # after the version and the kind
 
 
 def unpack_batch(bytes payload not None):

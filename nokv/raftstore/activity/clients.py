@@ -59,4 +59,4 @@ class WatchClients:
 
     def _sweep(self, now_ns: int) -> None:
         self._sweep_at_ns = now_ns + WATCHING_NS
-        self._ranges = {key: one for key, one in self._ranges.items() if now_ns - one.asked_ns < WATCHING_NS}
+        self._ranges = {key: known for key, known in self._ranges.items() if now_ns - known.asked_ns < WATCHING_NS}

@@ -107,9 +107,11 @@ class KeySample:
             reads = [read for read, result in answered if not isinstance(result, (int, KeyLocked))]
             self.reads.add([read if isinstance(read, bytes) else read[0] for read in reads], client)
             work.reads += sum(isinstance(read, bytes) for read in reads)
-            for pairs in (result[0] for result in unpacked if isinstance(result, tuple) and result[0]):
-                work.scanned += len(pairs)
-                work.largest_page = max(work.largest_page, (len(pairs), pairs[0][0][:KEY_BYTES_MAX]))
+            scans = (result for result in unpacked if isinstance(result, tuple))
+            for page in (pairs for pairs, _more in scans if pairs):
+                first_key, _ = page[0]
+                work.scanned += len(page)
+                work.largest_page = max(work.largest_page, (len(page), first_key[:KEY_BYTES_MAX]))
         elif not locks:
             self.writes.add(list(written_keys(request.commands)), client)
 

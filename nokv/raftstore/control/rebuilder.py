@@ -29,9 +29,12 @@ __all__ = ["ReplicaRebuilder"]
 logger = logging.getLogger("nokv.raftstore")
 
 PAUSE_S = 0.5
+"""The pause between two rounds, each of which takes one step for every lost replica."""
 
 
 class ReplicaRebuilder:
+    """Rebuilds the replicas in `storage.lost`, and remembers what keeps each from its next step."""
+
     def __init__(
         self,
         storage: Storage,
@@ -82,9 +85,13 @@ class ReplicaRebuilder:
 
     async def _step(self, lost: LostReplica) -> None:
         storage, region_id = self._storage, lost.region_id
+
+        # 1. Record the wish for a new replica first. After the removal, nothing else shows that the store wants one.
         known = await self._truth.region_known(region_id)
         if known is not None and is_missed(known, lost.peer_id):
             storage.lost.asked(region_id)
+
+        # 2. Find the leader. A region that was merged away has none, and needs no rebuild.
         try:
             region, leader = await self._leader(region_id, known)
         except NoKVError:
@@ -93,6 +100,8 @@ class ReplicaRebuilder:
             self._replicas.leave(lost)
             logger.info("region %d has become a part of its neighbour: peer %d is not needed", region_id, lost.peer_id)
             return
+
+        # 3. Take the step that the leader's descriptor calls for.
         peer = self._replicas.router.find(region_id)
         hosted = peer.peer_id if peer is not None and peer.hosted else 0
         step = next_step(region, storage.store_id, lost, hosted_peer=hosted)
@@ -106,9 +115,8 @@ class ReplicaRebuilder:
                 learner = Peer(await self._truth.alloc_id(), storage.store_id, PeerRole.LEARNER)
                 async with self._peers.at(leader) as other:
                     # Parts may have joined since the removal. As a move, the copy can be divided again.
-                    stores = (
-                        [*region.voter_stores(), storage.store_id] if await self._is_large(region_id, other) else []
-                    )
+                    is_large = await self._is_large(region_id, other)
+                    stores = [*region.voter_stores(), storage.store_id] if is_large else []
                     await other.add_peer(region_id, learner, storage.address, destination=sorted(stores))
                 logger.info("region %d: peer %d joins and gets the data", region_id, learner.peer_id)
             case RebuildStep.PROMOTE:
@@ -136,6 +144,7 @@ class ReplicaRebuilder:
         return limits.join_bytes > 0 and (await leader.region_status(region_id)).used_bytes > limits.part_bytes
 
     async def _was_merged(self, region_id: int, known: Region | None) -> bool:
+        """Return True if another store has seen the region being merged away, and no recovery has undone that."""
         here = self._storage.meta.region(region_id) or known
         members = set() if here is None else here.stores() - {self._storage.store_id}  # A tombstone names no others.
         for store_id in sorted(members) or self._storage.other_stores.ids():
@@ -155,6 +164,7 @@ class ReplicaRebuilder:
         stores.discard(storage.store_id)
         last: NoKVError = RegionNotFound(f"no other store is known to have region {region_id}", region_id=region_id)
         for store_id in sorted(stores):
+            # Ask a member, and then the leader that it names. Only a store that names itself is believed.
             address = storage.other_stores.address_of(store_id)
             try:
                 region, leader_store = await self._peers.leader_of(address, region_id)

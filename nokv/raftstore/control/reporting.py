@@ -7,6 +7,7 @@ almost nothing, however many there are. Pure.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice
 
@@ -23,6 +24,7 @@ PER_HEARTBEAT = 1_000
 REPEATED_WITHIN = 300
 """Every region is reported again within this many heartbeats."""
 CHECK_HEARTBEATS = 10
+"""While nothing changes, the regions are examined once in this many heartbeats."""
 SIZE_STEP = 1 << 20
 """A change in size is reported only if it is at least this many bytes and at least an eighth of the reported size."""
 
@@ -47,7 +49,7 @@ class LeaderReports:
         self._told: dict[int, LeaderReport] = {}
         """Maps a region id to its last report. The oldest report comes first."""
         self._repeats = 0  # the number of regions that some coordinator has not received yet
-        self._beats = 0  # heartbeats since the regions were last examined
+        self._heartbeats = 0  # heartbeats since the regions were last examined
         self._state: object = None  # the state at that time, if all of its reports were delivered
 
     def repeat(self) -> None:
@@ -60,22 +62,30 @@ class LeaderReports:
         While `state` stays the same, no region has changed, and the regions are examined only every CHECK_HEARTBEATS
         heartbeats. If `state` is None, they are examined every time.
         """
-        self._beats += 1
-        if state is not None and state == self._state and not self._repeats and self._beats < CHECK_HEARTBEATS:
+        self._heartbeats += 1
+        if state is not None and state == self._state and not self._repeats and self._heartbeats < CHECK_HEARTBEATS:
             return
-        beats, self._beats, self._state = self._beats, 0, None
+        heartbeats, self._heartbeats = self._heartbeats, 0
+        self._state = None
+
+        # 1. Select the regions that have changed since their last report.
         peers = {peer.region_id: peer for peer in led if peer.leader is not None}
         for region_id in [known for known in self._told if known not in peers]:
             del self._told[region_id]  # another store leads it; it is reported again if it comes back
         news = [region_id for region_id, peer in peers.items() if self._is_news(peer)]
-        room = min(self._per_heartbeat - len(news), max(self._repeats, -(-len(peers) * beats // REPEATED_WITHIN)))
+
+        # 2. Fill the first message with the regions whose reports are the oldest.
+        in_rotation = math.ceil(len(peers) * heartbeats / REPEATED_WITHIN)
+        room = min(self._per_heartbeat - len(news), max(self._repeats, in_rotation))
         if room > 0:
             changed = set(news)
             news += islice((region_id for region_id in self._told if region_id not in changed), room)
-        for at in range(0, len(news), self._per_heartbeat):
-            reports = [self._report(peers[region_id]) for region_id in news[at : at + self._per_heartbeat]]
-            if left := [report for report in reports if report is not None]:
-                yield left
+
+        # 3. Build each message only when its turn comes, because the caller awaits the coordinator in between.
+        for first in range(0, len(news), self._per_heartbeat):
+            reports = [self._report(peers[region_id]) for region_id in news[first : first + self._per_heartbeat]]
+            if message := [report for report in reports if report is not None]:
+                yield message
         self._state = state  # not reached if the caller fails to send a message and stops iterating
 
     def _is_news(self, peer: StorePeer) -> bool:
@@ -86,10 +96,12 @@ class LeaderReports:
             return True
         if (told.reads_per_s, told.writes_per_s) != self._load_of(peer.region_id):  # It only changes in steps.
             return True
-        change = abs(self._size_of(peer.region_id)[0] - told.used_bytes)
+        used_bytes, _ = self._size_of(peer.region_id)
+        change = abs(used_bytes - told.used_bytes)
         return change >= SIZE_STEP and change * 8 >= told.used_bytes
 
     def told(self, reports: Sequence[LeaderReport]) -> None:
+        """Record that these reports were delivered, which puts their regions at the end of the rotation."""
         for report in reports:
             if self._told.pop(report.region.region_id, None) is not None and self._repeats:
                 self._repeats -= 1
@@ -101,12 +113,5 @@ class LeaderReports:
         if leader is None or not (peer.hosted and peer.is_leader):
             return None
         size, load = self._size_of(peer.region_id), self._load_of(peer.region_id)
-        return LeaderReport(
-            peer.region,
-            leader,
-            peer.term,
-            peer.applied.index,
-            *size,
-            *load,
-            unmeasured=not self._is_measured(peer.region),
-        )
+        unmeasured = not self._is_measured(peer.region)
+        return LeaderReport(peer.region, leader, peer.term, peer.applied.index, *size, *load, unmeasured=unmeasured)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from nokv._ext.cluster.mvcc import TS_MAX, decode_write, encode_key, split_versioned_key, versioned_key
+from nokv._ext.cluster.mvcc import TS_MAX, decode_key, decode_write, encode_key, versioned_key
 from nokv.engine.db import DB
 from nokv.errors import Corruption
 from nokv.keyspace import intersection
@@ -22,6 +22,7 @@ __all__ = ["Changes", "changes", "range_deletes", "value_of"]
 ROWS_MAX = 50_000
 BYTES_MAX = 2 << 20
 """An answer ends with the key at which it has looked at ROWS_MAX records or has collected this many bytes."""
+_TS_BYTES = 8  # A versioned key ends with its timestamp, which is inverted.
 
 
 class Changes(NamedTuple):
@@ -41,13 +42,14 @@ def changes(db: DB, region: tuple[bytes, bytes], low: bytes, high: bytes, after_
         size, previous = 0, b""
         rows = snapshot.family(FAMILY_WRITE).scan(encode_key(low), encode_key(high) if high else None)
         for looked_at, (versioned, record) in enumerate(rows):
-            if versioned[:-8] != previous and (looked_at >= ROWS_MAX or size >= BYTES_MAX):
-                high = split_versioned_key(versioned)[0]
+            encoded = versioned[:-_TS_BYTES]
+            if encoded != previous and (looked_at >= ROWS_MAX or size >= BYTES_MAX):
+                high = decode_key(encoded)
                 break
-            previous = versioned[:-8]
-            is_wanted = after_ts < ~int.from_bytes(versioned[-8:], "big") & TS_MAX <= read_ts
-            if is_wanted and decode_write(record)[0] in (KIND_PUT, KIND_DELETE):
-                key, commit_ts = split_versioned_key(versioned)
+            previous = encoded
+            commit_ts = TS_MAX - int.from_bytes(versioned[-_TS_BYTES:], "big")
+            if after_ts < commit_ts <= read_ts and decode_write(record)[0] in (KIND_PUT, KIND_DELETE):
+                key = decode_key(encoded)
                 found.append(RawChange(commit_ts, key, value_of(snapshot, key, record), None))
                 size += len(key) + len(found[-1].value or b"")
         deletes = RegionView(snapshot, *region).ranges

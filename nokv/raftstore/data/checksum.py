@@ -74,9 +74,9 @@ class ChecksumReader:
             promoted, shown = walk.checksums(list(map(space.unwrap, hidden)))
             self._read_bytes += walk.read_bytes
             page.promoted += Checksum(*promoted)
-            if not floor:
+            if not floor:  # A range tombstone hides all promoted records under it.
                 page.visible += Checksum(*shown)
-            if walk.next_key is not None:
+            if walk.next_key is not None:  # The promoted records end the page earlier, so sum the commits again.
                 rest = space.wrap(walk.next_key)
                 written, _, _ = self._commits(segment.low, rest, floor, whole=True)
         page.visible += written

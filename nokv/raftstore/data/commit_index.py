@@ -78,11 +78,15 @@ class IndexedRange:
         return self.low <= low and (not self.high or b"" < high <= self.high)
 
     def will_have(self, after_ts: int) -> bool:
+        """Return True if the index has all commits after `after_ts`, or will once the unfinished fill has ended."""
         return after_ts >= (self.floor if self.fill is None else self.fill.after_ts)
 
 
 class CommitIndex:
-    """`number` is unique in the store. `families` are the engine's ids of the families lock, write and default."""
+    """The index of one replica.
+
+    `number` is unique in the store. `families` are the engine's ids of the families lock, write and default.
+    """
 
     def __init__(self, db: DB, number: int, families: tuple[int, int, int]) -> None:
         self.number = number
@@ -100,7 +104,7 @@ class CommitIndex:
         """Return the indexed range that serves a watcher. `max_ts` is the largest applied timestamp of the region."""
         indexed = self.ranges.get((low, high))
         if indexed is None and _is_inside(bisect_right(self._borders, encode_key(low))):
-            wider = (one for one in self.ranges.values() if one.contains(low, high) and one.will_have(after_ts))
+            wider = (other for other in self.ranges.values() if other.contains(low, high) and other.will_have(after_ts))
             indexed = next(wider, None)
         if indexed is None:
             indexed = self.ranges[low, high] = IndexedRange(low, high, max_ts)
@@ -213,7 +217,7 @@ class CommitIndex:
                 idle.append(indexed)
             indexed.is_asked = False
         idle.sort(key=attrgetter("position_ts"), reverse=True)
-        ended = [one for rank, one in enumerate(idle) if rank >= IDLE_RANGES_MAX or one.position_ts < safe_point]
+        ended = [old for rank, old in enumerate(idle) if rank >= IDLE_RANGES_MAX or old.position_ts < safe_point]
         for indexed in ended:
             del self.ranges[indexed.low, indexed.high]
         if ended:
@@ -226,8 +230,10 @@ def stored_indexes(db: DB) -> list[int]:
     """Return the numbers of the indexes that have rows in the engine, in rising order. Number 0 is no index."""
     numbers: list[int] = []
     local, end = db.family(FAMILY_LOCAL), _prefix_of(TS_MAX)
-    while rows := list(local.scan(_prefix_of(numbers[-1] + 1 if numbers else 1), end, values=False, limit=1)):
-        numbers.append(int.from_bytes(rows[0][len(_PREFIX) : len(_PREFIX) + 8], "big"))
+    last = 0
+    while rows := list(local.scan(_prefix_of(last + 1), end, values=False, limit=1)):  # one seek for each index
+        last = int.from_bytes(rows[0][len(_PREFIX) : _TS_OFFSET], "big")
+        numbers.append(last)
     return [number for number in numbers if number != _OUTDATED_NUMBER]
 
 

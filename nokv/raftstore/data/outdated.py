@@ -88,6 +88,8 @@ class OutdatedChange:
 
 
 class OutdatedRanges:
+    """The outdated ranges of one store. They change in two steps, `plan` and `commit`."""
+
     def __init__(self, db: DB, meta: LocalMeta) -> None:
         self._db = db
         self._local_family: int = meta.family.id
@@ -100,7 +102,7 @@ class OutdatedRanges:
         return len(self._ranges)
 
     def overlapping(self, region: Region) -> list[OutdatedRange]:
-        return [one for one in self._ranges if one.region.overlaps(region)]
+        return [outdated for outdated in self._ranges if outdated.region.overlaps(region)]
 
     def plan(self, *, added: Sequence[OutdatedRange] = (), given_up: Sequence[KeyRange] = ()) -> OutdatedChange:
         """Plan to keep the data of the replicas `added`, and to give up the keys in `given_up`, whoever has them.
@@ -110,18 +112,22 @@ class OutdatedRanges:
         kept = complement(list(given_up))
         ranges: list[OutdatedRange] = []
         rows: dict[tuple[int, bytes], bytes | None] = {}
-        for is_new, one in (*((False, one) for one in self._ranges), *((True, one) for one in added)):
-            whole = one.region.start_key, one.region.end_key
+        for position, outdated in enumerate([*self._ranges, *added]):
+            is_stored = position < len(self._ranges)
+            whole = outdated.region.start_key, outdated.region.end_key
             parts = _inside(whole, kept)
-            if parts == [whole] and not is_new:
-                ranges.append(one)
+            if is_stored and parts == [whole]:
+                ranges.append(outdated)
                 continue
-            if not is_new:
-                rows[self._local_family, one.record_key] = None
+
+            # Replace its record by one for each part that stays. A part with the same start overwrites the delete.
+            if is_stored:
+                rows[self._local_family, outdated.record_key] = None
             if parts and parts != [whole]:
-                rows |= self._narrowed_range_records(one.region, parts)
+                rows |= self._narrowed_range_records(outdated.region, parts)
             for low, high in parts:
-                ranges.append(part := replace(one, region=replace(one.region, start_key=low, end_key=high)))
+                part = replace(outdated, region=replace(outdated.region, start_key=low, end_key=high))
+                ranges.append(part)
                 rows[self._local_family, part.record_key] = encode_outdated(part)
         return OutdatedChange(ranges, [(family, key, value) for (family, key), value in rows.items()])
 
@@ -149,7 +155,7 @@ class OutdatedRanges:
         """Test the first invariant, given the descriptors of the store's replicas."""
         for region in replicas if self._ranges else ():
             assert not self.overlapping(region), f"{region} overlaps an outdated range"
-        assert all(self.overlapping(one.region) == [one] for one in self._ranges)
+        assert all(self.overlapping(outdated.region) == [outdated] for outdated in self._ranges)
 
 
 def key_ranges(regions: Iterable[Region]) -> list[KeyRange]:

@@ -29,6 +29,8 @@ __all__ = ["Gaps", "RemovedReplicas"]
 
 
 class RemovedReplicas:
+    """The tombstones of a store's replicas, and the ranges whose data is still to be deleted."""
+
     def __init__(self, store_id: int, db: DB, meta: LocalMeta, outdated: OutdatedRanges) -> None:
         self._store_id = store_id
         self._db = db
@@ -62,8 +64,9 @@ class RemovedReplicas:
         """Delete the outdated data in these ranges, because other stores are responsible for them."""
         change = self._outdated.plan(given_up=ranges)
         if change.rows:
-            before = key_ranges(one.region for one in self._outdated)
-            change.add_to(batch := WriteBatch())
+            before = key_ranges(outdated.region for outdated in self._outdated)
+            batch = WriteBatch()
+            change.add_to(batch)
             self._db.write(batch, log=False)  # A crash undoes this and the deletion together, or neither.
             self._outdated.commit(change)
             self._clearing += before
@@ -86,7 +89,7 @@ class RemovedReplicas:
         """Delete the removed data. If a crash undoes that, the tombstones and gaps schedule it again."""
         if not self._clearing:
             return
-        kept = [*self._meta.regions(), *(one.region for one in self._outdated)]  # This includes lost replicas.
+        kept = [*self._meta.regions(), *(outdated.region for outdated in self._outdated)]  # lost replicas too
         spans = without(self._clearing, key_ranges(kept))
         self._db._clear_ranges([one for span in spans for one in region_ranges(self._db, Region(0, *span))])
         self._clearing.clear()

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 __all__ = ["ANSWER_BYTES_MAX", "SCAN_GROUP_MAX", "UNDIVIDED_BYTES_MAX", "run_scan", "wants_versions"]
 
-REVERSE, KEYS_ONLY, VERSIONS, LOCKS, FAMILIES = 1, 2, 4, 8, 16
+REVERSE, KEYS_ONLY, VERSIONS, LOCKS, FAMILIES = 1, 2, 4, 8, 16  # the flags of a scan (_ext/cluster/command.pxd)
 ANSWER_BYTES_MAX = 2 << 20
 """An answer ends with the value that fills it; the client asks again for the rest."""
 UNDIVIDED_BYTES_MAX = (64 << 20) + (64 << 10)
@@ -83,6 +83,8 @@ def run_scan(
             return error
         if (stop := budget.stopped_at) is None:
             break
+
+        # The budget has ended the step, so the range shrinks to the keys beyond `stop`. It may have none left.
         start, end = (start, stop) if reverse else (stop + b"\0", end)
         if (end or reverse) and start >= end and (not pairs or pairs.last == stop):
             more = False
@@ -91,11 +93,11 @@ def run_scan(
         if client_resumes and steps == EMPTY_STEPS_MAX:
             return stop
         yield
-    if flags & VERSIONS:
-        now_ms = lifetimes.now_ms
+
+    if flags & VERSIONS:  # Each value gets the version of its key in front.
         found, pairs = pairs.unpacked(), PackedPairs(keys_only=keys_only)
         for key, value in found:
-            pairs.append(key, present_version(view, key, now_ms, ts).to_bytes(8, "big") + value)
+            pairs.append(key, present_version(view, key, lifetimes.now_ms, ts).to_bytes(8, "big") + value)
     return pairs, more
 
 

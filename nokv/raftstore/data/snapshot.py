@@ -33,6 +33,7 @@ MANIFEST_START = b'{\n "format": 1,\n "crc32c": '
 MANIFEST_BYTES_MAX = 4 << 20
 FILES_MAX = 10_000
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,60}\.sst")
+_FORMAT_OF_FIELD = {"linked": 2, "ingested": 3, "move": 4, "boundary": 5}
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,6 +98,8 @@ def encode_manifest(manifest: SnapshotManifest) -> bytes:
         "content_digest": manifest.content_digest,
         "keys": manifest.keys,
     }
+
+    # The other fields are left out unless they are needed, because some of them raise the format.
     if region.destination or region.former_voters:
         body["move"] = {
             "destination": list(region.destination),
@@ -111,7 +114,7 @@ def encode_manifest(manifest: SnapshotManifest) -> bytes:
     if manifest.kept:
         body["kept"] = encode_kept(RangeSafePoints(manifest.collected_ts, manifest.kept)).hex()
     if manifest.merged:
-        body["merged"] = [encode_frozen(one).hex() for one in manifest.merged]
+        body["merged"] = [encode_frozen(frozen).hex() for frozen in manifest.merged]
     if manifest.counts_versions:
         body["counts_versions"] = True
     if manifest.undated is not None:
@@ -126,11 +129,8 @@ def encode_manifest(manifest: SnapshotManifest) -> bytes:
 
 
 def _format_of(body: dict[str, Any]) -> int:
-    if "boundary" in body:
-        return 5
-    if "move" in body:
-        return 4
-    return 3 if "ingested" in body else 2 if "linked" in body else 1
+    """Return the lowest format that has all these fields, so that an older store refuses only what it would misread."""
+    return max((number for name, number in _FORMAT_OF_FIELD.items() if name in body), default=1)
 
 
 def decode_manifest(data: bytes, where: str = "region snapshot manifest") -> SnapshotManifest:
@@ -154,11 +154,12 @@ def decode_manifest(data: bytes, where: str = "region snapshot manifest") -> Sna
 
 
 def _manifest(body: dict[str, Any]) -> SnapshotManifest:
+    """Convert untrusted JSON. `decode_manifest` turns the errors of a wrong shape or value into Corruption."""
     region = body["region"]
     linked, ingested = set(body.get("linked", ())), set(body.get("ingested", ()))
     files = tuple(
-        SnapshotFile(str(n), _natural(s), _natural(c), _natural(e), n in linked, n in ingested)
-        for n, s, c, e in body["files"]
+        SnapshotFile(str(name), _natural(size), _natural(checksum), _natural(entries), name in linked, name in ingested)
+        for name, size, checksum, entries in body["files"]
     )
     if not ingested <= linked <= {file.name for file in files}:
         raise ValueError("a linked table is not among the files")
@@ -169,13 +170,14 @@ def _manifest(body: dict[str, Any]) -> SnapshotManifest:
             raise ValueError(f"not a name of a snapshot file: {file.name[:80]!r}")
     conf = body["conf_state"]
     move = {name: tuple(map(_natural, ids)) for name, ids in body.get("move", {}).items()}
+    spans = tuple((_natural(low), _natural(high)) for low, high in body.get("undated", ()))
     return SnapshotManifest(
         region=Region(
             _natural(region["id"]),
             bytes.fromhex(region["start_key"]),
             bytes.fromhex(region["end_key"]),
             RegionEpoch(_natural(region["conf_version"]), _natural(region["version"])),
-            tuple(Peer(_natural(p), _natural(s), PeerRole(role)) for p, s, role in region["peers"]),
+            tuple(Peer(_natural(peer), _natural(store), PeerRole(role)) for peer, store, role in region["peers"]),
             destination=move.get("destination", ()),
             former_voters=move.get("former_voters", ()),
             boundary=Boundary(_natural(body.get("boundary", 0))),
@@ -195,17 +197,15 @@ def _manifest(body: dict[str, Any]) -> SnapshotManifest:
         keys=_natural(body["keys"]),
         collected_ts=_natural(body.get("collected_ts", 0)),
         kept=decode_kept(bytes.fromhex(body["kept"])).kept if "kept" in body else (),
-        merged=tuple(decode_frozen(bytes.fromhex(one)) for one in body.get("merged", ())),
+        merged=tuple(decode_frozen(bytes.fromhex(frozen)) for frozen in body.get("merged", ())),
         counts_versions=body.get("counts_versions", False) is True,
-        undated=joined(tuple((_natural(a), _natural(b)) for a, b in body["undated"]), ())
-        if "undated" in body
-        else None,
+        undated=joined(spans, ()) if "undated" in body else None,  # `joined` sorts the spans, and limits their number.
     )
 
 
 def _families(stated: dict[str, Any]) -> dict[str, int]:
     for name, number in stated.items():
-        reserved = name in MVCC_FAMILIES
+        reserved = name in MVCC_FAMILIES  # Exactly these have an id below 16. An id has one byte.
         if not 0 < len(name.encode()) <= 255 or "\n" in name or _natural(number) > 255 or reserved != (number < 16):
             raise ValueError(f"an impossible family: {name[:80]!r} with the id {number}")
     return dict(stated)

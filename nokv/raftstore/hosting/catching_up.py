@@ -15,6 +15,7 @@ __all__ = ["CatchingUp"]
 
 CHECKS_PER_TICK = 64
 ASK_AGAIN_TICKS = 20
+"""A question or its answer may be lost, so it is repeated after this many ticks."""
 
 
 class CatchingUp:
@@ -29,6 +30,7 @@ class CatchingUp:
         return sorted(peer.region_id for peer in self._peers if _is_behind(peer))
 
     def tick(self) -> None:
+        """Check the next few replicas in rotation, and forget those that have caught up."""
         self._ticks += 1
         for _ in range(min(len(self._peers), CHECKS_PER_TICK)):
             peer, due = self._peers.popitem(last=False)

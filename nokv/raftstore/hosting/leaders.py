@@ -28,7 +28,7 @@ class Leaders:
         self._leaderless: dict[int, StorePeer] = {}
         self._had_leader: set[int] = set()
         self._lost_ns: dict[int, int] = {}  # region id -> when it lost its leader
-        self._told: set[int] = set()  # regions whose loss of a leader has been logged
+        self._logged: set[int] = set()  # regions whose loss of a leader has been logged
 
     def led(self) -> list[StorePeer]:
         return list(self._led.values())
@@ -43,24 +43,24 @@ class Leaders:
         Call this when `hosted`, `is_leader`, `leader` or `region` of the peer may have changed.
         """
         self.changes += 1
-        for found, known in (
+        for belongs, peers in (
             (peer.hosted and peer.is_leader, self._led),
             (peer.hosted and peer.leader is None, self._leaderless),
         ):
-            if found:
-                known[peer.region_id] = peer
+            if belongs:
+                peers[peer.region_id] = peer
             else:
-                known.pop(peer.region_id, None)
+                peers.pop(peer.region_id, None)
         self._note_loss(peer)
 
     def tick(self) -> None:
         """Log one warning for each region that has lost its leader."""
-        if len(self._lost_ns) == len(self._told):
+        if len(self._lost_ns) == len(self._logged):  # Every loss has been logged.
             return
         now = self._clock.monotonic_ns()
         for region_id, since in self._lost_ns.items():
-            if region_id not in self._told and now - since > HANDED_OVER_NS:
-                self._told.add(region_id)
+            if region_id not in self._logged and now - since > HANDED_OVER_NS:
+                self._logged.add(region_id)
                 logger.warning("region %d has lost its leader", region_id)
 
     def _note_loss(self, peer: StorePeer) -> None:
@@ -72,12 +72,12 @@ class Leaders:
         if not peer.hosted:
             self._had_leader.discard(region_id)
             self._lost_ns.pop(region_id, None)
-            self._told.discard(region_id)
+            self._logged.discard(region_id)
         elif leader is not None:
             self._had_leader.add(region_id)
             since = self._lost_ns.pop(region_id, None)
-            if since is not None and region_id in self._told:
-                self._told.discard(region_id)
+            if since is not None and region_id in self._logged:
+                self._logged.discard(region_id)
                 seconds = (now - since) / 1e9
                 logger.warning(
                     "region %d has a leader again, on store %d, after %.1f s", region_id, leader.store_id, seconds

@@ -160,9 +160,9 @@ class Replicas:
     def unserved(self) -> list[Region]:
         """Return the ranges in which the store has data that no running replica owns."""
         storage = self._storage
-        lost = [storage.meta.region(one.region_id) for one in storage.lost if self.router.find(one.region_id) is None]
+        lost = [storage.meta.region(old.region_id) for old in storage.lost if self.router.find(old.region_id) is None]
         kept = [region for region in lost if region is not None and region.state is not RegionState.TOMBSTONE]
-        return [*self.waiting, *kept, *(one.region for one in storage.outdated)]
+        return [*self.waiting, *kept, *(outdated.region for outdated in storage.outdated)]
 
     def tick(self) -> None:
         """Do the periodic work, and drop the empty replicas whose snapshot has not come."""

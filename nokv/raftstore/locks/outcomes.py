@@ -74,7 +74,7 @@ class OutcomeCollector:
                 steps, cursor = await self._in_thread(partial(_read_page, snapshot, cursor, led, before_ms))
                 if not steps:
                     continue
-                if owners is None:
+                if owners is None:  # One answer serves all pages, because it is newer than the snapshot.
                     owners = await lock_owners()
                 await asyncio.gather(*(send(step) for step in steps if step.start_ts not in owners))
 
@@ -89,6 +89,7 @@ def _read_page(view: ReadView, cursor: bytes, regions: list[Region], before_ms: 
     for stored_key, record in records:
         if is_outcome(record) and not is_pending(record) and physical_ms(decode_outcome(record)) < before_ms:
             key, start_ts = split_versioned_key(stored_key)
+            # For a key before all regions this picks the last one, which does not contain it either.
             if regions[bisect_right(regions, key, key=_START_KEY) - 1].contains(key):
                 steps.append(Forget(start_ts, [(key, None)]))
     return steps, records[-1][0] + b"\0" if len(records) == PAGE_RECORDS else None

@@ -48,8 +48,9 @@ class LockReaper:
         for check in count(1):
             await asyncio.sleep(CHECK_S)
             cursors, self._cursors = self._cursors, {}
-            is_due = self._locked or check % RANGE_CHECKS == 0
-            for applier in [peer.applier for peer in self._leaders.led()] if is_due else ():
+            if not self._locked and check % RANGE_CHECKS != 0:
+                continue
+            for applier in [peer.applier for peer in self._leaders.led()]:
                 try:
                     await self._finish_ranges(applier)
                     if self._locked:
@@ -58,13 +59,15 @@ class LockReaper:
                     logger.debug("expired locks stay for now: %s", error)
 
     async def _finish_ranges(self, applier: Applier) -> None:
-        for record in {one.start_ts: one for one in applier.view.ranges.locks.values()}.values():
+        one_per_transaction = {record.start_ts: record for record in applier.view.ranges.locks.values()}
+        for record in one_per_transaction.values():
             lock = decode_lock(record.as_lock())
             if lock.expires_ms() < self._time_ms():
                 await self._finish(record.low, lock, 0)
 
     async def _check(self, applier: Applier, cursor: bytes) -> None:
-        alive: set[int] = set()
+        """Finish the expired locks from `cursor` on. Finishing one may end many, so they are read again each time."""
+        alive: set[int] = set()  # the transactions that have turned out to be alive although a lock has expired
         while (region := applier.region) is not None:
             high = lock_key(region.end_key) if region.end_key else None
             stored = applier.view.family(FAMILY_LOCK).scan(max(cursor, lock_key(region.start_key)), high)

@@ -15,7 +15,7 @@ from nokv.region import Region
 
 __all__ = ["LostReplicas", "MergedRegions"]
 
-TOLD_MAX = 64
+LISTED_MERGES_MAX = 64
 """Maximum number of earlier merges that a snapshot lists."""
 
 
@@ -78,7 +78,7 @@ class MergedRegions:
         """Return the newest merges into this region. A replica that has missed them learns them from its snapshot."""
         found = [merge for merge in self._merged.values() if merge.merge.target_id == region_id]
         found.sort(key=lambda merge: merge.merge.target_epoch.version)
-        return tuple(filter(self.stands, found[-TOLD_MAX:]))
+        return tuple(filter(self.stands, found[-LISTED_MERGES_MAX:]))
 
     def stands(self, merged: Frozen) -> bool:
         """Return False if this store knows that a recovery has brought the source of the merge back.

@@ -303,7 +303,7 @@ class LocalMeta:
     # -- reading ------------------------------------------------------------------------------------------------------
     def all_regions(self) -> list[Region]:
         """Return every region descriptor, including tombstones, in the order of their ids."""
-        return [decode_region(value, f"region {_id_in(key)}") for key, value in self.family.scan(prefix=_REGION)]
+        return [decode_region(data, f"region {region_id}") for region_id, data in self._by_id(_REGION)]
 
     def regions(self) -> list[Region]:
         """Return the regions that this store hosts."""
@@ -335,10 +335,7 @@ class LocalMeta:
 
     def merged(self) -> dict[int, Frozen]:
         """Return a map from the id of each region that was merged away to its merge."""
-        return {
-            _id_in(key): _decode_merge(_KIND_MERGED, value, _id_in(key))
-            for key, value in self.family.scan(prefix=_MERGED)
-        }
+        return {source_id: _decode_merge(_KIND_MERGED, data, source_id) for source_id, data in self._by_id(_MERGED)}
 
     def ident(self) -> StoreIdent | None:
         data = self.family.get(_STORE_KEY)
@@ -351,9 +348,9 @@ class LocalMeta:
 
     def addresses(self) -> dict[int, str]:
         found = {}
-        for key, value in self.family.scan(prefix=_ADDRESS):
-            what = f"the address of store {_id_in(key)}"
-            found[_id_in(key)] = _text(decode_record(_KIND_ADDRESS, value, what), what)
+        for store_id, data in self._by_id(_ADDRESS):
+            what = f"the address of store {store_id}"
+            found[store_id] = _text(decode_record(_KIND_ADDRESS, data, what), what)
         return found
 
     def coordinators(self) -> list[str]:
@@ -386,18 +383,15 @@ class LocalMeta:
 
     def starts_known(self) -> dict[int, int]:
         """Return, for each other store, the newest incarnation that has connected to this one."""
-        records = self.family.scan(prefix=_STARTED)
         return {
-            _id_in(key): decode_number(_KIND_STARTED, data, f"the start of store {_id_in(key)}")
-            for key, data in records
+            store_id: decode_number(_KIND_STARTED, data, f"the start of store {store_id}")
+            for store_id, data in self._by_id(_STARTED)
         }
 
     def gaps(self) -> list[Region]:
         """Return, for each region, the range that its replica gave up to children that were never created here."""
-        return [
-            decode_region(value, f"the gap of region {_id_in(key)}", _KIND_GAP)
-            for key, value in self.family.scan(prefix=_GAP)
-        ]
+        records = self._by_id(_GAP)
+        return [decode_region(data, f"the gap of region {region_id}", _KIND_GAP) for region_id, data in records]
 
     def vote_promise_ns(self) -> int:
         """Return for how long a replica of this store may have promised not to vote, or 0 if none ever has."""
@@ -419,7 +413,11 @@ class LocalMeta:
         return self.family.get(_DRAINS_KEY) is not None
 
     def lost_replicas(self) -> list[LostReplica]:
-        return [decode_lost(_id_in(key), value) for key, value in self.family.scan(prefix=_LOST)]
+        return [decode_lost(region_id, data) for region_id, data in self._by_id(_LOST)]
+
+    def _by_id(self, prefix: bytes) -> Iterator[tuple[int, bytes]]:
+        """Yield the records under `prefix`, each with the id that ends its key."""
+        return ((int.from_bytes(key[-_ID_BYTES:], "big"), data) for key, data in self.family.scan(prefix=prefix))
 
     # -- adding records to the caller's batch -------------------------------------------------------------------------
     def put_region(self, batch: WriteBatch, region: Region) -> None:
@@ -560,10 +558,6 @@ class LocalMeta:
 def _key_id(number: int) -> bytes:
     """Encode an id for a key. It is big-endian, so that the records sort by their ids."""
     return number.to_bytes(_ID_BYTES, "big")
-
-
-def _id_in(key: bytes) -> int:
-    return int.from_bytes(key[-_ID_BYTES:], "big")
 
 
 def _text(data: bytes, what: str) -> str:

@@ -51,9 +51,11 @@ def _normalized(spans: Spans) -> Spans:
     result: list[tuple[int, int]] = []
     for low, high in sorted(spans):
         if result and low <= result[-1][1]:
-            result[-1] = (result[-1][0], max(result[-1][1], high))
+            last_low, last_high = result[-1]
+            result[-1] = (last_low, max(last_high, high))
         else:
             result.append((low, high))
     while len(result) > SPANS_MAX:
-        result[:2] = [(result[0][0], result[1][1])]
+        (low, _), (_, high) = result[:2]
+        result[:2] = [(low, high)]
     return tuple(result)

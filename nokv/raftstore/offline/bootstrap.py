@@ -91,11 +91,14 @@ def check_raft_seed(db: DB, region: Region) -> None:
     group = log.group(region.region_id)
     if applied is None:
         raise PreconditionFailed(f"region {region.region_id} has no apply state in the local catalog")
-    found = (group.first_index() - 1, group.last_index(), group.term(group.last_index()), group.initial_state()[1])
+
+    # The log of a seed has no entries: it begins and ends at the initial index.
+    _, members = group.initial_state()
+    found = (group.first_index() - 1, group.last_index(), group.term(group.last_index()), members)
     expected = (RAFT_INIT_INDEX, RAFT_INIT_INDEX, RAFT_INIT_TERM, _conf_state(region))
     if found != expected:
         raise PreconditionFailed(
             f"the raft log of region {region.region_id} is not a seed: {found}, expected {expected}"
         )
-    if (applied.index, applied.term, applied.conf_state) != (RAFT_INIT_INDEX, RAFT_INIT_TERM, expected[3]):
+    if (applied.index, applied.term, applied.conf_state) != (RAFT_INIT_INDEX, RAFT_INIT_TERM, members):
         raise PreconditionFailed(f"the apply state of region {region.region_id} is not a seed: {applied}")

@@ -85,9 +85,10 @@ def regions_left(db: DB, store_id: int) -> list[RegionLeft]:
         why = lost.get(region.region_id)
         forgot = why.reason.text if why is not None and why.peer_id == own.peer_id else ""
         found.append(RegionLeft(region, own, applied.index, last_index, last_term, forgot))
-    for one in OutdatedRanges(db, meta):
-        own, state = one.region.peer_on(store_id) or Peer(0, store_id), one.state
-        found.append(RegionLeft(one.region, own, state.index, state.index, state.term, outdated_ts=state.max_ts))
+    for outdated in OutdatedRanges(db, meta):
+        region, state = outdated.region, outdated.state
+        own = region.peer_on(store_id) or Peer(0, store_id)
+        found.append(RegionLeft(region, own, state.index, state.index, state.term, outdated_ts=state.max_ts))
     return found
 
 
@@ -106,7 +107,7 @@ def adopt_regions(
         meta.save_start(lost_store, incarnation)
 
     # 1. Apply the logs. A replica with uncommitted entries must never vote again, even if this is interrupted.
-    replicas = [one.region for one in regions_left(db, store_id) if not one.is_outdated]
+    replicas = [left.region for left in regions_left(db, store_id) if not left.is_outdated]
     used = [region for region in replicas if any(map(region.overlaps, regions))]
     for region in (*used, *neighbours):
         if (own := region.peer_on(store_id)) is not None:
@@ -118,9 +119,9 @@ def adopt_regions(
     outdated = OutdatedRanges(db, meta)
     sources = [*replayed, *outdated]
     for source in sources:
-        _cut_range_records(db, source.region, [one for one in regions if one.overlaps(source.region)])
+        _cut_range_records(db, source.region, [region for region in regions if region.overlaps(source.region)])
     missing = without(key_ranges(regions), key_ranges(source.region for source in sources))
-    db._clear_ranges([one for keys in missing for one in region_ranges(db, Region(0, *keys))])
+    db._clear_ranges([stored for keys in missing for stored in region_ranges(db, Region(0, *keys))])
     if any(Region(0, *keys).contains(CATALOG_KEY) for keys in missing):
         _write_new_catalog(db, max(map(_recoveries, regions)))
     db.flush()
@@ -164,7 +165,7 @@ def replay_logs(db: DB, store_id: int) -> Replayed:
     states = {region.region_id: meta.applied(region.region_id) for region in before}
     is_intact = all(state is not None and log_end(log, region_id, state) for region_id, state in states.items())
     replayed = _Replay(db, log, store_id, [Region(0)]).run(before)
-    outdated = [one.region for one in OutdatedRanges(db, meta)]
+    outdated = [left.region for left in OutdatedRanges(db, meta)]
     regions = [*(region for region, _ in replayed), *outdated]
     has_others = any(region.voter_stores() != {store_id} or region.former_voters for region in (*before, *regions))
     max_ts = max((applier.state.max_ts for _, applier in replayed), default=0)
@@ -223,7 +224,8 @@ class _Replay:
             entries = self._log.group(region_id).entries(index, last_index + 1, REPLAY_BYTES)
             done = applier.apply(list(entries))
             index += len(entries) - len(done.rest)
-            self._waiting += [one.child.region_id for one in done.splits if any(map(one.child.overlaps, self._wanted))]
+            children = [split.child for split in done.splits]
+            self._waiting += [child.region_id for child in children if any(map(child.overlaps, self._wanted))]
 
     def _source_of(self, step: MergeEntry) -> Applier:
         """Return the frozen source of a merge, after applying its log. The source ends with the merge."""
@@ -280,20 +282,20 @@ def _end_replica(meta: LocalMeta, batch: WriteBatch, region: Region) -> None:
 
 def _begin_replica(meta: LocalMeta, batch: WriteBatch, region: Region, sources: Sequence[OutdatedRange]) -> None:
     """Add the records of a replica that keeps all promises which its `sources`, if any, have made to readers."""
-    states = [one.state for one in sources] or [ApplyState(RAFT_INIT_INDEX, RAFT_INIT_TERM, SEED_TS)]
+    states = [source.state for source in sources] or [ApplyState(RAFT_INIT_INDEX, RAFT_INIT_TERM, SEED_TS)]
     # The sources may be older than an earlier recovery, whose term a coordinator still knows.
     state = ApplyState(
-        index=max(one.index for one in states) + 1,
-        term=max(max(one.term for one in states) + TERM_JUMP, _recoveries(region) * TERM_JUMP),
-        max_ts=max(one.max_ts for one in states),
+        index=max(old.index for old in states) + 1,
+        term=max(max(old.term for old in states) + TERM_JUMP, _recoveries(region) * TERM_JUMP),
+        max_ts=max(old.max_ts for old in states),
         from_snapshot=True,
         conf_state=members_of(region),
-        undated=reduce(undated.joined, (one.undated for one in states)),
+        undated=reduce(undated.joined, (old.undated for old in states)),
     )
     meta.put_region(batch, region)
     meta.forget_merge(batch, region.region_id)  # The directory may have a merge that the rooted log has missed.
     meta.put_applied(batch, region.region_id, state)
-    if collected_ts := max((one.collected_ts for one in sources), default=0):
+    if collected_ts := max((source.collected_ts for source in sources), default=0):
         batch.put(collected_key(region.region_id), encode_collected(collected_ts), meta.family)
-    if any(one.counts_versions for one in sources):
+    if any(source.counts_versions for source in sources):
         batch.put(*versions_record(region.region_id, True), meta.family)

@@ -47,12 +47,16 @@ def load_middle(keys: Sequence[bytes]) -> tuple[bytes, str]:
     Return (the first key of the upper part, ""), or (the median, the reason why a split would not help).
     """
     ordered, count = sorted(keys), len(keys)
+
+    # The median may occur many times. Split before or after all of them, whichever is nearer to the middle.
     middle = ordered[count // 2]
     below, up_to = bisect_left(ordered, middle), bisect_right(ordered, middle)
     if up_to < count and abs(2 * up_to - count) < abs(2 * below - count):
         middle, below = ordered[up_to], up_to
     if 4 * min(below, count - below) < count:  # one key fills the range between the quartiles
         return ordered[count // 2], "most of its load goes to one key"
+
+    # The earlier and the later half of the sample must each have at least an eighth of its keys on either side.
     for half in (keys[: count // 2], keys[count // 2 :]):
         lower = sum(key < middle for key in half)
         if 8 * min(lower, len(half) - lower) < len(half):

@@ -21,6 +21,7 @@ __all__ = ["OperationRunner"]
 CHANGES = ("add-learner", "promote", "swap-voters", "remove-peer")
 """The operations that change the members of a region. They finish asynchronously."""
 SEEN_MAX = 4096
+"""Maximum number of remembered operations, and of regions in their cooldown. The oldest is forgotten first."""
 OUTCOMES_MAX = 1024
 OUTCOMES = ("applied", "refused", "expired", "throttled", "stale", "unknown", "duplicate", "unreported")
 
@@ -54,7 +55,7 @@ class OperationRunner:
         self._started = 0
         self._era = 0
         self._seen: OrderedDict[int, None] = OrderedDict()
-        self._rested: OrderedDict[int, int] = OrderedDict()  # region -> when its leader may move again
+        self._cooldown_until_ns: OrderedDict[int, int] = OrderedDict()  # by region, for leader transfers
         self._outcomes: list[OperationOutcome] = []
         self.counts = dict.fromkeys(OUTCOMES, 0)
         self.last_refusal = ""
@@ -99,18 +100,24 @@ class OperationRunner:
     def _run(self, operation: StoreOperation) -> tuple[str, str]:
         """Start an operation and return (outcome, detail). The outcome is "" if the operation is still running."""
         now = self._clock.monotonic_ns()
+
+        # 1. Refuse an operation of a former leaseholder, or one that comes too late.
         if operation.era:
             if operation.era < self._era:
                 return "stale", f"era {operation.era} is over: era {self._era} schedules"
             self._era = operation.era
         if operation.deadline_ms and self._clock.time_ms() >= operation.deadline_ms:
             return "expired", f"operation {operation.operation_id} came after its deadline"
+
+        # 2. Begin a change of the members, whose outcome `_changed` records later.
         if operation.kind in CHANGES and self._change is not None:
             self._change(operation, lambda error: self._changed(operation, error))
             return "", ""
         if operation.kind != "transfer-leader":
             return "unknown", f"this store knows no operation {operation.kind!r}"
-        if self._rested.get(operation.region_id, 0) > now:
+
+        # 3. Transfer the leadership, within the limits for the region and for the store.
+        if self._cooldown_until_ns.get(operation.region_id, 0) > now:
             return "throttled", f"region {operation.region_id} has just moved its leader"
         if now - self._window_start_ns >= self._window_ns:
             self._window_start_ns, self._started = now, 0
@@ -125,10 +132,10 @@ class OperationRunner:
         except NoKVError as error:
             return "refused", str(error)
         self._started += 1
-        self._rested[operation.region_id] = now + self._cooldown_ns
-        self._rested.move_to_end(operation.region_id)
-        if len(self._rested) > SEEN_MAX:
-            self._rested.popitem(last=False)
+        self._cooldown_until_ns[operation.region_id] = now + self._cooldown_ns
+        self._cooldown_until_ns.move_to_end(operation.region_id)
+        if len(self._cooldown_until_ns) > SEEN_MAX:
+            self._cooldown_until_ns.popitem(last=False)
         return "applied", ""
 
     # -- for the next heartbeat ---------------------------------------------------------------------------------------

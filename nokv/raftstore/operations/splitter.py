@@ -105,12 +105,12 @@ class Splitter:
         """Like `split`, but the two regions may join again."""
         return await self.split(region_id, key, timeout_s, Boundary.AUTOMATIC, "the region is copied in parts", share)
 
-    async def shrink(self, region_id: int, *, at_once: bool = False) -> bool:
+    async def shrink(self, region_id: int, *, one_part: bool = False) -> bool:
         """Split a region until it is small enough to be copied. Return False if it cannot become that small.
 
-        Halving leaves regions of all sizes, from which a coordinator can choose what to move. With `at_once`, one part
-        is cut off instead, and the rest stays together. That suits a copy of all keys: it needs the fewest parts, and
-        the writes to the rest still share their Raft entries.
+        Halving leaves regions of all sizes, from which a coordinator can choose what to move. With `one_part`, the
+        region keeps only its lowest part, and the rest becomes a single new region. That suits a copy of all keys: it
+        needs the fewest parts, and the writes to the rest still share their Raft entries.
         """
 
         def parts_needed() -> int:
@@ -122,7 +122,7 @@ class Splitter:
             try:
                 async with self._automatic_split:
                     if (parts := parts_needed()) > 1:
-                        await self.split_for_copy(region_id, share=1 / parts if at_once else 0.5)
+                        await self.split_for_copy(region_id, share=1 / parts if one_part else 0.5)
             except (PreconditionFailed, NotSupported) as error:
                 logger.warning("region %d is replicated in one piece: %s", region_id, error)
                 return False
@@ -132,7 +132,7 @@ class Splitter:
         """Shrink the region of a copy in the state DIVIDING, and try again for as long as it stays in that state."""
         while copy.state is CopyState.DIVIDING:
             try:
-                is_small = await self.shrink(copy.region_id, at_once=True)
+                is_small = await self.shrink(copy.region_id, one_part=True)
             except NoKVError as error:
                 self.catch_ups.division_failed(copy, self.runtime.now_ns(), may_retry=True)
                 if copy.cannot_be_divided:

@@ -76,11 +76,13 @@ def in_the_way(mine: Region, known: Iterable[Region]) -> Region | None:
     found = None
     for region in known:
         if region.region_id == mine.region_id:
+            # It is the same region if the cluster has an earlier descriptor of it, or one that lists this very peer.
             theirs = region.peer(own.peer_id)
             if region.epoch.conf_version < mine.epoch.conf_version or (theirs and theirs.store_id == own.store_id):
                 return None
             found = region
         elif found is None and mine.epoch == RegionEpoch() and region.overlaps(mine):
+            # A region that has never changed comes from a promotion, so no other may have its keys.
             found = region
     return found
 

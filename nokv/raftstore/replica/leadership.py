@@ -11,54 +11,54 @@ from nokv.raftstore.replica.peer import StorePeer
 __all__ = ["hand_over", "members_seen_by", "transfer_leader"]
 
 
-def members_seen_by(mine: StorePeer) -> list[MemberProgress]:
-    """Return the progress of each member of the region, as its leader `mine` sees it."""
-    last = mine.log.last_index()
+def members_seen_by(leader: StorePeer) -> list[MemberProgress]:
+    """Return the progress of each member of the region, as `leader` sees it."""
+    last = leader.log.last_index()
     return [
         MemberProgress(
             peer_id,
             not progress.is_learner,
-            peer_id == mine.peer_id or _is_active(mine, peer_id, progress.recent_active or progress.was_active),
-            0 if peer_id == mine.peer_id else last - progress.match,
+            peer_id == leader.peer_id or _is_active(leader, peer_id, progress.recent_active or progress.was_active),
+            0 if peer_id == leader.peer_id else last - progress.match,
         )
-        for peer_id, progress in mine.raw.status().progress.items()
+        for peer_id, progress in leader.raw.status().progress.items()
     ]
 
 
-def _is_active(mine: StorePeer, peer_id: int, recent: bool) -> bool:
+def _is_active(leader: StorePeer, peer_id: int, recent: bool) -> bool:
     """Return whether a member counts as alive.
 
     The leader of a hibernated region has not contacted its members recently, so in that case the answer also
     depends on whether the member's process is known to be running.
     """
-    return recent and (not mine.raw.quiet or mine.host.hears(mine.region_id, peer_id))
+    return recent and (not leader.raw.quiet or leader.host.hears(leader.region_id, peer_id))
 
 
 def hand_over(peer: StorePeer, reason: str, stores: Container[int] | None = None) -> bool:
     """Start a leader transfer to the best successor, on one of `stores` if given. Return False if there is none."""
     if not peer.is_leader:
         return False
-    eligible = {one.peer_id for one in peer.region.peers if stores is None or one.store_id in stores}
+    eligible = {other.peer_id for other in peer.region.peers if stores is None or other.store_id in stores}
     target = successor([member for member in members_seen_by(peer) if member.peer_id in eligible], peer.peer_id)
     if target:
         peer.host.transfer_leader(peer.region_id, target, reason)
     return bool(target)
 
 
-def transfer_leader(mine: StorePeer, peer_id: int, reason: str) -> None:
-    """Start a transfer from the leader `mine` to this peer. Raises PreconditionFailed if the peer cannot lead now."""
-    region_id, target = mine.region_id, mine.region.peer(peer_id)
+def transfer_leader(leader: StorePeer, peer_id: int, reason: str) -> None:
+    """Start a transfer from `leader` to this peer. Raises PreconditionFailed if the peer cannot lead now."""
+    region_id, target = leader.region_id, leader.region.peer(peer_id)
     if target is None:
         raise PreconditionFailed(f"peer {peer_id} is not a member of region {region_id}")
-    if peer_id not in mine.applied.conf_state.voters:
+    if peer_id not in leader.applied.conf_state.voters:
         raise PreconditionFailed(f"peer {peer_id} is a learner: promote it first")
-    if peer_id == mine.peer_id:
+    if peer_id == leader.peer_id:
         return
-    member = next((m for m in members_seen_by(mine) if m.peer_id == peer_id), None)
+    member = next((member for member in members_seen_by(leader) if member.peer_id == peer_id), None)
     if member is None or not member.ready:
         raise MembersMissing(
             f"peer {peer_id} on store {target.store_id} does not answer or lags behind: it cannot lead region "
             f"{region_id} now",
             hint="choose another voter, or start that store",
         )
-    mine.host.transfer_leader(region_id, peer_id, reason)
+    leader.host.transfer_leader(region_id, peer_id, reason)

@@ -56,7 +56,7 @@ def apply_writes_left(db: DB, meta: LocalMeta, log: RaftLog, region: Region, sta
         writes: list[Entry] = []
         for entry in log.group(region.region_id).entries(index, last_index + 1, REPLAY_BYTES):
             if entry.kind is EntryKind.NORMAL and is_admin(entry.data):
-                last_index = 0
+                last_index = 0  # This also ends the outer loop, after the writes before the entry are applied.
                 break
             # A membership change becomes an empty entry, because the members no longer matter.
             writes.append(entry if entry.kind is EntryKind.NORMAL else Entry(term=entry.term, index=entry.index))

@@ -42,7 +42,7 @@ class PartJoiner:
     __slots__ = ("_bytes", "_key", "_pieces")
 
     def __init__(self) -> None:
-        self._key = (0, 0)
+        self._key = (0, 0)  # the proposal id of the incomplete batch, and its number of parts
         self._pieces: list[bytes] = []
         self._bytes = 0
 
@@ -68,11 +68,8 @@ class PartJoiner:
         if number == 0:
             self.clear()
             self._key = (proposal_id, count)
-        if (
-            number != len(self._pieces)
-            or self._key != (proposal_id, count)
-            or self._bytes + len(data) > BATCH_BYTES_MAX
-        ):
+        is_next = number == len(self._pieces) and self._key == (proposal_id, count)
+        if not is_next or self._bytes + len(data) > BATCH_BYTES_MAX:
             self.clear()
             return NO_BATCH
         self._pieces.append(data)

@@ -22,6 +22,7 @@ MEASURE_TICKS = 10
 """The share is measured for this long after a round with several regions, so an idle store pays nothing."""
 SAMPLE_TICKS = 2
 SAMPLES_AVERAGED = 3
+"""The share is a moving average, to which each sample contributes one part in this many."""
 WAIT_TICKS_MAX = 3
 """A round holds back the next one until its third tick at the latest."""
 
@@ -58,7 +59,7 @@ class Rounds:
         self._round_tick = 0  # when that round began
         self._ticks = 0
         self._measure_until_tick = 0
-        self._sample: tuple[int, int] | None = None
+        self._sample: tuple[int, int] | None = None  # the last readings of the clock and of `busy_clock`
         self._busy_share = 0.0
 
     def flush_soon(self, peer: RoundMember) -> None:
@@ -122,7 +123,8 @@ class Rounds:
             self._sample, self._busy_share = None, 0.0
             return
         now_ns, busy_ns = self._now_ns(), self._busy_clock()
-        if self._sample is not None and now_ns > self._sample[0]:
-            share = (busy_ns - self._sample[1]) / (now_ns - self._sample[0])
+        sampled_ns, busy_before_ns = self._sample or (now_ns, busy_ns)
+        if now_ns > sampled_ns:
+            share = (busy_ns - busy_before_ns) / (now_ns - sampled_ns)
             self._busy_share += (share - self._busy_share) / SAMPLES_AVERAGED
         self._sample = (now_ns, busy_ns)

@@ -441,9 +441,8 @@ class StepQueue:
 def _waits_for_locks(step: Step, records: Records) -> bool:
     """Return True if a step that has met a lock queues behind it, instead of reporting it to its client."""
     if isinstance(step, LockRanges):
-        return (
-            not records
-        )  # It has met the lock of another range. Otherwise it has taken its own, which must be stored.
+        # Without records, it has met the lock of another range. Otherwise it has taken its own, which must be stored.
+        return not records
     return isinstance(step, PutIfVersion) or (isinstance(step, WriteStep) and step.waits_for_locks)
 
 

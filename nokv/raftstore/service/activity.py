@@ -39,8 +39,8 @@ class _RegionIndex:
 
     def id_of(self, key: bytes) -> int:
         """Return the id of the region that contains `key`, or 0 if there is none."""
-        at = bisect_right(self._regions, key, key=attrgetter("start_key")) - 1
-        return self._regions[at].region_id if at >= 0 and self._regions[at].contains(key) else 0
+        index = bisect_right(self._regions, key, key=attrgetter("start_key")) - 1
+        return self._regions[index].region_id if index >= 0 and self._regions[index].contains(key) else 0
 
 
 async def hot_keys(activity: RequestActivity, router: Router, request: pb.HotKeysRequest) -> pb.HotKeysResponse:

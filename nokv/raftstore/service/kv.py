@@ -97,6 +97,7 @@ class KvService(kv_pb2_grpc.KvServicer):
         if self._finish_lock is None:
             raise NotSupported("this store cannot finish transactions for a reader")
         self._store.timestamps.check_read(request.read_ts, 0)
+        # A replica's view also shows the range lock that covers the key. Without a replica, the engine is asked.
         views = (peer.applier.view for peer in self._store.hosted() if peer.region.contains(request.key))
         record = next(views, self._store.storage.db).family(FAMILY_LOCK).get(lock_key(request.key))
         if record is None or (lock := decode_lock(record)).start_ts != request.start_ts:
@@ -110,23 +111,22 @@ class KvService(kv_pb2_grpc.KvServicer):
         return kv_pb2.CompactResponse()
 
     async def HandOver(self, request: kv_pb2.HandOverRequest, context: Any) -> kv_pb2.HandOverResponse:
-        store = self._store
-        if request.from_store_id == store.storage.store_id:
+        """Move the leaderships of a store that a client cannot reach. The target store passes the request on."""
+        store, own_id = self._store, self._store.storage.store_id
+        address = store.storage.other_stores.address_of(request.from_store_id)
+        if request.from_store_id == own_id:
             if store.admission.backlog.is_overloaded:
-                raise Busy(f"store {store.storage.store_id} is slow to answer because it is overloaded")
+                raise Busy(f"store {own_id} is slow to answer because it is overloaded")
             hand_over_all(store.router, [request.to_store_id], "a client cannot reach this store")
-        elif request.to_store_id == store.storage.store_id and (
-            address := store.storage.other_stores.address_of(request.from_store_id)
-        ):
+        elif request.to_store_id == own_id and address:
             if self._stores is not None:
                 await self._stores.call_kv(address, "HandOver", request)
         else:
-            raise PreconditionFailed(
-                f"store {store.storage.store_id} cannot pass this on to store {request.from_store_id}"
-            )
+            raise PreconditionFailed(f"store {own_id} cannot pass this on to store {request.from_store_id}")
         return kv_pb2.HandOverResponse()
 
     async def Batch(self, request_iterator: AsyncIterator[_Batch], context: Any) -> AsyncIterator[bytes]:
+        """Serve the stream of one client. A task reads its requests, while this generator sends the answers."""
         await context.send_initial_metadata(PIECES)
         if self._ended:
             context.set_trailing_metadata(((LAST_READ, "0"),))

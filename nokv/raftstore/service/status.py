@@ -27,6 +27,7 @@ from nokv.server.stats import ServerStats
 __all__ = ["execution_status", "region_status", "store_stats"]
 
 LAGS_MAX = 1_000
+"""Maximum number of lagging replicas that one answer lists."""
 
 
 def region_status(store: RegionStore, region_id: int, mode: str) -> admin_pb2.RegionStatusResponse:
@@ -34,8 +35,8 @@ def region_status(store: RegionStore, region_id: int, mode: str) -> admin_pb2.Re
     if peer is None or not peer.hosted:
         answer = admin_pb2.RegionStatusResponse(hosted=False, mode=mode)
         if (end := store.storage.merged.end_of(region_id)) is not None:
-            answer.region.CopyFrom(region_to_pb(end[0]))
-            answer.merged_into = end[1]
+            last_descriptor, answer.merged_into = end
+            answer.region.CopyFrom(region_to_pb(last_descriptor))
         return answer
     status = peer.raw.status()
     size = region_size(store.storage.db, peer.region, quick=True)
@@ -73,6 +74,7 @@ def region_status(store: RegionStore, region_id: int, mode: str) -> admin_pb2.Re
 def execution_status(
     store: RegionStore, link: ControlLink, tls: Tls | None, request: admin_pb2.ExecutionStatusRequest
 ) -> admin_pb2.ExecutionStatusResponse:
+    """Return the store's health. A `brief` answer adds its statistics, and a full one its records and regions."""
     diagnostics = store.runtime.diagnostics
     response = admin_pb2.ExecutionStatusResponse(store_id=store.storage.store_id, mode=link.mode)
     response.cluster_id = link.cluster_id
@@ -90,6 +92,8 @@ def execution_status(
     if request.brief:
         response.figures.CopyFrom(_figures(store))
         return response
+
+    # The records that `nokv execution` shows, for one region or for all.
     for admission in (*diagnostics.last_admission.values(), *diagnostics.last_refusal.values()):
         if request.region_id in (0, admission.region_id):
             message = admin_pb2.Admission(**_values_of(admission))
@@ -102,6 +106,8 @@ def execution_status(
     for (region_id, state), requests in sorted(waiting.items()):
         if request.region_id in (0, region_id):
             response.waiting_writes.add(region_id=region_id, state=state, requests=requests)
+
+    # The state after the start, and what other stores and a recovery need to know about the directory.
     posture = diagnostics.restart
     response.restart.state = posture.state
     response.restart.region_count = posture.region_count
@@ -120,6 +126,8 @@ def execution_status(
 
 
 def store_stats(store: RegionStore, link: ControlLink, runner: OperationRunner) -> ServerStats:
+    admissions = store.runtime.diagnostics.admissions.items()
+    counts = sorted((kind.value, outcome.value, count) for (kind, outcome), count in admissions)
     return {
         "store": {
             "store_id": store.storage.store_id,
@@ -142,12 +150,7 @@ def store_stats(store: RegionStore, link: ControlLink, runner: OperationRunner) 
             "watch_fills": store.watchers.indexes.fills,
         },
         "operations": dict(runner.counts),
-        "admissions": {
-            f"{kind.value}_{outcome.value}": count
-            for (kind, outcome), count in sorted(
-                store.runtime.diagnostics.admissions.items(), key=lambda item: (item[0][0].value, item[0][1].value)
-            )
-        },
+        "admissions": {f"{kind}_{outcome}": count for kind, outcome, count in counts},
     }
 
 

@@ -32,6 +32,8 @@ def estimate_usage(
     """Estimate the data of `regions` within the request's spans. This reads the disk, and any thread may call it."""
     if not regions or len(request.spans) > SPANS_MAX:
         raise UsageError(f"a request for usage names at least one region, and at most {SPANS_MAX} spans")
+
+    # Sample from the first region to the last. The keys in between that belong to other regions are skipped below.
     owned = disjoint([(region.start_key, region.end_key) for region in regions])
     starts = [low for low, _ in owned]
     spans = (intersection(span.low, span.high, owned[0][0], owned[-1][1]) for span in request.spans)
@@ -42,6 +44,7 @@ def estimate_usage(
         view = region_view(snapshot, Region(0))
 
         def group_of(family: str, stored_key: bytes) -> bytes:
+            """Return the raw prefix under which the answer counts a stored key."""
             raw = user_key(family, stored_key, view.promoted)
             key = _within_family(raw)
             prefix = next_prefix(key, request.prefix_bytes)[: request.prefix_bytes + GROUP_BYTES_MAX]
@@ -49,7 +52,7 @@ def estimate_usage(
 
         for sample in sample_live(db, ranges, group_of):
             raw = user_key(sample.family, sample.key, view.promoted)
-            high = owned[bisect_right(starts, raw) - 1][1]
+            _, high = owned[bisect_right(starts, raw) - 1]
             if (not high or raw < high) and (value_bytes := _visible_bytes(view, raw, sample, now_ms)) is not None:
                 group = group_of(sample.family, sample.key)
                 keys[group] += sample.copies
@@ -67,6 +70,8 @@ def _within_family(raw: bytes) -> bytes:
 def _visible_bytes(view: RegionView, raw: bytes, sample: Sample, now_ms: int) -> int | None:
     """Return the size of the present value of `raw` if the sampled entry holds it, and otherwise None."""
     floor = view.ranges.floor(raw, TS_MAX)
+
+    # The newest put or delete decides, and says where the present value is stored.
     for versioned, record in view.engine.family(FAMILY_WRITE).scan(encode_key(raw), encode_key(raw + b"\0")):
         kind, start_ts, inline = decode_write(record)
         if kind not in (KIND_PUT, KIND_DELETE):
@@ -77,5 +82,7 @@ def _visible_bytes(view: RegionView, raw: bytes, sample: Sample, now_ms: int) ->
             return len(inline) if (sample.family, sample.key) == (FAMILY_WRITE, versioned) else None
         is_long_value = sample.family == FAMILY_DEFAULT and split_versioned_key(sample.key)[1] == start_ts
         return sample.value_bytes if is_long_value else None
+
+    # The cluster has not written the key, so its promoted value shows, unless a range tombstone hides it.
     is_promoted = sample.family not in (FAMILY_WRITE, FAMILY_DEFAULT)
     return sample.value_bytes if is_promoted and not floor else None

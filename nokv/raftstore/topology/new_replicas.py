@@ -31,6 +31,8 @@ EARLY_MAX = 256
 
 
 class NewReplicas:
+    """Decides which unknown replicas may start. One that has voted before must never start again with an empty log."""
+
     def __init__(self, storage: Storage, replicas: Replicas) -> None:
         self.on_unknown_peer: Callable[[int, int, int, bool], None] | None = None
         """Called with (from_store, region_id, peer_id, by_leader) for a message to a peer that was not announced.
@@ -139,6 +141,8 @@ class NewReplicas:
         """
         storage, peer_id = self._storage, message.to
         by_leader = message.type in (MessageType.APP, MessageType.HEARTBEAT, MessageType.SNAP)
+
+        # 1. Only a leader or a candidate can start a replica, and only one that this store has not lost or removed.
         if message.type in (MessageType.VOTE, MessageType.PRE_VOTE):
             self._keep_vote(region_id, message)
             if storage.meta.region(region_id) is not None or storage.lost.find(region_id) is not None:
@@ -149,6 +153,8 @@ class NewReplicas:
             return  # a peer that has lost its Raft state never answers again
         if storage.removed.has(region_id, peer_id) or not self._replicas.takes_empty_peer:
             return
+
+        # 2. A peer that was not announced is checked with the sender first. Raft repeats the dropped message.
         if self._announced.get(region_id) != peer_id:
             if self.on_unknown_peer is not None:
                 self.on_unknown_peer(from_node, region_id, peer_id, by_leader)

@@ -228,7 +228,7 @@ STORE: Table = {
     "raftstore.replica.writes.ENTRY_BYTES_MAX": (1, 100),
     "raftstore.replica.writes.PARTS_AHEAD_MAX": (1, 2),
     "raftstore.hosting.catching_up.CHECKS_PER_TICK": (1,),
-    "raftstore.meta.former_replicas.TOLD_MAX": (1,),
+    "raftstore.meta.former_replicas.LISTED_MERGES_MAX": (1,),
     "raftstore.hosting.router.DESCENDANTS_MAX": (1,),
     "raftstore.service.reply_buffer.MESSAGE_BYTES": (1, 200),
     "raftstore.service.reply_buffer.PIECE_BYTES": (8, 64),
