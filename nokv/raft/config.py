@@ -47,7 +47,7 @@ class RaftConfig:
     pre_vote: bool = True
     """Ask whether an election could be won before raising the term, so that a returning member deposes no leader."""
     check_quorum: bool = True
-    """A leader steps down if no quorum answers for an election timeout, and a member that hears one does not vote."""
+    """A leader steps down if no quorum answers for an election timeout. Members that hear it ignore candidates."""
     read_mode: ReadMode = ReadMode.SAFE
     clock_drift_percent: int = 20
     """The assumed maximum difference between the members' clock rates. It shortens the lease."""

@@ -132,8 +132,8 @@ class RaftCore:
     def _restart(self, hard_state: HardState, conf_state: ConfState) -> None:
         """Resume from the stored state. Raises LogLost if the log ends before the commit index.
 
-        Raft needs only the term, the vote and the log to survive a crash (thesis, section 3.8). The commit index could
-        be learned again, but the state machine may be ahead of the stored one, and must not apply anything twice.
+        Raft needs only the term, the vote and the log to survive a crash (thesis, section 3.8). A state machine that is
+        durable also passes its applied index in the options, so that it is not handed any entry twice.
         """
         state, log, config = self.state, self.state.log, self.state.config
         self.changes.restore(conf_state)
@@ -237,7 +237,7 @@ class RaftCore:
         if state.activity is not _AWAKE and self.quiescence.is_woken_by(message):
             self.wake()
 
-        # 1. Compare the terms. Local requests and forwarded ones have term 0, and are valid in any term.
+        # 1. Compare the terms. Local requests, and forwarded proposals and reads, have term 0 and are valid in any.
         term = message.term
         if term != state.term and term != 0:
             if term < state.term:
@@ -389,8 +389,8 @@ class RaftCore:
 
         A member that was removed from the group gets no heartbeats, and keeps campaigning with ever higher terms. If
         the others answered, each attempt would depose their leader. So a member ignores candidates while it has heard
-        from a leader within the minimum election timeout (thesis, section 4.2.3). That delays no real election, because
-        no follower times out earlier.
+        from a leader within the minimum election timeout (thesis, section 4.2.3). That hardly delays a real election,
+        because the candidate has waited at least as long for the same leader.
         """
         state = self.state
         if state.promised:
@@ -487,8 +487,9 @@ class RaftCore:
     def _leave_joint(self) -> None:
         """Propose the entry that leaves the joint configuration.
 
-        Joint consensus takes two entries (thesis, section 4.3). Once the first is committed, no leader can be elected
-        by the old voters alone, so it is safe to let the new ones decide by themselves.
+        Joint consensus takes two entries (thesis, section 4.3). The leader proposes the second only after it has
+        applied the first, so majorities of both the old and the new voters must commit it. The new voters decide alone
+        only on a member that has applied it.
         """
         state = self.state
         # It has not been proposed yet, or pending_conf_index would be higher. The entry is empty, so no size limit can

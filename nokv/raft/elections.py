@@ -316,7 +316,6 @@ class Elections:
         state.logger.info(f"member {state.id} is a follower in term {state.term}")
 
     def _become_pre_candidate(self) -> None:
-        # A pre-vote changes neither the term nor the vote.
         state = self._state
         # A pre-vote changes neither the term nor the vote, so there is nothing to sync, and a failed one disturbs no
         # other member. Forgetting the leader lets this member grant the pre-votes of others.

@@ -292,9 +292,9 @@ class Replication:
     def handle_accepted(self, sender: int, index: int, progress: Progress) -> None:
         """Handle a response saying that the member has durably stored all entries up to `index`.
 
-        The response is of the current term, so the member's log equals this leader's up to `index`. That stays true
-        however late the response arrives, because a member removes entries only if they conflict with its leader's. The
-        leader's own appends come here too, once they are durable.
+        The response is of the current term, so the member's log equals this leader's up to `index`. A late response
+        counts too, because within a term a member never removes an entry that matches its leader's. The leader's own
+        appends come here as well, once they are durable.
         """
         state = self._state
         log = state.log

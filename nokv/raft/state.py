@@ -32,7 +32,7 @@ class ElectionCause(NamedTuple):
 
 
 class _NoLogger:
-    """Discards log lines. They are still formatted, so nothing logs on the path of a successful write or read."""
+    """Discards log lines. Callers still format them, so a healthy group must log nothing per write, read or tick."""
 
     def debug(self, text: str, /) -> None: ...
 
@@ -142,7 +142,7 @@ class MemberState:
             # The caller has set the term, which for a granted pre-vote is not this member's own.
             self.after_append.append(message)
         else:
-            # Vote requests already carry their own term, and forwarded requests have none.
+            # Vote requests already carry their own term, and forwarded proposals and reads have none.
             if kind not in _WITHOUT_OWN_TERM:
                 message.term = self.term
             if message.to == self.id:

@@ -618,7 +618,10 @@ cdef class RaftCodec:
         return TYPE_REMOVED, out.finish()
 
     def decode_record(self, int record_type, data):
-        """Return (group_id, op, metadata or None, hard state or None, entries). The WAL has a checksum."""
+        """Return (group_id, op, metadata or None, hard state or None, entries).
+
+        A record has no checksum of its own, because the WAL has already verified one.
+        """
         cdef Input source = Input(data, "raft log record")
         cdef int op, flags
         cdef uint64_t entries_total = 0
