@@ -1,7 +1,8 @@
 """The messages between stores and coordinators, as dataclasses. This module is pure.
 
 A store reports its own state, the regions that it leads, and the outcomes of the operations that the coordinator
-requested. The coordinator also reports which process owns a store id.
+requested. The coordinator answers with operations and with the safe points of garbage collection, and says which
+process owns a store id. The names of the cluster's formats are here too, because all kinds of processes compare them.
 """
 
 from __future__ import annotations
@@ -140,11 +141,12 @@ class StoreReport:
     problems: tuple[ReplicaProblem, ...] = ()
     labels: Mapping[str, str] = field(default_factory=dict)
     drains: bool = False
+    """True if the store gives its replicas away."""
     cpu_percent: int | None = None
     """How busy the store's event loop has been recently, if it knows that yet. At 100, it can do no more work."""
     disk_free_bytes: int = 0
     disk_size_bytes: int = 0
-    """0 if the store has not measured its disk."""
+    """The size of the store's disk, or 0 if the store has not measured it."""
     number: int = 0
     """The heartbeat's number. The store's directory has recorded it, so a copy with a lower number is outdated."""
     operations_per_s: int | None = None
@@ -177,7 +179,8 @@ class LeaderReport:
 class StoreOperation:
     """A coordinator's request to a store: transfer-leader, add-learner, promote, swap-voters or remove-peer.
 
-    A new learner has no peer id yet, and `target_store` is the store that will host it."""
+    A new learner has no peer id yet, and `target_store` is the store that will host it.
+    """
 
     operation_id: int
     kind: str
@@ -190,7 +193,7 @@ class StoreOperation:
     destination: tuple[int, ...] = ()
     """For add-learner and swap-voters, the stores that are to have the voters."""
     conf_version: int = 0
-    """That of the region when a step of a move was chosen, or 0."""
+    """For a step of a move, the region's conf_version when the step was chosen. Otherwise it is 0."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -198,7 +201,8 @@ class StoreRecord:
     """The information that the meta-root and the coordinators have about a store id.
 
     `incarnation` is 0 if the store has never started in a cluster with an id. `heard_ms` is the time since a
-    coordinator last received, or may have received, its heartbeat, or None if that is unknown."""
+    coordinator last received, or may have received, its heartbeat, or None if that is unknown.
+    """
 
     cluster_id: str
     incarnation: int = 0
@@ -208,13 +212,15 @@ class StoreRecord:
     v3: bool = False
     """True if the format cluster-v3 is on."""
     switches_formats: bool = True
-    """False if a coordinator runs a release that does not switch that format on by itself."""
+    """False if a coordinator runs a release that does not switch cluster-v3 on by itself."""
     heartbeat_number: int = 0
     """The highest number that a coordinator has seen in a heartbeat of this incarnation, or 0."""
     v4: bool = False
+    """True if the format cluster-v4 is on."""
     lost: bool = False
     """True if the store was declared lost, and has not started since."""
     v5: bool = False
+    """True if the format cluster-v5 is on."""
 
 
 def declared_lost(store_id: int) -> MemberRefused:

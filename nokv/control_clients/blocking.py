@@ -64,7 +64,9 @@ class _GrpcioDispatcher:
             answer = send(self._stub, limit)  # A blocking stub returns the response, not an awaitable.
         except grpc.RpcError as error:
             raise self._translate(error, limit) from None
-        if self._folder is not None and isinstance(view := getattr(answer, "view", None), coordinator_pb2.ViewInfo):
+        # A coordinator's answer lists the other coordinators, which the folder remembers for later commands.
+        view = getattr(answer, "view", None)
+        if self._folder is not None and isinstance(view, coordinator_pb2.ViewInfo):
             self._folder.learn(view.cluster_id, view.coordinators)
         return cast(_T, answer)
 
@@ -76,6 +78,7 @@ class _GrpcioDispatcher:
         self._channel.close()
 
     def _translate(self, error: grpc.RpcError, timeout_s: float) -> NoKVError:
+        """Return our error for a failed call. One that arose in the connection, not in the server, gets advice."""
         role, (address,) = self._role, self.addresses
         if not isinstance(error, grpc.Call):
             return NoKVError(f"{role} at {address}: {error}")
@@ -104,6 +107,8 @@ def run_blocking(coroutine: Coroutine[Any, Any, _T]) -> _T:
 
 
 class _BlockingClient(Generic[_C]):
+    """The base of the blocking clients. It owns the connection, and closes it at the end of a `with` block."""
+
     def __init__(self, dispatcher: _GrpcioDispatcher, calls: _C) -> None:
         (self.address,) = dispatcher.addresses
         self._dispatcher = dispatcher

@@ -47,6 +47,7 @@ _FRESHNESS = {
 }
 _FRESHNESS_FROM_PB = {value: key for key, value in _FRESHNESS.items()}
 
+# The number of regions that `all_routes` and `all_regions` ask for in one call.
 ROUTES_PER_PAGE = 500
 REGIONS_PER_SCAN = 5_000
 
@@ -64,7 +65,7 @@ class RoutedView:
     freshness: Freshness = Freshness.BEST_EFFORT
 
 
-def _view(message: pb.ViewInfo) -> RoutedView:
+def _view_from_pb(message: pb.ViewInfo) -> RoutedView:
     return RoutedView(
         token_from_pb(message.served),
         token_from_pb(message.current),
@@ -91,9 +92,9 @@ class CoordinatorCalls:
         self.format_v4 = self.format_v5 = False
         self.views: dict[str, str] = {}  # coordinator's address -> an id that changes when it has lost its reports
         self._membership_epoch = 0  # the version of `addresses`
-        self._holder_view = ""
+        self._holder_view = ""  # the id of the view of the last lease holder that answered
         self._standbys = 0  # the number of coordinators without the lease that answered the last heartbeat
-        self._missed_holder = False
+        self._missed_holder = False  # True if the lease holder did not answer the last heartbeat
         self._timeout_s = timeout_s
         self._coordinators = dispatcher
         self._dating: dict[Any, DatingStream] = {}  # by stub, because two coordinators may be asked at once
@@ -137,6 +138,7 @@ class CoordinatorCalls:
         self._learned.add(coordinator_id, address)
 
     async def _known_statuses(self) -> list[pb.CoordinatorStatusResponse]:
+        """Return the statuses of the known coordinators that answer, which may be none."""
         try:
             return list((await self._everywhere("Status", pb.CoordinatorStatusRequest())).values())
         except Unavailable:
@@ -164,7 +166,8 @@ class CoordinatorCalls:
         self._standbys = sum(not answer.timestamp for answer in answers) if len(self._coordinators.addresses) > 1 else 0
         self.views = {address: answer.view for address, answer in by_address.items()}
 
-        # 3. The coordinators may be at different revisions, so take each fact from the one that is furthest.
+        # 3. The coordinators may be at different revisions, so take each fact from the lease holder or from the one
+        # that is furthest.
         self.timestamp_fence = holder.timestamp_fence
         self.lost_starts = holder.lost_starts
         self.safe_point = max(self.safe_point, *(answer.safe_point for answer in answers))
@@ -272,7 +275,7 @@ class CoordinatorCalls:
         """List region changes, optionally filtered by region and phase, each with its source ("truth" or "view")."""
         request = pb.ListTransitionsRequest(region_id=region_id, phase=phase, freshness=_FRESHNESS[freshness])
         response: pb.ListTransitionsResponse = await self._coordinators.call(unary("ListTransitions", request))
-        return [transition_from_pb(change) for change in response.transitions], _view(response.view)
+        return [transition_from_pb(change) for change in response.transitions], _view_from_pb(response.view)
 
     async def planned_changes(self, region_id: int) -> list[Transition]:
         planned, _ = await self.transitions(region_id, phase=TransitionPhase.PLANNED.value, freshness=Freshness.STRONG)
@@ -295,7 +298,7 @@ class CoordinatorCalls:
         )
         ask = self._coordinators.call if address is None else partial(self._coordinators.at, address)
         response: pb.RouteResponse = await ask(unary("GetRegionByKey", request), timeout_s)
-        return route_from_pb(response.route), _view(response.view)
+        return route_from_pb(response.route), _view_from_pb(response.view)
 
     async def region_by_id(
         self,
@@ -309,7 +312,7 @@ class CoordinatorCalls:
             region_id=region_id, freshness=_FRESHNESS[freshness], at_least=token_to_pb(at_least), max_lag=max_lag
         )
         response: pb.RouteResponse = await self._coordinators.call(unary("GetRegionById", request))
-        return route_from_pb(response.route), _view(response.view)
+        return route_from_pb(response.route), _view_from_pb(response.view)
 
     async def scan_regions(
         self,
@@ -330,7 +333,7 @@ class CoordinatorCalls:
             max_lag=max_lag,
         )
         response: pb.ScanRegionsResponse = await self._coordinators.call(unary("ScanRegions", request))
-        return [route_from_pb(route) for route in response.routes], _view(response.view)
+        return [route_from_pb(route) for route in response.routes], _view_from_pb(response.view)
 
     async def routes_message(self, start_key: bytes = b"", limit: int = 0) -> pb.ScanRegionsResponse:
         """Like `scan_regions` with best-effort freshness, but return the undecoded response."""
@@ -399,6 +402,7 @@ class CoordinatorCalls:
         return await self._coordinators.call(self._date_writes, timeout_s)
 
     def _date_writes(self, stub: Any, timeout_s: float) -> Awaitable[tuple[int, int]]:
+        """Ask the coordinator behind `stub` on its stream, which is kept for later requests."""
         if stub not in self._dating:
             self._dating[stub] = DatingStream(stub, self._end_lease)
         return self._dating[stub].ask(timeout_s)
@@ -450,11 +454,8 @@ class CoordinatorCalls:
         for refusal in outcomes:
             if isinstance(refusal, (MemberRefused, WrongCluster)):
                 raise refusal
-        answers = {
-            address: result
-            for address, result in zip(addresses, outcomes, strict=True)
-            if not isinstance(result, NoKVError)
-        }
+        by_address = zip(addresses, outcomes, strict=True)
+        answers = {address: result for address, result in by_address if not isinstance(result, NoKVError)}
         if not answers:
             # Prefer an error that says more than that a coordinator is down.
             raise next((result for result in outcomes if not isinstance(result, Unavailable)), outcomes[0])

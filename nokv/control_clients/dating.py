@@ -1,4 +1,4 @@
-"""The stream on which a store gets the timestamps for its writes from a coordinator. One event loop.
+"""The stream on which a store gets the timestamps for its writes from a coordinator.
 
 A busy store asks before each batch of writes, and a message on an open stream costs a fraction of a call. The stream
 also lets the coordinator recall a write lease (`nokv/coordinator/write_leases.py`).
@@ -30,7 +30,7 @@ _RELEASE = pb.DateWritesRequest(released=True)
 
 
 class DatingStream:
-    """A store's stream for timestamp requests to a coordinator. It carries one request at a time.
+    """A store's stream for timestamp requests to a coordinator. It carries one request at a time, on one event loop.
 
     `end_lease()` must make the store stop using every lease that it has asked for.
     """
@@ -38,21 +38,25 @@ class DatingStream:
     def __init__(self, stub: Any, end_lease: Callable[[], None]) -> None:
         self._stub = stub
         self._end_lease = end_lease
-        self._is_open = False
+        self._is_open = False  # False also after a failure, when `_call` still has to be closed
         self._call: Any = None
         self._reader: asyncio.Task[None] | None = None
         self._answer: asyncio.Future[tuple[int, int]] | None = None
-        self._ask = pb.DateWritesRequest(count=WRITE_TIMESTAMPS)
+        self._request = pb.DateWritesRequest(count=WRITE_TIMESTAMPS)
         self._last_trip_s = 0.0
 
     async def ask(self, timeout_s: float) -> tuple[int, int]:
         """Return a timestamp and its lease in milliseconds. Raises RpcError."""
         loop = asyncio.get_running_loop()
         answer: asyncio.Future[tuple[int, int]] = loop.create_future()
-        if not self._is_open or not self._call.write_now(self._ask):
+
+        # 1. Send the request on the open stream. If that is not possible, open another, whose reader sends it.
+        if not self._is_open or not self._call.write_now(self._request):
             self.close()
             self._is_open, self._call = True, self._stub.DateWrites()
             self._reader = loop.create_task(self._read(self._call))
+
+        # 2. Wait for the answer.
         self._answer = answer
         timer = loop.call_later(timeout_s, self._fail, StatusCode.DEADLINE_EXCEEDED, "no timestamp came in time")
         sent_s = loop.time()
@@ -63,9 +67,11 @@ class DatingStream:
             raise
         finally:
             timer.cancel()
+
+        # 3. Choose the lease that the next request asks for.
         trip_s = loop.time() - sent_s
         distance_s = min(trip_s, self._last_trip_s)  # A single slow answer must not lengthen the lease.
-        self._ask.lease_ms = max(LEASE_MS_MIN, int(distance_s * LEASE_ROUND_TRIPS * 1000))
+        self._request.lease_ms = max(LEASE_MS_MIN, int(distance_s * LEASE_ROUND_TRIPS * 1000))
         self._last_trip_s = trip_s
         return first + WRITE_TIMESTAMPS // 2, lease_ms
 
@@ -74,7 +80,7 @@ class DatingStream:
         take = partial(self._take, call)
         call.take_directly(take)
         try:
-            await call.write(self._ask)
+            await call.write(self._request)
             async for response in call:
                 take(response)
         except RpcError as error:
@@ -85,8 +91,9 @@ class DatingStream:
             self._fail(StatusCode.UNAVAILABLE, "the coordinator ended the stream")
 
     def _take(self, call: Any, response: pb.DateWritesResponse) -> bool:
+        """Handle an answer or a recall. The result tells `take_directly` that the response has been consumed."""
         if call is not self._call:
-            return True
+            return True  # That stream has been closed, so no request waits for this response.
         if response.recall:
             self._end_lease()
             if not call.write_now(_RELEASE):  # The coordinator waits until the lease expires.
@@ -96,6 +103,7 @@ class DatingStream:
         return True
 
     def _fail(self, code: StatusCode, details: str, trailers: Any = ()) -> None:
+        """Fail the waiting request, if there is one, and make the next one open a new stream."""
         self._is_open = False
         if self._answer is not None and not self._answer.done():
             self._answer.set_exception(RpcError(code, details, trailers))

@@ -1,6 +1,6 @@
 """A store's record of the coordinators that have introduced themselves (`nokv/coordinator/introductions.py`).
 
-Nothing here is durable, because a coordinator introduces itself again whenever the heartbeats stop. One event loop.
+Nothing here is durable, because a coordinator introduces itself again whenever the heartbeats stop.
 """
 
 from __future__ import annotations
@@ -23,11 +23,14 @@ MISSED_MAX = 10
 
 
 class LearnedCoordinators:
-    """Adds to and removes from `addresses`, the list of a dispatcher. The addresses that it has at first stay."""
+    """Keeps the learned addresses in `addresses`, the list of a dispatcher. Use it on one event loop.
+
+    The addresses that the list has at first are the configured ones, and are never removed.
+    """
 
     def __init__(self, addresses: list[str]) -> None:
         self._addresses = addresses
-        self._missed: dict[str, int] = {}  # by learned address
+        self._missed: dict[str, int] = {}  # learned address -> the heartbeats since its last answer
         self._configured: dict[str, tuple[str, str]] = {}  # address -> the id and advertised address in its last answer
 
     def __contains__(self, address: str) -> bool:
@@ -38,6 +41,7 @@ class LearnedCoordinators:
         return address not in self._addresses and (coordinator_id, address) not in self._configured.values()
 
     def add(self, coordinator_id: str, address: str) -> None:
+        """Learn an address, unless the coordinator is known already. Raises Busy if too many have been learned."""
         if not self.is_new(coordinator_id, address):
             return
         if len(self._missed) >= LEARNED_MAX:
@@ -47,6 +51,7 @@ class LearnedCoordinators:
         log.info("the store also reports to the coordinator at %s from now on", address)
 
     def before_heartbeat(self) -> None:
+        """Count the next heartbeat as missed until it is answered, and forget addresses that have missed too many."""
         for address in list(self._missed):
             self._missed[address] += 1
             if self._missed[address] > MISSED_MAX:
@@ -59,8 +64,9 @@ class LearnedCoordinators:
                 self._missed[address] = 0
             elif address in self._addresses:
                 self._configured[address] = (answer.coordinator_id, answer.address)
-                twin = answers.get(answer.address)
-                if answer.address in self._missed and twin is not None and twin.view == answer.view:
+                # If the same process has also answered at a learned address, the store need not call it twice.
+                other = answers.get(answer.address)
+                if answer.address in self._missed and other is not None and other.view == answer.view:
                     self.forget(answer.address)
 
     def forget(self, address: str) -> None:
@@ -74,5 +80,6 @@ def follows_same_log(new: pb.CoordinatorStatusResponse, known: Iterable[pb.Coord
 
     A coordinator that runs on a copy of the meta-roots has the cluster's id, but misses every renewal of the lease.
     """
-    leases = [one.lease for one in known if one.view.catch_up in (CatchUp.CURRENT.value, CatchUp.CATCHING_UP.value)]
+    following = (CatchUp.CURRENT.value, CatchUp.CATCHING_UP.value)
+    leases = [status.lease for status in known if status.view.catch_up in following]
     return not leases or new.lease in leases

@@ -1,4 +1,4 @@
-"""A store's record of the coordinators that it reaches, which it sends with its next heartbeat. One event loop.
+"""A store's record of the coordinators that it reaches, which it sends with its next heartbeat.
 
 The coordinators use these records to decide which of them should hold the lease (`nokv/coordinator/fitness.py`).
 """
@@ -18,7 +18,7 @@ CHECK_TIMEOUT_S = 1.0
 
 
 class CoordinatorReachability:
-    """The coordinators that answered the last heartbeat.
+    """The coordinators that answered the last heartbeat. Use it on one event loop.
 
     A standby sends clients to the address that the holder advertises. If that is not one of the store's own addresses
     of the coordinators, the store calls it after each heartbeat, in the background.
@@ -28,7 +28,7 @@ class CoordinatorReachability:
         self._coordinators = coordinators
         self._answers: Mapping[str, pb.StoreHeartbeatResponse] = {}
         self._checks: dict[str, asyncio.Task[None]] = {}  # by advertised address
-        self._found: dict[str, str] = {}  # advertised address -> the id of the coordinator that answers there, or ""
+        self._id_at: dict[str, str] = {}  # advertised address -> the id of the coordinator that answers there, or ""
 
     def take_report(self) -> pb.ReachedCoordinators:
         """Return the record for a heartbeat. The next one is empty, unless `answered` is called in between."""
@@ -47,7 +47,7 @@ class CoordinatorReachability:
         self._answers = answers
         advertised = {answer.address for answer in answers.values() if answer.address}
         unlisted = advertised.difference(self._coordinators.addresses)
-        self._found = {address: found for address, found in self._found.items() if address in unlisted}
+        self._id_at = {address: name for address, name in self._id_at.items() if address in unlisted}
         for address in sorted(unlisted - self._checks.keys()):
             self._checks[address] = asyncio.create_task(self._check(address))
 
@@ -56,19 +56,21 @@ class CoordinatorReachability:
             check.cancel()
 
     def _is_at_advertised(self, answer: pb.StoreHeartbeatResponse) -> bool:
+        """Return True if the coordinator also answers at the address that it advertises, or is not checked yet."""
         if answer.address in self._coordinators.addresses:
             there = self._answers.get(answer.address)
             return there is not None and there.coordinator_id == answer.coordinator_id
-        return self._found.get(answer.address, answer.coordinator_id) == answer.coordinator_id
+        return self._id_at.get(answer.address, answer.coordinator_id) == answer.coordinator_id
 
     async def _check(self, address: str) -> None:
+        """Find out which coordinator answers at an advertised address."""
         request = pb.CoordinatorStatusRequest()
         try:
             status: pb.CoordinatorStatusResponse = await self._coordinators.at(
                 address, unary("Status", request), CHECK_TIMEOUT_S
             )
-            self._found[address] = status.coordinator_id
+            self._id_at[address] = status.coordinator_id
         except NoKVError:
-            self._found[address] = ""
+            self._id_at[address] = ""
         finally:
             del self._checks[address]

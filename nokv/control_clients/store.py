@@ -63,6 +63,8 @@ DIGEST_S = 600.0
 
 @dataclass(slots=True, frozen=True)
 class RegionDigest:
+    """The digest of one replica's data at `applied_index`, with the numbers of keys and bytes that it covers."""
+
     digest: str
     keys: int
     bytes: int
@@ -138,7 +140,7 @@ class StoreCalls:
     async def prepare_target(self, region: Region, peer: Peer, addresses: Mapping[int, str]) -> None:
         """Tell the store to expect the replica `peer`. `addresses` maps the ids of the region's stores to addresses."""
         request = admin_pb2.PrepareTargetRequest(region=region_to_pb(region), peer=peer_to_pb(peer))
-        request.stores.extend(meta_pb2.Store(store_id=number, address=where) for number, where in addresses.items())
+        request.stores.extend(meta_pb2.Store(store_id=number, address=address) for number, address in addresses.items())
         await self._call("PrepareTarget", request)
 
     async def add_peer(

@@ -16,6 +16,7 @@ __all__ = ["Disk", "DiskSpeed"]
 WORKING_BYTES = 256 << 20
 """The working room of a store. On a disk of less than four times this size, it is a quarter of the disk."""
 DATA_PER_RESERVED_BYTE = 8
+"""Compactions are given one free byte for this many bytes of data."""
 SLOW_FACTOR, SLOW_US_MIN = 5, 50_000
 """A slow disk's syncs take this many times as long as the other stores' median, and at least this long.
 
@@ -74,7 +75,11 @@ class DiskSpeed:
             limit_us = max(SLOW_US_MIN, SLOW_FACTOR * usual_us)
             if sync_us >= (limit_us // 2 if self.slow else limit_us):
                 evidence = f"a sync takes {sync_us / 1000:,.0f} ms, and {usual_us / 1000:,.1f} ms on the other stores"
+
+        # The verdict changes only when the reports have contradicted it for VERDICT_NS without a break. A report that
+        # agrees with it ends the doubt, and brings the evidence up to date.
         if self._doubted_ns is None:
             self._doubted_ns = now_ns
-        if bool(evidence) == bool(self.slow) or now_ns - self._doubted_ns >= VERDICT_NS:
+        agrees = bool(evidence) == bool(self.slow)
+        if agrees or now_ns - self._doubted_ns >= VERDICT_NS:
             self.slow, self._doubted_ns = evidence, None

@@ -9,9 +9,12 @@ from __future__ import annotations
 __all__ = ["ID_COUNT_MAX", "IdAllocator"]
 
 ID_COUNT_MAX = 1 << 16
+"""Maximum number of ids in one request."""
 
 
 class IdAllocator:
+    """Hands out the ids from `next` up to the fence, which its owner moves about `window` ids at a time."""
+
     def __init__(self, *, window: int = 1_000) -> None:
         assert window > 0
         self.window = window
@@ -34,6 +37,7 @@ class IdAllocator:
         return self.next + count + self.window
 
     def extend(self, fence: int) -> None:
+        """Extend the window to `fence`, which the rooted log has recorded for this era."""
         self._fence = max(self._fence, fence)
 
     def take(self, count: int) -> int | None:

@@ -1,7 +1,7 @@
 """Introduces a coordinator to the stores that send it no heartbeats, because they may not know its address.
 
 The rooted log has the address of every store, so this works even if all the coordinators that a store was started with
-are gone. `nokv/control_clients/learning.py` is the store's side. One event loop.
+are gone. `nokv/control_clients/learning.py` is the store's side.
 """
 
 from __future__ import annotations
@@ -23,7 +23,9 @@ log = logging.getLogger("nokv.coordinator")
 SILENCE_NS = 2_000_000_000
 """A store is called after this long without a heartbeat."""
 PAUSE_S = 1.0
+"""The pause between two rounds of calls."""
 TIMEOUT_S = 3.0
+"""The timeout of one call, during which the store calls this coordinator back."""
 
 
 async def introduce_forever(node: CoordinatorNode, dial: Dial) -> None:
@@ -31,7 +33,7 @@ async def introduce_forever(node: CoordinatorNode, dial: Dial) -> None:
     while True:
         await asyncio.sleep(PAUSE_S)
         if node.catch_up() is not CatchUp.CURRENT:
-            continue
+            continue  # The view may have outdated addresses of the stores.
         truth = node.view.truth
         calls = []
         for store_id in sorted(node.silent_stores(SILENCE_NS)):
@@ -46,6 +48,7 @@ async def introduce_forever(node: CoordinatorNode, dial: Dial) -> None:
 
 
 async def _introduce(dial: Dial, address: str, request: admin_pb2.MeetCoordinatorRequest) -> None:
+    """Call one store on a connection of its own. After a failure, the next round tries again."""
     try:
         channel = dial(address)
         try:

@@ -326,7 +326,7 @@ class CoordinatorNode:
                 self._views += 1
             except Exception:  # the outermost loop of a server
                 log.exception("a task of the coordinator failed; it starts again")
-            await asyncio.sleep(0.2)
+            await asyncio.sleep(0.2)  # An error that repeats must not fill the log or take the whole processor.
 
     # -- following the truth ------------------------------------------------------------------------------------------
     async def _follow(self) -> None:
@@ -349,6 +349,7 @@ class CoordinatorNode:
             self._kick.set()
 
     def _notify(self) -> None:
+        """Wake the requests that wait for `_changed`. Later ones wait for a new event, so none has to clear it."""
         changed, self._changed = self._changed, asyncio.Event()
         changed.set()
 
@@ -407,6 +408,7 @@ class CoordinatorNode:
         return {store_id for store_id in self._started_stores() if self._silent_ns(store_id, now_ns) >= for_ns}
 
     def _log_silent_stores(self, now_ns: int) -> None:
+        """Log once that a store has fallen silent, and once that it has returned."""
         started = self._started_stores()
         silent = self.silent_stores(STORE_SILENCE_NS)
         if not self.fitness.reach.stores:
@@ -431,6 +433,7 @@ class CoordinatorNode:
         return {store.store_id for store in started if store.state is not StoreState.TOMBSTONE}
 
     def _address_problem(self) -> str:
+        """Return a warning if stores fail to reach this coordinator at the address that it advertises, or ""."""
         reach = self.fitness.settled_reach
         if reach is None or reach.is_whole:
             return ""
@@ -451,8 +454,11 @@ class CoordinatorNode:
         """Return True if the step has to wait, so that a coordinator that more stores reach can take the lease."""
         kind = None if step is None else step.kind
         if kind is not StepKind.CAMPAIGN:
+            # A lease holder offers its lease to the others by putting off the renewal.
             self._free_since_ns = None
             return kind is StepKind.RENEW and not self.fitness.may_renew(self.lease.expired_for_ns(now))
+
+        # The fewer stores reach this coordinator, the longer it leaves a free lease to the others.
         if self._free_since_ns is None:
             self._free_since_ns = now
         return not self.fitness.may_campaign(now - self._free_since_ns, self._started_stores())
@@ -746,7 +752,8 @@ class CoordinatorNode:
         """Like `read_timestamp`, but return None instead of waiting."""
         allocated = self.try_tso(count)
         if allocated is not None:
-            self._hold(allocated[0], hold_ms, client, self._clock.monotonic_ns())
+            first, _era = allocated
+            self._hold(first, hold_ms, client, self._clock.monotonic_ns())
         return allocated
 
     async def write_timestamp(self, count: int, lessee: Lessee, *, timeout_s: float = 2.0) -> tuple[int, int]:
@@ -757,9 +764,13 @@ class CoordinatorNode:
     def try_write_timestamp(self, count: int, lessee: Lessee) -> tuple[int, int] | None:
         """Like `write_timestamp`, but return None instead of waiting."""
         allocated = self.try_tso(count, for_writes=True)
-        return None if allocated is None else (allocated[0], self._grant(lessee))
+        if allocated is None:
+            return None
+        first, _era = allocated
+        return first, self._grant(lessee)
 
     def _grant(self, lessee: Lessee) -> int:
+        """Return the store's write lease in milliseconds, or 0 if it gets none."""
         now = self._clock.monotonic_ns()
         return self._write_leases.grant(lessee, now, self.lease.serving_for_ns(now))
 
@@ -889,7 +900,7 @@ class CoordinatorNode:
         if region is None:
             raise NotFound(f"no region {region_id}")
         now_ns = self._clock.monotonic_ns()
-        for store_id in sorted(self._started_stores() & {peer.store_id for peer in region.peers}):
+        for store_id in sorted(self._started_stores() & region.stores()):
             if self.view.truth.region(region_id) and self._silent_ns(store_id, now_ns) < DISCONNECTED_AFTER_NS:
                 raise PreconditionFailed(
                     f"store {store_id} still serves region {region_id}, whose keys would become unreadable",

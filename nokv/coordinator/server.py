@@ -72,8 +72,10 @@ class CoordinatorConfig:
     coordinators: tuple[str, ...] = ()
     """The addresses of all coordinators, as far as they are configured. The status reports them."""
     introduces_itself: bool = False
-    """Call the stores that send no heartbeats, so that they learn this address, and learn the addresses of the other
-    coordinators and of new meta-roots. `nokv coordinator` always does."""
+    """Call the stores that send no heartbeats, so that they learn this address. `nokv coordinator` always does.
+
+    The coordinator then also learns the addresses of the other coordinators and of new meta-roots.
+    """
 
     def validate(self) -> None:
         if not self.coordinator_id:
@@ -114,6 +116,8 @@ class CoordinatorServer:
 
     async def _start(self) -> None:
         config, ports = self.config, self._ports
+
+        # 1. Bind the port, and connect to the rooted log or start one in this process.
         self._server = ports.open_server()
         self.address = bind(self._server, config.address, ports.tls, config.advertise_address)
         names = [coordinator_pb2.DESCRIPTOR.services_by_name["Coordinator"].full_name]
@@ -133,6 +137,8 @@ class CoordinatorServer:
             self._root = LocalRoot(self.root_server.node, timeout_s=config.root_timeout_s)
             root_pb2_grpc.add_RootServicer_to_server(self.root_server.service, self._server)
             names.append(ROOT_SERVICE)
+
+        # 2. Create the coordinator and its service.
         self.node = CoordinatorNode(
             self._root,
             ports.clock,
@@ -170,6 +176,8 @@ class CoordinatorServer:
         )
         coordinator_pb2_grpc.add_CoordinatorServicer_to_server(service, self._server)
         await add_common_services(self._server, *names)
+
+        # 3. Answer requests before competing for the lease, because its holder must be reachable.
         await self._server.start()
         self.node.start()
         if discovery is not None:

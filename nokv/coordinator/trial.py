@@ -1,4 +1,4 @@
-"""Finds out whether spreading the leaders has paid, and takes it back if it has not. Pure.
+"""Finds out whether spreading the leaders has paid off, and undoes it if it has not. Pure.
 
 Spread leaders use more processors, but they also divide each batch of a client, and every store then syncs and sends
 for itself. The outcome depends on the clients, so it is measured. Spreading has failed if the cluster serves fewer
@@ -31,7 +31,7 @@ class SpreadTrial:
     def __init__(self) -> None:
         self.returns: dict[int, int] = {}
         """The store to which each leader of a failed trial must go back. The caller removes the entries."""
-        self._origins: dict[int, int] = {}
+        self._origins: dict[int, int] = {}  # region -> the store that led it before the running trial
         self._before: _Totals | None = None
         self._pause_ns = PAUSE_NS
         self._paused_until_ns = 0
@@ -48,7 +48,8 @@ class SpreadTrial:
 
     def judge(self, reports: Iterable[StoreReport], now_ns: int) -> None:
         """End the trial, if there is one. Call this when the reports show the effect of the last transfer."""
-        origins, self._origins, before = self._origins, {}, self._before
+        origins, self._origins = self._origins, {}
+        before = self._before
         if not origins or before is None or (after := _totals(reports)) is None:
             return
         is_slower = after.operations_per_s < (1 - LOSS_MAX) * before.operations_per_s

@@ -48,13 +48,15 @@ __all__ = [
     "watched_from_pb",
 ]
 
+# Longer lists and texts than these are cut off.
 OUTCOMES_MAX = 1_024
 OUTCOME_CHARS_MAX = 256
 PROBLEMS_MAX = 1_000
+PROBLEM_CHARS_MAX = 512
+REASON_CHARS_MAX = 256
+# A request that exceeds one of these is refused.
 LABELS_MAX = 16
 LABEL_CHARS_MAX = 64
-REASON_CHARS_MAX = 256
-PROBLEM_CHARS_MAX = 512
 WATCHED_RANGES_MAX = 16
 
 
@@ -103,16 +105,16 @@ def under_way_to_pb(operation: Operation) -> coordinator_pb2.OperationUnderWay:
 
 def operation_from_pb(message: coordinator_pb2.Operation) -> StoreOperation:
     return StoreOperation(
-        message.operation_id,
-        message.kind,
-        message.region_id,
-        message.target_peer_id,
-        message.deadline_ms,
-        message.era,
-        message.target_store_id,
-        message.reason[:REASON_CHARS_MAX],
-        tuple(message.destination),
-        message.conf_version,
+        operation_id=message.operation_id,
+        kind=message.kind,
+        region_id=message.region_id,
+        target_peer_id=message.target_peer_id,
+        deadline_ms=message.deadline_ms,
+        era=message.era,
+        target_store=message.target_store_id,
+        reason=message.reason[:REASON_CHARS_MAX],
+        destination=tuple(message.destination),
+        conf_version=message.conf_version,
     )
 
 
@@ -140,25 +142,26 @@ def report_to_pb(report: StoreReport, membership_epoch: int) -> coordinator_pb2.
 
 
 def report_from_pb(message: coordinator_pb2.StoreHeartbeatRequest) -> StoreReport:
+    """Decode a store's heartbeat. Raises UsageError if its labels exceed the limits."""
     stats = message.stats
     return StoreReport(
-        store_from_pb(message.store),
-        stats.region_count,
-        stats.leader_count,
-        stats.used_bytes,
-        stats.mode,
-        tuple(
-            OperationOutcome(o.operation_id, o.outcome, o.detail[:OUTCOME_CHARS_MAX])
-            for o in message.outcomes[:OUTCOMES_MAX]
+        store=store_from_pb(message.store),
+        region_count=stats.region_count,
+        leader_count=stats.leader_count,
+        used_bytes=stats.used_bytes,
+        mode=stats.mode,
+        outcomes=tuple(
+            OperationOutcome(outcome.operation_id, outcome.outcome, outcome.detail[:OUTCOME_CHARS_MAX])
+            for outcome in message.outcomes[:OUTCOMES_MAX]
         ),
-        message.incarnation,
-        tuple(
-            ReplicaProblem(p.region_id, p.peer_id, p.detail[:PROBLEM_CHARS_MAX])
-            for p in message.problems[:PROBLEMS_MAX]
+        incarnation=message.incarnation,
+        problems=tuple(
+            ReplicaProblem(problem.region_id, problem.peer_id, problem.detail[:PROBLEM_CHARS_MAX])
+            for problem in message.problems[:PROBLEMS_MAX]
         ),
-        _labels_from_pb(message.labels),
-        message.drains,
-        message.cpu_percent if message.HasField("cpu_percent") else None,
+        labels=_labels_from_pb(message.labels),
+        drains=message.drains,
+        cpu_percent=message.cpu_percent if message.HasField("cpu_percent") else None,
         disk_free_bytes=stats.disk_free_bytes,
         disk_size_bytes=stats.disk_size_bytes,
         sync_us=stats.sync_us,
@@ -174,7 +177,7 @@ def watched_from_pb(request: coordinator_pb2.TsoRequest) -> list[KeyRange]:
         return [(b"", b"")]
     if len(request.watched.ranges) > WATCHED_RANGES_MAX:
         raise UsageError(f"a watcher has at most {WATCHED_RANGES_MAX} ranges")
-    return [(one.start_key, one.end_key) for one in request.watched.ranges]
+    return [(span.start_key, span.end_key) for span in request.watched.ranges]
 
 
 def range_safe_points_to_pb(range_safe_points: RangeSafePoints) -> coordinator_pb2.Horizon:
@@ -203,13 +206,12 @@ def contact_from_pb(message: coordinator_pb2.StoreHeartbeatRequest, coordinator_
         return Contact(answered=not (holder and message.missed_holder), standbys=message.standbys)
     answered = message.reached.answered
     own = [answer for answer in answered if answer.id == coordinator_id]
+    rivals = [answer for answer in answered if answer.id != coordinator_id]
     return Contact(
         answered=bool(own),
         at_advertised=any(answer.at_advertised for answer in own),
         standbys=message.standbys,
-        best_rival=max(
-            (reach_from_pb(answer.reach) for answer in answered if answer.id != coordinator_id), default=Reach()
-        ),
+        best_rival=max((reach_from_pb(rival.reach) for rival in rivals), default=Reach()),
         knows_all_rivals=len(answered) >= message.reached.configured,
         coordinators=message.reached.configured,
     )
@@ -269,6 +271,7 @@ def transition_from_pb(message: coordinator_pb2.Transition) -> tuple[Transition,
 def store_view_to_pb(
     store: Store, liveness: str, seen: StoreReportView | None, started: Incarnation | None = None
 ) -> coordinator_pb2.StoreView:
+    """Describe a store for operators. `seen` is its last heartbeat, and `started` its last recorded start."""
     message = coordinator_pb2.StoreView(
         store=store_to_pb(store), liveness=liveness, incarnation=started.number if started is not None else 0
     )

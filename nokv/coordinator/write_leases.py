@@ -18,9 +18,11 @@ __all__ = ["LONG_LEASE_WAIT_NS", "WRITE_LEASE_MS", "WRITE_LEASE_WAIT_NS", "Lesse
 WRITE_LEASE_MS = 20
 """The shortest lease, counted from the store's request. A store may ask for a longer one."""
 LONG_LEASE_MS_MAX = 1_200
+"""The longest lease that is granted."""
 _WAIT_NS_PER_MS = 1_250_000
+"""The coordinator waits 1.25 ms for each millisecond of a lease. The margin allows for a store whose clock is slow."""
 WRITE_LEASE_WAIT_NS = WRITE_LEASE_MS * _WAIT_NS_PER_MS
-"""A lease that is not released blocks clients for this long. The margin allows for a store whose clock is slow."""
+"""The shortest lease blocks clients for this long if it is not released."""
 LONG_LEASE_WAIT_NS = LONG_LEASE_MS_MAX * _WAIT_NS_PER_MS
 REQUESTS_MIN = 4
 """The number of requests in a row that earns a store a lease."""
@@ -42,11 +44,14 @@ class Lessee:
 
 
 class WriteLeases:
+    """The write leases that one coordinator has granted. Times are those of its monotonic clock."""
+
     def __init__(self) -> None:
         self.client_requests = 0
+        """The number of calls of `recall`. A change tells `grant` that a client has asked in between."""
         self.clients_waiting = 0
         """The number of clients that wait for a timestamp. No lease is granted until they have it."""
-        self._until_ns: dict[Lessee, int] = {}
+        self._until_ns: dict[Lessee, int] = {}  # when each lease has certainly ended
         self._suspended_until_ns = 0
 
     def suspend(self, until_ns: int) -> None:
@@ -62,13 +67,10 @@ class WriteLeases:
         if lessee.client_requests != self.client_requests:
             lessee.client_requests, lessee.requests = self.client_requests, 0
         lessee.requests += 1
-        if (
-            lessee.requests < REQUESTS_MIN
-            or lessee.recalled
-            or self.clients_waiting
-            or now_ns < self._suspended_until_ns
-        ):
+        has_earned_lease = lessee.requests >= REQUESTS_MIN and not lessee.recalled
+        if not has_earned_lease or self.clients_waiting or now_ns < self._suspended_until_ns:
             return 0
+
         self._expire(now_ns)
         lease_ms = max(WRITE_LEASE_MS, min(lessee.wanted_ms, LONG_LEASE_MS_MAX, serving_ns // _WAIT_NS_PER_MS))
         self._until_ns[lessee] = max(self._until_ns.get(lessee, 0), now_ns + lease_ms * _WAIT_NS_PER_MS)

@@ -11,27 +11,25 @@ A log keeps its old records after the upgrade, so decoding is needed with cluste
 
 from __future__ import annotations
 
+import math
+
 from nokv.metaroot.events import HoldTimes
 
-__all__ = [
-    "decode_holds",
-    "draining_token",
-    "encode_holds",
-    "granted_token",
-    "lost_token",
-    "says_drains",
-    "says_lost",
-]
+__all__ = ["decode_holds", "draining_token", "encode_holds", "granted_token", "lost_token", "says_drains", "says_lost"]
 
 _LOST_PREFIX = "lost:"
 _DRAINS_SUFFIX = ":drains"
+
+# One number carries both hold times. The longest hold is rounded up to a multiple of _MODULUS_S, which leaves the
+# remainder free for the longest hold of a reader, in units of _READER_STEP_S.
 _MODULUS_S = 15
 _READER_STEP_S = 45
-_READERS_S_MAX = 600
+_READERS_S_MAX = 600  # No reader's hold is longer.
 assert _READERS_S_MAX <= (_MODULUS_S - 1) * _READER_STEP_S
 
 
 def lost_token(token: str) -> str:
+    """Return the token of the start that declares a store lost, given the token of its last start."""
     return _LOST_PREFIX + granted_token(token)
 
 
@@ -45,6 +43,7 @@ def says_lost(token: str) -> bool:
 
 
 def draining_token(token: str) -> str:
+    """Return the token with which a store starts if it gives its replicas away."""
     return token + _DRAINS_SUFFIX
 
 
@@ -53,21 +52,26 @@ def says_drains(token: str) -> bool:
 
 
 def encode_holds(holds: HoldTimes, announced: int) -> int:
-    """Return the logical part of the next fence. It exceeds `announced`, that of the last one, if that is too short.
+    """Return the logical part of the next fence. `announced` is that of the last one.
 
-    The result is the longest hold in seconds, rounded up to a multiple of 15. If only watchers hold for so long, the
-    remainder is the longest hold of a reader, in units of 45 s.
+    For example, if readers hold for 60 s and watchers for 1,000 s, the result is 1,005 + 2.
     """
-    before, longest_s = decode_holds(announced), max(holds)
+    before = decode_holds(announced)
+    longest_s = max(holds.readers_s, holds.watchers_s)
     if holds.readers_s > before.readers_s:
+        # The result must exceed `announced`, because only that makes a new fence due at once.
         longest_s = max(longest_s, before.watchers_s + _MODULUS_S)
-    remainder = 0 if longest_s == holds.readers_s else -(-holds.readers_s // _READER_STEP_S)
-    return longest_s + -longest_s % _MODULUS_S + remainder
+    remainder = 0 if longest_s == holds.readers_s else math.ceil(holds.readers_s / _READER_STEP_S)
+    return math.ceil(longest_s / _MODULUS_S) * _MODULUS_S + remainder
 
 
 def decode_holds(announced: int) -> HoldTimes:
-    """Decode the logical part of a fence. Readers about which it says nothing count with the longest possible hold."""
+    """Return the hold times in the logical part of a fence."""
     remainder = announced % _MODULUS_S
     longest_s = announced - remainder
-    readers_s = min(remainder * _READER_STEP_S or longest_s or _READERS_S_MAX, _READERS_S_MAX)
-    return HoldTimes(readers_s, longest_s if remainder or longest_s > readers_s else 0)
+    if remainder:
+        return HoldTimes(min(remainder * _READER_STEP_S, _READERS_S_MAX), longest_s)
+
+    # The longest hold may be a reader's. If the fence says nothing at all, readers may hold for as long as possible.
+    readers_s = min(longest_s or _READERS_S_MAX, _READERS_S_MAX)
+    return HoldTimes(readers_s, longest_s if longest_s > readers_s else 0)

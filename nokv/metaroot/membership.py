@@ -156,6 +156,11 @@ class MemberNode:
         record = self._driver.record
         return bool(record.peer_id) and not record.founders
 
+    def _own_entry(self) -> RootPeer:
+        """Return this member as the rooted log should record it."""
+        record = self._driver.record
+        return RootPeer(self._node.node_id, record.peer_id, self._address, record.directory)
+
     async def run(self) -> None:
         """Look after the membership until the task is cancelled."""
         announcing = asyncio.create_task(self._announce())
@@ -184,6 +189,7 @@ class MemberNode:
         return "it is catching up" if self._driver.record.copied or (behind and not node.leads) else ""
 
     async def _run(self) -> None:
+        """Repeat the step that the member's standing calls for. A step that fails is tried again after a pause."""
         while True:
             try:
                 if self._driver.must_rejoin:
@@ -306,6 +312,7 @@ class MemberNode:
         return ""
 
     async def _rejoin(self) -> None:
+        """Make one attempt to rejoin. A final refusal ends the process."""
         try:
             rejoined = await self._driver.rejoin(self)
         except MemberRefused as error:
@@ -317,10 +324,8 @@ class MemberNode:
 
     async def request_peer_id(self) -> int:
         """Ask the leader for a peer id for an empty log. `MembershipDriver.rejoin` calls this and the next two."""
-        record = self._driver.record
-        root = RootPeer(self._node.node_id, record.peer_id, self._address, record.directory)
         async with self._client(self._known_nodes()) as client:
-            granted = await client.join(root, empty=True)
+            granted = await client.join(self._own_entry(), empty=True)
         await self._host.finish_checkpoint()  # A checkpoint of the old log must not appear beside the new log.
         return granted.peer_id
 
@@ -364,10 +369,8 @@ class MemberNode:
         # The others may know only the old address, and may be unable to elect a leader without this member, so it has
         # to contact them first.
         await self._ask(self._known_nodes())
-        record = self._driver.record
         async with self._client(self._known_nodes()) as client:
-            root = RootPeer(node.node_id, record.peer_id, self._address, record.directory)
-            joining = asyncio.ensure_future(client.join(root, empty=False))
+            joining = asyncio.ensure_future(client.join(self._own_entry(), empty=False))
             try:
                 while not (joining.done() or node.leads):
                     await asyncio.wait({joining}, timeout=LEAD_S)
@@ -450,6 +453,8 @@ class MemberNode:
                 for node_id, directory in (self._driver.record.founders or {node.node_id: me.directory}).items()
             ],
         )
+
+        # List the members. While one is being replaced it has two peers, and the newer one is shown.
         peers = {node_of(peer_id): peer_id for peer_id in sorted(node.peers)}
         for node_id, known in node.members.items():
             peer_id, address = peers.get(node_id, node_id), node.met.get(node_id, known)
@@ -553,7 +558,7 @@ class MemberNode:
         events: list[RootEvent] = []
         if not state.cluster_id:
             events.append(ClusterNamed(self._new_cluster_id(), format_v3=v3, format_v4=v4, format_v5=v5))
-        roots = [RootPeer(node.node_id, record.peer_id, self._address, record.directory)]
+        roots = [self._own_entry()]
         for answer in answers:
             roots.append(RootPeer(answer.node_id, answer.peer_id, node.address(answer.node_id), answer.directory))
         # A member that has only just started is recorded next time. One that lost its disk calls Join itself.
@@ -601,6 +606,7 @@ class MemberNode:
         answers = await self._statuses(others)
         if len(answers) < len(others) or not _all_support(name, answers):
             raise PreconditionFailed(f"{name} stays off: a meta-root is silent, or runs an earlier release")
+        # The event switches on only the named format. Those that are on already stay on.
         await self._node.append([ClusterNamed(cluster_id, name == FORMAT_V3, name == FORMAT_V4, name == FORMAT_V5)])
 
     async def join(self, root: RootPeer, *, empty: bool) -> RootPeer:

@@ -28,6 +28,7 @@ class Appended:
 
     @property
     def already(self) -> bool:
+        """True if all events were in effect before this append."""
         return not self.records
 
 
@@ -36,7 +37,8 @@ class TailUpdate:
     """One update for a subscriber of the log.
 
     If `outcome` is "advance", `records` are the next records, or empty for a heartbeat. If it is "reload" or
-    "bootstrap", the subscriber must start over from `state`.
+    "bootstrap", the subscriber must start over from `state`. `last` is the newest position that the serving replica
+    has applied, which tells the subscriber how far it lags.
     """
 
     outcome: str
@@ -46,6 +48,8 @@ class TailUpdate:
 
 
 class RootLog(Protocol):
+    """The rooted log, for callers on one event loop. A `timeout_s` of None means the implementation's default."""
+
     async def append(
         self,
         events: Sequence[RootEvent],

@@ -229,6 +229,7 @@ class RootServer:
             config.peers,
             machine,
             ports.clock,
+            # A random base keeps an entry of this member's previous process from answering a new request.
             request_base=ports.rng.getrandbits(31) << 32,
             on_applied=self._on_applied,
             on_install=self._install,
@@ -343,6 +344,7 @@ class RootServer:
         self._newest, self._voters_at_end = None, ()
 
     def begin(self, peer_id: int, *, founders: Sequence[int] = (), floor: Floor = NO_FLOOR) -> None:
+        """Start Raft as `peer_id`. A missing log is created: with the `founders` as voters, or else empty."""
         assert self._host is not None and self.node is not None
         config, node = self.config, self.node
         group = self._raftlog.group(ROOT_GROUP_ID)
@@ -484,6 +486,7 @@ class RootServer:
         self._note_checkpoint(checkpoint, snapshot.data, snapshot.metadata.conf_state)
 
     def _maybe_checkpoint(self) -> None:
+        """Start a checkpoint if a learner needs one or enough entries were applied, unless one is being written."""
         if self.node is None or self._checkpoint_task is not None:
             return
         newest = self._newest.index if self._newest is not None else INITIAL_INDEX

@@ -37,7 +37,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import MISSING, dataclass, field, fields, replace
-from itertools import pairwise
+from itertools import chain, pairwise
 from typing import TypeVar
 
 from nokv.control import FORMAT_V4, FORMAT_V5
@@ -266,16 +266,12 @@ class RootState:
         return None if region is None or region.state is RegionState.TOMBSTONE else region
 
     def largest_id(self) -> int:
-        """Return the largest id of any store, region or peer. The id allocator must start above it."""
+        """Return the largest id of any store, region or peer, even a planned one. New ids must start above it."""
         largest = max(self.stores, default=0)
-        for region in self.regions.values():
+        for region in chain(self.regions.values(), (planned.other for planned in self.pending_ranges.values())):
             largest = max(largest, region.region_id, max((peer.peer_id for peer in region.peers), default=0))
         for change in self.pending.values():
             largest = max(largest, change.peer.peer_id)
-        for planned in self.pending_ranges.values():
-            largest = max(
-                largest, planned.other.region_id, max((peer.peer_id for peer in planned.other.peers), default=0)
-            )
         return largest
 
     def copy(self) -> RootState:
@@ -483,6 +479,7 @@ class RootState:
             raise MemberRefused(f"store {event.store_id} was removed permanently, and its id is not used again")
         known = self.incarnations.get(event.store_id, Incarnation(0, ""))
         started = Incarnation.of(event.incarnation, event.token)
+        # A repetition of the recorded start changes at most the store's address.
         if (started.number, started.token, started.lost) != (known.number, known.token, known.lost):
             # The first recorded start may have any number, because the log may have been rebuilt from the stores.
             if known.number and event.incarnation != known.number + 1:
@@ -605,6 +602,7 @@ class RootState:
         return NEW
 
     def _end_era(self, lease: Lease) -> None:
+        """Seal the era of `lease` at the current fences, and remember the oldest hand-over that is still open."""
         before = self.sealed  # set if this era never closed the hand-over into it
         unended = 0 if before is None else (before.unended_era or before.era)
         self.sealed = SealedEra(lease.holder, lease.era, self.id_fence, self.tso_fence, unended)

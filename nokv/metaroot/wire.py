@@ -364,6 +364,7 @@ class _Field:
 
 
 def _fields_of(event: Any) -> tuple[_Field, ...]:
+    """Pair the fields of an event class with its line in `_PB_FIELDS`."""
     mapped = []
     for field, path in zip(fields(event), _PB_FIELDS[event.kind].split(), strict=True):
         owner, _, pb_name = path.rpartition(".")
@@ -387,11 +388,8 @@ def event_from_pb(message: root_pb2.RootEvent) -> RootEvent:
         event = EVENT_CLASSES[EventKind(message.kind)]
     except ValueError:
         raise UsageError(f"unknown kind {message.kind} of rooted event") from None
-    for name in (
-        "author",
-        "transition_id",
-        "holder",
-    ):  # These are checked even if the event's class does not use them.
+    # These are checked even if the event's class does not use them.
+    for name in ("author", "transition_id", "holder"):
         checked_text(getattr(message, name), name)
     return event(*(field.read(message) for field in _FIELDS[event]))
 
@@ -513,10 +511,8 @@ def state_chunks(state: RootState, regions_per_chunk: int = 2000) -> Iterator[tu
     first.regions.extend(region_to_pb(region) for region in regions[:regions_per_chunk])
     yield first, len(regions) > regions_per_chunk
     for start in range(regions_per_chunk, len(regions), regions_per_chunk):
-        chunk = root_pb2.RootState(
-            regions=[region_to_pb(region) for region in regions[start : start + regions_per_chunk]]
-        )
-        yield chunk, start + regions_per_chunk < len(regions)
+        end = start + regions_per_chunk
+        yield root_pb2.RootState(regions=[region_to_pb(region) for region in regions[start:end]]), end < len(regions)
 
 
 class StateAssembler:
@@ -542,6 +538,7 @@ class StateAssembler:
         keys, epochs, regions = self._keys, self._epochs, self._regions
         for message in chunk.regions:
             region = region_from_pb(message)
+            # `keys` has the end keys so far. Each starts at most one live region, so it can be dropped once it is used.
             start = keys.pop(region.start_key, region.start_key)
             regions[region.region_id] = Region(
                 region.region_id,
@@ -557,6 +554,7 @@ class StateAssembler:
         if len(regions) // SETTLE_EVERY > (len(regions) - len(chunk.regions)) // SETTLE_EVERY:
             self._settled()
         if self._head is None:
+            # The first chunk is kept for everything but its regions, which would then be in memory twice.
             self._head = chunk
             del chunk.regions[:]
 

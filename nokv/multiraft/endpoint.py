@@ -36,6 +36,7 @@ def timeout_scale(tick_interval_s: float, election_ticks: int) -> float:
 
 
 def reason_of(error: BaseException) -> str:
+    """Describe one of the FAILURES in a line for the log and the statistics."""
     if isinstance(error, RpcError):
         return f"{error.code().name}: {error.details()}"
     return f"{type(error).__name__}: {error}" if str(error) else type(error).__name__

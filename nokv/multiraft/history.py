@@ -73,6 +73,7 @@ class LeaderHistory:
         self._last.pop(group_id, None)
 
     def _reason(self, state: MemberState, last_peer: int, previous: int) -> str:
+        """Return why the present leader was elected, or "" if this member took no part in that election."""
         cause = state.election_cause
         if cause.term != state.term:
             return ""

@@ -400,6 +400,7 @@ class MultiRaftHost(ReadyLoop):
 
     # -- groups -------------------------------------------------------------------------------------------------------
     def add_group(self, group_id: int, node: RawNode, callbacks: GroupCallbacks) -> None:
+        """Start to drive `node`. Raises UsageError if the id is in use or is 0."""
         if group_id in self._groups:
             raise UsageError(f"raft group {group_id} runs already")
         if group_id == PROCESS_GROUP_ID:
@@ -566,6 +567,7 @@ class MultiRaftHost(ReadyLoop):
         return True
 
     def _leader_changed(self, group: Group, soft_state: SoftState) -> None:
+        """Handle a Ready with a new leader or role, and pass it on to the group's owner."""
         group.leads = soft_state.role is NodeRole.LEADER
         if soft_state.leader:
             self._pacer.resume(group.group_id)

@@ -9,7 +9,7 @@ from nokv.multiraft.wire import CODEC
 
 __all__ = ["describe_record"]
 
-NAMES = {
+RECORD_NAMES = {
     RECORD_ENTRIES: "raft-entries",
     RECORD_HARD_STATE: "raft-hard-state",
     RECORD_MARK: "raft-mark",
@@ -19,12 +19,12 @@ NAMES = {
 
 def describe_record(kind: int, payload: bytes) -> RecordDetails:
     """Return a record's type, group and range of entries, but never the entries' data."""
-    found: RecordDetails = {"name": NAMES.get(kind, "unknown")}
+    details: RecordDetails = {"name": RECORD_NAMES.get(kind, "unknown")}
     try:
         group, _op, _metadata, _state, entries = CODEC.decode_record(kind, payload)
     except Corruption:
-        return {**found, "readable": False}
-    found["group"] = group
+        return {**details, "readable": False}
+    details["group"] = group
     if entries:
-        found |= {"entries": len(entries), "first_index": entries[0].index, "last_index": entries[-1].index}
-    return found
+        details |= {"entries": len(entries), "first_index": entries[0].index, "last_index": entries[-1].index}
+    return details

@@ -371,7 +371,10 @@ class GroupLog(LiveLog):
         self.live_bytes = 0
 
     def record_segment(self, first: int, last: int, segment: int) -> None:
-        """Record that the entries [first, last] are now stored in `segment`. Indexes outside the log are ignored."""
+        """Record that the entries [first, last] are now stored in `segment`. Indexes outside the log are ignored.
+
+        A *run* is a series of consecutive entries in one segment. `_runs` has the (first index, segment) of each.
+        """
         runs = self._runs
         end = self.last_index()
         first = max(first, self._offset + 1)
@@ -447,8 +450,8 @@ class RaftLog:
         self._wal = wal
         self._groups: dict[int, GroupLog] = {}
         self._rewrite_lag_segments = rewrite_lag_segments
-        self._maintained_segment = -1
-        self._retained: int | None = 0
+        self._maintained_segment = NOWHERE  # the active segment when `maintain` last finished its rewrites
+        self._retained: int | None = 0  # the oldest segment that the WAL was told to keep, or None for none
         self._synced_records = -1  # `records` when a completed sync began; those of a previous process need one too
         self.saves = 0
         self.syncs = 0

@@ -61,7 +61,8 @@ def take_renewed(answer: bytes, groups: Mapping[int, Group]) -> None:
 
 
 def _items(message: bytes) -> Iterator[tuple[int, ...]]:
-    count, rest = divmod(len(message) - 1, _ITEM.size)
-    if rest or count > ITEMS_MAX:
+    """Return the (group, member, term) items after the first byte. Raises Corruption."""
+    count, stray_bytes = divmod(len(message) - 1, _ITEM.size)
+    if stray_bytes or count > ITEMS_MAX:
         raise Corruption(f"renewal: {len(message)} bytes are not a list of at most {ITEMS_MAX} items")
     return _ITEM.iter_unpack(message[1:])

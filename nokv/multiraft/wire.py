@@ -8,18 +8,8 @@ from __future__ import annotations
 
 import dataclasses
 
-from nokv._ext.cluster import raftcodec
-from nokv._ext.cluster.raftcodec import BATCH_BYTES_MAX, RaftCodec
-from nokv.raft.types import (
-    ConfState,
-    Entry,
-    EntryKind,
-    HardState,
-    Message,
-    MessageType,
-    RaftSnapshot,
-    SnapshotMetadata,
-)
+from nokv._ext.cluster.raftcodec import BATCH_BYTES_MAX, BATCH_ENTRIES_MAX, RaftCodec
+from nokv.raft.types import ConfState, Entry, EntryKind, HardState, Message, MessageType, RaftSnapshot, SnapshotMetadata
 
 __all__ = ["BATCH_BYTES_MAX", "CODEC", "GroupMessage", "decode_messages", "encode_messages", "message_bytes"]
 
@@ -46,8 +36,11 @@ REMOTE_TYPES = frozenset(
 )
 """The message types that are sent between processes. The decoder rejects all others."""
 
+# Estimates of the encoded size of a message and of an entry, without their data.
 MESSAGE_BYTES_FIXED = 64
 ENTRY_BYTES_FIXED = 24
+# The overhead of the largest number of entries must not fill a batch by itself.
+assert BATCH_ENTRIES_MAX * ENTRY_BYTES_FIXED < BATCH_BYTES_MAX
 
 # The compiled codec fills these classes by position, so a change in their field order must be detected.
 _EXPECTED_FIELDS: dict[type, tuple[str, ...]] = {
@@ -84,6 +77,7 @@ CODEC = RaftCodec(
     metadata=SnapshotMetadata,
     conf_state=ConfState,
     hard_state=HardState,
+    # The decoder indexes these two tuples with the encoded number, and rejects a number for which it finds None.
     message_types=tuple(
         MessageType(number) if MessageType(number) in REMOTE_TYPES else None for number in range(max(MessageType) + 1)
     ),
@@ -108,6 +102,3 @@ def message_bytes(message: Message) -> int:
     if message.snapshot is not None:
         total += len(message.snapshot.data)
     return total
-
-
-assert raftcodec.BATCH_ENTRIES_MAX * ENTRY_BYTES_FIXED < BATCH_BYTES_MAX

@@ -67,11 +67,13 @@ class MemberEntry:
 
 
 class Verdict(Enum):
-    WAIT = "wait"
-    FOUND = "found"
-    RUN = "run"
-    REJOIN = "rejoin"
-    REFUSE = "refuse"
+    """What a starting member does next."""
+
+    WAIT = "wait"  # Ask the others again.
+    FOUND = "found"  # Take part in founding the cluster, with a new log.
+    RUN = "run"  # Start Raft with the existing log.
+    REJOIN = "rejoin"  # Give up the peer id, and ask the leader to rebuild this member.
+    REFUSE = "refuse"  # End the process.
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,9 +93,10 @@ NO_FLOOR = Floor()
 
 @dataclass(frozen=True, slots=True)
 class LocalMember:
-    """This member's own state.
+    """This member's identity, and the end of its log.
 
-    `copied` is True if its directory is known to be an old copy.
+    `directory` is the random id of its directory, and `copied` is True if that is known to be an old copy. `peer_id` is
+    0 if the directory has never been a member, and `last_index` is 0 if it has no log.
     """
 
     node_id: int
@@ -114,7 +117,9 @@ class Report:
 
     `matches` maps peer ids to their acknowledged log index, and only a leader fills it. `empty` is True if the member
     has no log or, for release 0.1.0, which creates its log at once, a log without events. `incarnations` maps directory
-    ids to the newest incarnation that it knows of, and has its own while it takes part.
+    ids to the newest incarnation that it knows of, and has its own while it takes part. `founders` maps the node ids of
+    the cluster's founders to their directory ids. `roots` has the recorded members, including the removed ones, and
+    `members` the node ids of the present ones.
     """
 
     node_id: int
@@ -154,21 +159,21 @@ def judge(me: LocalMember, reports: Sequence[Report], others: Collection[int]) -
     """
     if not others:
         return Judgement(Verdict.RUN if me.last_index else Verdict.FOUND)
-    known = [report for report in reports if not report.empty]
+    with_log = [report for report in reports if not report.empty]
     missing = sorted(set(others) - {report.node_id for report in reports})
     if me.last_index:
         return _judge_log(me, reports, others, missing)
 
     never_ran = not (me.peer_id or me.copied or newest_incarnation(me, reports))
-    if never_ran and any(report.founders.get(me.node_id) == me.directory for report in known):
+    if never_ran and any(report.founders.get(me.node_id) == me.directory for report in with_log):
         return Judgement(Verdict.FOUND)  # Another founder started first, and recorded this directory.
-    if known:
+    if with_log:
         # The cluster exists, so this member must not found another. It may rejoin only if the cluster lists it.
-        entries = [report.roots[me.node_id] for report in known if me.node_id in report.roots]
+        entries = [report.roots[me.node_id] for report in with_log if me.node_id in report.roots]
         was_removed = any(not entry.address for entry in entries)
-        is_listed = entries or any(me.node_id in report.members for report in known)
+        is_listed = entries or any(me.node_id in report.members for report in with_log)
         if was_removed or not is_listed:
-            best = max(known, key=lambda report: report.last_index)
+            best = max(with_log, key=lambda report: report.last_index)
             name = f"cluster {best.cluster_id}" if best.cluster_id else "the cluster"
             return Judgement(Verdict.REFUSE, f"{name} has the {me.noun}s {sorted(best.members)}, and not {me.node_id}")
         return Judgement(Verdict.REJOIN, "its directory is empty, and the others have a log")
@@ -226,11 +231,11 @@ def _judge_log(me: LocalMember, reports: Sequence[Report], others: Collection[in
 
 def _floor(me: LocalMember, reports: Sequence[Report]) -> Floor:
     """Return the end of the most up-to-date log, and the highest term, among this member and the reports."""
-    log_term, index = max(
-        [(me.last_term, me.last_index), *((report.last_term, report.last_index) for report in reports)]
-    )
-    return Floor(log_term, index, max(me.term, *(report.term for report in reports)))
+    members: list[LocalMember | Report] = [me, *reports]
+    log_term, index = max((member.last_term, member.last_index) for member in members)
+    return Floor(log_term, index, max(member.term for member in members))
 
 
 def _names(me: LocalMember, nodes: Sequence[int]) -> str:
+    """Name members in a message, as in "meta-root 2" or "meta-roots 2, 3"."""
     return me.noun + (" " if len(nodes) == 1 else "s ") + ", ".join(map(str, nodes))

@@ -32,6 +32,9 @@ HOME_FILE = "root/HOME.json"
 INCARNATIONS_FILE = "root/INCARNATIONS.json"
 FORMAT = 1
 MEMBER_BYTES_MAX = 16 << 10
+"""A larger file counts as corrupt, and is not read."""
+_MALFORMED = (ValueError, KeyError, TypeError, AttributeError)
+"""The errors that JSON of the wrong shape causes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,17 +68,19 @@ class Incarnations:
 
 
 def _read(path: str, files: Files) -> dict[str, Any]:
+    """Return the fields of either file. Raises Corruption, or NotSupported if a newer release has written it."""
     if files.size(path) > MEMBER_BYTES_MAX:
         raise Corruption("the file is too large", path=path, expected=f"<= {MEMBER_BYTES_MAX}", found=files.size(path))
     try:
         fields = json.loads(files.read_file(path))
-        found, version = fields.pop("crc32c"), fields["format"]
-    except (ValueError, KeyError, TypeError, AttributeError) as error:
+        checksum, version = fields.pop("crc32c"), fields["format"]
+    except _MALFORMED as error:
         raise Corruption(f"not a member file: {type(error).__name__}: {error}", path=path) from error
+    # The version comes first, because a newer format may compute its checksum differently.
     if isinstance(version, int) and version > FORMAT:
         raise NotSupported(f"{path}: format {version} is newer than this program reads", hint="upgrade nokv")
-    if found != json_checksum(fields):
-        raise Corruption("wrong checksum", path=path, expected=json_checksum(fields), found=found)
+    if checksum != json_checksum(fields):
+        raise Corruption("wrong checksum", path=path, expected=json_checksum(fields), found=checksum)
     return dict(fields)
 
 
@@ -96,7 +101,7 @@ def read_member(workdir: str, files: Files) -> MemberRecord | None:
         founders = {int(node_id): str(directory) for node_id, directory in fields["founders"].items()}
         cluster_id = str(fields.get("cluster_id", ""))
         return MemberRecord(str(fields["directory"]), int(fields["peer_id"]), founders, cluster_id, fields["stamp"])
-    except (ValueError, KeyError, TypeError, AttributeError) as error:
+    except _MALFORMED as error:
         raise Corruption(f"not a member file: {type(error).__name__}: {error}", path=path) from error
 
 
@@ -124,7 +129,7 @@ def read_incarnations(workdir: str, files: Files) -> Incarnations:
     try:
         others = {int(node_id): (str(name), int(number)) for node_id, (name, number) in fields["others"].items()}
         return Incarnations(int(fields["own"]), bool(fields["behind"]), others)
-    except (ValueError, KeyError, TypeError, AttributeError) as error:
+    except _MALFORMED as error:
         raise Corruption(f"not a member file: {type(error).__name__}: {error}", path=path) from error
 
 

@@ -87,7 +87,9 @@ class MembershipDriver:
     def __init__(self, node_id: int, noun: str, workdir: str, files: Files, scale: float = 1.0) -> None:
         self.record = MemberRecord("")
         self.must_rejoin = False
+        """True from `abandon_identity` until `rejoin` succeeds."""
         self.takes_part = False
+        """True from `begin` until `abandon_identity`, which is while this member may vote or acknowledge entries."""
         self.scale = scale
         self.ask_s = ASK_S * scale
         """The timeout for asking another member for its report, which includes opening a connection."""
@@ -95,8 +97,8 @@ class MembershipDriver:
         self._noun = noun
         self._workdir = workdir
         self._files = files
-        self._floor = NO_FLOOR
-        self._known = Incarnations()
+        self._floor = NO_FLOOR  # that of the last judgement
+        self._known = Incarnations()  # as they are stored
         self._newest = 0  # the newest incarnation of this directory that any member has reported
         self._informed: set[int] = set()  # the members that know this incarnation
         self._renew_at_s: float | None = None
@@ -165,22 +167,24 @@ class MembershipDriver:
 
     def incarnations(self) -> dict[str, int]:
         """Return the value for `Report.incarnations`."""
-        return dict(self._known.others.values()) | ({self.record.directory: self._known.own} if self.takes_part else {})
+        own = {self.record.directory: self._known.own} if self.takes_part else {}
+        return dict(self._known.others.values()) | own
 
     def met(self, node_id: int, directory: str, incarnation: int) -> None:
         """Remember that another member runs as this incarnation, unless that is 0."""
-        others, entry = self._known.others, (directory, incarnation)
-        known_directory, known = others.get(node_id, ("", 0))
         if not incarnation or node_id == self._node_id or not 0 < len(directory) <= DIRECTORY_ID_MAX:
             return
-        if directory != known_directory or incarnation > known:
-            kept = [(other, seen) for other, seen in others.items() if other != node_id][-(REMEMBERED_MAX - 1) :]
-            self._store_if_possible(replace(self._known, others=dict([*kept, (node_id, entry)])))
+        known_directory, known_incarnation = self._known.others.get(node_id, ("", 0))
+        if directory != known_directory or incarnation > known_incarnation:
+            # The member moves to the end of the list, of which only the end is kept.
+            others = [(other, seen) for other, seen in self._known.others.items() if other != node_id]
+            others.append((node_id, (directory, incarnation)))
+            self._store_if_possible(replace(self._known, others=dict(others[-REMEMBERED_MAX:])))
 
     def answered(self, report: Report, directory: str, announced: int) -> None:
         """Learn from the report of the member in `directory`, to which this one has `announced` an incarnation."""
         self.met(report.node_id, directory, report.incarnations.get(directory, 0))
-        if announced == self._known.own:
+        if announced == self._known.own:  # Otherwise this member has taken a newer one while it waited for the answer.
             self._informed.add(report.node_id)
 
     def uninformed(self, others: Collection[int], now_s: float) -> list[int]:

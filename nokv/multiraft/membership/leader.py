@@ -16,6 +16,7 @@ from nokv.raft.types import ConfState
 __all__ = ["BEHIND_MAX", "has_caught_up", "needed_changes", "promotable", "successor"]
 
 BEHIND_MAX = 100
+"""A peer has caught up if it lacks at most this many committed entries. In a busy group it always lacks a few."""
 
 
 def has_caught_up(index: int, commit_index: int) -> bool:
@@ -39,11 +40,7 @@ def needed_changes(wanted: Collection[int], present: ConfState) -> list[SingleCh
 
 def promotable(learners: Collection[int], progress: Mapping[int, Progress], commit_index: int) -> list[int]:
     """Return those of `learners` that have caught up and have answered recently, and so may become voters."""
-    return [
-        peer_id
-        for peer_id in sorted(learners)
-        if (one := progress.get(peer_id)) is not None and _answers(one) and _follows(one, commit_index)
-    ]
+    return [peer_id for peer_id in _caught_up(learners, progress, commit_index) if _answers(progress[peer_id])]
 
 
 def successor(candidates: Collection[int], progress: Mapping[int, Progress], commit_index: int) -> int:
@@ -51,12 +48,20 @@ def successor(candidates: Collection[int], progress: Mapping[int, Progress], com
 
     A recent answer is preferred but not required, because Raft forgets answers once per election timeout.
     """
-    ready = [peer_id for peer_id in candidates if peer_id in progress and _follows(progress[peer_id], commit_index)]
-    return max(sorted(ready), key=lambda peer_id: (progress[peer_id].recent_active, progress[peer_id].match), default=0)
+    ready = _caught_up(candidates, progress, commit_index)
+    return max(ready, key=lambda peer_id: (progress[peer_id].recent_active, progress[peer_id].match), default=0)
+
+
+def _caught_up(peers: Collection[int], progress: Mapping[int, Progress], commit_index: int) -> list[int]:
+    """Return those of `peers` that follow the log closely, in the order of their ids."""
+    return [peer_id for peer_id in sorted(peers) if peer_id in progress and _follows(progress[peer_id], commit_index)]
 
 
 def _answers(progress: Progress) -> bool:
-    """Count the previous election timeout too, because a periodic caller may always come just after it has ended."""
+    """Return True if the peer has answered in this election timeout or in the previous one.
+
+    The previous one counts too, because a periodic caller may always come just after Raft has reset the flag.
+    """
     return progress.recent_active or progress.was_active
 
 
