@@ -50,6 +50,7 @@ def identify(metadata: Metadata, certificate: dict[str, Any]) -> Caller:
 
 @lru_cache(maxsize=256)
 def _caller(metadata: Metadata, subject: tuple[tuple[tuple[str, str], ...], ...]) -> Caller:
+    # The subject of a certificate is a sequence of parts, each of which has (name, value) pairs.
     fields = [pair for part in subject for pair in part]
     common_name = next((value for name, value in fields if name == "commonName"), "")
     units = [value for name, value in fields if name == "organizationalUnitName"]
@@ -58,6 +59,8 @@ def _caller(metadata: Metadata, subject: tuple[tuple[tuple[str, str], ...], ...]
 
 @dataclass(slots=True)
 class _Reply:
+    """The `Reply` of a unary call, which counts the response and sends it."""
+
     traffic: Traffic
     call: UnaryCall
 
@@ -92,6 +95,7 @@ def _serve_login(unary: Unary, traffic: Traffic, request: bytes, call: UnaryCall
 
 async def _serve_stream(stream: Stream, traffic: Traffic, requests: AsyncIterator[bytes], call: TaskCall) -> None:
     def push(response: bytes) -> bool:
+        """Send a response if that needs no waiting, and return True if it was sent."""
         if sent := call.write_now(response, soon=True):
             traffic.sent_bytes += len(response)
         return sent

@@ -45,6 +45,7 @@ def is_abandoned(reply: Reply) -> bool:
 def caller_of(
     metadata: Iterable[tuple[str, str | bytes]], common_name: str = "", role: Role | None = Role.NODE
 ) -> Caller:
+    """Return the caller with the token and the options that etcd's clients put into the metadata."""
     given = dict(metadata)
     token = str(given.get("token") or given.get("authorization", "")).removeprefix("Bearer ")
     return Caller(token, common_name, given.get("hasleader") == "true", role)

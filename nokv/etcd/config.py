@@ -102,9 +102,10 @@ class EtcdConfig:
         return timeout_scale(self.tick_interval_s, self.election_ticks)
 
     def validate(self) -> None:
+        """Raise UsageError if the settings contradict each other or are out of range."""
         for node_id, address in ((self.node_id, self.address), *self.peers.items()):
             split_address(address)
-            if not 0 < node_id == node_of(node_id):
+            if node_id <= 0 or node_id != node_of(node_id):  # The higher bits of a peer id are not for the operator.
                 raise UsageError(f"{node_id} is not a member id", hint="ids are positive and below 2^40")
         if self.peers and self.node_id not in self.peers:
             hint = f"add --peer {self.node_id}={self.address}, or give the right --node-id"

@@ -30,6 +30,8 @@ class WebTokens:
         is_secret = method.startswith("HS")
         if not (private_key or (public_key and not is_secret)):
             raise UsageError("--auth-token names no key", hint="add priv-key=FILE")
+
+        # Load the keys, and check with a trial token that they belong together. An HMAC has one key for both uses.
         try:
             signing: Any = algorithm.prepare_key(private_key) if private_key else None
             verifying = signing
@@ -57,10 +59,12 @@ class WebTokens:
 
         Unless `revision` is None, the token is also refused if the accounts had another revision when it was issued."""
         claims = self._claims(token)
-        name, is_current = claims.get("username"), revision is None or claims.get("revision") == revision
+        name = claims.get("username")
+        is_current = revision is None or claims.get("revision") == revision
         return name if isinstance(name, str) and is_current and time.time() < claims["exp"] else None
 
     def _verified_claims(self, token: str) -> dict[str, Any]:
+        """Return the claims of a token, or none if it is invalid. They are cached, so `user` checks the time again."""
         try:
             claims = self._jwt.decode(token, self._public_key, [self._method], options={"require": ["exp"]})
         except self._jwt.InvalidTokenError:

@@ -19,13 +19,13 @@ RANGE, PUT, DELETE, TXN = "request_range", "request_put", "request_delete_range"
 
 def operations(branch: Iterable[pb.RequestOp]) -> list[tuple[str, Any]]:
     """Return the kind and the request of each operation in a branch."""
-    found = []
+    pairs = []
     for operation in branch:
         kind = operation.WhichOneof("request")
-        if kind is None:
+        if kind is None:  # This is etcd's error for an empty operation.
             raise errors.KEY_NOT_FOUND()
-        found.append((kind, getattr(operation, kind)))
-    return found
+        pairs.append((kind, getattr(operation, kind)))
+    return pairs
 
 
 def walk(txn: pb.TxnRequest) -> Iterator[tuple[str, Any]]:
@@ -49,6 +49,7 @@ def check_key(key: bytes, end: bytes = b"") -> None:
 
 def check_range(request: pb.RangeRequest) -> None:
     check_key(request.key, request.range_end)
+    # Protobuf accepts any number for an enum. These are the ranges of SortOrder and SortTarget.
     if not (0 <= request.sort_order <= 2 and 0 <= request.sort_target <= 4):
         raise errors.INVALID_SORT()
 
@@ -64,6 +65,7 @@ def check_put(request: pb.PutRequest) -> None:
 def check_txn(txn: pb.TxnRequest, operations_max: int) -> set[str]:
     """Validate a transaction, and return the kinds of its operations at any depth."""
     kinds: set[str] = set()
+    # Writes can collide only among several operations, or in a nested transaction. `_writes` raises the error.
     if _check_parts(txn, operations_max, kinds) > 1 or TXN in kinds:
         _writes(txn.success)
         _writes(txn.failure)
@@ -72,13 +74,14 @@ def check_txn(txn: pb.TxnRequest, operations_max: int) -> set[str]:
 
 def _check_parts(txn: pb.TxnRequest, operations_max: int, kinds: set[str]) -> int:
     """Validate the comparisons and operations, add their kinds to `kinds`, and return the longest list's length."""
+    # Slices are lists, which are faster to iterate than repeated fields.
     compares, success, failure = txn.compare[:], txn.success[:], txn.failure[:]
     count = max(len(compares), len(success), len(failure))
     if count > operations_max:
         raise errors.TOO_MANY_OPS()
     for compare in compares:
         check_key(compare.key, compare.range_end)
-        if not (0 <= compare.result <= 3 and 0 <= compare.target <= 4):
+        if not (0 <= compare.result <= 3 and 0 <= compare.target <= 4):  # the ranges of these enums
             raise errors.INVALID_COMPARE()
     for kind, request in operations(success + failure):
         kinds.add(kind)
@@ -99,20 +102,22 @@ def _writes(branch: Iterable[pb.RequestOp]) -> tuple[set[bytes], list[tuple[byte
     Raises if a key is put twice, or both put and deleted. As in etcd, two cases are not detected: a delete with an open
     end, and a nested delete that follows a nested put.
     """
-    found = operations(branch)
+    own = operations(branch)
     puts: set[bytes] = set()
-    deletes = [(request.key, request.range_end or request.key + b"\0") for kind, request in found if kind == DELETE]
+    deletes = [(request.key, request.range_end or request.key + b"\0") for kind, request in own if kind == DELETE]
 
     def add(keys: list[bytes]) -> None:
+        """Add sorted keys to `puts`, unless one of them is put already or is in a deleted range."""
         expected = len(puts) + len(keys)
         puts.update(keys)
         if len(puts) < expected or any(bisect_left(keys, start) < bisect_left(keys, end) for start, end in deletes):
             raise errors.DUPLICATE_KEY()
 
-    for kind, request in found:
+    for kind, request in own:
         if kind == TXN:
+            # Only one branch of a nested transaction runs, so both may put the same key.
             (then_puts, then_deletes), (else_puts, else_deletes) = _writes(request.success), _writes(request.failure)
             add(sorted(then_puts | else_puts))
             deletes += then_deletes + else_deletes
-    add(sorted(request.key for kind, request in found if kind == PUT))
+    add(sorted(request.key for kind, request in own if kind == PUT))
     return puts, deletes

@@ -25,6 +25,8 @@ BATCH_BYTES = 1 << 20
 
 
 class Change(NamedTuple):
+    """One put or deletion. `sub` is its number within its revision."""
+
     revision: int
     sub: int
     key: bytes
@@ -35,7 +37,8 @@ class Change(NamedTuple):
     lease: int = 0
 
 
-_change: Callable[[tuple[Any, ...]], Change] = partial(tuple.__new__, Change)  # without the call of Python code
+# This is `Change._make` without a call of Python code, because it runs for each record of the history.
+_change: Callable[[tuple[Any, ...]], Change] = partial(tuple.__new__, Change)
 
 
 @dataclass(slots=True)
@@ -67,6 +70,9 @@ def _changes(keyspace: Keyspace) -> Iterator[Change]:
     """Yield the changes that would remain after a complete sweep."""
     kept_from = 0 if keyspace.is_swept(keyspace.compacted) else keyspace.compacted
     first_kept = b"r" + POSITION.pack(max(kept_from, 0), 0)
+
+    # Below an unfinished compaction, only the version that was current at the compacted revision remains. A head begins
+    # with the position of its record.
     for row, record in keyspace.rows.scan(b"r", first_kept):
         change = _change(change_of(row, record))
         if (keyspace.head_at(change.key, keyspace.compacted) or b"").startswith(row[1:]):
@@ -75,12 +81,13 @@ def _changes(keyspace: Keyspace) -> Iterator[Change]:
 
 
 def hash_changes(dump: Dump, revision: int) -> int:
-    found, crc32 = 0, zlib.crc32
+    """Return the CRC-32 of the changes up to `revision`."""
+    checksum = 0
     for change in dump.changes:
-        if change[0] > revision:
+        if change.revision > revision:
             break
-        found = crc32(encode(change), found)
-    return found
+        checksum = zlib.crc32(encode(change), checksum)
+    return checksum
 
 
 def hash_all(dump: Dump) -> int:
@@ -91,18 +98,22 @@ def load(machine: Machine, dump: Dump) -> Iterator[None]:
     """Load `dump` into an empty machine. At each yield, the caller must write the machine's pending rows."""
     keyspace = machine.keyspace
     digest = sha256(encode((dump.revision, dump.compacted, sorted(dump.leases.items()), dump.auth)))
-    last, written_bytes = (1, -1), 0
+
+    # 1. Write each change at its own position. The keyspace writes at the revision after its current one.
+    last, written_bytes = (1, -1), 0  # `last` is the (revision, sub) of the previous change.
     for change in dump.changes:
         _check(change, last)
-        last = change[:2]
+        last = change.revision, change.sub
         digest.update(encode(change))
         keyspace.revision, keyspace.changes = change.revision - 1, change.sub
-        fields = (b"", 0, 0, 0) if change.deleted else change[4:]
+        fields = (b"", 0, 0, 0) if change.deleted else change[4:]  # the value, create revision, version and lease
         keyspace.write(change.key, *fields, keyspace.head(change.key))
         keyspace.events.clear()
         if keyspace.size_bytes > written_bytes + BATCH_BYTES:
             written_bytes = keyspace.size_bytes
             yield
+
+    # 2. Store everything else. The digest shows whether all founders of a cluster have imported the same data.
     keyspace.revision, keyspace.changes = max(dump.revision, dump.compacted, last[0]), 0
     if dump.compacted > 0:
         keyspace.compact(dump.compacted)
@@ -115,11 +126,13 @@ def load(machine: Machine, dump: Dump) -> Iterator[None]:
 
 
 def _check(change: Change, last: tuple[int, int]) -> None:
+    """Refuse a change that cannot be stored after the one at position `last`."""
     if len(change.key) > KEY_BYTES_MAX:
         raise NotSupported(
             f"the key {change.key[:40]!r}... has {len(change.key)} bytes, and the limit is {KEY_BYTES_MAX}",
             hint="delete the key, compact, and save another snapshot",
         )
-    in_order = change[:2] > last and change.revision < 1 << 63 and 0 <= change.sub < 1 << 32
-    if not (in_order and change.key and (change.deleted or (change.version > 0 and change.create_revision > 0))):
+    in_order = (change.revision, change.sub) > last and change.revision < 1 << 63 and 0 <= change.sub < 1 << 32
+    has_numbers = change.deleted or (change.version > 0 and change.create_revision > 0)
+    if not (in_order and change.key and has_numbers):
         raise Corruption(f"the change at revision {change.revision} is out of order or incomplete")

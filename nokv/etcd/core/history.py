@@ -52,20 +52,23 @@ class HistoryIndex:
         """
         if self._size_bytes > INDEX_BYTES_MAX:
             self.clear()
-        at, cost = bisect_right(self._blocks, start, key=_start_of), 1
+
+        # 1. Find the block that contains `start`, or read it. `at` is the index of the first block that begins later.
+        at = bisect_right(self._blocks, start, key=_start_of)
         if at and start < self._blocks[at - 1].end:
-            block = self._blocks[at - 1]
+            block, cost = self._blocks[at - 1], 1
         else:
             block, cost = self._read(keyspace, start, at)
             self._insert(block, at)
-        changes = block.changes
-        last = len(changes) if end == OPEN_END else bisect_left(changes, (end or key + b"\0",))
-        positions = sorted(
-            position for _, position in changes[bisect_left(changes, (key,)) : last] if position >= start
-        )
+
+        # 2. Cut out the range. A tuple with only a key sorts before all changes of that key.
+        first = bisect_left(block.changes, (key,))
+        stop = len(block.changes) if end == OPEN_END else bisect_left(block.changes, (end or key + b"\0",))
+        positions = sorted(position for _, position in block.changes[first:stop] if position >= start)
         return positions, block.end, cost
 
     def _read(self, keyspace: Keyspace, start: bytes, at: int) -> tuple[_Block, int]:
+        """Read a block from `start`, at most up to the block with index `at`, and return it with its cost."""
         end = self._blocks[at].start if at < len(self._blocks) else POSITION.pack(keyspace.revision + 1, 0)
         changes: list[tuple[bytes, bytes]] = []
         size = 0

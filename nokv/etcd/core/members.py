@@ -13,7 +13,7 @@ from nokv.multiraft.membership.decide import next_peer_id
 
 __all__ = ["CORRUPT", "NO_SPACE", "Member", "Roster"]
 
-NO_SPACE, CORRUPT = 1, 2
+NO_SPACE, CORRUPT = 1, 2  # the kinds of alarms, by etcd's AlarmType
 LEARNERS_MAX = 1
 
 
@@ -57,6 +57,7 @@ class Roster:
         return self.members[node_id]
 
     def found(self, cluster_id: int, addresses: dict[int, str]) -> None:
+        """Set the cluster id and the first members. Only the first such command counts."""
         if not self.cluster_id:
             self.cluster_id = cluster_id
             self.members = {node_id: Member(address, node_id) for node_id, address in sorted(addresses.items())}
@@ -70,6 +71,7 @@ class Roster:
         self.members[node_id] = Member(address, learner=learner)
 
     def remove(self, node_id: int) -> None:
+        """Remove a member, unless no other voter has ever started."""
         member = self.member(node_id)
         if not any(other.peer_id and not other.learner for other in self.members.values() if other is not member):
             raise errors.NOT_ENOUGH_STARTED()
@@ -88,14 +90,14 @@ class Roster:
     def publish(self, node_id: int, announced: Member) -> None:
         """Record the name and addresses that a started member announces."""
         member = self.member(node_id)
-        if member.peer_id == announced.peer_id:
+        if member.peer_id == announced.peer_id:  # Otherwise the member has been replaced since.
             announced.learner = member.learner
             self.members[node_id] = announced
 
     def join(self, node_id: int, old_peer_id: int, address: str, directory: str) -> None:
         """Give a new peer id to a member with an empty log, so that its old votes and acknowledgements do not count."""
         member = self.member(node_id)
-        if member.peer_id == old_peer_id:
+        if member.peer_id == old_peer_id:  # Otherwise another request to join has come first.
             member.peer_id = next_peer_id(old_peer_id) if old_peer_id else node_id
             member.peer_address, member.directory = address, directory
 
@@ -107,5 +109,6 @@ class Roster:
         return any(kind == raised for _, raised in self.alarms)
 
     def _check_free(self, address: str, node_id: int) -> None:
+        """Raise an error if a member other than `node_id` has this peer address."""
         if any(member.peer_address == address for other, member in self.members.items() if other != node_id):
             raise errors.PEER_URL_EXISTS()

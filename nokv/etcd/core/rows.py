@@ -23,9 +23,9 @@ class Source(Protocol):
 
 
 class Rows:
-    """A source plus the `pending` writes, where None marks a deletion. Only the `take` methods remove from
-    `pending`.
-    """
+    """A source plus the `pending` writes, where None marks a deletion.
+
+    Only the `take` methods may remove keys from `pending`. A scan relies on that to find the keys that are new."""
 
     __slots__ = ("_ordered", "pending", "source")
 
@@ -35,6 +35,7 @@ class Rows:
         self._ordered: list[bytes] = []  # the keys that `pending` had at the last scan
 
     def take(self) -> dict[bytes, bytes | None]:
+        """Return the pending writes, and begin again without any."""
         taken, self.pending, self._ordered = self.pending, {}, []
         return taken
 
@@ -45,7 +46,9 @@ class Rows:
         return taken
 
     def _pending_between(self, start: bytes, end: bytes) -> list[bytes]:
+        """Return the pending keys of a range in order. They are sorted only when a scan needs them."""
         ordered = self._ordered
+        # A dict keeps the order of insertion, so the keys that `ordered` lacks are its last ones.
         new = list(islice(reversed(self.pending), len(self.pending) - len(ordered)))
         if len(new) > INSERTS_MAX:
             ordered += new
@@ -62,9 +65,10 @@ class Rows:
     def scan(self, start: bytes, end: bytes, limit: int | None = None) -> Iterable[tuple[bytes, bytes]]:
         if start >= end:
             return ()
-        changed = self.pending and {key: self.pending[key] for key in self._pending_between(start, end)}
+        changed = {key: self.pending[key] for key in self._pending_between(start, end)} if self.pending else None
         if not changed:
             return self.source.scan(start, end, limit=limit)
+        # Each pending write may hide one stored row, so that many more are read.
         stored = self.source.scan(start, end, limit=None if limit is None else limit + len(changed))
         merged = {**dict(stored), **changed}
         return sorted((key, value) for key, value in merged.items() if value is not None)[:limit]

@@ -21,7 +21,8 @@ __all__ = ["DATABASE", "fingerprint", "restored_members"]
 DATABASE = "member/snap/db"
 FIRST_LOG = "0000000000000000-0000000000000000.wal"
 READ_BYTES = 1 << 20
-_ENTRY_RECORD, _CONF_CHANGE = 2, 1
+_ENTRY_RECORD = 2  # the type of a log record that holds a Raft entry
+_CONF_CHANGE = 1  # the type of an entry that changes the membership
 
 
 def restored_members(workdir: str) -> list[tuple[str, str]]:
@@ -31,10 +32,12 @@ def restored_members(workdir: str) -> list[tuple[str, str]]:
         return []
     members = []
     try:
+        # These are the numbers of the protobuf fields that are read. A record has its type in 1 and its data in 3. An
+        # entry has its type in 1, its term in 2 and its data in 4. A change has the member, as JSON, in 4.
         for record in _records(_beginning(log)):
             if record[1] == _ENTRY_RECORD:
                 entry = _fields(record[3])
-                if (entry[1], entry[2]) != (_CONF_CHANGE, 1):  # its kind and its term
+                if (entry[1], entry[2]) != (_CONF_CHANGE, 1):  # A restore writes only these, in term 1.
                     return []
                 member = json.loads(_fields(entry[4])[4])
                 members += [(str(member["name"]), str(url)) for url in member["peerURLs"]]
@@ -64,9 +67,10 @@ def _records(data: bytes) -> Iterator[dict[int, Any]]:
         if at + 8 + size > len(data):
             raise ValueError("the log is cut off, or longer than a restore makes it")
         yield _fields(data[at + 8 : at + 8 + size])
-        at += 8 + size + (data[at + 7] & 7)
+        at += 8 + size + (data[at + 7] & 7)  # The low three bits of the eighth byte are the length of the padding.
 
 
 def _fields(message: bytes) -> dict[int, Any]:
+    """Return the fields of a protobuf message by their numbers. As `Empty` declares none, all are unknown ones."""
     fields: Any = UnknownFieldSet(Empty.FromString(message))
     return {field.field_number: field.data for field in fields}

@@ -23,6 +23,7 @@ __all__ = ["read_snapshot", "write_snapshot"]
 
 DIGEST_BYTES = 32
 SECTOR_BYTES = 512
+"""The size of a database is a multiple of this, so the remainder shows whether a digest follows it."""
 READ_BYTES = 1 << 20
 _REVISION = Struct(">qcq")  # revision, "_", number of the change within it
 _TOMBSTONE = b"t"
@@ -50,6 +51,7 @@ def write_snapshot(file: IO[bytes], dump: Dump) -> int:
 
 
 def _pair(change: Change) -> tuple[bytes, bytes]:
+    """Return the key and the value of a change in the bucket `key`. A deletion has a KeyValue with only its key."""
     position = _REVISION.pack(change.revision, b"_", change.sub)
     if change.deleted:
         return position + _TOMBSTONE, nested(1, change.key)
@@ -65,8 +67,8 @@ def _account_buckets(accounts: Accounts) -> dict[bytes, dict[bytes, bytes]]:
         users[stored.name] = stored.SerializeToString()
     for name, permissions in accounts.roles.items():
         role = pb.StoredRole(name=name.encode())
-        for one in permissions:
-            role.keyPermission.add(permType=one.kind, key=one.key, range_end=one.range_end)
+        for key, range_end, kind in permissions:
+            role.keyPermission.add(permType=kind, key=key, range_end=range_end)
         roles[role.name] = role.SerializeToString()
     state = {b"authEnabled": bytes([accounts.enabled]), b"authRevision": accounts.revision.to_bytes(8)}
     return {b"auth": state, b"authUsers": users, b"authRoles": roles}
@@ -112,6 +114,7 @@ def read_snapshot(file: IO[bytes], path: str, *, check_hash: bool = True) -> Dum
 
 @contextmanager
 def _records(path: str) -> Iterator[None]:
+    """Report a record that cannot be decoded as Corruption."""
     try:
         yield
     except (DecodeError, StructError, UnicodeDecodeError) as error:
@@ -136,5 +139,5 @@ def _accounts(database: Database) -> Accounts:
         accounts.users[name.decode()] = User("" if user.options.no_password else user.password.decode(), [*user.roles])
     for name, value in database.pairs(b"authRoles"):
         granted = pb.StoredRole.FromString(value).keyPermission
-        accounts.roles[name.decode()] = [Permission(one.key, one.range_end, one.permType) for one in granted]
+        accounts.roles[name.decode()] = [Permission(each.key, each.range_end, each.permType) for each in granted]
     return accounts

@@ -1,4 +1,4 @@
-"""The Election service."""
+"""The Election service. The leader is the first contender in the queue of the election's name (`waiting.py`)."""
 
 from __future__ import annotations
 
@@ -61,9 +61,11 @@ async def _leader(session: Session, request: pb.LeaderRequest) -> AsyncGenerator
 
 
 async def _observe(session: Session, request: pb.LeaderRequest) -> AsyncGenerator[pb.LeaderResponse, None]:
+    """Send the present leader, each value that it proclaims, and then the same for each of its successors."""
     while True:
         first = await session.contender(request.name)
         if not first.kvs:
+            # The byte "0" follows "/", so this range has all keys of the queue.
             await session.next_change(request.name + b"/", request.name + b"0", first.header.revision)
             continue
         yield pb.LeaderResponse(header=first.header, kv=first.kvs[0])

@@ -87,6 +87,7 @@ def json_response(value: Any, status: int = 200) -> Response:
 
 
 async def answer(services: Services, method: EtcdMethod, body: bytes, caller: Caller) -> Response:
+    """Call a method with the requests in `body`, and return the HTTP response."""
     try:
         requests = read_requests(method, body)
         if method.path in services.unary:
@@ -98,6 +99,8 @@ async def answer(services: Services, method: EtcdMethod, body: bytes, caller: Ca
     except RpcError as error:
         failure = {"error": error.details(), "code": error.code().value[0], "message": error.details()}
         return json_response(failure, _STATUS.get(error.code(), 500))
+
+    # The first line of a stream is awaited here, so that an error at its start still gets its HTTP status.
     lines = _lines(method, answers)
     first = await anext(lines, b"")
     status = json.loads(first)["error"]["http_code"] if first.startswith(b'{"error"') else 200
@@ -112,6 +115,7 @@ async def _as_json(method: EtcdMethod, data: bytes) -> bytes:
 
 
 async def _lines(method: EtcdMethod, answers: AsyncGenerator[bytes, None]) -> AsyncGenerator[bytes, None]:
+    """Yield a line for each response of a stream, and a last one for its error, as grpc-gateway does."""
     try:
         async with aclosing(answers):
             async for data in answers:

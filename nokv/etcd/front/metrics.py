@@ -18,6 +18,7 @@ from nokv.rpc.etcd import METHODS
 
 __all__ = ["Metrics"]
 
+# The name and the help text of each metric, by its key in `EtcdNode.stats`.
 _GAUGES = {
     "has_leader": ("etcd_server_has_leader", "1 if this member knows a leader."),
     "is_leader": ("etcd_server_is_leader", "1 if this member leads."),
@@ -46,12 +47,14 @@ _COUNTERS = {
     "leases_expired": ("etcd_debugging_server_lease_expired_total", "Leases that expired."),
 }
 _LABELS = ("grpc_service", "grpc_method", "grpc_type")
+_BOUNDS = [*map(str, latencies.BOUNDS_S), "+Inf"]
 
 
 def _histogram(name: str, text: str, series: Mapping[tuple[str, ...], latencies.Histogram], *labels: str) -> Metric:
-    family, bounds = HistogramMetricFamily(name, text, labels=labels), [*map(str, latencies.BOUNDS_S), "+Inf"]
-    for values, found in series.items():
-        family.add_metric(values, list(zip(bounds, accumulate(found.counts), strict=True)), found.sum_s)
+    """Return the histograms in `series`, whose keys are the values of `labels`. Prometheus counts cumulatively."""
+    family = HistogramMetricFamily(name, text, labels=labels)
+    for values, histogram in series.items():
+        family.add_metric(values, list(zip(_BOUNDS, accumulate(histogram.counts), strict=True)), histogram.sum_s)
     return family
 
 
@@ -78,7 +81,8 @@ class Metrics(Collector):
         alarms = GaugeMetricFamily("etcd_debugging_server_alarms", "Active alarms.", labels=["server_id", "alarm_type"])
         for node_id, kind in self._node.machine.roster.alarms:
             alarms.add_metric([f"{node_id:x}", pb.AlarmType.Name(kind)], 1)
-        yield from [alarms] * bool(alarms.samples)
+        if alarms.samples:
+            yield alarms
         yield _histogram("etcd_disk_wal_fsync_duration_seconds", "Syncs of the Raft log.", {(): latencies.FSYNCS})
         yield from self._calls()
 
@@ -86,14 +90,16 @@ class Metrics(Collector):
         started = CounterMetricFamily("grpc_server_started_total", "Calls that began.", labels=_LABELS)
         ended = CounterMetricFamily("grpc_server_handled_total", "Calls that ended.", labels=[*_LABELS, "grpc_code"])
         for method in METHODS.values():
+            # No method of etcd streams only its requests.
             kind = ("unary", "server_stream", "bidi_stream")[method.request_streaming + method.response_streaming]
             labels, traffic = [*method.path.split("/")[1:], kind], self._traffic[method.path]
             started.add_metric(labels, traffic.started)
             ended.add_metric([*labels, "OK"], traffic.succeeded)
             for code, count in traffic.failed.items():
+                # The label has Go's spelling of the code, such as FailedPrecondition.
                 ended.add_metric([*labels, code.name.title().replace("_", "").replace("Cancelled", "Canceled")], count)
         yield from (started, ended)
-        timed = {(*path.split("/")[1:], "unary"): one for path, one in latencies.REQUESTS.items()}
+        timed = {(*path.split("/")[1:], "unary"): times for path, times in latencies.REQUESTS.items()}
         yield _histogram("grpc_server_handling_seconds", "Time until a call is answered.", timed, *_LABELS)
         received = sum(traffic.received_bytes for traffic in self._traffic.values())
         sent = sum(traffic.sent_bytes for traffic in self._traffic.values())

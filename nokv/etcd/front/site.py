@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import replace
+from posixpath import basename, dirname
 from urllib.parse import parse_qs
 
 from prometheus_client import Metric, generate_latest
@@ -58,6 +59,8 @@ async def serve_clients(server: Server, services: Services, vitals: Callable[[],
 
 
 class Pages:
+    """Answers the HTTP requests that are not gRPC: the JSON gateway, the version, the metrics and the probes."""
+
     def __init__(self, services: Services, metrics: Metrics) -> None:
         self._services = services
         self.metrics = metrics
@@ -90,15 +93,17 @@ class Pages:
         if path == "/health":
             reason = await self._health_problem(excluded, alone=options.get("serializable") == ["true"])
             return json_response({"health": "false" if reason else "true", "reason": reason}, 503 if reason else 200)
-        checks = [one for one in PROBES if f"{one}/".startswith(f"{path}/") and one.count("/") == 2]
-        names = [name for one in checks if (name := one.rpartition("/")[2]) not in excluded]
-        reasons = {name: await self._check(name) for name in names}
+
+        # A path such as /readyz/non_learner runs one check, and /livez or /readyz runs all checks below it.
+        checks = [probe for probe in PROBES if probe.count("/") == 2 and path in (probe, dirname(probe))]
+        reasons = {name: await self._check(name) for name in map(basename, checks) if name not in excluded}
         lines = [f"[-]{name} failed: {why}\n" if why else f"[+]{name} ok\n" for name, why in reasons.items()]
         if any(reasons.values()):
             return Response(503, "".join(lines).encode())
-        return Response(200, "".join([*lines * ("verbose" in options), "ok\n"]).encode())
+        return Response(200, "".join([*lines, "ok\n"]).encode() if "verbose" in options else b"ok\n")
 
     async def _check(self, name: str) -> str:
+        """Return why a check fails, or ""."""
         if name == "data_corruption":
             return await self._health_problem(["NOSPACE"], alone=True)
         if name == "linearizable_read":

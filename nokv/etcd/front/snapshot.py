@@ -28,7 +28,7 @@ class SnapshotService:
         self._gate = gate
         self._node = gate.node
         self._calls = asyncio.Semaphore(CALLS_MAX)
-        self._thread = asyncio.Lock()
+        self._thread = asyncio.Lock()  # only one file is written at a time
 
     def register(self) -> None:
         self._gate.add_stream("Snapshot", self.snapshot)
@@ -49,11 +49,13 @@ class SnapshotService:
                     await asyncio.sleep(0)  # A fast reader must not block the loop.
 
     async def _write(self, file: IO[bytes]) -> int:
+        """Write the snapshot on a thread, and return its size."""
         needed = 3 * self._node.machine.keyspace.size_bytes  # Pages may be half empty, and the log needs room too.
         if shutil.disk_usage(self._node.config.workdir).free < needed:
             raise RpcError(StatusCode.RESOURCE_EXHAUSTED, f"a snapshot needs {needed} free bytes on the member's disk")
         wanted = True
         with self._node.dump() as dump:
+            # A thread cannot be cancelled. If the call is, the changes end early, and so the thread soon does.
             dump.changes = takewhile(lambda _: wanted, dump.changes)
             writing = asyncio.get_running_loop().run_in_executor(None, write_snapshot, file, dump)
             try:

@@ -71,6 +71,7 @@ class Session:
 
     async def contender(self, name: bytes, *, before: int = 0) -> Any:
         """Return a range response with the first key in the queue, or the last one created before revision `before`."""
+        # The byte "0" follows "/", so this range has all keys of the queue.
         request = pb.RangeRequest(key=name + b"/", range_end=name + b"0", limit=1, sort_target=pb.RangeRequest.CREATE)
         request.sort_order = pb.RangeRequest.DESCEND if before else pb.RangeRequest.ASCEND
         request.max_create_revision = max(before - 1, 0)
@@ -96,6 +97,7 @@ class Session:
 
     async def become_first(self, name: bytes, lease: int, value: bytes) -> tuple[Any, pb.LeaderKey] | None:
         """Join the queue and wait to be first. Return a header and the caller's key, or None if the key was deleted."""
+        # 1. Create the key. If it exists, the caller keeps its place, and only its value is updated.
         lease = lease or (await self.call("LeaseGrant", pb.LeaseGrantRequest(TTL=LEASE_TTL_S))).ID
         key = b"%b/%x" % (name, lease)
         put, get = pb.PutRequest(key=key, value=value, lease=lease), pb.RangeRequest(key=key)
@@ -108,10 +110,12 @@ class Session:
             revision = known.create_revision
             if known.value != value:
                 await self.call("Txn", if_created(key, revision, request_put=put))
+
+        # 2. Watch only the contender directly ahead, so that a release wakes one waiter and not all of them.
         try:
             while (ahead := await self.contender(name, before=revision)).kvs:
                 await self.next_change(ahead.kvs[0].key, b"", ahead.header.revision)
-            still = await self.call("Txn", if_created(key, revision, request_range=get))
+            still = await self.call("Txn", if_created(key, revision, request_range=get))  # Its lease may have ended.
         except BaseException:
             if joined.succeeded:  # Otherwise an earlier call created the key, and may hold the lock.
                 self._leave(key, revision)
@@ -119,6 +123,8 @@ class Session:
         return (still.header, pb.LeaderKey(name=name, key=key, rev=revision, lease=lease)) if still.succeeded else None
 
     def _leave(self, key: bytes, revision: int) -> None:
+        """Delete the key of a contender without waiting, because its call may have been cancelled."""
+
         def left(answer: bytes | RpcError) -> None:
             if isinstance(answer, RpcError):
                 logger.warning("%r stays in its queue until its lease ends: %s", key, answer)

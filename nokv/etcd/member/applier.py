@@ -69,6 +69,7 @@ class Applier:
         advance(self._paused, self._slice_cost)
 
     def _run_slice(self) -> None:
+        """Apply entries until one has to pause or many rows have gathered, and write the rows."""
         directory, rows = self._directory, self._directory.machine.rows
         while self.waiting:
             steps = self._paused or self._apply(*self.waiting[0])
@@ -81,7 +82,9 @@ class Applier:
                 directory.write_part()
                 return
             resumed, self._paused = self._paused is not None, None
-            self._waiting_bytes -= len(self.waiting.popleft()[0].data)
+            entry, _ = self.waiting.popleft()
+            self._waiting_bytes -= len(entry.data)
+            # The last part of a paused entry is written at once, which makes the entry visible.
             if resumed or len(rows.pending) > 4 * self._slice_cost:
                 break
         directory.write()
@@ -89,11 +92,12 @@ class Applier:
         self._written(done)
 
     def _apply(self, entry: Entry, membership: ConfState | None) -> Steps[bool]:
+        """Apply one entry, and return True, because `advance` returns None only for work that has not finished."""
         machine, writes = self._directory.machine, self._writes
         machine.advance(entry.index, entry.term)
         if membership is not None:
             machine.applied.membership = membership
-        elif entry.data:
+        elif entry.data:  # The first entry of a new leader is empty.
             proposal = decode(entry.data, Proposal)
             mine = proposal.session == writes.session
             outcomes = yield from machine.apply_in_steps(proposal, answers=mine)

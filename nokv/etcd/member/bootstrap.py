@@ -29,20 +29,22 @@ async def identify(config: EtcdConfig, urls: Urls, files: Files, ask: Ask) -> No
     A directory that has been used stores its id. Otherwise a running cluster is asked for the id of this peer address.
     The members of a new cluster are numbered in the order of their names, so all arrive at the same ids.
     """
+    # 1. Read the stored id. Only a member without one depends on a correct --initial-cluster.
     record = read_mode(config.workdir, files) if files.exists(config.workdir) else None
     stored = record.store_id if record is not None and record.role == ROLE else 0
-    numbered = {number: urls.initial[name] for number, name in enumerate(sorted(urls.initial), 1)}
     others = [address for address in urls.initial.values() if address != urls.peer_address]
     if not stored and config.name not in urls.initial:
         raise UsageError(f"--initial-cluster does not name this member, {config.name!r}", hint="check --name")
     if not stored and len(others) != len(urls.initial) - 1:
         raise UsageError("two members of --initial-cluster have the same address")
+
+    # 2. Ask the others for the addresses of all members. A new member of an existing cluster waits until it is listed.
     known: dict[int, str] = {}
     for attempt in range(ATTEMPTS):
         answers = await asyncio.gather(*(ask(address, Introduction(0, urls.peer_address, "")) for address in others))
         for answer in answers:
             if answer is not None and (urls.existing or answer.token in ("", config.token)):
-                known |= {one.node_id: one.address for one in answer.report.roots.values() if one.address}
+                known |= {entry.node_id: entry.address for entry in answer.report.roots.values() if entry.address}
         if stored or not urls.existing or urls.peer_address in known.values():
             break
         if not attempt:
@@ -51,8 +53,11 @@ async def identify(config: EtcdConfig, urls: Urls, files: Files, ask: Ask) -> No
     else:
         hint = "etcdctl member add NAME --peer-urls=URL, and check --initial-cluster"
         raise MemberRefused(f"no running member knows the peer address {urls.peer_address}", hint=hint)
-    peers = known if urls.peer_address in known.values() else {} if urls.existing else numbered
-    found = next((node_id for node_id, address in peers.items() if address == urls.peer_address), 0)
-    config.node_id = stored or found
-    config.peers = peers if found == config.node_id else {config.node_id: urls.peer_address}
+
+    # 3. Look this member up in the running cluster, or else among the founders. A stored id takes precedence.
+    founders = {number: urls.initial[name] for number, name in enumerate(sorted(urls.initial), 1)}
+    peers = known if urls.existing or urls.peer_address in known.values() else founders
+    listed = next((node_id for node_id, address in peers.items() if address == urls.peer_address), 0)
+    config.node_id = stored or listed
+    config.peers = peers if listed == config.node_id else {config.node_id: urls.peer_address}
     config.joins = urls.existing

@@ -23,7 +23,9 @@ EXPIRIES_PER_TICK = 200
 
 
 class Expiries:
-    """`barrier(reply)` starts a linearizable read. `grace_s` is the longest wait for renewals that were held up."""
+    """Chooses the leases that the leader expires.
+
+    `barrier(reply)` starts a linearizable read. `grace_s` is the longest wait for renewals that were held up."""
 
     def __init__(self, barrier: Callable[[Reply], None], clock_ns: Callable[[], int], grace_s: float) -> None:
         self._barrier = barrier
@@ -31,7 +33,7 @@ class Expiries:
         self._grace_ns = grace_s * 1e9
         self._renewing: Counter[int] = Counter()  # the number of waiting renewals of each lease
         self._terms = 0  # the number of calls of `begin_term`
-        self._confirming = False
+        self._confirming = False  # a read is under way
         self._confirmed_s = -math.inf  # the lease clock at the start of the last successful read
         self._suspended_until_ns = math.inf
 
@@ -56,16 +58,18 @@ class Expiries:
         """Return the expiries to propose now. Only a leader that has applied an entry of its own term may call this."""
         if self._clock_ns() < self._suspended_until_ns:
             return []
-        found = leases.due(EXPIRIES_PER_TICK, self._confirmed_s, self._renewing)
+        expiries = leases.due(EXPIRIES_PER_TICK, self._confirmed_s, self._renewing)
+        # Further leases have run out since the last read, so they need a new one.
         if not self._confirming and leases.next_check_s <= leases.now_s:
             self._confirming = True
             self._barrier(partial(self._confirm, self._terms, leases.now_s, self._clock_ns()))
-        return found
+        return expiries
 
     def _confirm(self, terms: int, asked_s: float, asked_ns: int, response: bytes | RpcError) -> None:
         self._confirming = False
         # A read from an earlier term proves nothing, and a snapshot may have restarted the lease clock since.
         if terms == self._terms and not isinstance(response, RpcError):
             self._confirmed_s = asked_s
+        # Renewals were held up for as long as this read took, so they get that time again.
         now_ns = self._clock_ns()
         self._suspended_until_ns = max(self._suspended_until_ns, now_ns + min(now_ns - asked_ns, self._grace_ns))

@@ -5,10 +5,10 @@ others. If the directory is empty, outdated or a copy, the member gets a new pee
 again when it has caught up. Its old rows remain until the leader's snapshot replaces them.
 
 A member has two ids. Its *member id* is what the operator and the clients see, and never changes. Its *peer id* names
-other Raft log, so a member that has lost its log gets a new other and cannot vote twice in a term.
+one Raft log, so a member that has lost its log gets a new one and cannot vote twice in a term.
 
 The *roster* is the list of members in the replicated state, which ordinary commands change. Raft's own membership
-follows it: the leader compares the two, and proposes other configuration change at a time.
+follows it: the leader compares the two, and proposes one configuration change at a time.
 """
 
 from __future__ import annotations

@@ -63,7 +63,6 @@ SWEEP_WAIT_S_MAX = 30.0
 HISTORY_INDEX_S = 30.0
 """The history index is dropped at this interval, unless a watcher is behind."""
 POLL_S = 0.01
-INFLIGHT_BYTES_MAX = 16 << 20
 ORPHANED_ELECTION_TIMEOUTS = 3
 """As in etcd, the streams that require a leader end after this many election timeouts without one."""
 
@@ -153,7 +152,7 @@ class EtcdNode(GroupCallbacks):
             heartbeat_ticks=self.config.heartbeat_ticks,
             applied=self.machine.applied.index,
             vote_floor=(floor.log_term, floor.index, floor.term),
-            max_inflight_bytes=INFLIGHT_BYTES_MAX,
+            max_inflight_bytes=16 << 20,
             reads_ask_quorum=True,
             skip_bcast_commit=True,
             thrifty=True,

@@ -23,6 +23,8 @@ NO_LEASE = -1
 
 
 class Questions:
+    """Asks the questions and answers them. An answer is a tuple of one value, which is None if the member has none."""
+
     def __init__(self, node: EtcdNode, peers: Peers) -> None:
         self._node = node
         self._peers = peers
@@ -87,6 +89,7 @@ class Questions:
                 )
 
     async def answer_hash(self, question: Question) -> tuple[int | None]:
+        """Return the hash up to a revision, if this member has that revision and the caller's compacted one."""
         with self._node.dump() as dump:
             if dump.revision < question.subject or dump.compacted != question.compacted:
                 return (None,)

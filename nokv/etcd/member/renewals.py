@@ -27,14 +27,17 @@ __all__ = ["Renewals"]
 
 
 class Renewals:
+    """Renews leases for the clients of one member. Throughout, a TTL of 0 means that the renewal needs the log."""
+
     def __init__(self, node: EtcdNode, peers: Peers) -> None:
         self._node = node
         self._peers = peers
-        self._waiting: list[tuple[int, Reply]] = []
+        self._waiting: list[tuple[int, Reply]] = []  # the lease id and the reply of each renewal for `_ask`
         self._asking: asyncio.Task[None] | None = None
         self._confirmed_until_ns = -math.inf
 
     def renew(self, lease_id: int, reply: Reply) -> None:
+        """Renew a lease, and pass the LeaseKeepAliveResponse or an error to `reply`."""
         node = self._node
         if node.leads and self._is_current() and (ttl_s := self._extend([lease_id])[0]):
             self._finish(lease_id, ttl_s, reply)
@@ -74,6 +77,7 @@ class Renewals:
             await asyncio.wait([asking])
 
     async def _ask(self) -> None:
+        """Have the leader, which may be this member, renew the waiting leases in batches."""
         node = self._node
         timeout_s = node.config.election_ticks * node.config.tick_interval_s
         while self._waiting:
@@ -92,8 +96,9 @@ class Renewals:
         self._asking = None
 
     def _finish(self, lease_id: int, ttl_s: int, reply: Reply) -> None:
+        """Answer a renewal that was made in memory, or submit it to the log."""
         if ttl_s:
-            reply(self._node.header() + number(2, lease_id) + number(3, ttl_s))
+            reply(self._node.header() + number(2, lease_id) + number(3, ttl_s))  # the fields ID and TTL
         else:
             self._node.submit(Op.RENEW, "", arguments(lease_id, 0), reply)
 

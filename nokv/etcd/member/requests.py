@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
+from operator import itemgetter
 
 from nokv.etcd import errors
 from nokv.etcd.calls import Reply
@@ -20,14 +21,18 @@ __all__ = ["TIMEOUT_S", "Reads", "Writes", "answer"]
 
 TIMEOUT_S = 7.0
 RETRY_S = 0.3
+"""A proposal or a request for a read index that has had no effect for this long may have been lost."""
 READING_NS = 20_000_000
+"""How long reads may run in one event-loop iteration."""
 ENTRY_BYTES = 1 << 20
 ENTRY_COMMANDS_MAX = 1024
+"""A proposal takes no further command once it has this many bytes or commands."""
 WAITING_MAX = 50_000
 WAITING_BYTES_MAX = 128 << 20
 """The limits on waiting requests. Further ones are refused with "too many requests"."""
 
 _Write = tuple[Command, Reply, float]  # with the time of its arrival
+_arrival_s = itemgetter(2)  # of a _Write
 _Read = tuple[Callable[[], bytes | None], Reply]
 
 
@@ -50,6 +55,11 @@ class _Proposed:
 
 
 class Writes:
+    """The writes of this member's clients.
+
+    A write waits in `queue` until it is proposed, and then in `_proposed` until it is applied or fails. `waiting`
+    counts the writes in both."""
+
     def __init__(self, session: int) -> None:
         self.session = session
         self.queue: deque[_Write] = deque()
@@ -63,9 +73,10 @@ class Writes:
     def add(self, command: Command, reply: Reply, now_s: float) -> None:
         if self.waiting >= WAITING_MAX or self._waiting_bytes >= WAITING_BYTES_MAX:
             return reply(errors.TOO_MANY_REQUESTS())
+        _, _, data = command
         self.queue.append((command, reply, now_s))
         self.waiting += 1
-        self._waiting_bytes += len(command[2])
+        self._waiting_bytes += len(data)
 
     def proposals(self, term: int, now_s: float) -> list[bytes]:
         """Return the entries to propose now. An overdue proposal is followed by an empty one, which reveals a loss."""
@@ -74,13 +85,14 @@ class Writes:
             writes: list[_Write] = []
             size = 0
             while self.queue and size < ENTRY_BYTES and len(writes) < ENTRY_COMMANDS_MAX:
+                (_, _, data), _, _ = self.queue[0]
                 writes.append(self.queue.popleft())
-                size += len(writes[-1][0][2])
+                size += len(data)
             self._sequence += 1
             self._proposed_s = now_s
             if writes:
                 self._proposed.append(_Proposed(self._sequence, term, writes))
-            made.append(encode(Proposal(self.session, self._sequence, term, [write[0] for write in writes])))
+            made.append(encode(Proposal(self.session, self._sequence, term, [command for command, _, _ in writes])))
         return made
 
     def applied(self, proposal: Proposal) -> list[Reply]:
@@ -96,7 +108,8 @@ class Writes:
         while self._proposed and (self._proposed[0].term, self._proposed[0].sequence) < (term, sequence):
             again += self._proposed.popleft().writes
         for write in reversed(again):
-            if write[0][0] is Op.EXPIRE:  # Only the current leader may decide which leases have expired.
+            (op, _, _), _, _ = write
+            if op is Op.EXPIRE:  # Only the current leader may decide which leases have expired.
                 self._fail([write], errors.LEADER_CHANGED)
             else:
                 self.queue.appendleft(write)
@@ -107,9 +120,9 @@ class Writes:
             self._fail(self._proposed.popleft().writes, errors.TIMEOUT)
 
     def fail_older(self, arrived_s: float, error: Callable[[], RpcError]) -> None:
-        while self._proposed and self._proposed[0].writes[0][2] < arrived_s:
+        while self._proposed and _arrival_s(self._proposed[0].writes[0]) < arrived_s:
             self._fail(self._proposed.popleft().writes, error)
-        while self.queue and self.queue[0][2] < arrived_s:
+        while self.queue and _arrival_s(self.queue[0]) < arrived_s:
             self._fail([self.queue.popleft()], error)
 
     def _fail(self, writes: list[_Write], error: Callable[[], RpcError]) -> None:
@@ -118,20 +131,21 @@ class Writes:
             reply(error())
 
     def _release(self, writes: list[_Write]) -> list[Reply]:
+        """Stop counting these writes as waiting, and return their replies."""
         self.waiting -= len(writes)
         replies = []
-        for command, reply, _ in writes:
-            self._waiting_bytes -= len(command[2])
+        for (_, _, data), reply, _ in writes:
+            self._waiting_bytes -= len(data)
             replies.append(reply)
         return replies
 
 
 @dataclass(slots=True)
 class _Round:
-    context: bytes
+    context: bytes  # the session and a rising number, so a later round has a higher context
     reads: deque[_Read]
     arrived_s: float
-    index: int | None = None
+    index: int | None = None  # the read index, once the leader has confirmed it
 
 
 class Reads:
@@ -167,15 +181,17 @@ class Reads:
         return self._rounds[-1].context
 
     def ask_again(self) -> None:
+        """Make the next `question` repeat the unanswered request at once."""
         self._asked_s = -RETRY_S
 
     def confirm(self, context: bytes, index: int) -> None:
+        """Give a read index to the round of this context, and to the earlier ones that still lack theirs."""
         if context.startswith(self._session):
-            for one in self._rounds:
-                if one.context > context:
+            for round_ in self._rounds:
+                if round_.context > context:
                     break
-                if one.index is None:
-                    one.index = index
+                if round_.index is None:
+                    round_.index = index
 
     def run(self, applied_index: int, clock_ns: Callable[[], int]) -> bool:
         """Run the reads whose index is applied. Return False if it stopped early to let heartbeats run."""

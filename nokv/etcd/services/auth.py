@@ -61,6 +61,7 @@ class AuthService:
 
     # -- passwords ----------------------------------------------------------------------------------------------------
     async def _bcrypt(self, password: str, salt: bytes) -> str:
+        """Hash a password on a thread. A stored hash also serves as `salt`, because it begins with its own."""
         if self._hashing >= HASHING_MAX:
             raise errors.TOO_MANY_REQUESTS()
         self._hashing += 1
@@ -76,6 +77,7 @@ class AuthService:
         return await self._bcrypt(request.password, bcrypt.gensalt(self._node.config.bcrypt_cost, prefix=b"2a"))
 
     async def authenticate(self, request: pb.AuthenticateRequest, caller: Caller) -> pb.AuthenticateResponse:
+        """Verify a password, and return a new token."""
         await self._gate.ready(caller, learners=True)
         await self._node.barrier()
         accounts = self._node.machine.accounts
@@ -90,6 +92,7 @@ class AuthService:
             raise errors.AUTH_FAILED()
         if (web_tokens := self._node.config.web_tokens) is not None:
             return pb.AuthenticateResponse(token=web_tokens.issue(request.name, revision))
+        # The command names the verified hash, so that it fails if the password has been changed meanwhile.
         token = secrets.token_urlsafe(24)
         await self._node.command(Op.AUTHENTICATE, stored, token_digest(token), user=request.name)
         return pb.AuthenticateResponse(token=token)

@@ -26,6 +26,7 @@ URL_CHARS_MAX = 300
 
 
 def _address_of(urls: Sequence[str]) -> str:
+    """Return the HOST:PORT of the single peer URL in a request."""
     if len(urls) > 1:
         raise RpcError(StatusCode.UNIMPLEMENTED, "etcdserver: more than one peer URL is not supported")
     try:
@@ -57,6 +58,7 @@ class ClusterService:
                 ID=node_id,
                 name=member.name,
                 peerURLs=[f"{member.peer_scheme or scheme}://{member.peer_address}"],
+                # A member that has never started has no client address, and so no URL.
                 clientURLs=member.client_urls or [f"{scheme}://{member.client_address}"] * bool(member.client_address),
                 isLearner=member.learner,
             )
@@ -99,11 +101,14 @@ class ClusterService:
         await self._gate.admit(caller, admin=True)
         async with self._removing:
             await node.barrier()
-            node.machine.roster.member(request.ID)
+            node.machine.roster.member(request.ID)  # This raises the error for an unknown id.
+
+            # A majority of the voters that are left must be working, or the removal would stop the cluster.
             left = (self._voters() & node.machine.roster.members.keys()) - {request.ID}
             if not left:
                 raise errors.NOT_ENOUGH_STARTED()
-            working = {one.report.node_id for one in await self._membership.ask_others() if one.report.knows_leader}
+            others = await self._membership.ask_others()
+            working = {other.report.node_id for other in others if other.report.knows_leader}
             if len(left & {node.config.node_id, *working}) <= len(left) // 2:
                 raise errors.UNHEALTHY()
             await node.command(Op.REMOVE_MEMBER, request.ID)
@@ -118,8 +123,8 @@ class ClusterService:
         if not node.machine.roster.member(request.ID).learner:
             raise errors.NOT_LEARNER()
         applied = node.machine.applied.index
-        statuses = await self._membership.ask_others()
-        if not any(one.report.node_id == request.ID and has_caught_up(one.applied_index, applied) for one in statuses):
+        answers = [other for other in await self._membership.ask_others() if other.report.node_id == request.ID]
+        if not any(has_caught_up(learner.applied_index, applied) for learner in answers):
             raise errors.LEARNER_NOT_READY()
         await node.command(Op.PROMOTE_MEMBER, request.ID)
         await node.until(lambda: request.ID in self._voters())

@@ -28,6 +28,7 @@ class Duplex:
     ) -> None:
         self._node = node
         self._caller = caller
+        # `_news` wakes the task that writes the responses, and `_room` the one that reads the requests.
         self._news, self._room = asyncio.Event(), asyncio.Event()
         node.streams[self.wake] = caller.needs_leader
         self._reader = asyncio.create_task(self._read(requests, handle, full))
@@ -57,7 +58,7 @@ class Duplex:
 
     async def wait(self) -> None:
         """Wait for `wake`, or raise the error that ends the call. Call this after sending all responses."""
-        self.requests_ended()
+        self.requests_ended()  # This raises the error of a failed request.
         if self._node.stopped:
             raise errors.STOPPED()
         if self._caller.needs_leader and self._node.orphaned:

@@ -1,4 +1,4 @@
-"""The KV service."""
+"""The KV service. A write goes through the log, and a read runs on the state of the member that has received it."""
 
 from __future__ import annotations
 
@@ -42,6 +42,7 @@ class KvService:
             if node.machine.guarded:
                 node.machine.check(user, [(RANGE, request)])
             if not request.range_end:
+                # A single key needs no snapshot. The state of the machine may have a part of an entry, though.
                 kv = KeyValues(node.directory.keyspace, ()) if node.applying else node.machine.kv
                 try:
                     return node.header() + without_waiting(kv.get, request)
@@ -64,19 +65,20 @@ class KvService:
         def begin() -> Steps[list[bytes]]:
             return (yield from read(KeyValues(keyspace.on(snapshot), ())))
 
-        steps = begin()
+        steps: Steps[list[bytes]] | None
         try:
+            steps = begin()
             if (parts := without_waiting(advance, steps, SLICE_COST)) is not None:
                 return b"".join([header, *parts])
         except NotInMemory:
-            self._gate.spawn(self._long_reads.finish(header, None, begin, reply), reply)
-            return None
+            steps = None  # The exception has ended the generator, so the read has to begin again.
         self._gate.spawn(self._long_reads.finish(header, steps, begin, reply), reply)
         return None
 
     def put(self, request: pb.PutRequest, data: bytes, caller: Caller, user: str, reply: Reply) -> None:
         check_put(request)
         try:
+            # Applying the put reads the key's head, so this tests whether that row is in memory.
             without_waiting(self._node.directory.db.get, b"k" + request.key)
         except NotInMemory:
             self._gate.spawn(self._put_after_load(request.key, data, user), reply)
@@ -103,7 +105,8 @@ class KvService:
             node.machine.check(user, walk(request))
             return self._read_in_slices(lambda kv: kv.txn(request), reply)
 
-        if kinds and all(one.request_range.serializable for one in (*request.success, *request.failure)):
+        # As in etcd, a transaction is serializable only if all of its operations are.
+        if kinds and all(op.request_range.serializable for op in (*request.success, *request.failure)):
             answer(read, reply)
         else:
             node.read(read, reply)

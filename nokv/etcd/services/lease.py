@@ -47,7 +47,7 @@ class LeaseService:
 
     async def grant(self, request: pb.LeaseGrantRequest, caller: Caller) -> bytes:
         user = await self._user(caller)
-        lease_id = request.ID or self._node.ports.rng.getrandbits(62) | 1 << 62
+        lease_id = request.ID or (self._node.ports.rng.getrandbits(62) | 1 << 62)  # positive, and never 0
         return await replied(partial(self._gate.write, Op.GRANT, user, arguments(lease_id, request.TTL), grows=True))
 
     async def revoke(self, request: pb.LeaseRevokeRequest, caller: Caller) -> bytes:
@@ -81,9 +81,11 @@ class LeaseService:
         """Renew leases and respond in request order. As in etcd, knowing a lease's id is enough to renew it."""
         require(caller, Role.WRITER)
         await self._gate.ready(caller)
+        # Each renewal has a slot, which is empty until its response has arrived. They may arrive in any order.
         slots: deque[list[bytes | RpcError]] = deque()
 
         def fill(slot: list[bytes | RpcError], response: bytes | RpcError) -> None:
+            # The only waiting response can be sent directly, unless the loop below must wake up to end the call.
             alone = len(slots) == 1 and duplex.is_reading
             if alone and isinstance(response, bytes) and caller.push is not None and caller.push(response):
                 slots.clear()

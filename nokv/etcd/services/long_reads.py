@@ -43,7 +43,9 @@ class LongReads:
         async with AsyncExitStack() as stack:
             if steps is not None:
                 stack.enter_context(closing(steps))
-            parts, slices, on_threads, cooldowns = None, 0, begin(), Cooldowns()
+            on_threads = begin()  # This generator does nothing unless the read turns out to need the disk.
+            cooldowns = Cooldowns()
+            parts, slices = None, 0
             while parts is None:
                 slices += 1
                 if slices == LARGE_SLICES:
@@ -52,7 +54,7 @@ class LongReads:
                     _check_caller(reply)
                     parts = await self._cold_reads.on_thread(partial(advance, on_threads, SLICE_COST))
                     continue
-                async with self._slice_lock:
+                async with self._slice_lock:  # The lock is fair, which makes the reads take turns.
                     await asyncio.sleep(0)
                     await cooldowns.take()
                     _check_caller(reply)

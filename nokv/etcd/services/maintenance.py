@@ -37,7 +37,8 @@ class MaintenanceService:
     async def status(self, request: pb.StatusRequest, caller: Caller) -> pb.StatusResponse:
         node, stats = self._node, self._node.stats()
         problems = [] if node.leader_id else [errors.NO_LEADER().details()]
-        problems += [reason] if (reason := self._membership.waits_for()) else []
+        if reason := self._membership.waits_for():
+            problems.append(reason)
         problems += [f"memberID:{i} alarm:{pb.AlarmType.Name(kind)} " for i, kind in node.machine.roster.alarms]
         return pb.StatusResponse(
             version=VERSION,
@@ -53,19 +54,20 @@ class MaintenanceService:
         )
 
     async def alarm(self, request: pb.AlarmRequest, caller: Caller) -> pb.AlarmResponse:
-        node, action, alarm = self._node, request.action, (request.memberID, request.alarm)
+        """List, raise or clear alarms, and return those concerned. The kind 0 lists all of them."""
+        node, action = self._node, request.action
         await self._gate.admit(caller, admin=action != pb.AlarmRequest.GET, on_keys=False)
         if not (0 <= action <= pb.AlarmRequest.DEACTIVATE and request.alarm in (0, NO_SPACE, CORRUPT)):
             raise errors.INVALID_ALARM()
         await node.barrier()
-        found = [one for one in node.machine.roster.alarms if request.alarm in (0, one[1])]
+        alarms = [(node_id, kind) for node_id, kind in node.machine.roster.alarms if request.alarm in (0, kind)]
         if action != pb.AlarmRequest.GET:
-            activates = action == pb.AlarmRequest.ACTIVATE
-            found = [alarm] if alarm in found or (activates and request.alarm) else []
-            if found:
+            alarm, activates = (request.memberID, request.alarm), action == pb.AlarmRequest.ACTIVATE
+            alarms = [alarm] if alarm in alarms or (activates and request.alarm) else []
+            if alarms:
                 await self._swept()  # Otherwise the next write would raise the alarm again.
                 await node.command(Op.ALARM, *alarm, activates)
-        return pb.AlarmResponse(alarms=[{"memberID": node_id, "alarm": kind} for node_id, kind in found])
+        return pb.AlarmResponse(alarms=[{"memberID": node_id, "alarm": kind} for node_id, kind in alarms])
 
     async def _swept(self) -> None:
         revision = self._node.machine.keyspace.compacted
@@ -82,8 +84,8 @@ class MaintenanceService:
         await self._gate.admit(caller, admin=True, learners=True)
         async with self._thread:
             with self._node.dump() as dump:
-                found = await asyncio.to_thread(hash_all, dump)
-        return self._node.header(dump.revision) + pb.HashResponse(hash=found).SerializeToString()
+                checksum = await asyncio.to_thread(hash_all, dump)
+        return self._node.header(dump.revision) + pb.HashResponse(hash=checksum).SerializeToString()
 
     async def hash_kv(self, request: pb.HashKVRequest, caller: Caller) -> bytes:
         await self._gate.admit(caller, admin=True, learners=True)
@@ -91,8 +93,8 @@ class MaintenanceService:
             with self._node.dump() as dump:
                 revision = request.revision if request.revision > 0 else dump.revision
                 self._node.directory.keyspace.check_revision(revision)
-                found = await asyncio.to_thread(hash_changes, dump, revision)
-        response = pb.HashKVResponse(hash=found, compact_revision=dump.compacted, hash_revision=revision)
+                checksum = await asyncio.to_thread(hash_changes, dump, revision)
+        response = pb.HashKVResponse(hash=checksum, compact_revision=dump.compacted, hash_revision=revision)
         return self._node.header(dump.revision) + response.SerializeToString()
 
     async def move_leader(self, request: pb.MoveLeaderRequest, caller: Caller) -> pb.MoveLeaderResponse:

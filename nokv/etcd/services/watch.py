@@ -1,4 +1,4 @@
-"""The Watch service."""
+"""The Watch service. It moves requests and responses between a call and its `WatchStream` (`core/watches.py`)."""
 
 from __future__ import annotations
 
@@ -49,6 +49,7 @@ class WatchService:
                     yield response
 
     async def _catch_up(self, stream: WatchStream) -> None:
+        """Let the watchers that are behind read some history. What they miss is loaded for their next turn."""
         without_waiting(stream.catch_up)
         if stream.missed is not None:
             loaded = asyncio.Event()
@@ -57,6 +58,7 @@ class WatchService:
 
     @contextmanager
     def _notifying(self, stream: WatchStream) -> Iterator[None]:
+        """Send progress notifications at the configured interval while the block runs."""
         timer: asyncio.TimerHandle
 
         def notify() -> None:
