@@ -38,6 +38,7 @@ def deluser(call: Call, *names: bytes) -> Reply:
 
 
 def _store(call: Call, users: Iterable[User], reply: Reply) -> Reply:
+    """Store all users. The client gets `reply` once the other gateways have been told to load them."""
     if len(row := pack(list(users))) > USERS_BYTES_MAX:
         raise CommandError("ERR all users together may take at most 1 MiB")
     call.step.put(USERS, row)
@@ -75,7 +76,8 @@ def names(client: Client) -> Reply:
 def list_(client: Client) -> Reply:
     def line(user: User) -> bytes:
         secrets = [b"#" + each for each in user.passwords]
-        access = [b"~*"] * user.has_keys + [b"&*" if user.has_channels else b"resetchannels"]
+        channels = b"&*" if user.has_channels else b"resetchannels"
+        access = [b"~*", channels] if user.has_keys else [channels]
         return b" ".join([b"user", user.name, *_flags(user), *secrets, *access, " ".join(user.commands).encode()])
 
     return [line(user) for _, user in sorted(all_users(client).items())]
@@ -89,19 +91,19 @@ def getuser(client: Client, name: bytes) -> Reply:
         b"flags": Members(_flags(user)),
         b"passwords": list(user.passwords),
         b"commands": " ".join(user.commands).encode(),
-        b"keys": b"~*" * user.has_keys,
-        b"channels": b"&*" * user.has_channels,
+        b"keys": b"~*" if user.has_keys else b"",
+        b"channels": b"&*" if user.has_channels else b"",
         b"selectors": [],
     }
 
 
 def all_users(client: Client) -> dict[bytes, User]:
+    """Return the stored users and the default one, who may do everything and has the password of `requirepass`."""
     password = client.server.settings.password
-    default = User(
-        DEFAULT_USER, True, bool(password), (password_hash(password),) * bool(password), True, True, ("+@all",)
-    )
+    passwords = (password_hash(password),) if password else ()
+    default = User(DEFAULT_USER, True, bool(password), passwords, has_keys=True, has_channels=True, commands=("+@all",))
     return client.server.users | {DEFAULT_USER: default}
 
 
 def _flags(user: User) -> list[bytes]:
-    return [b"on" if user.enabled else b"off"] + [b"nopass"] * (not user.needs_password)
+    return [b"on" if user.enabled else b"off"] + ([] if user.needs_password else [b"nopass"])

@@ -22,11 +22,12 @@ server_family = Family("server")
 @family.reads("DUMP key")
 def dump(call: Call, key: bytes) -> Reply:
     entry = call.find(key)
-    return entry and restore_payload(stored_key(call, call.db, entry))
+    return restore_payload(stored_key(call, call.db, entry)) if entry else None
 
 
 @family.writes("RESTORE key milliseconds payload [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ frequency]")
 def restore(call: Call, key: bytes, time: bytes, payload: bytes, *words: bytes) -> Reply:
+    # 1. Check the request. IDLETIME and FREQ are accepted, but have no effect.
     given = dict(options(words, {b"REPLACE": 0, b"ABSTTL": 0, b"IDLETIME": 1, b"FREQ": 1}))
     if b"IDLETIME" in given and b"FREQ" in given:
         raise syntax_error()
@@ -44,7 +45,9 @@ def restore(call: Call, key: bytes, time: bytes, payload: bytes, *words: bytes) 
         kind, items = read_dump_payload(payload)
     except (Corruption, NotSupported):
         raise CommandError("ERR Bad data format") from None
-    expires_ms = ms and min(ms + (b"ABSTTL" not in given) * call.now_ms, INT_MAX)
+
+    # 2. Replace the key. A time of 0 means no expiry, and one that has passed only deletes the old key.
+    expires_ms = min(call.now_ms + ms, INT_MAX) if ms and b"ABSTTL" not in given else ms
     if 0 < expires_ms < call.now_ms:
         if old:
             call.delete(old)
@@ -66,6 +69,7 @@ def replconf(client: Client, *words: bytes) -> Reply:
     for name, value in zip(map(bytes.lower, words[::2]), words[1::2], strict=True):
         if name not in (b"capa", b"rdb-only", b"listening-port", b"ip-address"):
             raise CommandError(f"ERR Unrecognized REPLCONF option: {quoted(name)}")
+        # An option may be repeated, as `capa` is. Its values are joined, and cut so that they stay small.
         client.replication[name] = client.replication.get(name, b"")[-100:] + b" " + value[:100].lower()
     return OK
 

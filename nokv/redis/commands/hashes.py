@@ -94,15 +94,19 @@ def hrandfield(call: Call, key: bytes, *words: bytes) -> Reply:
 
 
 def _random_fields(call: Call, entry: Entry, count: int) -> list[Pair]:
+    """Return `count` distinct fields with their values. A negative count asks for that many, with repetitions."""
+    # A single draw costs several scans, so a hash that is not far larger than the count is read as a whole.
     if abs(count) * 512 >= entry.size:
         rows = list(hgetall(call, entry.key).items())
         return [rows[rank] for rank in draw(call, entry.size, count)]
+
+    # Twice as many draws as needed leave room for those that hit the same field.
     prefix = entry.rows + FIELDS
     draws = filter(None, (random_row(call, prefix) for _ in range(abs(count) * 2)))
     if count <= 0:
         return list(islice(draws, -count))
-    found = dict(draws)
-    if len(found) < count:  # among uneven names, most draws can hit the same field
+    distinct = dict(draws)
+    if len(distinct) < count:  # among uneven names, most draws can hit the same field
         first = call.step.scan(*span(prefix), limit=count * 64)
-        found.update((row[len(prefix) :], value) for row, value in call.state.random.sample(first, count))
-    return list(found.items())[:count]
+        distinct.update((row[len(prefix) :], value) for row, value in call.state.random.sample(first, count))
+    return list(distinct.items())[:count]

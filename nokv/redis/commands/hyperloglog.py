@@ -16,8 +16,10 @@ family = Family("hyperloglog")
 
 @family.writes("PFADD key [element ...]", shortcut=pfadd_shortcut)
 def pfadd(call: Call, key: bytes, *elements: bytes) -> Reply:
-    sketch = _union(call, [old := call.find(key, STRING)])
-    if changed := sketch.add(elements) or old is None:
+    old = call.find(key, STRING)
+    sketch = _union(call, [old])
+    changed = sketch.add(elements) or old is None  # Creating an empty counter is a change too.
+    if changed:
         _store(call, key, old, sketch)
     return changed
 

@@ -20,7 +20,7 @@ _CATEGORIES = {"generic": "keyspace", "sorted-set": "sortedset", "transactions":
 @family.on_connection("COMMAND|INFO [name ...]")
 @family.on_connection("COMMAND []")
 def info(_client: object, *names: bytes) -> Reply:
-    return [command and _info(command) for command in map(_named, names or COMMANDS)]
+    return [_info(command) if command else None for command in map(_named, names or COMMANDS)]
 
 
 @family.on_connection("COMMAND|COUNT")
@@ -63,20 +63,18 @@ def _info(command: Command) -> Reply:
         flags.append("movablekeys")
     categories = Members([f"@{_CATEGORIES.get(command.group, command.group)}"])
     children = [_info(child) for child in command.subcommands.values()]
+    # The two empty sets are the tips and the key specifications of Redis 7.
     return command.name.encode(), command.arity, flags, *command.key_places, categories, Members(), Members(), children
 
 
 def _docs(command: Command) -> Reply:
-    found: dict[bytes, Reply] = {
-        b"summary": command.usage.encode(),
-        b"since": b"7.0.0",
-        b"group": command.group.encode(),
-    }
-    if arguments := _arguments(iter(re.findall(r"[][]|[^][\s]+", command.usage)[command.name_words :])):
-        found[b"arguments"] = arguments
+    doc: dict[bytes, Reply] = {b"summary": command.usage.encode(), b"since": b"7.0.0", b"group": command.group.encode()}
+    words = re.findall(r"[][]|[^][\s]+", command.usage)  # Each bracket counts as a word.
+    if arguments := _arguments(iter(words[command.name_words :])):
+        doc[b"arguments"] = arguments
     if command.subcommands:
-        found[b"subcommands"] = {child.name.encode(): _docs(child) for child in command.subcommands.values()}
-    return found
+        doc[b"subcommands"] = {child.name.encode(): _docs(child) for child in command.subcommands.values()}
+    return doc
 
 
 def _arguments(words: Iterator[str]) -> list[Reply]:

@@ -48,6 +48,7 @@ def unsubscribe(client: Client, *names: bytes, kind: bytes) -> Reply:
 
 
 def _confirm(client: Client, kind: bytes, what: bytes, name: bytes | None) -> None:
+    """Confirm a change with the number of subscriptions. As in Redis, shard channels are counted separately."""
     count = sum(len(names) for other, names in client.topics.items() if (other == SHARD) == (kind == SHARD))
     client.output.add(Push([_LETTERS[kind] + what, name, count]))
 

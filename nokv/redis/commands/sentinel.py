@@ -63,4 +63,5 @@ def _own_address(client: Client) -> tuple[str, int]:
 
 
 def _instance(name: bytes, address: tuple[str, int], flags: bytes) -> dict[bytes, bytes]:
-    return {b"name": name, b"ip": address[0].encode(), b"port": b"%d" % address[1], b"flags": flags}
+    host, port = address
+    return {b"name": name, b"ip": host.encode(), b"port": b"%d" % port, b"flags": flags}

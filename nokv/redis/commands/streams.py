@@ -1,7 +1,7 @@
 """Streams: adding, trimming and reading. `groups.py` has the other commands of consumer groups. Pure.
 
-A message id is one integer here, with the milliseconds in its upper 64 bits and the sequence in the lower ones. So `id
-+ 1` is the next possible id. `storage/stream.py` has the rows.
+A message id is one integer here, with the milliseconds in its upper 64 bits and the sequence in the lower ones. So
+`id + 1` is the next possible id. `storage/stream.py` has the rows.
 """
 
 from __future__ import annotations

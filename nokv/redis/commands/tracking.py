@@ -35,7 +35,9 @@ def tracking(client: Client, switch: bytes, *words: bytes) -> Reply:
         raise CommandError("ERR BCAST, OPTIN and OPTOUT exclude each other")
     if prefixes and mode != [b"bcast"]:
         raise CommandError("ERR PREFIX option requires BCAST mode to be enabled")
-    prefixes = prefixes or (b"",) * (mode == [b"bcast"])
+
+    if mode == [b"bcast"] and not prefixes:  # The empty prefix matches every key.
+        prefixes = (b"",)
     if (current := client.tracking) is None:
         server.tracker.start(Tracking(server.tracker, client, receiver, mode, prefixes, b"NOLOOP" in given))
     elif current.mode != mode:
@@ -57,11 +59,15 @@ def caching(client: Client, answer: bytes) -> Reply:
 
 @family.on_connection("CLIENT|GETREDIR")
 def getredir(client: Client) -> int:
-    return -1 if client.tracking is None else 0 if client.tracking.receiver is client else client.tracking.receiver.id
+    if client.tracking is None:
+        return -1
+    return 0 if client.tracking.receiver is client else client.tracking.receiver.id
 
 
 @family.on_connection("CLIENT|TRACKINGINFO")
 def trackinginfo(client: Client) -> Reply:
-    found = client.tracking
-    flags = [b"on", *found.mode, *[b"noloop"] * found.skips_own_writes] if found else [b"off"]
-    return {b"flags": Members(flags), b"redirect": getredir(client), b"prefixes": list(found.prefixes if found else ())}
+    flags, prefixes = [b"off"], []
+    if current := client.tracking:
+        flags = [b"on", *current.mode] + ([b"noloop"] if current.skips_own_writes else [])
+        prefixes = list(current.prefixes)
+    return {b"flags": Members(flags), b"redirect": getredir(client), b"prefixes": prefixes}

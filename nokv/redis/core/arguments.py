@@ -19,6 +19,7 @@ def syntax_error() -> CommandError:
 
 
 def integer(word: bytes, message: str = "", low: int = INT_MIN, high: int = INT_MAX) -> int:
+    """Parse an integer from `low` to `high`. `message` replaces the usual errors."""
     value = to_integer(word)
     if value is None:
         raise CommandError(f"ERR {message or 'value is not an integer or out of range'}")
@@ -49,6 +50,7 @@ def double(word: bytes, message: str = NOT_A_FLOAT) -> float:
 
 
 def timeout_ms(seconds: bytes) -> int:
+    """Parse the timeout of a blocking command. As in Redis, one that is too large counts as negative."""
     value = double(seconds, "ERR timeout is not a float or out of range") * 1000
     if not -1 < value <= INT_MAX:
         raise CommandError("ERR timeout is negative")

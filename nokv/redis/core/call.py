@@ -220,8 +220,7 @@ class Call(Executor):
         return keys - overdue, expiring - overdue
 
     def flush(self, db: int) -> None:
-        """Empty a database by giving it a new space. One without a counter row has never had a key, and keeps its
-        own."""
+        """Empty a database by giving it a new space, unless it has no counter row and so has never had a key."""
         if self.step.scan(*span(self.spaces[db].counters), limit=1):
             self.discard(self.spaces[db].prefix, LATE_COMMIT_MS if self.state.has_peers else 0)
             self.assign({db: max(space.number for space in self.spaces) + 1})

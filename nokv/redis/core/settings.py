@@ -16,6 +16,7 @@ REDIS_VERSION = "7.0.15"
 HELLO_VERSION = "7.4.0"
 """The release that HELLO names. redis-py refuses to use its client cache with an earlier one."""
 _ALL_EVENTS = "g$lshzxetd"
+# The field of `Settings` and the lowest value for each setting that is an integer.
 _NUMBERS = {
     b"maxclients": ("clients_max", 1),
     b"timeout": ("idle_s_max", 0),
@@ -49,6 +50,7 @@ class Settings:
     announced_address: tuple[str, int] | None = None
 
     def shown(self) -> dict[bytes, bytes]:
+        """Return the settings as CONFIG GET lists them, including those that cannot be changed."""
         return {
             b"appendfsync": self.appendfsync.encode(),
             b"appendonly": b"yes",
@@ -65,6 +67,7 @@ class Settings:
         } | {name: b"%d" % getattr(self, field) for name, (field, _) in _NUMBERS.items()}
 
     def change(self, name: bytes, value: bytes) -> None:
+        """Apply one pair of CONFIG SET. A setting that cannot be changed accepts only its present value."""
         failed = f"CONFIG SET failed (possibly related to argument '{quoted(name)}') -"
         if name == b"requirepass":
             self.password = value
@@ -96,9 +99,10 @@ class Settings:
 
 def parse_size(text: str) -> int | None:
     """Return the bytes of a size such as 100mb, or None. As in Redis, `k` is 1,000 and `kb` is 1,024."""
-    if (found := re.fullmatch(r"([0-9]{1,18})([kmg]?)(b?)", text.lower())) is None:
+    if (parts := re.fullmatch(r"([0-9]{1,18})([kmg]?)(b?)", text.lower())) is None:
         return None
-    size: int = int(found[1]) * (1024 if found[3] else 1000) ** " kmg".index(found[2] or " ")
+    digits, unit, is_binary = parts.groups()
+    size: int = int(digits) * (1024 if is_binary else 1000) ** ("", "k", "m", "g").index(unit)
     return size if size < 1 << 63 else None
 
 

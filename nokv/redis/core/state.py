@@ -25,11 +25,8 @@ class SlowLog:
         self._count = 0
 
     def add(self, words: Sequence[bytes], time_s: int, us: int, address: str, name: str, length_max: int) -> None:
-        shown = [
-            word[:SLOW_WORD_BYTES_MAX] + b"... (%d more bytes)" % more if more > 0 else word
-            for word in words[:SLOW_WORDS_MAX]
-            for more in [len(word) - SLOW_WORD_BYTES_MAX]
-        ]
+        """Log a request that has taken `us` microseconds, shortened as in Redis and without passwords."""
+        shown = [_shortened(word) for word in words[:SLOW_WORDS_MAX]]
         if len(words) > SLOW_WORDS_MAX:
             shown[-1] = b"... (%d more arguments)" % (len(words) - SLOW_WORDS_MAX + 1)
         public = _public_words(shown)
@@ -38,6 +35,11 @@ class SlowLog:
         self._count += 1
         while len(self.entries) > length_max:
             self.entries.pop()
+
+
+def _shortened(word: bytes) -> bytes:
+    excess = len(word) - SLOW_WORD_BYTES_MAX
+    return word[:SLOW_WORD_BYTES_MAX] + b"... (%d more bytes)" % excess if excess > 0 else word
 
 
 def _public_words(words: Sequence[bytes]) -> int:
@@ -53,7 +55,7 @@ def _public_words(words: Sequence[bytes]) -> int:
 
 
 class GatewayState(SharedState):
-    """`has_peers` is True on a cluster, where other gateways may work on the same data.
+    """The state of one gateway. `has_peers` is True on a cluster, where other gateways may use the same data.
 
     The base class has `spaces` (the catalog at the last commit), `events` (the letters of `notify-keyspace-events` in a
     directory), `refusal` (the error for commands that need space, or None), `throttled` (writes must wait) and

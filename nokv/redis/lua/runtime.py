@@ -103,8 +103,7 @@ def load(call: Call, source: bytes, *, permanent: bool) -> Script:
 
 
 def find(call: Call, digest: bytes) -> Script | None:
-    """Return the script with this digest, or None. On a cluster, one in memory counts only in the present
-    generation."""
+    """Return the script with this digest, or None. On a cluster, a script in memory may have been flushed since."""
     script = call.state.scripts.get(digest)
     if script is not None and (not call.state.has_peers or script.generation == _generation(call)):
         return _remember(call, digest, script.source)

@@ -53,6 +53,8 @@ class Key:
 
 @dataclass(slots=True)
 class Totals:
+    """The counters of a stream: its highest id, its highest deleted id, and how many messages were ever added."""
+
     last: int
     last_deleted: int
     added: int

@@ -175,9 +175,8 @@ def _add_to_group(stream: Stream, group: ConsumerGroup) -> None:
     """Add consumers and pending messages. XCLAIM would not do, because a deleted message can be pending."""
     if (readers := stream.group(group.name)) is None:
         read = stream.added_until(group.delivered) if group.read is None else group.read
-        readers = OpenGroup(
-            stream, Group(group.name, stream.new_number(), group.delivered.to_bytes(MESSAGE_ID_BYTES), read)
-        )
+        delivered = group.delivered.to_bytes(MESSAGE_ID_BYTES)
+        readers = OpenGroup(stream, Group(group.name, stream.new_number(), delivered, read))
     for id_, pending in group.pending.items():
         readers.assign(id_, None, pending)
     for name, seen_ms in group.consumers.items():

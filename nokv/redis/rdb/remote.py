@@ -17,7 +17,6 @@ from nokv.errors import NotTrusted, PreconditionFailed, Unavailable, UsageError
 from nokv.redis.rdb.keys import Key
 from nokv.redis.rdb.writer import restore_payload
 
-DEFAULT_PORT = 6379
 LINE_BYTES_MAX = 1 << 16
 SIZE_DIGITS_MAX = 18
 INFO_SIZE_DIGITS_MAX = 7  # The reply to INFO is kept in memory, so it must be smaller than 10 MB.
@@ -36,7 +35,7 @@ class Remote:
     def __init__(self, url: str, password: bytes, timeout_s: float) -> None:
         try:
             self._url = parts = urlsplit(url)
-            self._address = parts.hostname or "", parts.port or DEFAULT_PORT
+            self._address = parts.hostname or "", parts.port or 6379
         except ValueError:
             raise UsageError("that is not a Redis address", hint=URL_HINT) from None
         is_unix = parts.scheme == "unix"

@@ -313,7 +313,7 @@ class Connection(Session, asyncio.Protocol):
         elif command.on_connection:
             self._run_on_connection(command, words)
         else:
-            self._submit([(command, words)])
+            self._submit(command, words)
 
     def _run_on_connection(self, command: Command, words: list[bytes]) -> None:
         """Run a command that receives the client instead of a `Call`. No executor sees it, so it is counted here."""
@@ -376,8 +376,9 @@ class Connection(Session, asyncio.Protocol):
         self.queue_failed = self.queued is not None
         self._reply(error)
 
-    def _submit(self, requests: list[Request]) -> None:
+    def _submit(self, first: Command, words: list[bytes]) -> None:
         """Run a request in a step. On a cluster, the requests that follow it go into the same job."""
+        requests = [(first, words)]
         if self.server.state.has_peers:
             while len(requests) < self._pipeline_max and (request := self._next_on_data()):
                 requests.append(request)
@@ -386,7 +387,7 @@ class Connection(Session, asyncio.Protocol):
         job = Job(partial(self._run, requests), self.db, writes, keys, partial(self._done, requests), may_refuse=True)
         job.likely_keys = partial(self._likely_keys, requests)
         # A script may use keys that it has not named, and an invalidation must not overtake a tracking client's reply.
-        job.may_run_beside = self.tracking is None and not requests[0][0].name.startswith(("eval", "fcall"))
+        job.may_run_beside = self.tracking is None and not first.name.startswith(("eval", "fcall"))
         self.server.database.submit(job)
 
     def _likely_keys(self, requests: Sequence[Request]) -> list[bytes]:
@@ -399,12 +400,10 @@ class Connection(Session, asyncio.Protocol):
         if (words := self._next()) is None:
             return None
         try:
-            if (
-                isinstance(words, list)
-                and not (command := resolve(words)).on_connection
-                and not self._must_wait(command)
-            ):
-                return command, words
+            if isinstance(words, list):
+                command = resolve(words)
+                if not command.on_connection and not self._must_wait(command):
+                    return command, words
         except CommandError:
             pass  # `_dispatch` answers it when its turn has come
         self.ahead.appendleft(words)

@@ -317,8 +317,7 @@ class DirectoryDatabase(Database):
             asyncio.get_running_loop().call_soon(self._load_missed_rows)
         self._missing_jobs.append(job)
         self._missed_rows += call.step.missed_rows
-        heads = call.space.heads
-        self._missed_rows += [heads + key for key in job.likely_keys()]
+        self._missed_rows += [call.space.heads + key for key in job.likely_keys()]
         job.likely_keys = list  # A later miss need not load them again.
 
     def _load_missed_rows(self) -> None:

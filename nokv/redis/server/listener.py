@@ -23,7 +23,6 @@ from nokv.rpc.tls import Tls, server_context, split_address
 
 logger = logging.getLogger("nokv.redis")
 
-BACKLOG = 511  # Redis's default of tcp-backlog
 LOGIN_S_MAX = 60.0
 """A client that has not logged in is disconnected when it has been idle for this long."""
 WARN_S = 10.0
@@ -61,7 +60,8 @@ class RedisServer(Gateway):
         # 2. Bind the port. Clients are accepted only after the gateway has registered, which gives it its client ids.
         try:
             serve = partial(self.loop.create_server, lambda: Connection(self), ssl=self._tls, start_serving=False)
-            self._listeners = [await serve(sock=sock, backlog=BACKLOG) for sock in open_listeners(host, port)]
+            # The backlog is Redis's default.
+            self._listeners = [await serve(sock=sock, backlog=511) for sock in open_listeners(host, port)]
             host, self.settings.port = self._listeners[0].sockets[0].getsockname()[:2]
             if self.peers is not None:
                 number = await self.peers.start(host, self.settings.port)

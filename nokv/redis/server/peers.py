@@ -301,8 +301,7 @@ class Peers:
             else:  # Only a step knows how very long keys are stored.
                 heads = await self._database.run_alone(lambda call: call.step.get_many(rows))
             for place, head in zip(places, heads, strict=True):
-                # No head is empty, so the default wakes a queue that has not been polled yet, even if its key is
-                # absent.
+                # No head is empty, so the default wakes a queue at its first poll, even if its key is absent.
                 if place in waiting.queues and waiting.polled.get(place, b"") != head:
                     waiting.polled[place] = head
                     waiting.wake([place])

@@ -46,6 +46,7 @@ class PositionSaver:
 
     def _submit(self, advances: list[Advance]) -> None:
         def store(call: Call) -> None:
+            # A database that was flushed meanwhile has a new space, and its old one must get no more rows.
             unflushed = {space.number for space in call.spaces}
             store_advances(call.step, [advance for advance in advances if advance.space.number in unflushed])
 

@@ -10,9 +10,9 @@ from collections.abc import Sequence
 
 from nokv._ext.redis.containers import FIELDS
 from nokv._ext.redis.keyspace import Entry, Keyspace
-from nokv.redis.storage.layout import span, u64
+from nokv.redis.storage.layout import TIME_BYTES, span, u64
 
-TIMES, BY_TIME = b"t", b"x"
+TIMES, BY_TIME = b"t", b"x"  # the tags of these two rows
 
 
 def expiries(keyspace: Keyspace, entry: Entry, fields: Sequence[bytes]) -> list[int]:
@@ -43,14 +43,15 @@ def remove_field(keyspace: Keyspace, entry: Entry, field: bytes) -> None:
 
 def remove_expired(keyspace: Keyspace, entry: Entry, limit: int) -> int:
     """Remove up to `limit` fields that have expired, and return their number."""
-    step, prefix, size = keyspace.step, entry.rows + BY_TIME, entry.size
-    start, entry.field_expiry_ms = prefix + u64(entry.field_expiry_ms), 0
+    step, prefix, size_before = keyspace.step, entry.rows + BY_TIME, entry.size
+    start, field_at = prefix + u64(entry.field_expiry_ms), len(prefix) + TIME_BYTES
+    entry.field_expiry_ms = 0  # The first field that stays sets it again.
     for row, _ in step.walk(start, span(prefix)[1]):
-        at_ms, field = int.from_bytes(row[len(prefix) : len(prefix) + 8]), row[len(prefix) + 8 :]
-        if at_ms >= keyspace.now_ms or size - entry.size == limit:
+        at_ms, field = int.from_bytes(row[len(prefix) : field_at]), row[field_at:]
+        if at_ms >= keyspace.now_ms or size_before - entry.size == limit:
             entry.field_expiry_ms = at_ms
             break
         for each in (row, entry.rows + TIMES + field, entry.rows + FIELDS + field):
             step.delete(each)
         entry.size -= 1
-    return size - entry.size
+    return size_before - entry.size

@@ -60,6 +60,7 @@ def stored_position(step: Step, space: Space, cursor: int) -> Position | None:
 
 
 def store_advances(step: Step, advances: Sequence[Advance]) -> None:
+    """Move each used position to the back of its row, and put each reached one at the front of its own."""
     for space, used, reached in advances:
         if used:
             row = _row_of(space, used)
@@ -107,7 +108,7 @@ class RecentPositions:
         earlier = self._unsaved.pop((advance.space.number, advance.used), [])
         if advance.reached is None or len(self._unsaved) >= UNSAVED_MAX:
             return
-        if earlier:
+        if earlier:  # Merge the earlier calls into one, from the first cursor to the last position.
             earlier = [Advance(advance.space, earlier[0].used, earlier[-1].reached)]
         self._unsaved[advance.space.number, advance.reached.cursor] = [*earlier, advance]
         self.on_unsaved()
