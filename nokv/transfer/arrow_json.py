@@ -31,7 +31,6 @@ quote: Callable[[str], str] = json.JSONEncoder(ensure_ascii=False).encode
 _EPOCH = datetime(1970, 1, 1)
 _NS_PER_UNIT = {"s": 10**9, "ms": 10**6, "us": 10**3, "ns": 1}
 _DAY_NS = 86400 * 10**9
-_DAY_MS = 86400 * 10**3
 _FLOAT_DIGITS = 15  # A float keeps every number that has at most this many significant digits.
 _INTERVAL = struct.Struct("<III")  # months, days and milliseconds
 _CAST_HINT = "convert the column to text with the program that wrote the file, or leave it out"
@@ -128,7 +127,7 @@ def _converter(kind: Any, leaf: Any) -> Callable[[Any], str]:
     if types.is_timestamp(kind):
         return partial(_timestamp, _NS_PER_UNIT[kind.unit], _zone(kind.tz) if kind.tz else None)
     if types.is_date(kind):
-        per_day = 1 if types.is_date32(kind) else _DAY_MS
+        per_day = 1 if types.is_date32(kind) else 86_400_000  # date64 counts milliseconds
         return lambda number: f'"{date(1970, 1, 1) + timedelta(number // per_day)}"'
     if types.is_time(kind):
         return partial(_time, _NS_PER_UNIT[kind.unit])

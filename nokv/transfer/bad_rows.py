@@ -17,4 +17,5 @@ class BadRow(ValueError):
 def shown(text: str) -> str:
     """Quote a piece of the file on one line, with escapes for control characters and invalid bytes."""
     piece = text[:SHOWN_CHARACTERS] + "..." if len(text) > SHOWN_CHARACTERS else text
+    # An invalid byte was decoded to a surrogate, such as \udcff, and is shown as \xff.
     return "'" + "".join(c if c.isprintable() else ascii(c)[1:-1].replace("\\udc", "\\x") for c in piece) + "'"

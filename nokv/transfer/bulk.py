@@ -29,6 +29,7 @@ def is_full(rows: int, value_bytes: int) -> bool:
 
 
 def pages_of(pairs: Iterable[Pair]) -> Iterator[list[Pair]]:
+    """Group pairs into pages, none of which is empty."""
     page: list[Pair] = []
     size = 0
     for pair in pairs:

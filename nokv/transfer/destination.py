@@ -8,7 +8,6 @@ directly instead of being replaced.
 from __future__ import annotations
 
 import codecs
-import contextlib
 import gzip
 import io
 import os
@@ -25,6 +24,7 @@ from nokv.errors import PreconditionFailed, UsageError
 
 __all__ = ["check_format", "promised_format", "writing"]
 
+# The format that each ending of a file name stands for.
 _FORMATS = {
     ending: name
     for name, endings in {
@@ -82,25 +82,25 @@ def writing(path: str, *, force: bool, private: bool = False) -> Iterator[codecs
     true. If the `with` block fails, an existing file is left unchanged.
     """
     try:
-        found = None if path in _DESCRIPTORS else os.stat(path)
+        existing = None if path in _DESCRIPTORS else os.stat(path)
     except FileNotFoundError:
-        found = None
-    descriptor = _own_descriptor(path, found)
+        existing = None
+    descriptor = _own_descriptor(path, existing)
     if descriptor == 1:
         yield _text(sys.stdout.buffer)
         sys.stdout.buffer.flush()
     elif descriptor is not None:
         with open(os.dup(descriptor), "wb") as stream:
             yield _text(stream)
-    elif found is not None and not stat.S_ISREG(found.st_mode):
-        if stat.S_ISDIR(found.st_mode):
+    elif existing is not None and not stat.S_ISREG(existing.st_mode):
+        if stat.S_ISDIR(existing.st_mode):
             raise UsageError(f"{path} is a directory", hint="name a file in it")
         with open(os.open(path, os.O_WRONLY), "wb") as stream, _packed(stream, path) as packed:
             yield _text(packed)
     else:
-        if found is not None and found.st_size and not force:
+        if existing is not None and existing.st_size and not force:
             raise PreconditionFailed(f"{path} already exists", hint="--force overwrites it")
-        with _whole(os.path.realpath(path), found, private=private) as whole, _packed(whole, path) as packed:
+        with _whole(os.path.realpath(path), existing, private=private) as whole, _packed(whole, path) as packed:
             yield _text(packed)
 
 
@@ -109,24 +109,25 @@ def _text(stream: BinaryIO) -> codecs.StreamWriter:
     return codecs.getwriter("utf-8")(stream)
 
 
-def _own_descriptor(path: str, found: os.stat_result | None) -> int | None:
+def _own_descriptor(path: str, existing: os.stat_result | None) -> int | None:
     """Return the open descriptor that `path` stands for, or None. Its earlier output must not be replaced."""
     if path in _DESCRIPTORS:
         return _DESCRIPTORS[path]
     if match := _DESCRIPTOR.fullmatch(path):
         return int(match[1])
-    with contextlib.suppress(OSError):  # no standard output
-        if found is not None and os.path.samestat(found, os.fstat(1)):
+    with suppress(OSError):  # no standard output
+        if existing is not None and os.path.samestat(existing, os.fstat(1)):
             return 1
     return None
 
 
 @contextmanager
 def _packed(stream: BinaryIO, path: str) -> Iterator[BinaryIO]:
+    """Compress what is written if the path ends in .gz. Without a name and a time, equal rows give equal files."""
     if not path.lower().endswith(".gz"):
         yield stream
         return
-    with gzip.GzipFile("", "wb", 6, stream, 0) as packed:
+    with gzip.GzipFile(filename="", mode="wb", compresslevel=6, fileobj=stream, mtime=0) as packed:
         try:
             yield packed  # type: ignore[misc]
         except BaseException:
@@ -140,6 +141,8 @@ def _whole(path: str, old: os.stat_result | None, *, private: bool) -> Iterator[
     mode = (0o666 if old is None else old.st_mode & 0o666) & (0o600 if private else 0o666)
     with replacing(path, mode) as stream:
         new = os.fstat(stream.fileno())
+        # If the new file has another group which may read or write it, give it the old group, or else take that access
+        # away.
         if old is not None and old.st_gid != new.st_gid and new.st_mode & 0o060:
             if may_chown():
                 with suppress(OSError):

@@ -54,7 +54,7 @@ class ContentDigest:
                     family = self if name == "plain" else self._families.setdefault(name, ContentDigest())
                     family._state.update(packed)
                 self.keys += count
-                self.bytes += len(packed) - 8 * count
+                self.bytes += len(packed) - 8 * count  # Each key and each value follows a length of four bytes.
                 yield self.keys
 
     def through(self, entries: Iterable[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
@@ -67,5 +67,6 @@ class ContentDigest:
     def digest(self) -> str:
         state = self._state.copy()
         for name, family in sorted((name.encode(), family.digest) for name, family in self._families.items()):
+            # No key has this length, so it separates the other families from the default one.
             state.update(b"\xff" * 4 + pack_pairs_for_digest([(name, family.encode())]))
         return f"sha256:{state.hexdigest()}"

@@ -101,7 +101,7 @@ class DirectoryRows(BulkRows):
     def rows(
         self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None
     ) -> Iterator[Row]:
-        if not self._db._expiring:
+        if not self._db._expiring:  # A scan is faster than an iterator, but does not report expiry times.
             for key, value in self._data.scan(start, end, prefix=prefix):
                 yield key, value, None
             return
@@ -125,7 +125,7 @@ class DirectoryRows(BulkRows):
 
         bounds = "plain" if self._family is None else self._family.name, *scan_range(start, end, prefix)
         samples = sample_live(self._db, [bounds], lambda _family, _key: None)
-        return round(sum(one.copies * (len(one.key) + one.value_bytes) for one in samples))
+        return round(sum(sample.copies * (len(sample.key) + sample.value_bytes) for sample in samples))
 
     def families(self) -> list[str]:
         """List the named families. Those that a store uses internally count only if a program has put data in them."""

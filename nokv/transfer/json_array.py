@@ -25,11 +25,11 @@ class JsonArray:
     def __init__(self, stream: TextIO, decoder: json.JSONDecoder, lines_above: int = 0) -> None:
         self._stream = stream
         self._decoder = decoder
-        self._text = ""
-        self._at = 0
+        self._text = ""  # the part of the file that is in memory
+        self._at = 0  # the offset of the first character in it that has not been used
         self._began = 0  # the offset of the current element, or of an error
         self._lines_above = lines_above
-        self._opened = False
+        self._opened = False  # the opening bracket has been passed
 
     @property
     def line(self) -> int:
@@ -59,19 +59,18 @@ class JsonArray:
 
     def advance(self) -> bool:
         """Move to the next element. Return False after the last one."""
-        found = self._peek()
+        mark = self._peek()
         if not self._opened:
-            if found != "[":
+            if mark != "[":
                 raise self._unexpected("an array", "is it JSON Lines? --format jsonl")
             self._at += 1
-            found = self._peek()
-        elif found == ",":
+            mark = self._peek()
+        elif mark == ",":  # An element must follow, so a closing bracket is an error below.
             self._at += 1
-            found = self._peek() and ","
-        elif found != "]":
+        elif mark != "]":
             raise self._unexpected("a comma or the end of the array", "put a comma between two rows")
         self._opened = True
-        if found == "]":
+        if mark == "]":
             self._at += 1
             if self._peek():
                 raise self._unexpected("the end of the file", "import joined files one by one")
@@ -84,13 +83,16 @@ class JsonArray:
         """Return the current element and its source text."""
         while True:
             try:
-                found, self._at = self._decoder.raw_decode(self._text, self._at)
-                return found, self._text[self._began : self._at]
+                element, self._at = self._decoder.raw_decode(self._text, self._at)
+                return element, self._text[self._began : self._at]
             except json.JSONDecodeError as error:
+                # An error near the end of the text, or in an open string, may only mean that more has to be read.
                 if error.pos < len(self._text) - TOKEN_CHARACTERS_MAX and not error.msg.startswith("Unterminated"):
                     self._began = error.pos
                     raise BadRow(f"{error.msg}: {shown(self._text[error.pos :])}", "correct the JSON") from None
-                RowSize().add(self._text[self._at :])
+                RowSize().add(
+                    self._text[self._at :]
+                )  # This raises BadRow before a row that is too long fills the memory.
                 if not self._read_more():
                     raise BadRow(f"{error.msg}, at the end of the file", "is the file complete?") from None
 
@@ -101,7 +103,7 @@ class JsonArray:
         if len(self._text) - self._at < CHUNK_CHARACTERS // 2:
             self._read_more()
         end = self._text.rfind("}", self._at) + 1
-        found = convert(self._text[self._at : end]) if end else None
-        if found is not None:
+        converted = convert(self._text[self._at : end]) if end else None
+        if converted is not None:
             self._at = end
-        return found
+        return converted

@@ -26,6 +26,7 @@ def _whole_number(text: str) -> int:
     return int(text.partition(".")[0])
 
 
+# The Python type for each name of a type, and the function that parses a cell of it.
 _TYPES: dict[str, tuple[type, Callable[[str], Any]]] = {
     "str": (str, str),
     "int": (int, _whole_number),
@@ -36,19 +37,24 @@ _TYPES: dict[str, tuple[type, Callable[[str], Any]]] = {
 }
 
 
+def _name_and_type(column: str) -> tuple[str, str]:
+    """Split "year:int". If no known type follows the last colon, that colon is part of the name."""
+    name, colon, kind = column.rpartition(":")
+    return (name, kind) if colon and kind in _TYPES else (column, "str")
+
+
 class KeyColumns:
-    """`columns` are names, each of which may end in a type, as in "year:int". `numbered` appends the row's number."""
+    """Builds the keys of a table's rows.
+
+    `columns` are names, each of which may end in a type, as in "year:int". `numbered` appends the row's number."""
 
     def __init__(self, columns: Sequence[str], *, numbered: bool = False) -> None:
-        split = [column.rpartition(":") for column in columns]
-        typed = [
-            (name, kind) if colon and kind in _TYPES else (name + colon + kind, "str") for name, colon, kind in split
-        ]
+        typed = [_name_and_type(column) for column in columns]
         self.names = [name for name, _ in typed]
         if len(set(self.names)) != len(self.names):
             raise UsageError("--key-column names a column twice", hint="name each column once")
         self._types = [kind for _, kind in typed]
-        kinds = [_TYPES[kind][0] for kind in self._types] + [int] * numbered
+        kinds = [_TYPES[kind][0] for kind in self._types] + ([int] if numbered else [])
         self.is_text = kinds == [str]
         self._encode = key_codec(tuple(kinds) if len(kinds) > 1 else kinds[0]).encode
         self._numbered = numbered
@@ -62,7 +68,7 @@ class KeyColumns:
         self._rows += 1
         try:
             key = self._encode(tuple(parts) if len(parts) > 1 else parts[0])
-        except UnicodeError:
+        except UnicodeError:  # It is a ValueError, but the caller has a better message for it.
             raise
         except (ValueError, OverflowError) as error:
             raise BadRow(f"{shown(repr(parts))} cannot be a key: {error}", "choose another --key-column") from None
@@ -74,9 +80,9 @@ class KeyColumns:
     def _part(name: str, kind: str, cell: object) -> Any:
         if cell is None or isinstance(cell, (dict, list, bytes)):
             raise BadRow(f"the key {shown(name)} must be text or a number", "fill it in, or use --number-rows instead")
-        text = (
-            str(cell).lower() if isinstance(cell, bool) else cell.isoformat() if isinstance(cell, date) else str(cell)
-        )
+        text = cell.isoformat() if isinstance(cell, date) else str(cell)
+        if isinstance(cell, bool):  # JSON spells these in lower case.
+            text = text.lower()
         try:
             return _TYPES[kind][1](text if kind == "str" else text.strip())
         except ValueError:

@@ -27,6 +27,7 @@ class RowSize:
     def add(self, text: str) -> None:
         """Count the next piece of the row. Raise BadRow once the row is certain to be too long."""
         self._base64 = self._base64 or "b64" in text
+        # Each backslash may begin an escape that stands for one byte, and so does a doubled quote in CSV.
         escapes = (_ESCAPE_CHARACTERS - 1) * text.count("\\") + text.count('""')
         characters = max(len(text) - escapes, len(text) // _ESCAPE_CHARACTERS)
         self._bytes += characters * 3 // 4 if self._base64 else characters

@@ -41,13 +41,18 @@ class OddRows:
             yield f"{level}the header is {shown(', '.join(names))}; if that is a row, import again with --columns NAMES"
 
     def warnings(self) -> Iterator[str]:
+        """Yield a warning for a first or last row that does not look like the rows next to it."""
         if len(self._first) < 3:
             return
         first, *below = map(_cells, self._first)
         *above, last = map(_cells, self._last)
+
+        # A row of units has text above columns of numbers. The last row is not compared, because it may be odd too.
         over_numbers = _in_columns_of_numbers(first, below[:-1] if len(below) > 2 else below)
         if any(over_numbers) and not any(map(_NUMBER.fullmatch, over_numbers)):
             yield f"the first row was imported, but may hold units or a second header: {shown(', '.join(first))}"
+
+        # A row of totals begins with a word for them, or has empty cells and begins with text in a column of numbers.
         label = next(filter(None, last), "")
         is_labelled = label in _in_columns_of_numbers(last, above[1:]) and not _NUMBER.fullmatch(label)
         if _TOTAL.fullmatch(label) or (is_labelled and "" in last):

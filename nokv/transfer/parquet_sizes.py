@@ -32,6 +32,8 @@ def rows_per_read(raw: BinaryIO, metadata: Any, group: int, rows_max: int) -> in
     for at in range(row_group.num_columns):
         chunk = row_group.column(at)
         size += chunk.num_values * (VALUE_BYTES + max(metadata.schema.column(at).length, 0))
+
+        # These two encodings store repeated bytes once, so the decoded values may be far larger than the chunk.
         shares_prefixes = "DELTA_BYTE_ARRAY" in chunk.encodings
         has_dictionary = any(encoding.endswith("DICTIONARY") for encoding in chunk.encodings)
         if chunk.physical_type != "BYTE_ARRAY" or not (has_dictionary or shares_prefixes):
@@ -72,7 +74,7 @@ def _longest_in_dictionary(raw: BinaryIO, metadata: Any, group: int, column: int
 
 
 def _leaves(array: Any) -> Iterator[Any]:
-    """Yield the arrays of plain values inside a possibly nested array."""
+    """Yield the arrays of scalar values inside a possibly nested array."""
     if isinstance(array.type, pyarrow.BaseExtensionType):
         yield from _leaves(array.storage)
     elif types.is_struct(array.type):
@@ -87,6 +89,7 @@ def _leaves(array: Any) -> Iterator[Any]:
 
 
 def _size(array: Any) -> int:
+    """Return about how much memory the values of an array take as Python objects."""
     size = 0
     for leaf in _leaves(array):
         if types.is_dictionary(leaf.type):

@@ -34,7 +34,12 @@ class _Run:
 
 
 class RepeatedKeys:
-    """After `finish`, `count` is the number of keys given less the number of distinct ones, and `example` is a key that
+    """Counts repeated keys with an external merge sort.
+
+    Recent keys are in a set, which is written to a sorted run when it becomes large. Repeats are counted when a key
+    enters the set, and when runs are merged.
+
+    After `finish`, `count` is the number of keys given less the number of distinct ones, and `example` is a key that
     was given more than once. The methods raise OSError if the temporary folder is full."""
 
     def __init__(self) -> None:
@@ -50,7 +55,7 @@ class RepeatedKeys:
             self.example = next(key for key in keys if key in recent)
         recent.update(keys)
         self.count += len(keys) - (len(recent) - before)
-        if self.count and self.example is None:
+        if self.count and self.example is None:  # The repeat is within these keys.
             self.example = next(key for key, following in pairwise(sorted(keys)) if key == following)
         if keys:
             self._recent_bytes += (sum(map(len, keys)) // len(keys) + KEY_OVERHEAD_BYTES) * (len(recent) - before)
@@ -62,7 +67,7 @@ class RepeatedKeys:
         if self._runs and self._recent:
             self._spill()
         spans = sorted((run.first, run.last) for run in self._runs)
-        if any(left[1] >= right[0] for left, right in pairwise(spans)):  # otherwise the input was sorted
+        if any(last >= next_first for (_, last), (next_first, _) in pairwise(spans)):  # otherwise the input was sorted
             for _ in self._distinct(self._runs):
                 pass
 
@@ -71,12 +76,13 @@ class RepeatedKeys:
             self._runs.pop().file.close()
 
     def _spill(self) -> None:
+        """Write the recent keys as a run, and merge runs while the last RUNS_MAX are of one level."""
         self._write(sorted(self._recent), 0)
         self._recent, self._recent_bytes = set(), 0
         while len(self._runs) >= RUNS_MAX and self._runs[-RUNS_MAX].level == self._runs[-1].level:
             merged = self._runs[-RUNS_MAX:]
             self._write(self._distinct(merged), merged[0].level + 1)
-            del self._runs[-RUNS_MAX - 1 : -1]
+            del self._runs[-RUNS_MAX - 1 : -1]  # The last run is the new one.
             for run in merged:
                 run.file.close()
 
@@ -91,6 +97,7 @@ class RepeatedKeys:
             run.last = block[-1]
 
     def _distinct(self, runs: list[_Run]) -> Iterator[bytes]:
+        """Yield the keys of these runs in order, each one once, and count the repeats."""
         previous = None
         for key in heapq.merge(*(run.keys() for run in runs)):
             if key != previous:

@@ -21,7 +21,6 @@ the bulk path only has to be right about what it accepts.
 from __future__ import annotations
 
 import base64
-import binascii
 import csv
 import io
 import json
@@ -117,14 +116,7 @@ _INVALID_BYTE = re.compile("[\udc80-\udcff]")
 _SEPARATOR_LINE = re.compile(r'"?sep=(.)"?\s*', re.IGNORECASE)  # a spreadsheet's own first line
 _QUOTED_CELL = re.compile(rf'(?<![^{SEPARATORS}\r\n]) ?(?:"[^"]*"?)+')  # with any separator; it may be unclosed
 _LINE_END = re.compile(r"\r\n?|\n")
-_KINDS = {
-    ".csv": "csv",
-    ".tsv": "tsv",
-    ".tab": "tsv",
-    ".jsonl": "jsonl",
-    ".ndjson": "jsonl",
-    ".json": "json",
-}
+_KINDS = {".csv": "csv", ".tsv": "tsv", ".tab": "tsv", ".jsonl": "jsonl", ".ndjson": "jsonl", ".json": "json"}
 ENDINGS = tuple(_KINDS)
 
 
@@ -238,9 +230,8 @@ def check_sizes(key: bytes, value: bytes) -> None:
     if len(key) > KEY_BYTES_MAX:
         raise BadRow(f"a key of {len(key)} bytes is too long (at most {KEY_BYTES_MAX})", "shorten the key")
     if len(value) > VALUE_BYTES_MAX:
-        raise BadRow(
-            f"a value of {len(value)} bytes is too long (at most {VALUE_BYTES_MAX})", "cut it into several keys"
-        )
+        hint = "cut it into several keys"
+        raise BadRow(f"a value of {len(value)} bytes is too long (at most {VALUE_BYTES_MAX})", hint)
 
 
 def columns_option(names: list[str]) -> str:
@@ -387,10 +378,9 @@ def _begins_like_a_row(beginning: str, keys: KeyColumns | None) -> bool:
 def _from_base64(text: str) -> bytes:
     try:
         return base64.b64decode(text, validate=True)
-    except (binascii.Error, ValueError) as error:
-        raise BadRow(
-            f"{shown(text)} is not base64: {error}", "text that begins with b64: is written text:b64:"
-        ) from None
+    except ValueError as error:
+        hint = "text that begins with b64: is written text:b64:"
+        raise BadRow(f"{shown(text)} is not base64: {error}", hint) from None
 
 
 def _json_batches(
@@ -808,11 +798,9 @@ def _csv_batches(stream: TextIO, kind: str, name: str, layout: Layout) -> Iterat
 
         # 3. Convert the rows, beginning with the lines that were read above.
         while lines := lines or _next_lines(stream, check_long):
-            batch = _csv_in_bulk(lines, table, layout)
+            batch, taken = _csv_in_bulk(lines, table, layout), len(lines)
             if batch is None:
                 batch, taken = _csv_by_row(lines, stream, table, layout, lines_before, name, kind)
-            else:
-                taken = len(lines)
             lines_before += taken
             lines = []
             yield batch
@@ -969,10 +957,8 @@ def _fit(cells: list[str], columns: list[str], separator: str, *, pad: bool) -> 
             question + "is the file complete? --pad-rows takes the missing cells as empty",
         )
     if len(cells) != width:
-        named = _SEPARATOR_NAMES.get(separator, repr(separator))
-        raise BadRow(
-            f"{len(cells)} columns instead of {width}", f"a {named} inside a cell needs quotes around the cell"
-        )
+        hint = f"a {_SEPARATOR_NAMES.get(separator, repr(separator))} inside a cell needs quotes around the cell"
+        raise BadRow(f"{len(cells)} columns instead of {width}", hint)
 
 
 def _quote_error(message: str) -> BadRow:
