@@ -24,6 +24,7 @@ cdef inline void put_big_endian(char* out, uint64_t value, int size) noexcept:
 
 
 cdef bytes row_key(char kind, const char* first, size_t first_size, const char* second, size_t second_size):
+    """Return the key of a row: the letter of its kind, and two strings of bytes."""
     cdef bytes row = PyBytes_FromStringAndSize(NULL, 1 + first_size + second_size)
     cdef char* out = PyBytes_AS_STRING(row)
     out[0] = kind
@@ -62,6 +63,8 @@ def add_deletions(dict pending not None, list heads not None, uint64_t revision,
     cdef const char* lease
     cdef const char* sized_key
     cdef uint64_t no_lease = 0
+
+    # Build the records, and detach the keys from their leases.
     for row, head in heads:
         if not row or len(row) - 1 > UINT16_MAX or len(head) != HEAD_BYTES:
             raise Corruption("the head of a key is malformed")
@@ -72,11 +75,14 @@ def add_deletions(dict pending not None, list heads not None, uint64_t revision,
         lease = PyBytes_AS_STRING(head) + LEASE_AT
         if memcmp(lease, &no_lease, LEASE_BYTES) != 0:
             pending[row_key(b"a", lease, LEASE_BYTES, key, len(key))] = None
+
+    # Note the deletions, remove the heads, keep them for past reads, and append the records to the history.
     for key, position in zip(keys, positions):
         pending[b"d" + key] = position
     for row, _ in heads:
         pending[row] = None
     for (_, head), record, position in zip(heads, records, positions):
+        # A deletion has no value, so its record ends with the length of the key and the key, as an `o` row needs them.
         sized_key = PyBytes_AS_STRING(record) + HEAD_BYTES
         pending[row_key(b"o", sized_key, len(record) - HEAD_BYTES, position, POSITION_BYTES)] = head
     for record, position in zip(records, positions):

@@ -47,8 +47,7 @@ cdef dict estimates = {}
 
 
 cdef uint64_t murmur64a(const uint8_t* data, size_t size) noexcept nogil:
-    """Return MurmurHash64A with the seed of Redis. Another hash would count the elements of an imported counter
-    twice."""
+    """Return MurmurHash64A with the seed of Redis, so that an imported counter recognises its elements."""
     cdef uint64_t factor = 0xC6A4A7935BD1E995ULL, word, digest = 0xADC83B19ULL ^ (size * factor)
     cdef size_t at, start
     for start in range(0, size, 8):
@@ -76,8 +75,7 @@ cdef inline uint8_t locate(bytes element, Py_ssize_t* index) noexcept:
 
 
 cdef double sigma(double x) noexcept nogil:
-    """Return Ertl's correction for the share `x` of registers that are 0. Its series is summed until it stops
-    changing."""
+    """Return Ertl's correction for the share `x` of registers that are 0. The series is summed until it is stable."""
     cdef double weight = 1, total = x, before = -1
     if x == 1:
         return INFINITY
@@ -89,8 +87,7 @@ cdef double sigma(double x) noexcept nogil:
 
 
 cdef double tau(double x) noexcept nogil:
-    """Return Ertl's correction for the registers that have the highest possible value. `x` is the share of the
-    others."""
+    """Return Ertl's correction for the registers with the highest possible value. `x` is the share of the others."""
     cdef double weight = 1, total = 1 - x, before = -1
     if x == 0 or x == 1:
         return 0

@@ -134,8 +134,7 @@ cdef class Parser:
         return True
 
     cdef bint read_word(self) except -1:
-        """Read `$size CRLF bytes CRLF`. Return False if it is incomplete. `word_bytes` is -1 until the size has been
-        read."""
+        """Read `$size CRLF bytes CRLF`. Return False if it is incomplete."""
         if self.at == self.buffer.size:
             return False
         cdef const uint8_t* start = self.buffer.data + self.at

@@ -458,8 +458,7 @@ cdef class Ranked:
         return node
 
     cdef bint is_dry_run(self) except -1:
-        """Return True if this is a cluster's dry run that has lacked a row, so that a missing node may only be
-        unfetched."""
+        """Return True if a cluster's dry run has lacked a row, so that a missing node may merely be unfetched."""
         return self.step.source_prefetch is not None and self.step.source.lacks_rows
 
     cdef int split_run(self, Branch* branch) except -1:

@@ -15,8 +15,8 @@ from nokv._ext.base.buffer cimport Buffer, append, reserve
 from nokv._ext.redis.rows cimport write_decimal
 
 cdef enum:
-    HEADER_BYTES_MAX = 24
-    IDLE_BYTES_MAX = 16384
+    HEADER_BYTES_MAX = 24               # a type, a sign, 20 digits and CRLF
+    IDLE_BYTES_MAX = 16384              # a larger buffer is freed when it has been emptied
     OUTPUT_BYTES_MAX = 553648128        # the longest string, and 16 MiB
 
 
@@ -54,7 +54,7 @@ NULL_ARRAY = object()
 cdef inline size_t write_header(char* out, char kind, int64_t number) noexcept nogil:
     """Write a line with a number, and return its size."""
     cdef size_t size = 1 + (number < 0)
-    out[0], out[1] = kind, c'-'
+    out[0], out[1] = kind, c'-'         # The digits of a number that is not negative overwrite the sign.
     size += write_decimal(out + size, 0 - <uint64_t>number if number < 0 else <uint64_t>number)
     memcpy(out + size, b"\r\n", 2)
     return size + 2
@@ -74,6 +74,7 @@ cdef class Output:
         return self.buffer.size
 
     cpdef int add(self, object reply) except -1:
+        """Append a reply. One that is too large is replaced by an error."""
         cdef size_t before = self.buffer.size
         try:
             self.encode(reply)
@@ -83,6 +84,7 @@ cdef class Output:
         return 0
 
     cpdef bytes take(self):
+        """Remove and return the encoded replies."""
         cdef bytes data = self.buffer.data[:self.buffer.size]
         self.taken_bytes += self.buffer.size
         self.buffer.size = 0
@@ -113,10 +115,12 @@ cdef class Output:
         return 0
 
     cdef int line(self, bytes kind, bytes text) except -1:
+        """Append a reply that is one line. Line breaks in its text would end it early, so they become spaces."""
         text = kind + text.replace(b"\r", b" ").replace(b"\n", b" ") + b"\r\n"
         return self.raw(text, len(text))
 
     cdef int encode(self, object reply) except -1:
+        """Append a reply of any type. RESP2 lacks the types of RESP3, and uses an array or a bulk string for them."""
         cdef bint resp3 = self.protocol == 3
         cdef bytes text
         kind = type(reply)

@@ -6,6 +6,7 @@ from libc.string cimport memcpy, strlen, strncasecmp
 from posix.time cimport CLOCK_MONOTONIC, clock_gettime, timespec
 
 cdef inline uint64_t load_number(const char* data, int size) noexcept nogil:
+    """Return the big-endian number in `size` bytes."""
     cdef uint64_t value = 0
     cdef int at
     for at in range(size):
@@ -13,6 +14,7 @@ cdef inline uint64_t load_number(const char* data, int size) noexcept nogil:
     return value
 
 cdef inline void store_number(char* data, uint64_t value, int size) noexcept nogil:
+    """Write the low `size` bytes of a number in big-endian order."""
     cdef int at
     for at in range(size):
         data[size - 1 - at] = <char>(value >> (8 * at))
@@ -54,6 +56,7 @@ cdef inline bytes numbered(bytes first, uint64_t number, bytes last):
     return joined(first, digits, 8, last)
 
 cdef inline bint is_word(bytes word, const char* lower) except -1:
+    """Return True if `word` equals the lower-case text, ignoring case."""
     cdef size_t size = strlen(lower)
     return <size_t>len(word) == size and strncasecmp(PyBytes_AS_STRING(word), lower, size) == 0
 

@@ -7,19 +7,19 @@ cdef class Step:
     cdef object source_get
     cdef object source_scan
     cdef object source_prefetch         # None unless the source is remote
-    cdef readonly dict writes
+    cdef readonly dict writes           # the latest value of each written row; None is a deletion
     cdef list undo                      # key, previous write, key, previous write, ...
     cdef list ordered                   # the keys in undo[:ordered_until], sorted
     cdef Py_ssize_t ordered_until
     cdef dict empty_ranges
-    cdef readonly bint has_oversized
+    cdef readonly bint has_oversized    # a written row may need the stored form of an oversized one
     cdef readonly int64_t now_us, now_ms
     cdef int64_t began_ns
-    cdef public int64_t moved_bytes
+    cdef public int64_t moved_bytes     # the bytes that were read and written, which count against a limit
     cdef int64_t loop_ns_max            # for the running command; negative if it has no limit
-    cdef Py_ssize_t unchecked_rows
-    cdef readonly list missed_rows
-    cdef readonly tuple missed_scan
+    cdef Py_ssize_t unchecked_rows      # the rows since the last look at the clock
+    cdef readonly list missed_rows      # the rows that were not in memory, for a thread to load
+    cdef readonly tuple missed_scan     # the same for a scan: (start, end, reverse, limit)
     cdef void set_time(self, int64_t now_us, int64_t began_ns) noexcept
     cdef int clear(self) except -1
     cpdef bytes get(self, bytes key)

@@ -7,7 +7,7 @@ from libc.stdio cimport snprintf
 from libc.stdlib cimport strtod, strtold
 
 cdef enum:
-    FLOAT_BYTES_MAX = 5120
+    FLOAT_BYTES_MAX = 5120              # Redis's limit for the text of a long double
 
 
 def to_integer(bytes text not None):
@@ -34,6 +34,7 @@ def to_float(bytes text not None, bint strict=True):
 
 
 cdef bint read_long_double(bytes text, long double* value) except -1:
+    """Parse a long double. Return False unless the whole text is a number within its range."""
     global errno
     cdef char* end
     if len(text) >= FLOAT_BYTES_MAX or is_blank(text):
@@ -68,6 +69,8 @@ cdef size_t match_one(const uint8_t* pattern, size_t size, size_t at, uint8_t by
         if pattern[at] == c'\\' and at + 1 < size:
             at += 1
         return at + 1 if pattern[at] == byte else 0
+
+    # This is a set in brackets. As in Redis, a range may be reversed, and the closing bracket may be missing.
     at += 1
     negated = at < size and pattern[at] == c'^'
     at += negated
@@ -88,6 +91,8 @@ def matches(bytes glob not None, bytes name not None):
     """Return True if `name` matches the glob. Only the last `*` is retried, so the time is at most quadratic."""
     cdef const uint8_t* pattern = glob
     cdef const uint8_t* text = name
+    # `at` and `taken` are the positions in the pattern and in the name. `star` is the position after the last `*`, or
+    # 0, and `star_taken` is where the bytes that it matches end.
     cdef size_t size = len(glob), length = len(name), at = 0, taken = 0, star = 0, star_taken = 0
     while taken < length:
         if at < size and pattern[at] == c'*':
@@ -97,7 +102,7 @@ def matches(bytes glob not None, bytes name not None):
         at = match_one(pattern, size, at, text[taken]) if at < size else 0
         if at:
             taken += 1
-        elif star:
+        elif star:                      # Let that star match one more byte, and try the rest of the pattern again.
             star_taken += 1
             at, taken = star, star_taken
         else:
