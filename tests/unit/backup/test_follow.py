@@ -170,7 +170,8 @@ def test_segments_are_read_after_their_removal(data, place, monkeypatch):
                     free_segments(db, current)
                 running.catch_up()
                 expected = content(db)
-    assert running.follower.bases == 1 and restored(place) == expected
+    assert running.follower.bases == 1, running.lines
+    assert restored(place) == expected
 
 
 def test_an_unsynced_segment_is_followed_into_its_copy(data, place, tmp_path):

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 import pytest
 
 from nokv.control import LeaderReport, StoreReport
-from nokv.raftstore.hosting.loads import told_rate
+from nokv.raftstore.hosting.loads import rate_to_report
 from nokv.region import Region
 from tests import counts
 from tests.counts import sampled
@@ -56,7 +56,7 @@ class LoadedWorld(PlacementWorld):
 
     def report(self, region: Region, store_id: int, now_ns: int) -> None:
         number = region.region_id
-        load = self.told[number] = told_rate(self.told.get(number, 0), self.measured.get((number, store_id), 0))
+        load = self.told[number] = rate_to_report(self.told.get(number, 0), self.measured.get((number, store_id), 0))
         report = LeaderReport(region, region.peer_on(store_id), self.terms[number], 0, self.sizes[number], 1, 0, load)
         self.view.region_heartbeat(report, now_ns)
         self.scheduler.leader_reported(number, store_id, now_ns)

@@ -21,9 +21,9 @@ def opens(monkeypatch):
     for module in (opening, shared_opening):
         original = module.held_files
 
-        def counted(path, *arguments, original=original):
+        def counted(path, *arguments, original=original, **options):
             paths.append(path)
-            return original(path, *arguments)
+            return original(path, *arguments, **options)
 
         monkeypatch.setattr(module, "held_files", counted)
     return paths
