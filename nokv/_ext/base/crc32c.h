@@ -5,7 +5,8 @@
  * Only crc32c.pyx includes this file. The tables are built before any code of the module runs, so any
  * thread may call these functions.
  *
- * nokv_crc32c(0, a) is the checksum of a, and nokv_crc32c(nokv_crc32c(0, a), b) is that of a followed by b. */
+ * nokv_crc32c(0, a) is the checksum of a, and nokv_crc32c(nokv_crc32c(0, a), b) is that of a followed by b.
+ * nokv_crc32c_copy also copies the bytes. It reads each of them once, so the checksum is that of the copy. */
 #ifndef NOKV_CRC32C_H
 #define NOKV_CRC32C_H
 
@@ -35,8 +36,7 @@ static uint32_t nokv_crc32c_portable(uint32_t crc, const uint8_t *p, size_t n) {
 }
 
 #if defined(__x86_64__) && defined(__GNUC__)
-#include <nmmintrin.h>
-#include <wmmintrin.h>
+#include <immintrin.h>
 #define NOKV_CRC32C_TARGET __attribute__((target("sse4.2,pclmul")))
 NOKV_CRC32C_TARGET static inline uint64_t nokv_crc32c_8(uint64_t crc, const uint8_t *p) {
     uint64_t w;
@@ -81,6 +81,35 @@ NOKV_CRC32C_TARGET static inline uint64_t nokv_crc32c_joined(uint64_t a, const u
     }
     word = (uint64_t)_mm_cvtsi128_si64(_mm_xor_si128(nokv_crc32c_advance(a, 2 * words), nokv_crc32c_advance(b, words)));
     return _mm_crc32_u64(0, word) ^ c;
+}
+
+/* Long buffers are folded on a CPU that multiplies four words at once (Gopal et al., "Fast CRC computation for generic
+ * polynomials using PCLMULQDQ instruction", 2009). Each step advances 128 bytes of state over the next 128 bytes, and adds
+ * those. Unlike lanes, this reads in order, so it keeps up with a plain copy from main memory, and can be that copy. */
+enum { NOKV_CRC32C_FOLD = 128, NOKV_CRC32C_AHEAD = 3072 };
+static size_t nokv_crc32c_folded_min = SIZE_MAX; /* stays so on other CPUs */
+
+/* Return the register after `n` bytes, which are a positive multiple of NOKV_CRC32C_FOLD. Copy them unless `out` is NULL. */
+__attribute__((target("avx2,pclmul,vpclmulqdq")))
+static uint64_t nokv_crc32c_folded(uint64_t crc, uint8_t *out, const uint8_t *p, size_t n) {
+    const uint32_t *power = nokv_crc32c_powers + NOKV_CRC32C_FOLD / 8;
+    const __m256i factors = _mm256_setr_epi64x(power[1], power[0], power[1], power[0]);
+    __m256i state[4] = {{(long long)crc}}, sums[4];
+    for (size_t at = 0; at < n; at += NOKV_CRC32C_FOLD) {
+        if (at + NOKV_CRC32C_AHEAD < n) {
+            __builtin_prefetch(p + at + NOKV_CRC32C_AHEAD);
+            __builtin_prefetch(p + at + NOKV_CRC32C_AHEAD + 64);
+        }
+#pragma GCC unroll 4
+        for (int i = 0; i < 4; i++) {
+            const __m256i bytes = _mm256_loadu_si256((const __m256i *)(p + at + 32 * i));
+            if (out != NULL) _mm256_storeu_si256((__m256i *)(out + at + 32 * i), bytes);
+            sums[i] = state[i] ^ bytes;
+            state[i] = _mm256_clmulepi64_epi128(sums[i], factors, 0x00) ^ _mm256_clmulepi64_epi128(sums[i], factors, 0x11);
+        }
+    }
+    const __m256i last[4] = {sums[0], sums[1], sums[2], sums[3]}; /* a copy, so that `sums` can stay in registers */
+    return nokv_crc32c_joined(0, (const uint8_t *)last, NOKV_CRC32C_FOLD);
 }
 #elif defined(__aarch64__) && defined(__GNUC__) && (defined(__ARM_FEATURE_CRC32) || NOKV_DARWIN || NOKV_LINUX)
 #if NOKV_LINUX
@@ -146,6 +175,13 @@ NOKV_CRC32C_TARGET static inline uint64_t nokv_crc32c_three(uint64_t crc, const 
 
 NOKV_CRC32C_TARGET static uint32_t nokv_crc32c_cpu(uint32_t crc, const uint8_t *p, size_t n) {
     uint64_t c = (uint32_t)~crc;
+#if defined(NOKV_CRC32C_WORDS_MAX)
+    if (n >= nokv_crc32c_folded_min) {
+        const size_t folded = n - n % NOKV_CRC32C_FOLD;
+        c = nokv_crc32c_folded(c, NULL, p, folded);
+        p += folded, n -= folded;
+    }
+#endif
     for (; n >= 3 * NOKV_CRC32C_LONG; p += 3 * NOKV_CRC32C_LONG, n -= 3 * NOKV_CRC32C_LONG)
         c = nokv_crc32c_three(c, p, NOKV_CRC32C_LONG, (const uint32_t (*)[256])nokv_crc32c_over_long);
     for (; n >= 3 * NOKV_CRC32C_SHORT; p += 3 * NOKV_CRC32C_SHORT, n -= 3 * NOKV_CRC32C_SHORT)
@@ -161,6 +197,17 @@ NOKV_CRC32C_TARGET static uint32_t nokv_crc32c_cpu(uint32_t crc, const uint8_t *
 #endif
 
 static uint32_t (*nokv_crc32c)(uint32_t, const uint8_t *, size_t) = nokv_crc32c_portable;
+
+static uint32_t nokv_crc32c_copy(uint32_t crc, uint8_t *out, const uint8_t *p, size_t n) {
+#if defined(NOKV_CRC32C_WORDS_MAX)
+    if (n >= nokv_crc32c_folded_min) {
+        const size_t folded = n - n % NOKV_CRC32C_FOLD;
+        crc = ~(uint32_t)nokv_crc32c_folded((uint32_t)~crc, out, p, folded);
+        out += folded, p += folded, n -= folded;
+    }
+#endif
+    return nokv_crc32c(crc, memcpy(out, p, n), n);
+}
 
 __attribute__((constructor)) static void nokv_crc32c_start(void) {
     for (uint32_t i = 0; i < 256; i++) {
@@ -182,6 +229,7 @@ __attribute__((constructor)) static void nokv_crc32c_start(void) {
         nokv_crc32c_lanes(nokv_crc32c_over_short, NOKV_CRC32C_SHORT);
 #if defined(NOKV_CRC32C_WORDS_MAX)
         nokv_crc32c_start_joining();
+        if (__builtin_cpu_supports("avx2") && __builtin_cpu_supports("vpclmulqdq")) nokv_crc32c_folded_min = 3 * NOKV_CRC32C_SHORT;
 #endif
         nokv_crc32c = nokv_crc32c_cpu;
     }

@@ -11,9 +11,11 @@ from nokv._ext.base.guard cimport check_read
 
 cdef extern from "crc32c.h" nogil:
     uint32_t (*nokv_crc32c)(uint32_t crc, const uint8_t* p, size_t n) noexcept nogil
+    uint32_t nokv_crc32c_copy(uint32_t crc, uint8_t* out, const uint8_t* p, size_t n) noexcept nogil
     uint32_t nokv_crc32c_portable(uint32_t crc, const uint8_t* p, size_t n) noexcept nogil
 
 crc32c = nokv_crc32c
+crc32c_copy = nokv_crc32c_copy
 
 cdef size_t GIL_BYTES = 32768       # for fewer bytes, releasing the GIL costs more than it gains
 

@@ -58,6 +58,7 @@ static inline int nokv_lz77_put(nokv_lz77_writer *w, const uint8_t *literals, co
         nokv_lz77_put_short(w, count, length, distance);
         return 1;
     }
+    if (count > room) return 0;         /* at once, because an input that does not compress is all literals */
     while (count || length) {
         size_t part = count < NOKV_LZ77_LONG_COUNT_MAX ? count : NOKV_LZ77_LONG_COUNT_MAX;
         size_t copied = part < count ? 0 : length < UINT16_MAX ? length : UINT16_MAX;

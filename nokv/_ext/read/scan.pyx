@@ -72,7 +72,7 @@ cdef enum:
 
 cdef Py_ssize_t CHUNK_FIRST = 32
 cdef Py_ssize_t CHUNK_MAX = 256
-cdef size_t CHUNK_BYTES_MAX = 1 << 20   # a chunk also ends when its values have this size
+cdef size_t CHUNK_BYTES_MAX = 32 << 10  # a chunk also ends when its values have this size, so that they stay in the CPU's cache
 cdef uint64_t OTHERS_RUN = 100          # with more unsorted keys than this, the memtable is sorted without the GIL
 _KNOBS = {
     "CHUNK_FIRST": <size_t>&CHUNK_FIRST,

@@ -6,7 +6,7 @@ from libc.string cimport memcmp, memcpy
 
 from nokv._ext.base.buffer cimport Buffer, reserve
 from nokv._ext.base.codec cimport get_fixed32
-from nokv._ext.base.crc32c cimport crc32c
+from nokv._ext.base.crc32c cimport crc32c, crc32c_copy
 from nokv._ext.base.cursor cimport CURSOR_NO_MEMORY, CURSOR_OK, TRAILER_SIZE, Slice, compare_bytes, put_trailer
 from nokv._ext.sst.block cimport (
     BLOCK_TRAILER_SIZE,
@@ -21,7 +21,6 @@ from nokv._ext.sst.blockcache cimport nokv_ask_for
 from nokv._ext.sst.groups cimport (
     GROUP_DELTAS,
     GROUP_ZSTD,
-    checksum_matches,
     copy_short,
     decompress_group,
     decompressed_size,
@@ -123,6 +122,12 @@ cdef int bad_group(Walk* w, const char* reason) noexcept nogil:
     return stop(w, damage(w.table, w.offsets[w.group_number], reason))
 
 
+cdef inline bint copy_group(const TableData* t, uint64_t offset, size_t size, uint8_t* out) noexcept nogil:
+    """Copy a group without its checksum, and return True if that matches the copy. See `checksum_matches` in groups.pxd."""
+    cdef const uint8_t* group = t.base + offset
+    return size > 4 and crc32c_copy(<uint32_t>offset, out + 4, group + 4, size - 4) == get_fixed32(group)
+
+
 cdef int enter_group(Walk* w, uint32_t number) noexcept nogil:
     """Stand on the first record of a group of the current block. If the walk is valid, that must follow its record."""
     cdef TableData* t = w.table
@@ -139,8 +144,7 @@ cdef int enter_group(Walk* w, uint32_t number) noexcept nogil:
     w.group_number = number
     if not reserve(&w.copy, size + GROUP_SLACK) or not reserve(&w.items, sizeof(Item)):
         return stop(w, CURSOR_NO_MEMORY)
-    memcpy(w.copy.data, t.base + w.offsets[number], size)
-    if read_header(t, w.copy.data, size, w.offsets[number], g) != size or not checksum_matches(w.copy.data, g):
+    if not copy_group(t, w.offsets[number], size, w.copy.data) or read_header(t, w.copy.data, size, w.offsets[number], g) != size:
         return bad_group(w, "the checksum of a group of records does not match")
     if g.flags & GROUP_ZSTD:
         status = decompressed_size(t, g, &size)

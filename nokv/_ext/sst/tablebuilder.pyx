@@ -84,7 +84,7 @@ cdef enum:
     EXPIRY_PARTS = 8                    # a table records when each eighth of its expiring values has expired
 
 cdef size_t CHUNK = 2 << 20             # bytes that are collected before a write that needs the GIL
-cdef size_t CHUNK_WRITTEN = 256 << 10   # the same for a write without the GIL; this much stays in the CPU's cache
+cdef size_t CHUNK_WRITTEN = 1 << 20     # the same for a write without the GIL, which ends at a multiple of this (tablefile.pyx)
 cdef size_t BLOCK_KEYS_MAX = 1 << 20    # a block ends when its full keys take this much, because readers expand them
 _KNOBS = {"CHUNK": <size_t>&CHUNK, "CHUNK_WRITTEN": <size_t>&CHUNK_WRITTEN, "BLOCK_KEYS_MAX": <size_t>&BLOCK_KEYS_MAX}
 
@@ -374,7 +374,7 @@ cdef class TableBuilder:
         if not self.zstd:                   # else the frames are made by a Python call
             status = self.assemble(NULL)
             if status == CURSOR_OK and not self.file.needs_gil():
-                return self.file.write_gathered()
+                return self.file.write_gathered(CHUNK_WRITTEN)
         if status != CURSOR_OK:
             return status
         gil_back()

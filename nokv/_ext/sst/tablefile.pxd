@@ -14,8 +14,9 @@ cdef class TableFile:
     cdef int failed                     # errno of a write without the GIL
     cdef uint32_t crc                   # of everything that was written
     cdef bint needs_gil(self) noexcept nogil            # the gathered blocks must go through `write_out`
-    cdef int write_gathered(self) noexcept nogil        # needs `fd`; sets `failed` if it returns CURSOR_IO
-    cdef write_out(self)                                # the same for any file, with the GIL; raises
+    # Write the gathered bytes up to a multiple of `alignment` in the file. This needs `fd`, and sets `failed` if it returns CURSOR_IO.
+    cdef int write_gathered(self, size_t alignment) noexcept nogil
+    cdef write_out(self)                                # writes all of them to any file, with the GIL; raises
     cdef gather(self, bytes data)
     cdef write_all(self, data)                          # without the checksum
     cdef gather_block(self, bytes payload)

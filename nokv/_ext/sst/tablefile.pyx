@@ -1,12 +1,16 @@
 """Writes the bytes of a table to its file, computes the checksum of the whole file, and starts writeback early.
 
 A file of the operating system is written through its descriptor without the GIL. Any other file gets a Python call.
+
+Writes end at multiples of their size. Linux caches a write in blocks of memory (folios) that are as large as its alignment allows,
+and a large block costs about as much to write back, to map and to free as a small one.
 """
 
 from cpython.buffer cimport PyBUF_READ
 from cpython.memoryview cimport PyMemoryView_FromMemory
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport free
+from libc.string cimport memmove
 
 from nokv._ext.sst.block cimport CODEC_NONE
 from nokv._ext.base.buffer cimport append
@@ -47,19 +51,21 @@ cdef class TableFile:
     cdef bint needs_gil(self) noexcept nogil:
         return self.fd < 0 or 0 < self.sync_bytes <= self.written - self.synced
 
-    cdef int write_gathered(self) noexcept nogil:
-        cdef size_t done = 0
+    cdef int write_gathered(self, size_t alignment) noexcept nogil:
+        cdef size_t kept = min((self.written + self.gathered.size) % alignment, self.gathered.size)
+        cdef size_t size = self.gathered.size - kept, done = 0
         cdef ssize_t n
-        self.crc = crc32c(self.crc, self.gathered.data, self.gathered.size)
-        while done < self.gathered.size:
-            n = posix_write(self.fd, self.gathered.data + done, self.gathered.size - done)
+        self.crc = crc32c(self.crc, self.gathered.data, size)
+        while done < size:
+            n = posix_write(self.fd, self.gathered.data + done, size - done)
             if n > 0:
                 done += <size_t>n
             elif n == 0 or errno != EINTR:
                 self.failed = EIO if n == 0 else errno
                 return CURSOR_IO
-        self.written += self.gathered.size
-        self.gathered.size = 0
+        self.written += size
+        memmove(self.gathered.data, self.gathered.data + size, kept)
+        self.gathered.size = kept
         nokv_pass()
         if self.written - self.started >= WRITE_BEHIND:     # otherwise the final sync would have to write everything
             nokv_start_writing(self.fd, <int64_t>self.started, <int64_t>(self.written - self.started))
@@ -75,7 +81,7 @@ cdef class TableFile:
         if self.fd >= 0:
             with nogil:
                 gil_away()
-                self.write_gathered()
+                self.write_gathered(1)
                 gil_back()
             self.check()
             return

@@ -80,8 +80,7 @@ cdef class ValueSink:
     cdef uint64_t written               # bytes written to the file, not counting `pending`
     cdef uint64_t started               # writeback has been started for this many of them
     cdef uint64_t records, value_bytes
-    cdef uint8_t* pending
-    cdef size_t pending_size, pending_room
+    cdef Buffer pending                 # the start of the file's next piece
     cdef uint8_t form                   # of the values that shrink
     cdef ZstdCompressor compressor      # for FORM_ZSTD
     cdef Buffer expanded                # an expiry, if there is one, and a value
@@ -105,8 +104,9 @@ cdef class ValueSink:
     cdef int adopt(self, Slice packed, size_t expiry_size, Slice* value) noexcept nogil
     cdef int store(self, const uint8_t* prefix, size_t prefix_size, uint64_t sequence, const Slice* value,
                    Reference* out) noexcept nogil
+    cdef int put(self, const uint8_t* data, size_t size) noexcept nogil
     cdef int begin_file(self) noexcept with gil
-    cdef int write_pending(self, const uint8_t* more, size_t more_size) noexcept with gil
-    cdef _write(self, const uint8_t* data, size_t size)
+    cdef int write_pending(self) noexcept with gil
+    cdef _write(self)
     cdef _end_file(self)
     cdef raise_error(self, int status)

@@ -21,9 +21,9 @@ from libc.string cimport memcmp, memcpy
 from posix.uio cimport iovec
 
 from nokv._ext.base.batch cimport VALUE_BYTES_MAX
-from nokv._ext.base.buffer cimport reserve
+from nokv._ext.base.buffer cimport append, reserve
 from nokv._ext.base.codec cimport Reader, get_fixed32, get_fixed64, left, put_fixed32, put_fixed64, read_varint, reader
-from nokv._ext.base.crc32c cimport crc32c
+from nokv._ext.base.crc32c cimport crc32c, crc32c_copy
 from nokv._ext.base.cursor cimport (
     CURSOR_CORRUPT,
     CURSOR_IO,
@@ -72,7 +72,7 @@ cdef enum:
     FAMILY_LOCK = 2
     FAMILY_LOCAL = 4
 
-cdef size_t CHUNK = 1 << 20             # bytes that are buffered before a write; a larger value is written without a copy
+cdef size_t CHUNK = 1 << 20             # a file is written in aligned pieces of this size, for the reasons in tablefile.pyx
 _KNOBS = {"CHUNK": <size_t>&CHUNK}
 
 MAGIC = b"NOKVVAL\x01"
@@ -223,7 +223,7 @@ cdef bytes read_value(dict values, const Slice* stored):
     out = <uint8_t*>PyBytes_AS_STRING(value)
     with nogil:
         if ref.form == FORM_PLAIN:
-            found, status = crc32c(0, <uint8_t*>memcpy(out, data, size), size), CURSOR_OK
+            found, status = crc32c_copy(0, out, data, size), CURSOR_OK
         else:                           # decoding hides the cache misses for which the checksum would only wait
             status = decompress(&ref, data, out, size) if size else CURSOR_CORRUPT
             if in_memory:
@@ -441,7 +441,6 @@ cdef class ValueSink:
 
     def __cinit__(self, *args, **kwargs):
         self.sources = NULL
-        self.pending = NULL
         self.dead.items = NULL
 
     def __init__(self, dict values, *, uint64_t threshold=0, str compression="none", int level=1, rewrite=(),
@@ -473,7 +472,7 @@ cdef class ValueSink:
 
     def __dealloc__(self):
         free(self.sources)
-        free(self.pending)
+        free(self.pending.data)
         free(self.expanded.data)
         free(self.compressed.data)
         free(self.dead.items)
@@ -636,44 +635,41 @@ cdef class ValueSink:
 
     cdef int store(self, const uint8_t* prefix, size_t prefix_size, uint64_t sequence, const Slice* value,
                    Reference* out) noexcept nogil:
-        cdef uint8_t* at
-        cdef uint8_t* fresh
-        cdef size_t need = RECORD_HEADER + prefix_size + (value.size if value.size <= CHUNK else 0)
-        cdef uint64_t start
-        if (self.number == 0 or self.written + self.pending_size >= self.file_bytes_max) and self.begin_file() != CURSOR_OK:
-            return CURSOR_IO
-        if self.pending_size and self.pending_size + need > 2 * CHUNK and self.write_pending(NULL, 0) != CURSOR_OK:
-            return CURSOR_IO
-        if self.pending_size + need > self.pending_room:
-            fresh = <uint8_t*>realloc(self.pending, self.pending_size + need)
-            if fresh == NULL:
-                return CURSOR_NO_MEMORY
-            self.pending = fresh
-            self.pending_room = self.pending_size + need
-        start = self.written + self.pending_size
-        at = self.pending + self.pending_size
+        cdef uint8_t[RECORD_HEADER] header
+        cdef int status = CURSOR_OK
+        if self.number == 0 or self.written + self.pending.size >= self.file_bytes_max:
+            status = self.begin_file()
+        if status != CURSOR_OK:
+            return status
+        cdef uint64_t start = self.written + self.pending.size
         out.crc = crc32c(0, value.data, value.size)
         out.size = <uint32_t>value.size
         out.number = self.number
         out.offset = start + RECORD_HEADER + prefix_size
-        put_fixed32(at, out.crc)
-        put_fixed32(at + 4, out.size)
-        put_fixed32(at + 8, <uint32_t>prefix_size)
-        put_fixed64(at + 12, sequence)
-        put_fixed32(at + 20, header_crc(self.number, start, at, prefix, prefix_size))
-        memcpy(at + RECORD_HEADER, prefix, prefix_size)
-        if value.size <= CHUNK and value.size:
-            memcpy(at + RECORD_HEADER + prefix_size, value.data, value.size)
-        self.pending_size += need
+        put_fixed32(header, out.crc)
+        put_fixed32(header + 4, out.size)
+        put_fixed32(header + 8, <uint32_t>prefix_size)
+        put_fixed64(header + 12, sequence)
+        put_fixed32(header + 20, header_crc(self.number, start, header, prefix, prefix_size))
         self.records += 1
         self.value_bytes += value.size
-        if value.size > CHUNK and self.write_pending(value.data, value.size) != CURSOR_OK:
-            return CURSOR_IO
-        if is_lost(value.data, value.size):         # the page may have been lost even if the checksum matched
+        status = self.put(header, RECORD_HEADER) or self.put(prefix, prefix_size) or self.put(value.data, value.size)
+        if status == CURSOR_OK and is_lost(value.data, value.size):     # the page may have been lost even if the checksum matched
             self.lost = value[0]
             return CURSOR_CORRUPT
-        if self.pending_size >= CHUNK:
-            return self.write_pending(NULL, 0)
+        return status
+
+    cdef int put(self, const uint8_t* data, size_t size) noexcept nogil:
+        """Append bytes to the file, and write each piece that they complete."""
+        cdef size_t part
+        while size:
+            part = min(size, CHUNK - self.pending.size % CHUNK)
+            if not append(&self.pending, data, part):
+                return CURSOR_NO_MEMORY
+            if self.pending.size >= CHUNK and self.write_pending() != CURSOR_OK:
+                return CURSOR_IO
+            data += part
+            size -= part
         return CURSOR_OK
 
     cdef int begin_file(self) noexcept with gil:
@@ -688,18 +684,15 @@ cdef class ValueSink:
             put_fixed64(head + 12, self.number)
             put_fixed64(head + 20, 0 if self.form == FORM_PLAIN else self.form)
             put_fixed32(head + 28, crc32c(0, head, 28))
-            self._write(head, FILE_HEADER)
-            return CURSOR_OK
+            return self.put(head, FILE_HEADER)
         except BaseException as error:  # raised again as soon as the C loop has stopped
             self.error = error
             return CURSOR_IO
 
-    cdef int write_pending(self, const uint8_t* more, size_t more_size) noexcept with gil:
+    cdef int write_pending(self) noexcept with gil:
         cdef int descriptor
         try:
-            self._write(self.pending, self.pending_size)
-            self.pending_size = 0
-            self._write(more, more_size)
+            self._write()
             descriptor = getattr(self.file, "descriptor", -1)
             if self.sync_bytes and self.started // self.sync_bytes < self.written // self.sync_bytes:
                 self.file.sync()
@@ -712,8 +705,11 @@ cdef class ValueSink:
             self.error = error
             return CURSOR_IO
 
-    cdef _write(self, const uint8_t* data, size_t size):
+    cdef _write(self):
+        cdef const uint8_t* data = self.pending.data
+        cdef size_t size = self.pending.size
         cdef Py_ssize_t done
+        self.pending.size = 0
         while size:
             done = self.file.write(PyMemoryView_FromMemory(<char*>data, <Py_ssize_t>size, PyBUF_READ))
             if done <= 0:
@@ -723,9 +719,7 @@ cdef class ValueSink:
             self.written += done
 
     cdef _end_file(self):
-        if self.pending_size:
-            self._write(self.pending, self.pending_size)
-            self.pending_size = 0
+        self._write()
         self.file.sync()
         self.file.close()
         self.finished.append((self.number, self.path, self.written, self.records, self.value_bytes))
