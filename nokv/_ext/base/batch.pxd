@@ -69,6 +69,7 @@ cdef class WriteBatch:
     cdef int check_families(self) except -1
     cdef int family_id(self, object family) except -1
     cdef int add_range(self, int family, object start, object end) except -1
+    cdef int grow(self, size_t capacity) except -1
     cdef int add(self, int kind, int family, bytes key, bytes value) except -1
 
 cdef bytes successor(bytes prefix)

@@ -236,13 +236,22 @@ cdef class WriteBatch:
                     (<FamilyRef>found).refuse()
         return 0
 
+    cdef int grow(self, size_t capacity) except -1:
+        """Make room for a payload of at least this size."""
+        if capacity <= self.capacity:
+            return 0
+        cdef uint8_t* data = <uint8_t*>realloc(self.data, capacity)
+        if data == NULL:
+            raise MemoryError()
+        self.data = data
+        self.capacity = capacity
+        return 0
+
     cdef int add(self, int kind, int family, bytes key, bytes value) except -1:
         cdef uint64_t key_size = <uint64_t>PyBytes_GET_SIZE(key)
         cdef uint64_t value_size = 0 if value is None else <uint64_t>PyBytes_GET_SIZE(value)
         cdef const uint8_t* value_data = <const uint8_t*>NULL if value is None else <const uint8_t*>PyBytes_AS_STRING(value)
         cdef uint64_t need
-        cdef size_t capacity
-        cdef uint8_t* data
         cdef uint8_t* prefix = NULL
         if self.frozen:
             raise UsageError("the batch is being written")
@@ -252,14 +261,7 @@ cdef class WriteBatch:
         if need > BATCH_BYTES_MAX:
             raise UsageError("the batch would be larger than 2 GiB", hint="write it in parts")
         if need > self.capacity:
-            capacity = self.capacity
-            while capacity < need:
-                capacity *= 2
-            data = <uint8_t*>realloc(self.data, capacity)
-            if data == NULL:
-                raise MemoryError()
-            self.data = data
-            self.capacity = capacity
+            self.grow(max(need, 2 * self.capacity))
         write_record(self.data + self.size, kind, <uint8_t>family, <const uint8_t*>PyBytes_AS_STRING(key), key_size,
                      value_data, value_size, &prefix)
         self.size = need

@@ -53,7 +53,7 @@ from nokv._ext.memtable.hashindex cimport prefetch_node, prefetch_slot
 from nokv._ext.memtable.memtable cimport MemTable
 from nokv._ext.read.view cimport STATE_OPEN, Store
 from nokv._ext.wal.pagewise cimport log_record
-from nokv._ext.wal.segment cimport RECORD_BATCH, LiveSegmentReader, SegmentReader, SegmentWriter
+from nokv._ext.wal.segment cimport LARGE_PAYLOAD, RECORD_BATCH, LiveSegmentReader, SegmentReader, SegmentWriter
 from nokv._ext.threads.gilhandoff cimport gil_give_way, gil_needed
 
 from nokv.errors import Closed, Corruption, NotFound, UsageError
@@ -420,14 +420,14 @@ cdef class WritableStore(Store):
         cdef bint nested = False
         cdef WriteBatch batch
         cdef SegmentWriter writer
-        cdef uint64_t need
+        cdef uint64_t need = 0
         self.check_open()
         if FREE_THREADED and type(pairs) is list:       # another thread could change the list in the middle of a loop
             pairs = tuple(pairs)
         while family < self._family_count:
             # Measure again after each wait, because another thread may have changed the list.
             need = _plain_size(pairs)
-            if need == 0:
+            if need == 0 or need >= LARGE_PAYLOAD:      # the log takes a large payload in one piece
                 break
             if self._state != STATE_OPEN:
                 self.check_open()
@@ -444,6 +444,7 @@ cdef class WritableStore(Store):
             writer = None                       # see the top of the file
             nested = self._port.make_room(self, need, False)
         batch = WriteBatch()
+        batch.grow(need)
         batch.put_many(pairs, family if handle is None else handle)
         self.write(batch, sync=sync)
         return 0

@@ -1,3 +1,4 @@
+cimport cython
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 
 from nokv._ext.base.prefault cimport Ahead, Prefaulter
@@ -13,6 +14,9 @@ cdef enum:
     RECORD_FILLER = 5
     RECORD_WITNESS = 6
 
+# A payload of this size is copied into a mapped segment by one system call, which is much cheaper than a fault for each page.
+cdef uint64_t LARGE_PAYLOAD
+
 cdef class SegmentWriter:
     cdef readonly object file
     cdef readonly uint64_t number
@@ -26,10 +30,14 @@ cdef class SegmentWriter:
     cdef public uint64_t synced         # everything before this offset is on disk
     cdef uint8_t* base              # NULL if the file is not mapped; every append then goes through file.write
     cdef object map
+    cdef int fd                     # of the mapped file, or -1
+    cdef readonly uint64_t large_bytes      # of the payloads that were not stored through the mapping
     cdef Py_ssize_t exports
     cdef bint has_room(self, uint64_t payload_size) noexcept nogil
     cdef uint8_t* reserve(self) noexcept nogil
     cdef int64_t commit(self, int record_type, uint64_t payload_size) noexcept nogil
+    @cython.final
+    cdef inline int64_t add_header(self, int record_type, const uint8_t* payload, uint64_t payload_size) noexcept nogil
     cdef int64_t append_mapped(self, int record_type, const uint8_t* payload, uint64_t payload_size) noexcept nogil
     # Returns -2 if `commit` fails.
     cdef int64_t append_written(self, int record_type, const uint8_t* payload, uint64_t payload_size) except -1

@@ -19,6 +19,7 @@ class SegmentWriter:
     capacity: int
     end: int
     ready: int
+    large_bytes: int
     synced: int
     mapped: bool
     def __init__(self, file: LogFile, number: int) -> None: ...

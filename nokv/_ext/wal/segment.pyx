@@ -59,12 +59,17 @@ cdef extern from *:
         return done > 0 ? start + (uint64_t)done : end;
     }
 
+    static int nokv_write_at(int fd, const uint8_t* data, uint64_t size, uint64_t offset) {
+        return pwrite(fd, data, (size_t)size, (off_t)offset) == (ssize_t)size;
+    }
+
     /* A record is read back for its checksum as soon as it is stored, so its cache lines have to be there. A prefetch never faults. */
     static inline void nokv_prefetch_lines(const uint8_t* p) { for (int i = 0; i < 3; i++) __builtin_prefetch(p + 64 * i, 1, 3); }
 
     static inline int nokv_load_int(const int* place) { return __atomic_load_n(place, __ATOMIC_RELAXED); }
     """
     uint64_t nokv_write_zeros(int fd, uint64_t start, uint64_t end) noexcept nogil
+    bint nokv_write_at(int fd, const uint8_t* data, uint64_t size, uint64_t offset) noexcept nogil
     void nokv_prefetch_lines(const uint8_t* p) noexcept nogil
     int nokv_load_int(const int* place) noexcept nogil
 
@@ -75,6 +80,9 @@ cdef enum:
 
 
 cdef uint64_t NEVER = <uint64_t>-1
+
+LARGE_PAYLOAD = 256 << 10
+_KNOBS = {"LARGE_PAYLOAD": <size_t>&LARGE_PAYLOAD}
 
 
 cdef inline uint64_t _align(uint64_t offset) noexcept nogil:
@@ -139,6 +147,7 @@ cdef class SegmentWriter:
         self.prefaulter = None
         self.base = NULL
         self.map = getattr(file, "map", None)
+        self.fd = self.map.fd if type(self.map) is LogMap else -1
 
     def __init__(self, file, number):
         cdef Py_buffer view
@@ -165,21 +174,31 @@ cdef class SegmentWriter:
     cdef int64_t commit(self, int record_type, uint64_t payload_size) noexcept nogil:
         """Complete the reserved record and return its offset. Return -1 if the disk refused it, after which the record is erased
         and the segment counts as full."""
+        cdef int64_t offset = self.add_header(record_type, self.reserve(), payload_size)
+        nokv_prefetch_lines(self.base + self.end + PREFETCH_DISTANCE)
+        if self.end > self.due:
+            self.due = NEVER        # set first, so that a wake-up is never lost
+            ahead_wake(self.ahead)
+        return offset
+
+    @cython.final
+    cdef inline int64_t add_header(self, int record_type, const uint8_t* payload, uint64_t payload_size) noexcept nogil:
+        """Complete the record whose place holds the bytes of `payload`. The result is that of `commit`."""
         cdef uint64_t offset = self.end
         cdef uint8_t* header = self.base + offset
-        _write_header(header, self.number, offset, record_type, header + RECORD_HEADER_SIZE, payload_size)
+        _write_header(header, self.number, offset, record_type, payload, payload_size)
         if is_lost(header, RECORD_HEADER_SIZE + payload_size):
             clear_pagewise(header, RECORD_HEADER_SIZE + payload_size)
             self.limit = 0
             return -1
         self.end = _align(offset + RECORD_HEADER_SIZE + payload_size)
-        nokv_prefetch_lines(self.base + self.end + PREFETCH_DISTANCE)
-        if self.end > self.due:
-            self.due = NEVER        # set first, so that a wake-up is never lost
-            ahead_wake(self.ahead)
         return <int64_t>offset
 
     cdef int64_t append_mapped(self, int record_type, const uint8_t* payload, uint64_t payload_size) noexcept nogil:
+        # If the system call fails, the stores below either succeed or find out why.
+        if payload_size >= LARGE_PAYLOAD and nokv_write_at(self.fd, payload, payload_size, self.end + RECORD_HEADER_SIZE):
+            self.large_bytes += payload_size
+            return self.add_header(record_type, payload, payload_size)
         if payload_size:                # an empty buffer may have no address
             copy_pagewise(self.base + self.end + RECORD_HEADER_SIZE, payload, payload_size)
         return self.commit(record_type, payload_size)
@@ -304,6 +323,7 @@ cdef class SegmentWriter:
                 gil_back()
         self.prefaulter = None
         self.base = NULL
+        self.fd = -1
         self.map = None
         self.file.close()
 

@@ -365,7 +365,8 @@ class Wal(WalCore):
             return
         if writer.end > self._soft_limit(writer):
             syncs = self._sync_count - self._syncs_at_switch
-            self.prepare(rapid=writer.end >= min(RAPID_BYTES, writer.capacity // 8) * (1 + syncs))
+            stored = writer.end - writer.large_bytes  # large payloads need no prepared pages
+            self.prepare(rapid=stored >= min(RAPID_BYTES, writer.capacity // 8) * (1 + syncs))
         with self._lock:
             if self.active is writer:
                 self.soft_limit = self._soft_limit(writer)
