@@ -1,7 +1,7 @@
 from libc.stdint cimport uint8_t, uint64_t
 
 cdef enum:
-    CHUNK_BYTES = 2097152           # the size of the chunks that a pool keeps: one huge page
+    CHUNK_BYTES = 2097152           # the usual size of a chunk: one huge page
     CHUNK_HEADER = 16
     SPARES_MAX = 3
 
@@ -10,8 +10,9 @@ cdef struct Chunk:                  # a header of CHUNK_HEADER bytes, followed b
     uint64_t size                   # including the header
 
 cdef struct Pool:
-    Chunk* free
-    uint64_t free_bytes
+    Chunk* free                     # chunks of CHUNK_BYTES
+    Chunk* odd                      # chunks of other sizes, each more than half of that
+    uint64_t free_bytes             # in both lists
     uint64_t limit
     uint64_t memtable_bytes
     uint64_t taken                  # bytes taken by the active memtable
@@ -24,7 +25,7 @@ cdef class ArenaPool:
     cdef Pool* pool
 
 # The GIL is the pool's lock, so callers hold it unless noted otherwise. `pool` may be NULL.
-cdef Chunk* chunk_take(Pool* pool, uint64_t size) noexcept nogil                # returns NULL if there is no memory
+cdef Chunk* chunk_take(Pool* pool, uint64_t size) noexcept nogil                # it may be larger; NULL if there is no memory
 # Return False if the pool is full; the caller then frees the chunk.
 cdef bint chunk_keep(Pool* pool, Chunk* chunk) noexcept nogil
 # Free `chunk` and all chunks after it. This is slow, so call it without the GIL.

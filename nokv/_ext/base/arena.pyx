@@ -5,6 +5,9 @@ freed returns its chunks to a pool, up to the pool's limit, and `pool_fill` lets
 first. That thread asks for huge pages, which reduce TLB misses in searches. A writer that has to allocate by itself does not, because
 the kernel may spend tens of milliseconds compacting memory to find one.
 
+A large value has a chunk of its own size. The pool keeps those too, in a second list, because the kernel takes longer to map and to
+free their small pages than a flush takes to write them.
+
 The GIL guards everything except `spares`, which `pool_fill` fills without it. nokv/engine sets the pool's limit and empties it.
 """
 
@@ -112,32 +115,46 @@ cdef bint pool_has_chunk(Pool* pool) noexcept nogil:
     return pool.free != NULL or _spare_bytes(pool) != 0
 
 
+cdef Chunk* _unlink(Pool* pool, Chunk** link) noexcept nogil:
+    """Take the chunk that `link` points to out of its list."""
+    cdef Chunk* chunk = link[0]
+    nokv_unpoison(chunk, chunk.size)
+    link[0] = chunk.next
+    pool.free_bytes -= chunk.size
+    return chunk
+
+
 cdef Chunk* chunk_take(Pool* pool, uint64_t size) noexcept nogil:
     cdef Chunk* chunk
-    if pool == NULL or size != CHUNK_BYTES:
+    cdef Chunk** link
+    if pool == NULL:
         return _fresh(size)
-    chunk = pool.free
-    if chunk == NULL:
+    if size != CHUNK_BYTES:
+        link = &pool.odd
+        while link[0] != NULL and not size <= link[0].size <= 2 * size:
+            link = &link[0].next
+        return _fresh(size) if link[0] == NULL else _unlink(pool, link)
+    if pool.free == NULL:
+        if pool.odd != NULL:        # the values have become smaller, so make room for the chunks that they need
+            _free(_unlink(pool, &pool.odd))
         chunk = _spare(pool)
         if chunk == NULL:
             chunk = _fresh(size)
         if chunk != NULL:
             pool.fresh += 1
         return chunk
-    nokv_unpoison(chunk, CHUNK_BYTES)
-    pool.free = chunk.next
-    pool.free_bytes -= CHUNK_BYTES
     pool.reused += 1
-    return chunk
+    return _unlink(pool, &pool.free)
 
 
 cdef bint chunk_keep(Pool* pool, Chunk* chunk) noexcept nogil:
-    if pool == NULL or chunk.size != CHUNK_BYTES or pool.free_bytes + _spare_bytes(pool) + CHUNK_BYTES > pool.limit:
+    if pool == NULL or chunk.size <= CHUNK_BYTES // 2 or pool.free_bytes + _spare_bytes(pool) + chunk.size > pool.limit:
         return False
-    chunk.next = pool.free
-    pool.free = chunk
-    pool.free_bytes += CHUNK_BYTES
-    nokv_poison(<uint8_t*>chunk + CHUNK_HEADER, CHUNK_BYTES - CHUNK_HEADER)
+    cdef Chunk** first = &pool.free if chunk.size == CHUNK_BYTES else &pool.odd
+    chunk.next = first[0]
+    first[0] = chunk
+    pool.free_bytes += chunk.size
+    nokv_poison(<uint8_t*>chunk + CHUNK_HEADER, chunk.size - CHUNK_HEADER)
     return True
 
 
@@ -176,7 +193,7 @@ cdef void zeros_give(Pool* pool, void* memory, uint64_t size) noexcept nogil:
         free(memory)
     else:
         chunk.size = size
-        if not chunk_keep(pool, chunk):
+        if size != CHUNK_BYTES or not chunk_keep(pool, chunk):
             _free(chunk)
 
 
@@ -208,11 +225,9 @@ cdef void _trim(Pool* pool) noexcept nogil:
         if chunk != NULL:
             _free(chunk)
     while pool.free != NULL:
-        chunk = pool.free
-        nokv_unpoison(chunk, CHUNK_BYTES)
-        pool.free = chunk.next
-        _free(chunk)
-    pool.free_bytes = 0
+        _free(_unlink(pool, &pool.free))
+    while pool.odd != NULL:
+        _free(_unlink(pool, &pool.odd))
 
 
 cdef Pool* pool_retain(Pool* pool) noexcept nogil:

@@ -137,7 +137,7 @@ cdef uint8_t* _allocate(Table* t, uint64_t size) noexcept nogil:
                 return NULL
             chunk.next = t.chunks
             t.chunks = chunk
-            t.allocated += size + CHUNK_HEADER
+            t.allocated += chunk.size
             t.used += size + CHUNK_HEADER
             return <uint8_t*>chunk + CHUNK_HEADER
         chunk = chunk_take(t.pool, chunk_size)

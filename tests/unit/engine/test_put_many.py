@@ -18,6 +18,7 @@ from nokv._ext.base.arena import ARENA_CHUNK_BYTES
 from nokv._ext.base.batch import KEY_BYTES_LIMIT, WriteBatch
 from nokv._ext.wal.segment import TYPE_BATCH
 from nokv.engine.write.syncer import sync_action
+from nokv.testing.executor import StepExecutor
 from tests.support.knobs import knobs
 from tests.support.sanitizer import own_allocator
 
@@ -213,6 +214,24 @@ def test_a_list_that_others_change_while_we_wait_for_room(tmp_path: Path) -> Non
 
 @pytest.mark.long(ci=True)
 @own_allocator
+def test_the_memory_of_large_values_serves_later_ones(tmp_path: Path) -> None:
+    def spare_bytes() -> int:
+        return db._writable().arena.stats()["free_bytes"]
+
+    with nokv.open(tmp_path, executor=StepExecutor()) as db:
+        db.put(b"first", bytes(3_000_000))
+        db.flush()
+        assert spare_bytes() > 3_000_000
+        db.put_many(expected := {b"too large": b"1" * 3_100_000, b"too small": b"2" * 1_400_000})
+        assert spare_bytes() > 3_000_000
+        db.put(b"fits", b"3" * 2_500_000)
+        assert spare_bytes() == 0
+        assert dict(db) == expected | {b"first": bytes(3_000_000), b"fits": b"3" * 2_500_000}
+        db.flush()
+        arena = db._writable().arena
+    assert arena.stats()["free_bytes"] == 0
+
+
 def test_memory_of_a_flushed_memtable_serves_the_next_and_is_given_back(tmp_path: Path) -> None:
     """The pool keeps at most one memtable's memory, and none when the database is idle or closed."""
     limit = 8 * ARENA_CHUNK_BYTES
