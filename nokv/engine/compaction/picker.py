@@ -13,6 +13,7 @@ urgent, `pick_oversized` therefore sizes them from the bottom, each at a `level_
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Container, Mapping, Sequence
+from itertools import pairwise
 from typing import NamedTuple
 
 from nokv.engine.manifest.edit import FileMeta, touching
@@ -38,6 +39,7 @@ __all__ = [
 Levels = Sequence[Sequence[FileMeta]]
 
 DEEP_REWRITE_MAX = 2  # bytes of other levels that a merge past level 1 may rewrite for each byte of level 0
+MOVED_TABLE_PART = 4  # tables leave level 0 without a merge if they have this part of `table_bytes` on average
 
 
 class Compaction(NamedTuple):
@@ -114,8 +116,21 @@ def pick_compaction(levels: Levels, options: LsmOptions, l0_tables: float | None
     if best_score < 1:
         return None
     if best == 0:
-        return merge_into(levels, levels[0], 1, f"level 0 holds {len(levels[0])} tables")
+        step = merge_into(levels, levels[0], 1, f"level 0 holds {len(levels[0])} tables")
+        return step._replace(move=_are_a_run(step.inputs, options))
     return _relieve(levels, best, f"level {best} is at {best_score:.2f} of its bound")
+
+
+def _are_a_run(tables: Sequence[FileMeta], options: LsmOptions) -> bool:
+    """Return True if a merge would only copy these tables, because they were flushed from keys that came in order.
+
+    Small tables are merged all the same, so that their number stays low."""
+    ordered = sorted(tables, key=lambda f: f.smallest)
+    return (
+        all(f.level == 0 and f.global_sequence is None for f in tables)
+        and all(before.largest < after.smallest for before, after in pairwise(ordered))
+        and sum(f.size for f in tables) * MOVED_TABLE_PART >= len(tables) * options.table_bytes
+    )
 
 
 def pick_sinking(levels: Levels, arrived: Mapping[int, bool]) -> Compaction | None:
@@ -181,7 +196,7 @@ def deepen(levels: Levels, step: Compaction, options: LsmOptions) -> Compaction:
     """Extend a merge of level 0 down to the first level that has room for its output. Return other steps unchanged.
 
     That saves rewriting the output for each level on the way. It stops above a level that would add too much input."""
-    if step.inputs[0].level > 0 or step.output_level != 1:
+    if step.move or step.inputs[0].level > 0 or step.output_level != 1:
         return step
     most = (1 + DEEP_REWRITE_MAX) * sum(f.size for f in levels[0])
     for level in range(1, options.levels_max - 1):

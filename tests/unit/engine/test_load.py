@@ -65,6 +65,18 @@ def loader(tmp_path, monkeypatch):
         yield loader
 
 
+@pytest.mark.parametrize("step", [1, -1])
+def test_keys_that_come_in_order_are_never_rewritten(tmp_path, step):
+    loader = Loader(tmp_path / "db", table_bytes=64 << 10)
+    with loader.db:
+        for table in range(20)[::step]:
+            loader.table([b"%02d-%03d" % (table, number) for number in range(300)])
+        assert loader.files()[2] and loader.db.stats()["compaction"]["bytes_written"] == 0
+        loader.db._versions.check()
+    with nokv.open(tmp_path / "db") as db:
+        assert dict(db) == loader.model and db.get_many(list(loader.model)) == list(loader.model.values())
+
+
 def test_a_load_is_merged_once_into_the_level_that_has_room(loader):
     loader.table()
     assert loader.files() == [7, 0, 0]
@@ -106,6 +118,19 @@ def test_writers_do_not_wait_for_the_merge_of_a_load_that_has_ended(loader):
     assert background.compactor.load.tables_for_compaction == 6
     loader.table([b"one"])
     assert not loader.db.stats()["write"]["waits"]
+
+
+def test_tables_that_are_flushed_before_the_merge_of_a_load_count_as_part_of_it(loader):
+    background, keys = loader.db._writable(), list(loader.model)[:300]
+    with background.access.compaction:  # the merge takes long
+        for _ in range(6):
+            loader.db.put_many(dict.fromkeys(keys, bytes(100)))
+            background.writer.flush(loader.db)
+            assert background.compactor.load.tables_for_writers == loader.files()[0] / 4
+        assert not background.compactor.load.running and not loader.db.stats()["write"]["waits"]
+    until(lambda: loader.files()[0] == 0, "level 0 is merged")
+    loader.table(keys)
+    assert background.compactor.load.tables_for_writers == 1
 
 
 def test_a_close_merges_the_tables_of_a_load(loader, tmp_path):
