@@ -57,7 +57,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as folder:
         with nokv.open(folder) as db:
             stored = db.family("images", create=True).typed(key=int, value=bytes)
-            stored.put_many(((number, read_image(number)) for number in range(IMAGES)), atomic=False)
+            stored.put_many(((number, read_image(number)) for number in range(IMAGES)), atomic=False, bulk=True)
         with nokv.open(folder, read_only=True) as db:
             images = Images(db)
             forked, spawned = run_epoch(images, "fork"), run_epoch(images, "spawn")

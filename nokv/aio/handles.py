@@ -21,6 +21,7 @@ from nokv.api.ttl import milliseconds
 from nokv.api.typed_method import async_typed
 from nokv.api.types import UNREAD, BytesLike, Pairs, Ttl
 from nokv.engine.db import DB
+from nokv.engine.write.bulk import BulkWrite
 from nokv.env.ports import Buffer
 
 __all__ = ["AsyncFamily", "AsyncSnapshot", "AsyncSnapshotFamily", "Pairs", "Reads", "Writes"]
@@ -154,13 +155,25 @@ class Writes:
         ttl: Ttl = None,
         ttl_ms: int | None = None,
         atomic: bool = True,
+        bulk: bool = False,
         sync: bool | None = None,
     ) -> None:
         """Like `put_many`, for an iterable that belongs to the event loop's thread. A typed view calls this."""
         db, family = self._target._place()
-        batch, ttl_ms = db._new_batch(), milliseconds(ttl, ttl_ms)
+        ttl_ms = milliseconds(ttl, ttl_ms)
+        if bulk:
+            await self._write_slices(BulkWrite(db, family, ttl_ms, atomic=atomic), pairs)
+            return
+        batch = db._new_batch()
         await for_each(pairs, lambda pair: batch.put(pair[0], pair[1], family, ttl_ms=ttl_ms))
         await self._host.call(db.write, batch, sync=sync)
+
+    async def _write_slices(self, bulk: BulkWrite, pairs: Iterable[tuple[bytes, bytes]]) -> None:
+        try:
+            for part in bulk.slices(pairs):
+                await self._host.call(bulk.write, part)
+        finally:
+            await self._host.call(bulk.finish)
 
     async def _blocking(self, function: Callable[[Any], T]) -> T:
         """Return `function(handle)` for the blocking handle, so that several calls cost one thread switch."""
@@ -223,13 +236,18 @@ class Writes:
         ttl: int | timedelta | None = None,
         ttl_ms: int | None = None,
         atomic: bool = True,
+        bulk: bool = False,
         sync: bool | None = None,
     ) -> None:
-        """Store a dict or (key, value) pairs atomically, all with the same `ttl`. `atomic` matters only on a
-        cluster."""
+        """Store a dict or (key, value) pairs atomically, all with the same `ttl`. `atomic` matters only on a cluster.
+
+        `atomic=False, bulk=True` loads any number of pairs while they are being read, and bypasses the log where that
+        is possible. They are durable when the call returns, and a crash keeps only the first ones."""
         if ttl is not None:
             ttl_ms = milliseconds(ttl, ttl_ms)
-        await self._host.call(self._target.put_many, copied_pairs(pairs), ttl_ms=ttl_ms, atomic=atomic, sync=sync)
+        await self._host.call(
+            self._target.put_many, copied_pairs(pairs), ttl_ms=ttl_ms, atomic=atomic, bulk=bulk, sync=sync
+        )
 
     async def delete(self, key: Buffer, *, expect: int | None = None, sync: bool | None = None) -> None:
         """Delete `key`, which need not exist. With `expect`, raise Conflict unless it has that version."""

@@ -18,6 +18,7 @@ __all__ = [
     "VERSION_MAX",
     "as_bytes",
     "buffer_of",
+    "check_bulk",
     "check_isolation",
     "check_sequence",
     "check_version",
@@ -169,6 +170,12 @@ def _bounds(start: Buffer | None, end: Buffer | None) -> Range:
 def is_empty(first: bytes, last: bytes | None) -> bool:
     """Return True if no key can be in this range."""
     return last is not None and first >= last
+
+
+def check_bulk(*, bulk: bool, atomic: bool) -> None:
+    """Raise UsageError if a `put_many` is asked to be both a bulk write and atomic."""
+    if bulk and atomic:
+        raise UsageError("a put_many with bulk=True cannot be atomic", hint="pass atomic=False as well")
 
 
 def check_isolation(isolation: Isolation) -> None:

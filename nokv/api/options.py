@@ -42,3 +42,4 @@ class IncrementOptions(TouchOptions, total=False):
 
 class PutManyOptions(TouchOptions, total=False):
     atomic: bool
+    bulk: bool

@@ -18,7 +18,16 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any, Self, TypeVar, cast, overload
 
 from nokv._ext.base.batch import KEY_BYTES_LIMIT, WriteBatch, checked_pairs, decode_batch, expiry_after
-from nokv.api.arguments import as_bytes, check_sequence, check_version, copied, deleted_range, missing_key, scan_range
+from nokv.api.arguments import (
+    as_bytes,
+    check_bulk,
+    check_sequence,
+    check_version,
+    copied,
+    deleted_range,
+    missing_key,
+    scan_range,
+)
 from nokv.api.derived import MISSING
 from nokv.api.numeric import addition
 from nokv.api.ttl import milliseconds
@@ -199,6 +208,7 @@ class AsyncWrites(AsyncReads):
         ttl: Ttl = None,
         ttl_ms: int | None = None,
         atomic: bool = True,
+        bulk: bool = False,
         sync: object = None,
         timeout_s: Timeout = None,
     ) -> None:
@@ -206,7 +216,8 @@ class AsyncWrites(AsyncReads):
 
         With `atomic=False` any number of pairs is written in slices, while they are being read. The client's timeout
         then applies to each slice, and `timeout_s` to the whole call. A server that cannot write the pairs atomically
-        does the same after a RuntimeWarning."""
+        does the same after a RuntimeWarning. Such a load is all that `bulk=True` asks for."""
+        check_bulk(bulk=bulk, atomic=atomic)
         if (ttl_ms := milliseconds(ttl, ttl_ms)) is not None:
             expiry_after(0, ttl_ms)  # raises for an invalid ttl
         if atomic:

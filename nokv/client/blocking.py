@@ -22,7 +22,7 @@ from operator import methodcaller
 from typing import TYPE_CHECKING, Any, Concatenate, NoReturn, ParamSpec, Self, TypeVar, cast, overload
 
 from nokv._ext.base.batch import checked_pairs
-from nokv.api.arguments import copied
+from nokv.api.arguments import check_bulk, copied
 from nokv.api.derived import MISSING, TransactionMethods
 from nokv.api.scans import WrappedScan
 from nokv.api.ttl import milliseconds
@@ -240,6 +240,7 @@ class BlockingWrites(BlockingReads, StoredMapping):
         ttl: Ttl = None,
         ttl_ms: int | None = None,
         atomic: bool = True,
+        bulk: bool = False,
         sync: object = None,
         timeout_s: Timeout = None,
     ) -> None:
@@ -247,7 +248,8 @@ class BlockingWrites(BlockingReads, StoredMapping):
 
         With `atomic=False` any number of pairs is written in slices, while they are being read. The client's timeout
         then applies to each slice, and `timeout_s` to the whole call. A server that cannot write the pairs atomically
-        does the same after a RuntimeWarning."""
+        does the same after a RuntimeWarning. Such a load is all that `bulk=True` asks for."""
+        check_bulk(bulk=bulk, atomic=atomic)
         ttl_ms = milliseconds(ttl, ttl_ms)
         if atomic:
             items = checked_pairs(pairs.items() if isinstance(pairs, Mapping) else pairs)

@@ -266,6 +266,17 @@ class DirectoryMapping(StoredMapping):
         db, family = self._place()
         return write_expecting(db, family, as_bytes(key), value, ttl_ms, expect, sync)
 
+    def _put_bulk(self, pairs: Pairs, ttl_ms: int | None, atomic: bool) -> None:
+        """The compiled `put_many` calls this if it is given `bulk=True`."""
+        from nokv.engine.write.bulk import BulkWrite
+
+        bulk = BulkWrite(*self._place(), ttl_ms, atomic=atomic)
+        try:
+            for part in bulk.slices(pairs):
+                bulk.write(part)
+        finally:
+            bulk.finish()
+
     def _put_many_expiring(self, pairs: Pairs, ttl_ms: int | None, sync: bool | None) -> None:
         """The compiled `put_many` calls this if it is given a time to live."""
         db, family = self._place()

@@ -73,8 +73,14 @@ cdef class Core(WritableStore):
             start, end = prefix_bounds(start, end, prefix)
         self._delete_range(0, start, end, sync)
 
-    def put_many(self, pairs, *, ttl=None, ttl_ms=None, atomic=True, sync=None):
-        """Store a dict or (key, value) pairs atomically, all with the same `ttl`. `atomic` matters only on a cluster."""
+    def put_many(self, pairs, *, ttl=None, ttl_ms=None, atomic=True, bulk=False, sync=None):
+        """Store a dict or (key, value) pairs atomically, all with the same `ttl`. `atomic` matters only on a cluster.
+
+        `atomic=False, bulk=True` loads any number of pairs while they are being read, and bypasses the log where that is
+        possible. They are durable when the call returns, and a crash keeps only the first ones."""
+        if bulk:
+            self._put_bulk(pairs, milliseconds(ttl, ttl_ms), atomic)
+            return
         if ttl is not None or ttl_ms is not None:
             self._put_many_expiring(pairs, milliseconds(ttl, ttl_ms), sync)
             return

@@ -101,6 +101,7 @@ class _Writes:
         ttl: int | timedelta | None = None,
         ttl_ms: int | None = None,
         atomic: bool = True,
+        bulk: bool = False,
         sync: bool | None = None,
     ) -> None: ...
 

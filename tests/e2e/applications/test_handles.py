@@ -46,7 +46,7 @@ WRITES = READS | {
 }
 KEYSPACE = WRITES | {
     "put": "key value ttl ttl_ms expect sync",
-    "put_many": "pairs ttl ttl_ms atomic sync",
+    "put_many": "pairs ttl ttl_ms atomic bulk sync",
     "delete": "key expect sync",
     "delete_many": "keys sync",
     "increment": "key by ttl ttl_ms sync",
@@ -237,6 +237,18 @@ async def test_arguments_may_be_scalars_of_numpy(db):
     await result(db.increment(b"e", ttl_ms=hour_ms))
     for key in (b"a", b"b", b"c", b"d", b"e"):
         assert 0.9 * HOUR_MS < await result(db.ttl(key)) < 1.1 * HOUR_MS
+
+
+async def test_a_bulk_write_works_everywhere(db):
+    pairs = [(b"%05d" % number, b"value") for number in range(3000)]
+    with pytest.raises(nokv.UsageError, match="cannot be atomic"):
+        await result(db.put_many(pairs, bulk=True))
+    assert await result(db.count()) == 0
+    await result(db.put_many(iter(pairs), atomic=False, bulk=True))
+    assert await listed(db.scan()) == pairs
+    view = (await result(db.family(next(NAMES), create=True))).typed(key=int, value=str)
+    await result(view.put_many(((number, "row") for number in range(3000)), atomic=False, bulk=True, ttl=HOUR))
+    assert await result(view.count()) == 3000 and await result(view.ttl(2999)) > 0.9 * HOUR_MS
 
 
 async def test_concurrent_increments_get_different_sums(db):

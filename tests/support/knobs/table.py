@@ -42,6 +42,7 @@ ENGINE: Table = {
     "_ext.sst.tablecursor.VALUE_ROOM_KEPT": (0,),
     "_ext.sst.tableparts.QUICK_BYTES_MAX": (0, 100),
     "_ext.sst.valuefile.CHUNK": (1, 100),
+    "_ext.wal.segment.LARGE_PAYLOAD": (1, 300),
     "api.buffer.INSERTS_MAX": (0, 2),
     "api.derived.COUNTED_AT_ONCE": (1, 3),
     "engine.background.cleaner.BUSY_SURVEY_S": (0.0,),
@@ -52,6 +53,7 @@ ENGINE: Table = {
     "engine.compaction.cleanup.PATIENCE_S": (0.0, 2.0),
     "engine.compaction.cleanup.WASTE_BYTES_MIN": (1, 2000),
     "engine.compaction.picker.DEEP_REWRITE_MAX": (0, 1000),
+    "engine.compaction.picker.MOVED_TABLE_PART": (0, NEVER),
     "engine.compaction.purge.KEYS_AT_ONCE": (1, 3),
     "engine.compaction.purge.RESERVED_FROM_BYTES": (1,),
     "engine.compaction.run.SAVE_TABLES": (1, 2),
@@ -84,6 +86,7 @@ ENGINE: Table = {
     "engine.background.bulk_load.OVERWRITES_MAX": (NEVER, 0),
     "engine.background.bulk_load.ENTRIES_PER_GET": (0,),
     "engine.background.bulk_load.ENTRIES_PER_SCAN": (0,),
+    "engine.write.bulk.SLICE_BYTES": (1, 200),
     "engine.write.writer.CLOSE_FLUSH_BYTES": (1, NEVER),
     "engine.write.writer.LOG_BUFFERS_MAX": (1,),
 }

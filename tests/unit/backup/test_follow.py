@@ -234,6 +234,24 @@ def test_unlogged_writes_need_a_base_after_their_flush(data, place, is_followed_
     assert restored(place) == after
 
 
+def test_a_bulk_write_is_a_gap_and_a_new_base(data, place):
+    with following(data, place) as running, nokv.open(data) as db:
+        db.put(b"logged", b"1")
+        before, during = content(db), []
+        running.moment()
+
+        def pairs():
+            yield b"large", bytes(1 << 20)
+            during.append(running.moment())
+            yield b"small", b"1"
+
+        db.put_many(pairs(), atomic=False, bulk=True)
+        running.moment()
+        after = content(db)
+    assert assert_gap(place, during[0], "some writes were not logged") == [before, after]
+    assert restored(place) == after
+
+
 @pytest.mark.parametrize("how", ["power cut", "older copy", "other directory"])
 def test_a_source_that_uses_its_sequences_again(data, place, tmp_path, monkeypatch, how):
     gate = Gate(monkeypatch)
