@@ -36,6 +36,7 @@ ARGUMENTS = {
     "hot_paths": "--entries=1000",
     "interpreters": "{python} --rounds 1",
     "joining": "--steady 5",
+    "large_directory": "--gb 0.02 --rounds 1 --seconds 0.3 --directory {scratch}",
     "outage": "--records 200000 --part-size 16 --missed 200 --settle 2 --later 1 --steady 2",
     "promotion": "--records 30000",
     "real_data": "--only counters --rounds 1",
@@ -48,6 +49,7 @@ ARGUMENTS = {
     "startup": "--runs 1",
     "steady": "--scale 0.01 --rounds 1",
     "throughput": "--regions 1 8 --rounds 1 --seconds 0.1 --no-spread --settle 1",
+    "training_set": "--mb 10 --rounds 1 --directory {scratch}",
     "watch": "--rounds 1 --puts 3",
     "zstd_cache": "--only counters --rounds 1",
 }
