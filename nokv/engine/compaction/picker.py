@@ -124,10 +124,10 @@ def pick_compaction(levels: Levels, options: LsmOptions, l0_tables: float | None
 def _are_a_run(tables: Sequence[FileMeta], options: LsmOptions) -> bool:
     """Return True if a merge would only copy these tables, because they were flushed from keys that came in order.
 
-    Small tables are merged all the same, so that their number stays low."""
+    Small tables are merged all the same, so that their number stays low, and so are those above `table_bytes`."""
     ordered = sorted(tables, key=lambda f: f.smallest)
     return (
-        all(f.level == 0 and f.global_sequence is None for f in tables)
+        all(f.level == 0 and f.global_sequence is None and f.size <= options.table_bytes for f in tables)
         and all(before.largest < after.smallest for before, after in pairwise(ordered))
         and sum(f.size for f in tables) * MOVED_TABLE_PART >= len(tables) * options.table_bytes
     )

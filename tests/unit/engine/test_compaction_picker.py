@@ -57,10 +57,11 @@ L0 = "4:a-m 3:c-f 2:a-b 1:g-k"
         ((L0, "5:a-b", "8:e-f"), ([4, 3, 2, 1, 5], 1, False, False, False)),
         # The range that the tables below add counts too.
         ((L0, "5:a-b 6:l-t", "8:s-u"), ([4, 3, 2, 1, 6, 5], 1, False, False, False)),
-        # Tables of keys that came in order are moved, unless they are small or something is in their way.
+        # Tables of keys that came in order are moved, unless their size is wrong or something is in their way.
         (("4:g-h*8 3:e-f*8 2:c-d*8 1:a-b*8",), ([4, 3, 2, 1], 1, True, True, False)),
         (("4:a-b*8 3:g-h*8 2:c-d*8 1:e-f*8", "5:x-z", "6:a-z"), ([4, 3, 2, 1], 1, False, True, False)),
         (("4:g-h*7 3:e-f*8 2:c-d*8 1:a-b*8",), ([4, 3, 2, 1], 1, True, False, False)),
+        (("4:g-h*33 3:e-f*8 2:c-d*8 1:a-b*8",), ([4, 3, 2, 1], 1, True, False, False)),
         (("4:f-h*8 3:e-f*8 2:c-d*8 1:a-b*8",), ([4, 3, 2, 1], 1, True, False, False)),
         (("4:x-z*8 3:e-f*8 2:c-d*8 1:a-b*8", "5:m-n*8"), ([4, 3, 2, 1, 5], 1, True, False, False)),
         # a level by bytes: the table that rewrites the least for its size, or else the oldest
