@@ -161,7 +161,8 @@ def test_segments_are_read_after_their_removal(data, place, monkeypatch):
     gate = Gate(monkeypatch)
     with following(data, place) as running:
         for number in range(6):
-            with nokv.open(data, wal_segment_bytes=1 << 16) as db:
+            # A sync in the background could call for a second flush, which would also free a segment that is unseen.
+            with nokv.open(data, wal_segment_bytes=1 << 16, durability="sync") as db:
                 running.catch_up()
                 with gate.lock:
                     current = db.stats()["wal"]["active_segment"]
