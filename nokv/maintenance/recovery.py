@@ -309,13 +309,17 @@ class Recovery:
                     raise PreconditionFailed(f"store {peer.store_id} has more of region {region_id}", hint=hint)
 
     def _neighbours(self, chosen: list[Region], regions: list[Region], evidence: _Evidence) -> list[Region]:
-        """Return the other regions in the replicas that the recovery uses up. Raises if one needs its replica."""
+        """Return the other regions in the replicas that the recovery uses up. Raises if one needs its vote.
+
+        Their data stays as outdated ranges, so a region that has no member on this store loses nothing.
+        """
         chosen_ids = {region.region_id for region in chosen}
         used = [local.region for region in chosen for local in self.sources(region) if not local.is_outdated]
         others = [region for region in regions if region.region_id not in chosen_ids]
         neighbours = [region for region in others if any(map(region.overlaps, used))]
         for region in neighbours:
-            if not self._why_alive(region, evidence, with_this_store=False):
+            is_member = region.peer_on(self._store_id) is not None
+            if is_member and not self._why_alive(region, evidence, with_this_store=False):
                 raise PreconditionFailed(
                     f"the recovery would use up this store's outdated replica of region {region.region_id}, "
                     "which has no majority without it",

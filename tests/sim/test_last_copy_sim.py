@@ -124,3 +124,35 @@ def test_the_status_advises_a_recovery_again_if_the_store_was_started_after_an_i
         await sim._check_keys()
 
     after_the_first_part(script)
+
+
+@pytest.mark.long(ci=True)
+def test_a_region_that_has_moved_away_does_not_stop_the_recovery_of_its_former_other_half() -> None:
+    """The survivor has missed the split and the move, so one of its replicas has the keys of both regions."""
+    sim = LastCopySim(0)
+    sim.borders = []
+
+    async def story() -> None:
+        sim.db = sim._client()
+        await sim._fill()
+        sim.survivor.kill()
+        await sim._patiently(b"5-", partial(sim.operator.split, key=b"5-"))
+        await sim.move_away(b"")
+        await sim._lose_all_others()
+        await sim.operator_life.spawn(recover_both())
+        sim.handed_over.clear()  # The old data of the moved region must have survived as well.
+        await sim._check_keys()
+
+    async def recover_both() -> None:
+        with open_stopped(sim.survivor) as db:
+            recovery = Recovery(db, sim.survivor.node_id)
+            plan = await recovery.plan(sim._probe())
+            assert [region.start_key for region in plan.regions] == [b"5-"]
+            assert ["--region 1" in str(reason.hint) for reason in plan.skipped] == [True]
+            await recovery.carry_out(sim._probe(), plan)
+            recovery = Recovery(db, sim.survivor.node_id)
+            await recovery.carry_out(sim._probe(), await recovery.plan(sim._probe(), [1]))
+        sim.survivor.start()
+
+    with sim.founded():
+        sim.finish("the recovery", story(), 300)
