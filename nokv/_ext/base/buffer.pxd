@@ -7,14 +7,15 @@ from libc.stdint cimport uint8_t, uint64_t
 from libc.stdlib cimport realloc
 from libc.string cimport memcpy
 
-from nokv._ext.base.codec cimport put_varint
+from nokv._ext.base.codec cimport VARINT_SIZE_MAX, put_varint
 
 cdef struct Buffer:
     uint8_t* data
-    size_t size
-    size_t room
+    size_t size                         # the bytes in use
+    size_t room                         # the bytes allocated
 
 cdef inline bint reserve(Buffer* b, size_t more) noexcept nogil:
+    """Make room for `more` bytes after those in use. This may move `data`."""
     cdef size_t wanted
     cdef uint8_t* data
     if more <= b.room - b.size:
@@ -40,7 +41,7 @@ cdef inline bint append(Buffer* b, const uint8_t* data, size_t size) noexcept no
     return True
 
 cdef inline bint append_varint(Buffer* b, uint64_t value) noexcept nogil:
-    if not reserve(b, 10):
+    if not reserve(b, VARINT_SIZE_MAX):
         return False
     b.size += put_varint(b.data + b.size, value)
     return True

@@ -24,6 +24,7 @@ cdef inline size_t left(const Reader* r) noexcept nogil:
     return <size_t>(r.end - r.pos)
 
 cdef inline const uint8_t* take(Reader* r, uint64_t n) noexcept nogil:
+    """Consume `n` bytes and return their start, or NULL if fewer are left."""
     cdef const uint8_t* start = r.pos
     if n > <uint64_t>(r.end - r.pos):
         return NULL
@@ -35,10 +36,10 @@ cdef inline bint read_varint(Reader* r, uint64_t* out) noexcept nogil:
     cdef uint64_t value = 0
     cdef uint64_t byte
     cdef int shift = 0
-    while p < r.end and shift < 70:
+    while p < r.end and shift < 7 * VARINT_SIZE_MAX:
         byte = p[0]
         p += 1
-        if shift == 63 and byte > 1:
+        if shift == 63 and byte > 1:    # the tenth byte has room for only one bit
             return 0
         value |= (byte & 127) << shift
         if byte < 128:

@@ -50,11 +50,13 @@ cdef enum:
     KIND_REFERENCE = 4
     KIND_EXPIRING_REFERENCE = 5
     KIND_LAST = 5               # readers refuse larger kinds
+    KIND_SEEK = 255             # never stored; in a seek target it sorts before every real kind with the same sequence
     EXPIRY_SIZE = 8
     TRAILER_SIZE = 8
 
 cdef enum:
-    ASK_STEPS = 4
+    ASK_STEPS = 4               # the calls of CursorOps.ask that precede a seek
+    CACHE_LINE = 64             # the bytes that one prefetch instruction is assumed to load
 
 cdef enum CursorStatus:
     CURSOR_OK = 0
@@ -81,8 +83,8 @@ cdef struct CursorOps:
     void (*seek)(Cursor* self, Slice internal_key) noexcept nogil       # first entry >= internal_key
     void (*next)(Cursor* self) noexcept nogil                           # only if valid
     void (*prev)(Cursor* self) noexcept nogil                           # only if valid
-    # Release what the cursor has loaded. The next move must be a seek.
-    void (*rest)(Cursor* self) noexcept nogil
+    # Release what the cursor has loaded, so that it can be kept for a later scan. The next move must be a seek.
+    void (*reset)(Cursor* self) noexcept nogil
     void (*destroy)(Cursor* self) noexcept nogil                        # frees impl and the Cursor itself
     # Prefetch the memory that a seek to `internal_key` will read, so that the cache misses of several cursors overlap.
     # The caller makes ASK_STEPS calls, each of which reads what the previous one prefetched, and then does the seek. If
@@ -117,6 +119,7 @@ cdef inline int compare_slices(Slice a, Slice b) noexcept nogil:
     return compare_bytes(a.data, a.size, b.data, b.size)
 
 cdef inline int compare_internal(Slice a, Slice b) noexcept nogil:
+    """Compare two internal keys, and return a result like that of memcmp."""
     cdef int order = compare_bytes(a.data, a.size - TRAILER_SIZE, b.data, b.size - TRAILER_SIZE)
     if order != 0:
         return order
@@ -133,11 +136,19 @@ cdef inline uint64_t key_head(const uint8_t* key, size_t size) noexcept nogil:
     return head
 
 cdef inline void put_trailer(uint8_t* out, uint64_t sequence, int kind) noexcept nogil:
+    """Write the trailer of an internal key. It is complemented, so that memcmp puts larger sequences first."""
     nokv_store_big_endian(out, ~((sequence << 8) | <uint64_t>kind))
 
 cdef inline uint64_t read_trailer(const uint8_t* trailer) noexcept nogil:
     """Return sequence << 8 | kind."""
     return ~nokv_load_big_endian(trailer)
+
+cdef inline uint64_t sequence_of(uint64_t version) noexcept nogil:
+    """Return the sequence of a version, which is sequence << 8 | kind."""
+    return version >> 8
+
+cdef inline int kind_of(uint64_t version) noexcept nogil:
+    return <int>(version & 255)
 
 cdef inline bint kind_is_value(int kind) noexcept nogil:
     """Return True if an entry of this kind gives its key a value, which may expire."""

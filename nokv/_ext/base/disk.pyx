@@ -3,6 +3,10 @@ when it needs the GIL again (gilhandoff.pyx).
 
 A function that takes `at` and `name` looks `name` up in the directory `at`, and then uses `path` only in error messages.
 Any thread may call these functions. The caller keeps the map or the descriptor open until the call returns.
+
+The first half of the file is C, which makes the system calls without the GIL and reports an errno. The second half wraps it for
+Python and raises OSError. Two classes own mappings: `LogMap` a writable one of a log segment, and `FileMap` a read-only one of
+a table or a value file. Both register them with the SIGBUS guard (guard.pyx), so that a failing disk does not kill the process.
 """
 
 from cpython.buffer cimport PyBUF_SIMPLE, PyBUF_WRITABLE, PyBuffer_FillInfo, PyBuffer_Release, PyObject_GetBuffer
@@ -72,23 +76,25 @@ cdef extern from *:
     /* Like openat, but the result is never the descriptor of a standard stream. */
     #define nokv_openat(...) (nokv_fill_standard_descriptors(), openat(__VA_ARGS__))
 
-    /* Device, inode, hard links, ns of the last change, size. 0, or errno. */
-    static int nokv_about(int at, const char* path, int follow, long long* found) {
+    typedef struct nokv_identity { long long device, inode, links, changed_ns, size; } nokv_identity;
+
+    /* Look a file up, following a symbolic link only with `follow`. Return 0, or an errno. */
+    static int nokv_stat(int at, const char* path, int follow, nokv_identity* found) {
         struct stat about;
         if (fstatat(at, path, &about, follow ? 0 : AT_SYMLINK_NOFOLLOW) != 0) return errno;
-        found[0] = (long long)about.st_dev;
-        found[1] = (long long)about.st_ino;
-        found[2] = (long long)about.st_nlink;
+        found->device = (long long)about.st_dev;
+        found->inode = (long long)about.st_ino;
+        found->links = (long long)about.st_nlink;
     #if NOKV_DARWIN
-        found[3] = (long long)about.st_ctimespec.tv_sec * 1000000000LL + about.st_ctimespec.tv_nsec;
+        found->changed_ns = (long long)about.st_ctimespec.tv_sec * 1000000000LL + about.st_ctimespec.tv_nsec;
     #else
-        found[3] = (long long)about.st_ctim.tv_sec * 1000000000LL + about.st_ctim.tv_nsec;
+        found->changed_ns = (long long)about.st_ctim.tv_sec * 1000000000LL + about.st_ctim.tv_nsec;
     #endif
-        found[4] = (long long)about.st_size;
+        found->size = (long long)about.st_size;
         return 0;
     }
 
-    /* The descriptor of a file to read, and its size. Or -errno. */
+    /* Open a file for reading and find its size. Return the descriptor, or -errno. */
     static int nokv_open_file(int at, const char* path, long long* size) {
         struct stat about;
         int failed, fd;
@@ -117,7 +123,7 @@ cdef extern from *:
         return 0;
     }
 
-    /* 0, or an errno. An empty file has no map. */
+    /* Map a whole file for reading, unless it is empty. `owned` tells whether our user owns it. Return 0, or an errno. */
     static int nokv_map_file(int at, const char* path, void** base, size_t* size, int* owned) {
         long long found = 0;
         struct stat about;
@@ -136,14 +142,14 @@ cdef extern from *:
 
     static void nokv_unmap_file(void* base, size_t size) { if (base != NULL) munmap(base, size); }
 
-    /* How many bytes were read, or -errno. */
+    /* Return the number of bytes that were read, or -errno. */
     static long long nokv_read(int fd, char* into, size_t size) {
         ssize_t n;
         do n = read(fd, into, size); while (n < 0 && errno == EINTR);
         return n < 0 ? -(long long)errno : (long long)n;
     }
 
-    /* These return 0, or an errno; EINTR is the caller's. */
+    /* The two syncs return 0, or an errno. The caller repeats them after EINTR, when Python's signal handlers have run. */
     static int nokv_sync_data(int fd) {
     #if NOKV_DARWIN
         if (fcntl(fd, F_FULLFSYNC) == 0) return 0;          /* fdatasync does not reach the platter there */
@@ -215,6 +221,7 @@ cdef extern from *:
         while (start < end) {
             ssize_t n;
             for (size_t i = 0; i < sizeof noise / sizeof *noise; i++) {
+                /* Knuth's linear congruential generator from MMIX. Its low bits are weak, so the high ones are mixed in. */
                 state = state * 6364136223846793005ULL + 1442695040888963407ULL;
                 noise[i] = state ^ state >> 32;
             }
@@ -232,6 +239,7 @@ cdef extern from *:
         int failed = nokv_allocate(fd, start, end);
         if (failed) return failed;
         if (fstat(fd, &about) != 0) return errno;
+        /* st_blocks counts units of 512 bytes. If they cover the file, the allocation has really reserved the room. */
         if ((long long)about.st_blocks * 512 >= end) return 0;
         return nokv_write_noise(fd, start ? start : 512, end, (unsigned long long)about.st_ino);
     }
@@ -271,6 +279,7 @@ cdef extern from *:
         return about.st_nlink == 0 ? ENOENT : 0;
     }
 
+    /* Open a directory for `nokv_next_name`. Return 0, or an errno. */
     static int nokv_begin_listing(int at, const char* path, void** listing) {
         int failed, fd;
         do fd = nokv_openat(at, path, O_RDONLY | O_DIRECTORY | O_CLOEXEC); while (fd < 0 && errno == EINTR);
@@ -282,7 +291,7 @@ cdef extern from *:
         return failed;
     }
 
-    /* NULL: that was all, or `failed` says why it ends. */
+    /* Return the next name other than "." and "..". Return NULL at the end, or after an error, which `failed` then has. */
     static const char* nokv_next_name(void* listing, int* failed) {
         struct dirent* entry;
         do {
@@ -296,14 +305,15 @@ cdef extern from *:
 
     static void nokv_end_listing(void* listing) { closedir((DIR*)listing); }
 
-    /* The descriptor, or -errno. */
+    /* Return the descriptor of a directory, or -errno. */
     static int nokv_open_directory(int at, const char* path) {
         int fd;
         do fd = nokv_openat(at, path, O_RDONLY | O_DIRECTORY | O_CLOEXEC); while (fd < 0 && errno == EINTR);
         return fd < 0 ? -errno : fd;
     }
 
-    /* The status of the directory that holds `path`. 0 if it is unknown, or sticky: all users keep their own files in such a one. */
+    /* Find the status of the directory that holds `path`, and return 1 if a new file should inherit from it. Return 0 if it is
+       unknown, or sticky like /tmp, where all users keep their own files. */
     static int nokv_parent(int at, const char* path, struct stat* parent) {
         const char* slash = strrchr(path, '/');
         char* name = slash == NULL ? NULL : strndup(path, slash == path ? 1 : (size_t)(slash - path));
@@ -312,7 +322,8 @@ cdef extern from *:
         return known && !(parent->st_mode & S_ISVTX);
     }
 
-    /* The permissions of the CURRENT of the database that `path` lies in, at most three folders deep. 0 if there is none. */
+    /* Return the permissions of the file CURRENT of the database that contains `path`, at most three folders deep. They are the
+       model for all of its files. Return 0 if there is none. */
     static mode_t nokv_database_mode(int at, const char* path) {
         char name[PATH_MAX];
         struct stat current, folder;
@@ -344,6 +355,7 @@ cdef extern from *:
         mode_t mode, all;
         if (fstat(fd, &own) != 0) return;
         all = S_ISDIR(own.st_mode) ? 0777 : 0666;
+        /* A directory may be entered by all who may read the model: the shift turns read bits into execute bits. */
         mode = model ? (model | (model & 0444) >> 2) & all : own.st_mode & all;
         if (parent != NULL) {
             int for_group = parent->st_mode & S_IWGRP && (parent->st_mode & S_ISGID || !(parent->st_mode & S_IWOTH));
@@ -361,7 +373,8 @@ cdef extern from *:
         nokv_inherit(fd, nokv_parent(at, path, &parent) ? &parent : NULL, nokv_database_mode(at, path), permissions);
     }
 
-    /* A file that does not exist yet, with the owner, group and permissions of `nokv_inherit`. The descriptor, or -errno. */
+    /* Create a file that must not exist yet, with the owner, group and permissions of `nokv_inherit`. Return the descriptor, or
+       -errno. */
     static int nokv_open_new(int at, const char* path, int flags) {
         struct stat parent;
         int fd, known = nokv_parent(at, path, &parent);
@@ -372,23 +385,24 @@ cdef extern from *:
         return fd;
     }
 
-    /* A new file to write, in place of what a former one of this name may have left: existing mappings of that one stay valid.
-       The descriptor, or -errno. */
+    /* Create a file for writing. An old one of this name is unlinked and not truncated, so that its mappings stay valid.
+       Return the descriptor, or -errno. */
     static int nokv_create_file(int at, const char* path) {
         if (unlinkat(at, path, 0) != 0 && errno != ENOENT) return -errno;
         return nokv_open_new(at, path, O_WRONLY);
     }
 
-    /* After EINTR the descriptor is gone all the same. */
+    /* Return 0, or an errno. EINTR counts as success, because the descriptor is closed all the same. */
     static int nokv_close_file(int fd) { return close(fd) == 0 || errno == EINTR ? 0 : errno; }
 
-    /* How many bytes were written, or -errno. Linux moves at most 2 GiB - 4 KiB in one write. */
+    /* Return the number of bytes that were written, or -errno. Linux moves at most 2 GiB - 4 KiB in one write. */
     static long long nokv_write(int fd, const char* data, size_t size) {
         ssize_t n = write(fd, data, size > 1u << 30 ? 1u << 30 : size);
         return n < 0 ? -(long long)errno : (long long)n;
     }
 
-    /* A log file to store to: 0, or an errno, and nothing is left behind then. An existing one must have the size already. */
+    /* Open and map a log file, which is created if it is `fresh`, and must otherwise have its size already. Return 0, or an
+       errno. After an error, no descriptor and no new file is left behind. */
     static int nokv_open_log(int at, const char* path, int fresh, size_t capacity, int* opened, void** base) {
         struct stat about;
         void* p;
@@ -408,7 +422,7 @@ cdef extern from *:
             if (fresh) unlinkat(at, path, 0);
             return failed;
         }
-        (void)madvise(p, capacity, MADV_RANDOM);    /* no reading ahead, which makes large folios too */
+        (void)madvise(p, capacity, MADV_RANDOM);    /* prevent read-ahead, which would also create large folios */
         *opened = fd;
         *base = p;
         return 0;
@@ -418,6 +432,7 @@ cdef extern from *:
 
     static int nokv_remove(int at, const char* path) { return unlinkat(at, path, 0) == 0 ? 0 : errno; }
 
+    /* Read a byte of each page, so that the SIGBUS guard records the pages that the disk cannot read. */
     static void nokv_touch(const char* p, size_t size) {
         volatile char seen;
         size_t at;
@@ -435,6 +450,8 @@ cdef extern from *:
         return fstatvfs(fd, &about) == 0 && about.f_flag & ST_RDONLY ? EROFS : ENOSPC;
     }
     """
+    ctypedef struct Identity "nokv_identity":
+        long long device, inode, links, changed_ns, size
     int AT_FDCWD
     void nokv_fill_standard_descriptors() noexcept nogil
     bint nokv_may_chown() noexcept nogil
@@ -448,7 +465,7 @@ cdef extern from *:
     const char* nokv_next_name(void* listing, int* failed) noexcept nogil
     void nokv_end_listing(void* listing) noexcept nogil
     int nokv_store_error(int fd, long long offset) noexcept nogil
-    int nokv_about(int at, const char* path, int follow, long long* found) noexcept nogil
+    int nokv_stat(int at, const char* path, int follow, Identity* found) noexcept nogil
     int nokv_open_file(int at, const char* path, long long* size) noexcept nogil
     int nokv_space(int at, const char* path, unsigned long long* free_bytes, unsigned long long* size) noexcept nogil
     int nokv_map_file(int at, const char* path, void** base, size_t* size, bint* owned) noexcept nogil
@@ -470,11 +487,13 @@ cdef object _error(int failed, str path=None):
 
 
 CAN_SYNC_RANGES = NOKV_LINUX
-"""Whether `sync_range` is there: Linux's msync is an fdatasync of a range."""
+"""True if `sync_range` may be used. It relies on Linux, whose msync is an fdatasync of a range."""
 
 
 cdef enum:
     PIECE = 262144                  # writing this many bytes keeps the kernel busy for 0.05 ms
+    HEADER_BYTES = 64               # the start of a log segment, which `zero` clears last
+    READ_BYTES = 1 << 16            # `read_file` reads this much at a time if the file's size was not as stated
 
 
 def sync_range(int fd, map not None, uint64_t start, uint64_t end):
@@ -516,7 +535,7 @@ def zero(map not None, uint64_t size):
     """Fill the first `size` bytes of a writable map with zeros. Raise OSError if the disk has no room for them.
 
     The header, by which an open recognises the file, is cleared last, in case the process is killed in between."""
-    cdef size_t header = min(size, 64)
+    cdef size_t header = min(size, <uint64_t>HEADER_BYTES)
     cdef Py_buffer view
     cdef uint8_t* base
     PyObject_GetBuffer(map, &view, PyBUF_SIMPLE | PyBUF_WRITABLE)
@@ -535,6 +554,7 @@ def zero(map not None, uint64_t size):
 
 
 cdef bytes c_path(str path):
+    """Encode a path for a system call. Raise ValueError if it has a zero byte, at which C would cut it off."""
     cdef bytes name = PyUnicode_EncodeFSDefault(path)
     if b"\0" in name:
         raise ValueError("embedded null byte")
@@ -568,7 +588,8 @@ cdef class Directory:
             nokv_close(self.fd)
 
 
-cdef inline int _place(Directory at) noexcept:
+cdef inline int _descriptor_of(Directory at) noexcept:
+    """Return the descriptor in which a name is looked up."""
     return AT_FDCWD if at is None else at.fd
 
 
@@ -599,7 +620,7 @@ def sync_directory(str path not None, Directory at=None, str name=None):
     """Make the directory's entries durable, if the file system supports that."""
     cdef bytes encoded = c_path(path if at is None else name)
     cdef const char* raw = encoded
-    cdef int failed = EINTR, place = _place(at)
+    cdef int failed = EINTR, place = _descriptor_of(at)
     while failed == EINTR:
         PyErr_CheckSignals()
         with nogil:
@@ -614,7 +635,7 @@ def create_file(str path not None, Directory at=None, str name=None):
     """Create a file and return a descriptor for writing. An existing file of this name is removed first."""
     cdef bytes encoded = c_path(path if at is None else name)
     cdef const char* raw = encoded
-    cdef int fd, place = _place(at)
+    cdef int fd, place = _descriptor_of(at)
     with nogil:
         gil_away()
         fd = nokv_create_file(place, raw)
@@ -713,7 +734,7 @@ def remove_file(str path not None, Directory at=None, str name=None):
     """Remove a file. This can take long, because the kernel frees the file's pages."""
     cdef bytes encoded = c_path(path if at is None else name)
     cdef const char* raw = encoded
-    cdef int failed, place = _place(at)
+    cdef int failed, place = _descriptor_of(at)
     with nogil:
         gil_away()
         failed = nokv_remove(place, raw)
@@ -729,7 +750,7 @@ cdef class LogMap:
 
     cdef void* base
     cdef size_t size
-    cdef Py_ssize_t exports
+    cdef Py_ssize_t exports             # buffers that point into the mapping, which must not be closed while there are any
     cdef Guarded* guarded
     cdef readonly int fd
 
@@ -737,7 +758,7 @@ cdef class LogMap:
         cdef bytes encoded = c_path(path if at is None else name)
         cdef bytes shown = c_path(path)
         cdef const char* raw = encoded
-        cdef int failed, place = _place(at)
+        cdef int failed, place = _descriptor_of(at)
         self.fd = -1
         if capacity == 0:
             raise ValueError("an empty log file")
@@ -821,7 +842,7 @@ cdef class FileMap:
         cdef bytes encoded = c_path(path if at is None else name)
         cdef bytes shown = c_path(path)
         cdef const char* raw = encoded
-        cdef int failed, place = _place(at)
+        cdef int failed, place = _descriptor_of(at)
         with nogil:
             gil_away()
             failed = nokv_map_file(place, raw, &self.base, &self.size, &self.owned)
@@ -844,6 +865,7 @@ cdef class FileMap:
             gil_back()
 
     def __getbuffer__(self, Py_buffer* view, int flags):
+        # An empty file has no mapping, but a buffer needs some address.
         PyBuffer_FillInfo(view, self, self.base if self.size else <void*>&self.size, <Py_ssize_t>self.size, True, flags)
 
 
@@ -851,9 +873,9 @@ def list_directory(str path not None, Directory at=None, str name=None):
     """Return the names in a directory, in no particular order."""
     cdef bytes encoded = c_path(path if at is None else name)
     cdef const char* raw = encoded
-    cdef const char* found
+    cdef const char* entry
     cdef void* listing = NULL
-    cdef int failed, place = _place(at)
+    cdef int failed, place = _descriptor_of(at)
     cdef list names = []
     with nogil:
         failed = nokv_begin_listing(place, raw, &listing)
@@ -861,10 +883,10 @@ def list_directory(str path not None, Directory at=None, str name=None):
         raise _error(failed, path)
     try:
         while True:
-            found = nokv_next_name(listing, &failed)
-            if found == NULL:
+            entry = nokv_next_name(listing, &failed)
+            if entry == NULL:
                 break
-            names.append(PyUnicode_DecodeFSDefault(found))
+            names.append(PyUnicode_DecodeFSDefault(entry))
     finally:
         nokv_end_listing(listing)
     if failed:
@@ -876,15 +898,15 @@ def exists(str path not None, Directory at=None, str name=None):
     """Return True if the name exists, even as a dangling link. Return False if permission to look is denied."""
     cdef bytes encoded
     cdef const char* raw
-    cdef int place = _place(at), failed
-    cdef long long found[5]
+    cdef int place = _descriptor_of(at), failed
+    cdef Identity found
     try:
         encoded = c_path(path if at is None else name)
     except ValueError:
         return False
     raw = encoded
     with nogil:
-        failed = nokv_about(place, raw, 0, found)
+        failed = nokv_stat(place, raw, 0, &found)
     return failed == 0
 
 
@@ -892,20 +914,20 @@ def identity(str path not None, Directory at=None, str name=None):
     """Return a file's device, inode, number of hard links, time of the last change in ns, and size."""
     cdef bytes encoded = c_path(path if at is None else name)
     cdef const char* raw = encoded
-    cdef int place = _place(at), failed
-    cdef long long found[5]
+    cdef int place = _descriptor_of(at), failed
+    cdef Identity found
     with nogil:
-        failed = nokv_about(place, raw, 1, found)
+        failed = nokv_stat(place, raw, 1, &found)
     if failed:
         raise _error(failed, path)
-    return <uint64_t>found[0], <uint64_t>found[1], found[2], found[3], found[4]
+    return <uint64_t>found.device, <uint64_t>found.inode, found.links, found.changed_ns, found.size
 
 
 def space_of(str path not None, Directory at=None, str name=None):
     """Return the free bytes and the size of the file system that holds a path. This releases the GIL only once."""
     cdef bytes encoded = c_path(path if at is None else name)
     cdef const char* raw = encoded
-    cdef int place = _place(at), failed
+    cdef int place = _descriptor_of(at), failed
     cdef unsigned long long free_bytes = 0, size = 0
     with nogil:
         failed = nokv_space(place, raw, &free_bytes, &size)
@@ -918,7 +940,7 @@ def read_file(str path not None, Directory at=None, str name=None):
     """Return the contents of a file."""
     cdef bytes encoded = c_path(path if at is None else name)
     cdef const char* raw = encoded
-    cdef int place = _place(at)
+    cdef int place = _descriptor_of(at)
     cdef long long size = 0, n = 1
     cdef Py_ssize_t room
     cdef bytes piece
@@ -941,7 +963,7 @@ def read_file(str path not None, Directory at=None, str name=None):
             pieces.append(piece[:n])
             if n == 0 or (n == size and len(pieces) == 1):
                 break
-            room = 1 << 16
+            room = READ_BYTES
     finally:
         nokv_close(fd)
     return pieces[0] if len(pieces) == 1 else b"".join(pieces)

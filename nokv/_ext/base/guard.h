@@ -24,14 +24,15 @@ enum {
 
 typedef struct nokv_range { uintptr_t start, end; } nokv_range;
 
+/* One guarded mapping. It is in the doubly linked list `nokv_maps`, and after its first loss also in `nokv_lost`. */
 typedef struct nokv_guarded {
     struct nokv_guarded *next, *before, *next_lost;
     uintptr_t start, end;
     int writable;
     int lost_count;
     nokv_range lost[NOKV_LOST_RANGES];
-    uintptr_t last_page;
-    int repeats;
+    uintptr_t last_page;                /* of the last fault, */
+    int repeats;                        /* and how often in a row it has faulted again */
     char path[];
 } nokv_guarded;
 
@@ -45,6 +46,8 @@ static uintptr_t nokv_page_size;
 static void nokv_guard_lock(void) { while (__atomic_exchange_n(&nokv_guard_taken, 1, __ATOMIC_ACQUIRE)) sched_yield(); }
 static void nokv_guard_unlock(void) { __atomic_store_n(&nokv_guard_taken, 0, __ATOMIC_RELEASE); }
 
+/* Record a lost range. It is joined to the nearest one if the two touch, or if there is no room for another, so sound
+ * pages may count as lost but never the reverse. The caller holds the lock. */
 static void nokv_note_lost(nokv_guarded* map, uintptr_t start, uintptr_t end) {
     uintptr_t distance, nearest = UINTPTR_MAX;
     nokv_range* range;
@@ -106,6 +109,8 @@ static int nokv_replace_page(uintptr_t address) {
 static struct sigaction nokv_before[NOKV_LEVELS];
 static int nokv_levels;
 
+/* Handle a fault in a guarded mapping, and pass any other SIGBUS on as if we were not installed. `sent` means that a
+ * process has sent the signal. Unlike a fault, such a signal does not repeat when the handler returns. */
 static void nokv_on_bus(int level, int number, siginfo_t* info, void* context) {
     int saved = errno, sent = info->si_code <= 0;
     struct sigaction* before = &nokv_before[level];
@@ -156,6 +161,7 @@ static void nokv_guard_install(void) {
     (void)sigaction(SIGBUS, &ours, NULL);
 }
 
+/* Call this once. A fork takes the lock first, so that the child never inherits it locked. */
 static void nokv_guard_start(void) {
     nokv_page_size = (uintptr_t)sysconf(_SC_PAGESIZE);
     (void)pthread_atfork(nokv_guard_lock, nokv_guard_unlock, nokv_guard_unlock);

@@ -13,7 +13,7 @@ cdef Cursor* merge_cursors(Cursor** children, int n) noexcept nogil
 # result only in the direction of the last move.
 cdef Cursor* merge_alone(Cursor* c) noexcept nogil
 
-# Until its next `rest`, the merge leaves values packed, and its user calls load_value for those that it needs. That also
+# Until its next `reset`, the merge leaves values packed, and its user calls load_value for those that it needs. That also
 # holds for the result of merge_alone. This does nothing if `c` is not a merge.
 cdef void merge_defer_values(Cursor* c) noexcept nogil
 

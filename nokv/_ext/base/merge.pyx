@@ -1,7 +1,14 @@
-"""The merging cursor: a binary heap of children, smallest key on top going forward, greatest going backward.
+"""The merging cursor, which shows the entries of several cursors in one order, like LevelDB's MergingIterator.
 
-When the direction turns, every child but the current one is sought to the other side of the current key. Equal internal
-keys (there should be none: a sequence is used once) come out in the order of the children when going forward.
+The children that are on an entry form a binary heap, with the smallest key on top going forward and the greatest going
+backward. A step moves the top child and sifts it down. All other children are on the far side of the current key, so when the
+direction turns, each of them has to be brought to the other side.
+
+Most of the time goes into comparing keys. The keys in the heap are close together and usually begin alike, so the merge keeps a
+prefix that they share. Each element of the heap has the next eight bytes of its key as a number, its *head*, and most
+comparisons need only those. When a key leaves the prefix, the prefix and all heads are computed again.
+
+Equal internal keys should not occur, because a sequence is used once. Going forward, they come in the order of the children.
 """
 
 cimport cython
@@ -11,19 +18,22 @@ from libc.string cimport memcmp, memcpy
 
 from nokv._ext.base.cursor cimport (
     ASK_STEPS,
+    CACHE_LINE,
     CURSOR_CORRUPT,
     CURSOR_NO_MEMORY,
     CURSOR_OK,
+    TRAILER_SIZE,
     Cursor,
     CursorOps,
     Slice,
-    TRAILER_SIZE,
     compare_bytes,
     compare_internal,
     key_head,
+    kind_of,
     load_value,
     nokv_load_big_endian,
     read_trailer,
+    sequence_of,
 )
 from nokv._ext.threads.gilhandoff cimport gil_away, gil_back
 
@@ -34,33 +44,33 @@ cdef extern from *:
     void nokv_prefetch(const void* p) noexcept nogil
 
 cdef enum:
-    SHARED_MAX = 64
+    SHARED_MAX = 64                     # maximum size of the shared prefix
     SHARED_MARGIN = 2                   # shared bytes that are left in the heads, so that keys seldom leave the prefix
     AHEAD_BYTES = 1024                  # bytes of an upcoming value to prefetch, so that cache misses overlap
 
-cdef struct Part:
-    # The eight key bytes after the prefix that the children share.
-    uint64_t head
+cdef struct HeapItem:
+    uint64_t head                       # the eight key bytes after the prefix that the children share
     Cursor* cursor
     int rank                            # its place in `children`
 
 cdef struct MergeCursor:
     Cursor base
     Cursor** children
-    Part* heap                          # the valid children; heap[0] is the current one
+    HeapItem* heap                      # the valid children; heap[0] is the current one
     int count
     int heap_size
     bint backward
-    bint defers_values
+    bint defers_values                  # see merge_defer_values
     bint sought                         # the last move was a seek, so every child is next to the current key
     size_t shared_size
-    uint8_t[SHARED_MAX] shared
+    uint8_t[SHARED_MAX] shared          # the prefix that all keys in the heap have
     uint64_t shared_head, shared_mask   # the shared prefix, if it has at most eight bytes
     uint8_t* key                        # the current key, kept while children are sought
     size_t key_room
 
 
-cdef inline bint has_shared(const MergeCursor* m, Slice key) noexcept nogil:
+cdef inline bint has_shared_prefix(const MergeCursor* m, Slice key) noexcept nogil:
+    """Return True if an internal key begins with the shared prefix."""
     if key.size - TRAILER_SIZE < m.shared_size:
         return False
     if m.shared_size <= 8:              # the trailer makes it safe to load eight bytes
@@ -73,7 +83,7 @@ cdef inline uint64_t head_of(const MergeCursor* m, Slice key) noexcept nogil:
     return key_head(key.data + m.shared_size, key.size - TRAILER_SIZE - m.shared_size)
 
 
-cdef inline bint before(const MergeCursor* m, const Part* a, const Part* b) noexcept nogil:
+cdef inline bint before(const MergeCursor* m, const HeapItem* a, const HeapItem* b) noexcept nogil:
     """Return True if `a` comes before `b` in the current direction."""
     cdef int order
     if a.head != b.head:
@@ -85,7 +95,8 @@ cdef inline bint before(const MergeCursor* m, const Part* a, const Part* b) noex
 
 
 cdef void sift_down(MergeCursor* m, int i) noexcept nogil:
-    cdef Part part = m.heap[i]
+    """Move the element at `i` down the heap until none of its children comes before it."""
+    cdef HeapItem item = m.heap[i]
     cdef int best
     while True:
         best = 2 * i + 1
@@ -93,14 +104,15 @@ cdef void sift_down(MergeCursor* m, int i) noexcept nogil:
             break
         if best + 1 < m.heap_size and before(m, &m.heap[best + 1], &m.heap[best]):
             best += 1
-        if not before(m, &m.heap[best], &part):
+        if not before(m, &m.heap[best], &item):
             break
         m.heap[i] = m.heap[best]
         i = best
-    m.heap[i] = part
+    m.heap[i] = item
 
 
 cdef inline void show_top(MergeCursor* m) noexcept nogil:
+    """Make the top child's entry the merge's own, or make the merge invalid if it has failed or ended."""
     if m.base.status != CURSOR_OK or m.heap_size == 0:
         m.base.valid = False
         return
@@ -112,25 +124,26 @@ cdef inline void show_top(MergeCursor* m) noexcept nogil:
         load_value(&m.base)
 
 
-cdef void share(MergeCursor* m) noexcept nogil:
+cdef void compute_heads(MergeCursor* m) noexcept nogil:
     """Find a prefix that all keys in the heap share, and compute their heads."""
     cdef Slice first = m.heap[0].cursor.key
-    cdef size_t most = min(first.size - TRAILER_SIZE, <size_t>SHARED_MAX)
+    cdef size_t shared_size = min(first.size - TRAILER_SIZE, <size_t>SHARED_MAX)
     cdef size_t n
     cdef Slice key
     cdef int i
     for i in range(1, m.heap_size):
         key = m.heap[i].cursor.key
-        most = min(most, key.size - TRAILER_SIZE)
+        shared_size = min(shared_size, key.size - TRAILER_SIZE)
         n = 0
-        while n < most and key.data[n] == first.data[n]:
+        while n < shared_size and key.data[n] == first.data[n]:
             n += 1
-        most = n
-    most -= min(most, <size_t>SHARED_MARGIN)
-    memcpy(m.shared, first.data, most)
-    m.shared_size = most
+        shared_size = n
+    shared_size -= min(shared_size, <size_t>SHARED_MARGIN)
+    memcpy(m.shared, first.data, shared_size)
+    m.shared_size = shared_size
     m.shared_head = nokv_load_big_endian(first.data)
-    m.shared_mask = 0 if most == 0 else <uint64_t>-1 << (64 - 8 * min(most, <size_t>8))
+    # The mask selects the first `shared_size` bytes of a big-endian word. A shift by 64 would be undefined.
+    m.shared_mask = 0 if shared_size == 0 else <uint64_t>-1 << (64 - 8 * min(shared_size, <size_t>8))
     for i in range(m.heap_size):
         m.heap[i].head = head_of(m, m.heap[i].cursor.key)
 
@@ -148,9 +161,9 @@ cdef void rebuild(MergeCursor* m) noexcept nogil:
             m.heap[m.heap_size].rank = i
             m.heap_size += 1
     if m.heap_size > 1:
-        share(m)
+        compute_heads(m)
         for i in range(m.heap_size):
-            ask_ahead(m.heap[i].cursor)
+            prefetch_value(m.heap[i].cursor)
         i = m.heap_size // 2
         while i > 0:
             i -= 1
@@ -158,12 +171,12 @@ cdef void rebuild(MergeCursor* m) noexcept nogil:
     show_top(m)
 
 
-cdef inline void ask_ahead(const Cursor* c) noexcept nogil:
+cdef inline void prefetch_value(const Cursor* c) noexcept nogil:
     cdef size_t size = min(c.value.size, <size_t>AHEAD_BYTES)
-    cdef size_t at = 0
-    while at < size:
-        nokv_prefetch(c.value.data + at)
-        at += 64
+    cdef size_t offset = 0
+    while offset < size:
+        nokv_prefetch(c.value.data + offset)
+        offset += CACHE_LINE
 
 
 cdef void merge_seek_first(Cursor* self) noexcept nogil:
@@ -188,6 +201,7 @@ cdef void merge_seek(Cursor* self, Slice internal_key) noexcept nogil:
     cdef MergeCursor* m = <MergeCursor*>self.impl
     cdef int i, step
     m.backward = False
+    # Let all children prefetch in lockstep, so that their cache misses overlap.
     for step in range(ASK_STEPS):
         for i in range(m.count):
             if m.children[i].ops.ask != NULL:
@@ -199,7 +213,7 @@ cdef void merge_seek(Cursor* self, Slice internal_key) noexcept nogil:
 
 
 cdef bint turn(MergeCursor* m, bint backward) noexcept nogil:
-    """Bring every child but the current one to the other side of the current key."""
+    """Bring every child but the current one to the other side of the current key. Return False if there is no memory."""
     cdef Cursor* current = m.heap[0].cursor
     cdef Cursor* child
     cdef Slice key
@@ -220,6 +234,7 @@ cdef bint turn(MergeCursor* m, bint backward) noexcept nogil:
         child = m.children[i]
         if child == current:
             continue
+        # Put the child on its first entry that is not below the key. After a seek of the merge, it is there already.
         if not m.sought:
             child.ops.seek(child, key)
         if child.status != CURSOR_OK:
@@ -238,6 +253,7 @@ cdef bint turn(MergeCursor* m, bint backward) noexcept nogil:
 
 
 cdef inline void merge_step(MergeCursor* m, bint backward) noexcept nogil:
+    """Move to the next entry in the given direction, and restore the heap."""
     cdef Cursor* current = m.heap[0].cursor
     if m.backward != backward:
         if turn(m, backward):
@@ -250,12 +266,12 @@ cdef inline void merge_step(MergeCursor* m, bint backward) noexcept nogil:
         m.base.status = current.status
     elif m.heap_size > 1:
         if current.valid:
-            if has_shared(m, current.key):
+            if has_shared_prefix(m, current.key):
                 m.heap[0].head = head_of(m, current.key)
             else:
-                share(m)
-            ask_ahead(current)
-        else:
+                compute_heads(m)
+            prefetch_value(current)
+        else:                           # the child has ended, and the last element takes its place
             m.heap_size -= 1
             m.heap[0] = m.heap[m.heap_size]
         sift_down(m, 0)
@@ -279,13 +295,13 @@ cdef void merge_prev(Cursor* self) noexcept nogil:
     merge_step(<MergeCursor*>self.impl, True)
 
 
-cdef void merge_rest(Cursor* self) noexcept nogil:
+cdef void merge_reset(Cursor* self) noexcept nogil:
     cdef MergeCursor* m = <MergeCursor*>self.impl
     cdef int i
     self.valid = m.defers_values = False
     m.heap_size = 0
     for i in range(m.count):
-        m.children[i].ops.rest(m.children[i])
+        m.children[i].ops.reset(m.children[i])
 
 
 cdef void merge_destroy(Cursor* self) noexcept nogil:
@@ -305,7 +321,7 @@ MERGE_OPS.seek_last = merge_seek_last
 MERGE_OPS.seek = merge_seek
 MERGE_OPS.next = merge_next
 MERGE_OPS.prev = merge_prev
-MERGE_OPS.rest = merge_rest
+MERGE_OPS.reset = merge_reset
 MERGE_OPS.destroy = merge_destroy
 
 
@@ -317,7 +333,7 @@ cdef Cursor* merge_cursors(Cursor** children, int n) noexcept nogil:
     if m == NULL:
         return NULL
     m.children = <Cursor**>malloc((n + 1) * sizeof(Cursor*))
-    m.heap = <Part*>malloc((n + 1) * sizeof(Part))
+    m.heap = <HeapItem*>malloc((n + 1) * sizeof(HeapItem))
     if m.children == NULL or m.heap == NULL:
         free(m.children)
         free(m.heap)
@@ -352,12 +368,13 @@ cdef bint merge_has_newer(const Cursor* c, uint64_t sequence) noexcept nogil:
     for i in range(1, min(m.heap_size, 3)):     # the next entry of the other children is in one of these two places
         key = m.heap[i].cursor.key
         if m.heap[i].head == m.heap[0].head and key.size == c.key.size and memcmp(key.data, c.key.data, key.size - TRAILER_SIZE) == 0 \
-                and read_trailer(key.data + key.size - TRAILER_SIZE) >> 8 <= sequence:
+                and sequence_of(read_trailer(key.data + key.size - TRAILER_SIZE)) <= sequence:
             return True
     return False
 
 
-cdef inline void skip_part(Cursor* c, Slice low, Slice high, Slice target, uint64_t below, bint backward) noexcept nogil:
+cdef inline void skip_child(Cursor* c, Slice low, Slice high, Slice target, uint64_t below, bint backward) noexcept nogil:
+    """Do the work of `cursor_skip` for one cursor. It stays if it is outside the range, or may have an entry to show there."""
     cdef size_t size
     if not c.valid or c.ops.newest == NULL:
         return
@@ -378,13 +395,13 @@ cdef void cursor_skip(Cursor* c, Slice low, Slice high, Slice target, uint64_t b
     cdef MergeCursor* m
     cdef int i
     if c.ops != &MERGE_OPS:
-        skip_part(c, low, high, target, below, backward)
+        skip_child(c, low, high, target, below, backward)
         return
     m = <MergeCursor*>c.impl
     if m.backward != backward:          # its children are positioned for the other direction
         return
     for i in range(m.count):
-        skip_part(m.children[i], low, high, target, below, backward)
+        skip_child(m.children[i], low, high, target, below, backward)
     rebuild(m)
 
 
@@ -482,8 +499,8 @@ cdef class OwnedCursor:
         cdef unsigned long long packed = read_trailer(key.data + key.size - TRAILER_SIZE)
         return (
             (<const char*>key.data)[:key.size - TRAILER_SIZE],
-            packed >> 8,
-            <int>(packed & 255),
+            sequence_of(packed),
+            kind_of(packed),
             (<const char*>self.c.value.data)[:self.c.value.size] if self.c.value.size else b"",
         )
 

@@ -45,7 +45,7 @@ cdef extern from "ahead.h":
 
 cdef enum:
     READY_MIN = 262144              # bytes prefaulted ahead of the writer, which wakes the thread when half are left
-    READY_MAX = 2097152
+    READY_MAX = 2097152             # the amount grows up to this while the log is not synced
     SMALL = 1048576                 # a segment of this size was zeroed when it was created, so it needs no prefaulting
     # A multiple of every page size; populated in one piece, for which others may have to wait.
     BLOCK = 65536
@@ -64,6 +64,8 @@ cdef bint _one_piece(Ahead* a, uint64_t amount, bint unmap) noexcept nogil:
     passed = nokv_get(map.end) & ~<uint64_t>(BLOCK - 1)
     start = max(map.ready, passed)
     stop = min(passed + amount, map.capacity)
+
+    # Populating comes first, because the writer may be about to need those pages.
     if start < stop:
         size = min(stop - start, <uint64_t>BLOCK)
         nokv_populate(map.base + start, size)
@@ -76,13 +78,15 @@ cdef bint _one_piece(Ahead* a, uint64_t amount, bint unmap) noexcept nogil:
         nokv_unmap_pages(map.base + a.left_behind, size)
         a.left_behind += size
         return True
+    # All is done. Ask to be woken when the writer has used half of the prefaulted pages.
     nokv_set(map.due, NEVER if map.ready >= map.capacity else map.ready - amount // 2)
     return False
 
 
 cdef void* _run(void* argument) noexcept nogil:
+    """The thread's main loop. After each wake-up it chooses an amount, prefaults that much of the log, and fills the pool."""
     cdef Ahead* a = <Ahead*>argument
-    cdef uint64_t amount = READY_MIN, at_sync = 0, seen = 0, syncs, written
+    cdef uint64_t amount = READY_MIN, written_at_sync = 0, syncs_seen = 0, syncs, written
     cdef bint more
     while True:
         nokv_ahead_wait(a)
@@ -94,9 +98,9 @@ cdef void* _run(void* argument) noexcept nogil:
         nokv_ahead_leave(a)
         # A sync may also write prefaulted pages that are still empty, so a slower writer gets fewer of them.
         syncs = nokv_get(&a.syncs)
-        if syncs != seen:
-            amount = min(max((written - at_sync) // 4, <uint64_t>READY_MIN), <uint64_t>READY_MAX) & ~<uint64_t>(BLOCK - 1)
-            seen, at_sync = syncs, written
+        if syncs != syncs_seen:
+            amount = min(max((written - written_at_sync) // 4, <uint64_t>READY_MIN), <uint64_t>READY_MAX) & ~<uint64_t>(BLOCK - 1)
+            syncs_seen, written_at_sync = syncs, written
         else:
             amount = min(amount * 2, <uint64_t>READY_MAX)
         more = True

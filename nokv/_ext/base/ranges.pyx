@@ -10,11 +10,11 @@ that are already painted are skipped with union-find, so nested ranges cost no m
 A list never changes and its references are counted atomically, so any thread may use it.
 """
 
-from libc.stdint cimport uint8_t, uint32_t, uint64_t
+from libc.stdint cimport INT32_MAX, UINT64_MAX, uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport calloc, free, malloc, qsort, realloc
 from libc.string cimport memcpy, memset
 
-from nokv._ext.base.codec cimport Reader, left, put_varint, read_bytes, read_varint, reader
+from nokv._ext.base.codec cimport VARINT_SIZE_MAX, Reader, left, put_varint, read_bytes, read_varint, reader
 from nokv._ext.base.cursor cimport Slice, compare_bytes
 
 from nokv.errors import Corruption, UsageError
@@ -34,7 +34,7 @@ cdef struct Span:                       # an item as elementary pieces [low, hig
     uint32_t low
     uint32_t high
 
-cdef struct Paint:
+cdef struct Paint:                      # the newest sequence of one stripe that covers one piece
     uint64_t sequence
     uint32_t piece
 
@@ -54,10 +54,10 @@ cdef void ranges_release(RangeList* list) noexcept nogil:
 cdef RangeList* new_list(size_t fragments, size_t sequences, size_t key_bytes, uint8_t** keys) noexcept nogil:
     """Allocate a list in one piece, and set *keys to the room for its key bytes. Return NULL if there is no memory."""
     cdef size_t slices = fragments * sizeof(Slice)
-    cdef size_t size = sizeof(RangeList) + 2 * slices + sequences * 8 + (fragments + 1) * 4 + key_bytes
+    cdef size_t size = sizeof(RangeList) + 2 * slices + sequences * sizeof(uint64_t) + (fragments + 1) * sizeof(uint32_t) + key_bytes
     cdef uint8_t* p
     cdef RangeList* list
-    if fragments > <size_t>0x7FFFFFFF or sequences > <size_t>0x7FFFFFFF:
+    if fragments > <size_t>INT32_MAX or sequences > <size_t>INT32_MAX:
         return NULL
     p = <uint8_t*>malloc(size)
     if p == NULL:
@@ -74,16 +74,17 @@ cdef RangeList* new_list(size_t fragments, size_t sequences, size_t key_bytes, u
     list.ends = <Slice*>p
     p += slices
     list.sequences = <uint64_t*>p
-    p += sequences * 8
+    p += sequences * sizeof(uint64_t)
     list.first = <uint32_t*>p
     list.first[fragments] = <uint32_t>sequences
-    keys[0] = p + (fragments + 1) * 4
+    keys[0] = p + (fragments + 1) * sizeof(uint32_t)
     return list
 
 
 cdef void note_sequences(RangeList* list) noexcept nogil:
+    """Set the smallest and the largest sequence of a list that has just been filled."""
     cdef uint32_t i
-    list.smallest_sequence = <uint64_t>-1 if list.sequence_count else 0
+    list.smallest_sequence = UINT64_MAX if list.sequence_count else 0
     for i in range(list.sequence_count):
         if list.sequences[i] > list.largest_sequence:
             list.largest_sequence = list.sequences[i]
@@ -102,6 +103,7 @@ cdef int newest_first(const void* a, const void* b) noexcept nogil:
 
 
 cdef uint32_t point_at(const Slice* points, uint32_t count, Slice wanted) noexcept nogil:
+    """Return the index of `wanted` among the sorted points."""
     cdef uint32_t low = 0
     cdef uint32_t high = count
     cdef uint32_t middle
@@ -129,7 +131,10 @@ cdef uint64_t stripe_of(uint64_t sequence, const uint64_t* snapshots, size_t cou
 
 
 cdef uint32_t unpainted(uint32_t* follow, uint32_t i) noexcept nogil:
-    """Return the first piece >= i that no range of the current stripe has covered yet."""
+    """Return the first piece >= i that no range of the current stripe has covered yet.
+
+    `follow` leads from a painted piece to a later one, and from any other piece to itself. The second loop compresses the
+    path."""
     cdef uint32_t root = i
     cdef uint32_t after
     while follow[root] != root:
@@ -142,7 +147,7 @@ cdef uint32_t unpainted(uint32_t* follow, uint32_t i) noexcept nogil:
 
 
 cdef uint32_t distinct_points(RangeItem* items, size_t n, Slice* points) noexcept nogil:
-    """Fill `points` with the starts and ends of the ranges, sorted and each once. Returns their number."""
+    """Fill `points` with the starts and ends of the ranges, sorted and each once. Return their number."""
     cdef uint32_t points_count = 0
     cdef size_t i
     for i in range(n):
@@ -161,18 +166,18 @@ cdef RangeList* from_paints(Slice* points, uint32_t points_count, uint32_t* coun
     """Build a list from the covered pieces, overwriting `counts` and `follow`. Return NULL if there is no memory."""
     cdef RangeList* list = NULL
     cdef uint64_t* sorted_sequences
-    cdef uint32_t piece, k
+    cdef uint32_t piece, position, count
     cdef size_t i
     # Sort by piece. The counts become positions, and the sequence that was painted first (the newest) comes first.
-    sorted_sequences = <uint64_t*>malloc((paint_count + 1) * 8)
+    sorted_sequences = <uint64_t*>malloc((paint_count + 1) * sizeof(uint64_t))
     if sorted_sequences != NULL:
-        k = 0
+        position = 0
         for i in range(points_count):
-            piece = counts[i]
-            counts[i] = k
-            follow[i] = k                   # moves on while the piece is filled
-            k += piece
-        counts[points_count] = k
+            count = counts[i]
+            counts[i] = position
+            follow[i] = position            # moves on while the piece is filled
+            position += count
+        counts[points_count] = position
         for i in range(paint_count):
             piece = paints[i].piece
             sorted_sequences[follow[piece]] = paints[i].sequence
@@ -185,28 +190,30 @@ cdef RangeList* from_paints(Slice* points, uint32_t points_count, uint32_t* coun
 cdef RangeList* ranges_build(RangeItem* items, size_t n, const uint64_t* snapshots, size_t snapshot_count, bint bottom) noexcept nogil:
     cdef Slice* points = NULL
     cdef Span* spans = NULL
-    cdef uint32_t* follow = NULL
+    cdef uint32_t* follow = NULL            # see `unpainted`
     cdef uint32_t* counts = NULL            # sequences of each piece, then where they begin
     cdef Paint* paints = NULL
-    cdef Paint* fresh
+    cdef Paint* larger
     cdef RangeList* list = NULL
     cdef uint8_t* keys = NULL
     cdef size_t paint_count = 0, paint_room = 0, i, j
     cdef uint32_t points_count = 0, piece, k
     if n == 0:
         return new_list(0, 0, 0, &keys)
-    if n > <size_t>0x3FFFFFFF:
+    if n > <size_t>INT32_MAX // 2:          # each range has two points, and points are counted in 32 bits
         return NULL
     points = <Slice*>malloc(2 * n * sizeof(Slice))
     spans = <Span*>malloc(n * sizeof(Span))
-    follow = <uint32_t*>malloc((2 * n + 1) * 4)
-    counts = <uint32_t*>calloc(2 * n + 2, 4)
+    follow = <uint32_t*>malloc((2 * n + 1) * sizeof(uint32_t))
+    counts = <uint32_t*>calloc(2 * n + 2, sizeof(uint32_t))
     if points == NULL or spans == NULL or follow == NULL or counts == NULL:
         free(points)
         free(spans)
         free(follow)
         free(counts)
         return NULL
+
+    # 1. Cut the key space at all bounds, and express each range as the pieces between two of these points.
     points_count = distinct_points(items, n, points)
     for i in range(n):
         spans[i].sequence = items[i].sequence
@@ -214,9 +221,11 @@ cdef RangeList* ranges_build(RangeItem* items, size_t n, const uint64_t* snapsho
         spans[i].low = point_at(points, points_count, items[i].start)
         spans[i].high = point_at(points, points_count, items[i].end)
     qsort(spans, n, sizeof(Span), newest_first)
+
+    # 2. Paint one stripe at a time, newest first. Within a stripe, a piece keeps the first sequence that reaches it.
     i = 0
-    while i < n:                            # one stripe at a time, newest first
-        if bottom and spans[i].stripe == 0:
+    while i < n:
+        if bottom and spans[i].stripe == 0:  # every snapshot sees this last stripe
             break
         for k in range(points_count):
             follow[k] = k
@@ -226,15 +235,15 @@ cdef RangeList* ranges_build(RangeItem* items, size_t n, const uint64_t* snapsho
             while piece < spans[j].high:
                 if paint_count == paint_room:
                     paint_room = paint_room * 2 + 16
-                    fresh = <Paint*>realloc(paints, paint_room * sizeof(Paint))
-                    if fresh == NULL:
+                    larger = <Paint*>realloc(paints, paint_room * sizeof(Paint))
+                    if larger == NULL:
                         free(points)
                         free(spans)
                         free(follow)
                         free(counts)
                         free(paints)
                         return NULL
-                    paints = fresh
+                    paints = larger
                 paints[paint_count].sequence = spans[j].sequence
                 paints[paint_count].piece = piece
                 paint_count += 1
@@ -243,6 +252,8 @@ cdef RangeList* ranges_build(RangeItem* items, size_t n, const uint64_t* snapsho
                 piece = unpainted(follow, piece + 1)
             j += 1
         i = j
+
+    # 3. Join adjacent pieces with equal sequences into fragments.
     list = from_paints(points, points_count, counts, follow, paints, paint_count)
     free(points)
     free(spans)
@@ -253,6 +264,7 @@ cdef RangeList* ranges_build(RangeItem* items, size_t n, const uint64_t* snapsho
 
 
 cdef bint same_sequences(const uint32_t* begins, const uint64_t* sequences, uint32_t a, uint32_t b) noexcept nogil:
+    """Return True if the pieces `a` and `b` have the same sequences."""
     cdef uint32_t i
     if begins[a + 1] - begins[a] != begins[b + 1] - begins[b]:
         return False
@@ -269,6 +281,8 @@ cdef RangeList* from_pieces(const Slice* points, uint32_t points_count, const ui
     cdef uint32_t pieces = points_count - 1
     cdef RangeList* list
     cdef uint8_t* keys = NULL
+
+    # The first pass measures the list. Each fragment is a run [i, j) of equal pieces, and a piece without a sequence is a gap.
     i = 0
     while i < pieces:
         if begins[i + 1] == begins[i]:
@@ -284,6 +298,8 @@ cdef RangeList* from_pieces(const Slice* points, uint32_t points_count, const ui
     list = new_list(fragments, total, key_bytes, &keys)
     if list == NULL:
         return NULL
+
+    # The second pass finds the same fragments, and writes them.
     fragments = total = 0
     i = 0
     while i < pieces:
@@ -296,7 +312,7 @@ cdef RangeList* from_pieces(const Slice* points, uint32_t points_count, const ui
         list.starts[fragments] = put_key(&keys, points[i])
         list.ends[fragments] = put_key(&keys, points[j])
         list.first[fragments] = <uint32_t>total
-        memcpy(list.sequences + total, sequences + begins[i], (begins[i + 1] - begins[i]) * 8)
+        memcpy(list.sequences + total, sequences + begins[i], (begins[i + 1] - begins[i]) * sizeof(uint64_t))
         total += begins[i + 1] - begins[i]
         fragments += 1
         i = j
@@ -305,6 +321,7 @@ cdef RangeList* from_pieces(const Slice* points, uint32_t points_count, const ui
 
 
 cdef inline Slice put_key(uint8_t** keys, Slice key) noexcept nogil:
+    """Copy a key to *keys, advance that pointer, and return the copy."""
     cdef Slice copy
     copy.data = keys[0]
     copy.size = key.size
@@ -314,23 +331,24 @@ cdef inline Slice put_key(uint8_t** keys, Slice key) noexcept nogil:
 
 
 cdef RangeList* ranges_merge(RangeList** lists, int n, const uint64_t* snapshots, size_t snapshot_count, bint bottom) noexcept nogil:
-    cdef size_t total = 0, at = 0
+    cdef size_t total = 0, filled = 0
     cdef int i
-    cdef uint32_t f, s
+    cdef uint32_t fragment, s
     cdef RangeItem* items
     cdef RangeList* merged
+    # Turn each sequence of each fragment into a range again, and build a list from those.
     for i in range(n):
         total += lists[i].sequence_count
     items = <RangeItem*>malloc((total + 1) * sizeof(RangeItem))
     if items == NULL:
         return NULL
     for i in range(n):
-        for f in range(lists[i].count):
-            for s in range(lists[i].first[f], lists[i].first[f + 1]):
-                items[at].start = lists[i].starts[f]
-                items[at].end = lists[i].ends[f]
-                items[at].sequence = lists[i].sequences[s]
-                at += 1
+        for fragment in range(lists[i].count):
+            for s in range(lists[i].first[fragment], lists[i].first[fragment + 1]):
+                items[filled].start = lists[i].starts[fragment]
+                items[filled].end = lists[i].ends[fragment]
+                items[filled].sequence = lists[i].sequences[s]
+                filled += 1
     merged = ranges_build(items, total, snapshots, snapshot_count, bottom)
     free(items)
     return merged
@@ -353,6 +371,7 @@ cdef RangeList* ranges_cut(RangeList* list, const Slice* lower, const Slice* upp
         end = begin
     for i in range(begin, end):
         key_bytes += list.starts[i].size + list.ends[i].size
+    # The bounds may replace the first start and the last end, and may be longer than those.
     if end > begin:
         key_bytes += (lower.size if lower != NULL else 0) + (upper.size if upper != NULL else 0)
     part = new_list(end - begin, list.first[end] - list.first[begin], key_bytes, &keys)
@@ -368,7 +387,7 @@ cdef RangeList* ranges_cut(RangeList* list, const Slice* lower, const Slice* upp
         part.starts[i - begin] = put_key(&keys, start)
         part.ends[i - begin] = put_key(&keys, stop)
         part.first[i - begin] = list.first[i] - list.first[begin]
-    memcpy(part.sequences, list.sequences + list.first[begin], (list.first[end] - list.first[begin]) * 8)
+    memcpy(part.sequences, list.sequences + list.first[begin], (list.first[end] - list.first[begin]) * sizeof(uint64_t))
     note_sequences(part)
     return part
 
@@ -417,15 +436,15 @@ cdef class Ranges:
     @staticmethod
     def of(items, snapshots=(), *, bint bottom=False):
         """Build the fragments of (start, end, sequence) ranges, whose keys are family || user key. See `merged` for the options."""
-        cdef list held = [(start, end, sequence) for start, end, sequence in items]
-        cdef RangeItem* c_items = <RangeItem*>malloc((len(held) + 1) * sizeof(RangeItem))
+        cdef list triples = [(start, end, sequence) for start, end, sequence in items]
+        cdef RangeItem* c_items = <RangeItem*>malloc((len(triples) + 1) * sizeof(RangeItem))
         cdef uint64_t* c_snapshots = NULL
         cdef Py_ssize_t count = 0, i = 0
         cdef bytes start, end
         if c_items == NULL:
             raise MemoryError()
         try:
-            for start, end, sequence in held:
+            for start, end, sequence in triples:
                 if not start < end or not 0 < sequence < SEQUENCE_LIMIT:
                     raise UsageError(f"no range delete: {start!r} to {end!r} at {sequence}")
                 c_items[i].start = slice_of(start)
@@ -443,8 +462,8 @@ cdef class Ranges:
         """Merge several Ranges into one, keeping only the newest of the sequences that the same snapshots see.
 
         With `bottom`, drop the sequences that every snapshot sees, because no older entry is left for them to hide."""
-        cdef list held = list(parts)
-        cdef RangeList** lists = <RangeList**>malloc((len(held) + 1) * sizeof(RangeList*))
+        cdef list inputs = list(parts)
+        cdef RangeList** lists = <RangeList**>malloc((len(inputs) + 1) * sizeof(RangeList*))
         cdef uint64_t* c_snapshots = NULL
         cdef Py_ssize_t count = 0
         cdef Ranges part
@@ -452,7 +471,7 @@ cdef class Ranges:
         if lists == NULL:
             raise MemoryError()
         try:
-            for part in held:
+            for part in inputs:
                 if part is None:
                     raise UsageError("None is no list of ranges")
                 lists[n] = part.list
@@ -479,11 +498,12 @@ cdef class Ranges:
     def fragments(self):
         """Return (start, end, sequences from newest to oldest) for each fragment."""
         cdef uint32_t i, s
-        cdef RangeList* l = self.list
-        return [
-            (as_bytes(l.starts[i]), as_bytes(l.ends[i]), tuple([l.sequences[s] for s in range(l.first[i], l.first[i + 1])]))
-            for i in range(l.count)
-        ]
+        cdef RangeList* ranges = self.list
+        fragments = []
+        for i in range(ranges.count):
+            sequences = tuple([ranges.sequences[s] for s in range(ranges.first[i], ranges.first[i + 1])])
+            fragments.append((as_bytes(ranges.starts[i]), as_bytes(ranges.ends[i]), sequences))
+        return fragments
 
     @property
     def smallest(self):
@@ -516,36 +536,37 @@ cdef class Ranges:
 
     def encode(self):
         """Return the payload of a table's range block."""
-        cdef RangeList* l = self.list
-        cdef size_t room = 10, at = 0
+        cdef RangeList* ranges = self.list
+        cdef size_t room = VARINT_SIZE_MAX, size = 0
         cdef uint32_t i, s
         cdef uint8_t* out
-        for i in range(l.count):
-            room += 30 + l.starts[i].size + l.ends[i].size
-        room += 10 * <size_t>l.sequence_count
+        for i in range(ranges.count):
+            room += 3 * VARINT_SIZE_MAX + ranges.starts[i].size + ranges.ends[i].size
+        room += VARINT_SIZE_MAX * <size_t>ranges.sequence_count
         out = <uint8_t*>malloc(room)
         if out == NULL:
             raise MemoryError()
-        at += put_varint(out, l.count)
-        for i in range(l.count):
-            at += put_varint(out + at, l.starts[i].size)
-            memcpy(out + at, l.starts[i].data, l.starts[i].size)
-            at += l.starts[i].size
-            at += put_varint(out + at, l.ends[i].size)
-            memcpy(out + at, l.ends[i].data, l.ends[i].size)
-            at += l.ends[i].size
-            at += put_varint(out + at, l.first[i + 1] - l.first[i])
-            for s in range(l.first[i], l.first[i + 1]):
-                at += put_varint(out + at, l.sequences[s])
+        size += put_varint(out, ranges.count)
+        for i in range(ranges.count):
+            size += put_varint(out + size, ranges.starts[i].size)
+            memcpy(out + size, ranges.starts[i].data, ranges.starts[i].size)
+            size += ranges.starts[i].size
+            size += put_varint(out + size, ranges.ends[i].size)
+            memcpy(out + size, ranges.ends[i].data, ranges.ends[i].size)
+            size += ranges.ends[i].size
+            size += put_varint(out + size, ranges.first[i + 1] - ranges.first[i])
+            for s in range(ranges.first[i], ranges.first[i + 1]):
+                size += put_varint(out + size, ranges.sequences[s])
         try:
-            return (<const char*>out)[:at]
+            return (<const char*>out)[:size]
         finally:
             free(out)
 
 
 cdef uint64_t* sequences_of(snapshots, Py_ssize_t* count) except NULL:
+    """Return the snapshots as a sorted array, which the caller frees, and set `count`."""
     ordered = sorted(snapshots)
-    cdef uint64_t* out = <uint64_t*>malloc((len(ordered) + 1) * 8)
+    cdef uint64_t* out = <uint64_t*>malloc((len(ordered) + 1) * sizeof(uint64_t))
     cdef Py_ssize_t i
     if out == NULL:
         raise MemoryError()
@@ -562,9 +583,10 @@ def decode_ranges(const uint8_t[::1] payload not None, *, str path="", uint64_t 
 
 
 cdef RangeList* ranges_decode(const uint8_t* data, size_t size, str path, uint64_t offset) except NULL:
+    """Like `decode_ranges`. The first pass checks and measures the payload, and the second fills the list."""
     cdef Reader r = reader(data, size)
-    cdef Reader again
-    cdef uint64_t count = 0, n = 0, sequence = 0, before
+    cdef Reader second_pass
+    cdef uint64_t count = 0, n = 0, sequence = 0, newer
     cdef size_t total = 0, key_bytes = 0
     cdef uint64_t i, s
     cdef Slice start, end, last
@@ -574,7 +596,7 @@ cdef RangeList* ranges_decode(const uint8_t* data, size_t size, str path, uint64
     last.size = 0
     if not read_varint(&r, &count) or count > size:
         raise Corruption("the range deletes state a wrong count", path=path, offset=offset)
-    again = r
+    second_pass = r
     for i in range(count):
         if not (read_bytes(&r, &start.data, &start.size) and read_bytes(&r, &end.data, &end.size) and read_varint(&r, &n)):
             raise Corruption("a range delete is cut off", path=path, offset=offset)
@@ -582,11 +604,11 @@ cdef RangeList* ranges_decode(const uint8_t* data, size_t size, str path, uint64
             raise Corruption("the range deletes are not in order", path=path, offset=offset)
         if n == 0 or n > left(&r):
             raise Corruption("a range delete states a wrong number of sequences", path=path, offset=offset)
-        before = SEQUENCE_LIMIT
+        newer = SEQUENCE_LIMIT
         for s in range(n):
-            if not read_varint(&r, &sequence) or sequence == 0 or sequence >= before:
+            if not read_varint(&r, &sequence) or sequence == 0 or sequence >= newer:
                 raise Corruption("the sequences of a range delete are not in order", path=path, offset=offset)
-            before = sequence
+            newer = sequence
         total += n
         key_bytes += start.size + end.size
         last = end
@@ -597,14 +619,14 @@ cdef RangeList* ranges_decode(const uint8_t* data, size_t size, str path, uint64
         raise MemoryError()
     total = 0
     for i in range(count):
-        read_bytes(&again, &start.data, &start.size)
-        read_bytes(&again, &end.data, &end.size)
-        read_varint(&again, &n)
+        read_bytes(&second_pass, &start.data, &start.size)
+        read_bytes(&second_pass, &end.data, &end.size)
+        read_varint(&second_pass, &n)
         list.starts[i] = put_key(&keys, start)
         list.ends[i] = put_key(&keys, end)
         list.first[i] = <uint32_t>total
         for s in range(n):
-            read_varint(&again, &list.sequences[total])
+            read_varint(&second_pass, &list.sequences[total])
             total += 1
     note_sequences(list)
     return list

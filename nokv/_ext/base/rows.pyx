@@ -27,7 +27,7 @@ cdef enum:
 
 cdef bytes DELETED = bytes(FINGERPRINT_BYTES)  # the item of a delete is this, followed by its last key
 
-cdef struct Sip:
+cdef struct Sip:            # the state of SipHash
     uint64_t v0, v1, v2, v3
 
 
@@ -148,6 +148,7 @@ def changed_rows(list rows not None, dict old not None, bytes salt not None):
 
 
 cdef inline bytes _fingerprint(bytes salt, bytes value, uint64_t expiry):
+    """Return the salted hash of a value and its expiry, by which the next backup recognises an unchanged row."""
     cdef uint8_t[FINGERPRINT_BYTES] out
     cdef uint64_t digest = _siphash(_data(salt), expiry, _data(value), len(value))
     put_fixed64(out, digest)
@@ -160,6 +161,7 @@ def apply_entries(dict fingerprints not None, list keys not None, list items not
     cdef list known = None
     cdef Py_ssize_t at
     for key, item in zip(keys, items):
+        # An item is either a fingerprint, or DELETED and the last key of a delete.
         if len(item) == FINGERPRINT_BYTES:
             if key >= low:
                 fingerprints[key] = item
@@ -297,6 +299,7 @@ cdef inline bint _is_boundary(bytes key, uint64_t entry_bytes, uint64_t average_
 
 # -- SipHash ----------------------------------------------------------------------------------------------------------
 cdef inline uint64_t _load(const uint8_t* p, size_t n) noexcept nogil:
+    """Read `n` bytes, at most eight, as a little-endian number."""
     cdef uint64_t number = 0
     cdef size_t i
     for i in range(n):
@@ -335,6 +338,7 @@ cdef uint64_t _siphash(const uint8_t* key, uint64_t first, const uint8_t* p, siz
     cdef size_t words = n // 8
     cdef size_t i
     cdef Sip s
+    # These constants and the steps below are those of the SipHash paper (Aumasson and Bernstein, 2012).
     s.v0 = k0 ^ 0x736F6D6570736575ULL
     s.v1 = k1 ^ 0x646F72616E646F6DULL
     s.v2 = k0 ^ 0x6C7967656E657261ULL
@@ -342,9 +346,9 @@ cdef uint64_t _siphash(const uint8_t* key, uint64_t first, const uint8_t* p, siz
     _absorb(&s, first)
     for i in range(words):
         _absorb(&s, get_fixed64(p + 8 * i))
-    cdef uint64_t rest = _load(p + 8 * words, n % 8)
+    cdef uint64_t last_bytes = _load(p + 8 * words, n % 8)
     cdef uint64_t message_bytes = 8 + n
-    _absorb(&s, message_bytes << 56 | rest)
+    _absorb(&s, message_bytes << 56 | last_bytes)
     s.v2 ^= 0xFF
     for i in range(4):
         _round(&s)

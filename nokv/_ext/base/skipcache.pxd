@@ -36,7 +36,7 @@ cdef struct Watch:                  # records the puts that happen while a reade
     size_t size, room
 
 cdef struct SkipCache:
-    int references
+    int references                  # memtables, views and watches share a cache
     bint eager                      # there are runs or watches, so puts must check them
     int count
     int credit                      # how many more runs puts may cut in two; readers earn credit by walking entries
@@ -46,7 +46,7 @@ cdef struct SkipCache:
     uint64_t written                # every sequence up to here came through a memtable, or was found when the directory was opened
     uint64_t floor                  # what a reader found at an earlier sequence may have changed without a put
 
-cdef struct Edge:
+cdef struct Edge:                   # a key in a buffer that grows
     uint8_t* key
     size_t size, room
 
@@ -57,29 +57,31 @@ cdef struct Passage:                # the state of a reader that is skipping ent
     void (*seek_below)(Cursor* c, Slice target) noexcept nogil
     uint64_t sequence, now_ms
     bint marked                     # the reader has found no value between `low` and `high`
-    int64_t yielded
+    int64_t yielded                 # the reader's count of values when this passage began
     Edge low, high
     Edge sought                     # see find_version
     uint64_t walked                 # entries between `low` and `high` that the reader had to step over
-    uint64_t spared
-    int jumps
+    uint64_t spared                 # entries between them that known runs let it skip
+    int jumps                       # the number of those runs
     int steps                       # entries stepped over since the reader last looked for a run
     uint64_t passed                 # the total number of entries stepped over
 
 cdef SkipCache* skip_cache_new() noexcept nogil                         # returns NULL if there is no memory
-cdef SkipCache* skip_cache_retain(SkipCache* r) noexcept nogil
-cdef void skip_cache_release(SkipCache* r) noexcept nogil
+cdef SkipCache* skip_cache_retain(SkipCache* cache) noexcept nogil
+cdef void skip_cache_release(SkipCache* cache) noexcept nogil
 # Invalidate the cache if tables have come from elsewhere, which shows as a sequence that no memtable had. `newest` is
 # the largest sequence in the tables, and `written` the largest in the memtables.
-cdef void skip_cache_check(SkipCache* r, uint64_t newest, uint64_t written) noexcept nogil
-cdef void skip_cache_put(SkipCache* r, const uint8_t* key, size_t size) noexcept nogil
+cdef void skip_cache_check(SkipCache* cache, uint64_t newest, uint64_t written) noexcept nogil
+# Note that `key` is getting a value. The writer must call this for every put while `eager` is set.
+cdef void skip_cache_put(SkipCache* cache, const uint8_t* key, size_t size) noexcept nogil
 # Record that no key between `first` and `end` has a value as of `sequence`. `entries` is the approximate number of
 # entries in that range.
-cdef void skip_cache_record(SkipCache* r, const uint8_t* first, size_t first_size, const uint8_t* end,
+cdef void skip_cache_record(SkipCache* cache, const uint8_t* first, size_t first_size, const uint8_t* end,
                             size_t end_size, uint64_t sequence, uint64_t now_ms, uint64_t entries) noexcept nogil
 
-cdef void watch_begin(SkipCache* r, Watch* w, const uint8_t* lower, size_t lower_size) noexcept nogil
-cdef void watch_end(SkipCache* r, Watch* w) noexcept nogil
+# Between these two calls, `w` records puts. The reader must keep `w` and `lower` in place until watch_end.
+cdef void watch_begin(SkipCache* cache, Watch* w, const uint8_t* lower, size_t lower_size) noexcept nogil
+cdef void watch_end(SkipCache* cache, Watch* w) noexcept nogil
 
 # Look for a run to jump over. This is called for every LOOKUP_STEPS-th entry that was not a value. `c` must be on an entry
 # that has not been handled yet, or that was not a value either. `yielded` differs from the previous call if the reader
@@ -101,6 +103,6 @@ cdef void go_below(Passage* p, Cursor* c, Slice target) noexcept nogil
 # leave_versions then moves `c` below all versions of that key.
 cdef bint find_version(Passage* p, Cursor* c, const uint8_t* key, size_t size) noexcept nogil
 cdef void leave_versions(Passage* p, Cursor* c) noexcept nogil
-# Records what was found; a new passage may then begin.
+# Record the run that the reader has found, if it is worth it. A new passage may then begin.
 cdef void pass_end(Passage* p) noexcept nogil
 cdef void pass_free(Passage* p) noexcept nogil

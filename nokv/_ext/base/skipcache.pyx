@@ -6,18 +6,21 @@ or a compaction when a scan meets too many deletes. That costs I/O, and the read
 A reader records a run after walking RUN_ENTRIES_MIN entries, and the next reader walks only a few. A put inside a run
 cuts it in two, which costs memory and time. So readers earn one cut for every CREDIT_STEPS entries that they walk, and
 without credit the run is forgotten. When there are more than RUNS_MAX runs, those that save the most work are kept.
+
+A reader may release the GIL while it walks, so a put may land in a range that it has already passed. The reader therefore
+registers a `Watch`, which remembers the smallest key that is put meanwhile, and its run ends before that key.
 """
 
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport calloc, free, malloc, realloc
 from libc.string cimport memcmp, memcpy, memmove, memset
 
-from nokv._ext.base.cursor cimport CURSOR_NO_MEMORY, CURSOR_OK, TRAILER_SIZE, Cursor, Slice, compare_bytes, put_trailer
+from nokv._ext.base.cursor cimport CURSOR_NO_MEMORY, CURSOR_OK, KIND_SEEK, TRAILER_SIZE, Cursor, Slice, compare_bytes, put_trailer
 
 cdef enum:
-    RUNS_MAX = 256
+    RUNS_MAX = 256                  # beyond this, the run with the lowest priority is evicted
     KEY_MAX = 1024                  # the longest key of a run, which bounds its memory
-    CREDIT_STEPS = 8
+    CREDIT_STEPS = 8                # a reader earns one cut for this many entries that it walks
     CREDIT_MAX = 16384
 
 cdef uint64_t RUN_ENTRIES_MIN = 16  # the minimum number of entries that a run must save
@@ -27,30 +30,30 @@ _KNOBS = {"RUN_ENTRIES_MIN": <size_t>&RUN_ENTRIES_MIN, "GROWTH": <size_t>&GROWTH
 
 # -- the list ---------------------------------------------------------------------------------------------------------
 cdef SkipCache* skip_cache_new() noexcept nogil:
-    cdef SkipCache* r = <SkipCache*>calloc(1, sizeof(SkipCache))
-    if r != NULL:
-        r.references = 1
-        r.runs = <TombstoneRun**>malloc(RUNS_MAX * sizeof(TombstoneRun*))
-        if r.runs == NULL:
-            free(r)
+    cdef SkipCache* cache = <SkipCache*>calloc(1, sizeof(SkipCache))
+    if cache != NULL:
+        cache.references = 1
+        cache.runs = <TombstoneRun**>malloc(RUNS_MAX * sizeof(TombstoneRun*))
+        if cache.runs == NULL:
+            free(cache)
             return NULL
-    return r
+    return cache
 
 
-cdef SkipCache* skip_cache_retain(SkipCache* r) noexcept nogil:
-    if r != NULL:
-        r.references += 1
-    return r
+cdef SkipCache* skip_cache_retain(SkipCache* cache) noexcept nogil:
+    if cache != NULL:
+        cache.references += 1
+    return cache
 
 
-cdef void skip_cache_release(SkipCache* r) noexcept nogil:
-    if r == NULL:
+cdef void skip_cache_release(SkipCache* cache) noexcept nogil:
+    if cache == NULL:
         return
-    r.references -= 1
-    if r.references == 0:
-        remove(r, 0, r.count)
-        free(r.runs)
-        free(r)
+    cache.references -= 1
+    if cache.references == 0:
+        remove(cache, 0, cache.count)
+        free(cache.runs)
+        free(cache)
 
 
 cdef inline const uint8_t* run_first(const TombstoneRun* run) noexcept nogil:
@@ -61,40 +64,43 @@ cdef inline const uint8_t* run_end(const TombstoneRun* run) noexcept nogil:
     return <const uint8_t*>run + sizeof(TombstoneRun) + run.first_size
 
 
-cdef inline void tell(SkipCache* r) noexcept nogil:
-    r.eager = r.count != 0 or r.watches != NULL
+cdef inline void update_eager(SkipCache* cache) noexcept nogil:
+    """Update the one flag that a put tests before it calls this module."""
+    cache.eager = cache.count != 0 or cache.watches != NULL
 
 
-cdef void remove(SkipCache* r, int at, int count) noexcept nogil:
+cdef void remove(SkipCache* cache, int index, int count) noexcept nogil:
+    """Remove and free `count` runs from `index` on."""
     cdef int i
-    for i in range(at, at + count):
-        free(r.runs[i])
-    memmove(&r.runs[at], &r.runs[at + count], (r.count - at - count) * sizeof(TombstoneRun*))
-    r.count -= count
-    tell(r)
+    for i in range(index, index + count):
+        free(cache.runs[i])
+    memmove(&cache.runs[index], &cache.runs[index + count], (cache.count - index - count) * sizeof(TombstoneRun*))
+    cache.count -= count
+    update_eager(cache)
 
 
-cdef int find(const SkipCache* r, const uint8_t* key, size_t size) noexcept nogil:
+cdef int find(const SkipCache* cache, const uint8_t* key, size_t size) noexcept nogil:
     """Return the first run that ends above `key`, or `count`."""
-    cdef int low = 0, high = r.count, middle
+    cdef int low = 0, high = cache.count, middle
     while low < high:
         middle = low + (high - low) // 2
-        if compare_bytes(run_end(r.runs[middle]), r.runs[middle].end_size, key, size) <= 0:
+        if compare_bytes(run_end(cache.runs[middle]), cache.runs[middle].end_size, key, size) <= 0:
             low = middle + 1
         else:
             high = middle
     return low
 
 
-cdef inline TombstoneRun* holding(const SkipCache* r, const uint8_t* key, size_t size, int* at) noexcept nogil:
-    """Return the run that contains `key`, or NULL."""
-    at[0] = find(r, key, size)
-    if at[0] == r.count or compare_bytes(run_first(r.runs[at[0]]), r.runs[at[0]].first_size, key, size) > 0:
+cdef inline TombstoneRun* run_containing(const SkipCache* cache, const uint8_t* key, size_t size, int* index) noexcept nogil:
+    """Return the run that contains `key`, and set `index` to its position. Return NULL if there is none."""
+    index[0] = find(cache, key, size)
+    if index[0] == cache.count or compare_bytes(run_first(cache.runs[index[0]]), cache.runs[index[0]].first_size, key, size) > 0:
         return NULL
-    return r.runs[at[0]]
+    return cache.runs[index[0]]
 
 
 cdef TombstoneRun* new_run(const uint8_t* first, size_t first_size, const uint8_t* end, size_t end_size) noexcept nogil:
+    """Allocate a run with copies of its two keys, or return NULL. The caller sets its other fields."""
     cdef TombstoneRun* run = <TombstoneRun*>malloc(sizeof(TombstoneRun) + first_size + end_size)
     if run != NULL:
         run.first_size = <uint32_t>first_size
@@ -104,104 +110,115 @@ cdef TombstoneRun* new_run(const uint8_t* first, size_t first_size, const uint8_
     return run
 
 
-cdef void insert(SkipCache* r, int at, TombstoneRun* run) noexcept nogil:
+cdef void insert(SkipCache* cache, int index, TombstoneRun* run) noexcept nogil:
     """Insert a run, which may be NULL after a failed allocation. A full list evicts the run with the lowest priority.
 
     As in GreedyDual, the priority is the number of entries that a run saves, plus the age of the list when it was last used."""
     cdef int i, least = 0
     if run == NULL:
         return
-    run.priority = r.age + run.entries
-    if r.count == RUNS_MAX:
-        for i in range(1, r.count):
-            if r.runs[i].priority < r.runs[least].priority:
+    run.priority = cache.age + run.entries
+    if cache.count == RUNS_MAX:
+        for i in range(1, cache.count):
+            if cache.runs[i].priority < cache.runs[least].priority:
                 least = i
-        r.age = r.runs[least].priority
-        remove(r, least, 1)
-        at -= least < at
-    memmove(&r.runs[at + 1], &r.runs[at], (r.count - at) * sizeof(TombstoneRun*))
-    r.runs[at] = run
-    r.count += 1
-    tell(r)
+        cache.age = cache.runs[least].priority
+        remove(cache, least, 1)
+        index -= least < index          # the runs after the evicted one have moved down
+    memmove(&cache.runs[index + 1], &cache.runs[index], (cache.count - index) * sizeof(TombstoneRun*))
+    cache.runs[index] = run
+    cache.count += 1
+    update_eager(cache)
 
 
-cdef void skip_cache_check(SkipCache* r, uint64_t newest, uint64_t written) noexcept nogil:
+cdef void skip_cache_check(SkipCache* cache, uint64_t newest, uint64_t written) noexcept nogil:
     cdef int i
-    if written > r.written:
-        r.written = written
-    if newest <= r.written:
+    if written > cache.written:
+        cache.written = written
+    if newest <= cache.written:
         return
-    r.written = r.floor = newest
-    i = r.count
+    # An ingested table may have values anywhere, so every run that was found before it is void.
+    cache.written = cache.floor = newest
+    i = cache.count
     while i > 0:
         i -= 1
-        if r.runs[i].sequence < newest:
-            remove(r, i, 1)
+        if cache.runs[i].sequence < newest:
+            remove(cache, i, 1)
 
 
-cdef void skip_cache_record(SkipCache* r, const uint8_t* first, size_t first_size, const uint8_t* end,
+cdef void skip_cache_record(SkipCache* cache, const uint8_t* first, size_t first_size, const uint8_t* end,
                             size_t end_size, uint64_t sequence, uint64_t now_ms, uint64_t entries) noexcept nogil:
     """Record a run and merge it with those that it touches. That is valid because later readers read at `sequence` or later."""
     cdef int low, high
     cdef TombstoneRun* run
-    if sequence < r.floor or first_size > KEY_MAX or end_size > KEY_MAX or compare_bytes(first, first_size, end, end_size) >= 0:
+    if sequence < cache.floor or first_size > KEY_MAX or end_size > KEY_MAX or compare_bytes(first, first_size, end, end_size) >= 0:
         return
-    low = find(r, first, first_size)
-    if low > 0 and compare_bytes(run_end(r.runs[low - 1]), r.runs[low - 1].end_size, first, first_size) == 0:
+
+    # 1. Find the runs [low, high) that overlap or touch the new one. Their union holds only for readers for which all of them
+    # hold.
+    low = find(cache, first, first_size)
+    if low > 0 and compare_bytes(run_end(cache.runs[low - 1]), cache.runs[low - 1].end_size, first, first_size) == 0:
         low -= 1
     high = low
-    while high < r.count and compare_bytes(run_first(r.runs[high]), r.runs[high].first_size, end, end_size) <= 0:
-        run = r.runs[high]
+    while high < cache.count and compare_bytes(run_first(cache.runs[high]), cache.runs[high].first_size, end, end_size) <= 0:
+        run = cache.runs[high]
         sequence = max(sequence, run.sequence)
         now_ms = max(now_ms, run.now_ms)
         entries = max(entries, run.entries)
         high += 1
+
+    # 2. Extend the new run over them.
     if high > low:
-        run = r.runs[low]
+        run = cache.runs[low]
         if compare_bytes(run_first(run), run.first_size, first, first_size) < 0:
             first = run_first(run)
             first_size = run.first_size
-        run = r.runs[high - 1]
+        run = cache.runs[high - 1]
         if compare_bytes(run_end(run), run.end_size, end, end_size) > 0:
             end = run_end(run)
             end_size = run.end_size
+
+    # 3. Replace them. The new run is made first, because its bounds may point into theirs.
     run = new_run(first, first_size, end, end_size)
     if run == NULL:
         return
     run.sequence = sequence
     run.now_ms = now_ms
     run.entries = entries
-    remove(r, low, high - low)
-    insert(r, low, run)
+    remove(cache, low, high - low)
+    insert(cache, low, run)
 
 
 # -- what puts do -----------------------------------------------------------------------------------------------------
 cdef void watch_put(Watch* w, const uint8_t* key, size_t size) noexcept nogil:
-    cdef uint8_t* fresh
+    """Remember `key` if it is the smallest one that was put at or above the watch's lower bound."""
+    cdef uint8_t* larger
     if w.broken or compare_bytes(key, size, w.lower, w.lower_size) < 0:
         return
     if w.key != NULL and compare_bytes(key, size, w.key, w.size) >= 0:
         return
     if w.key == NULL or size > w.room:
-        fresh = <uint8_t*>realloc(w.key, size * 2)
-        if fresh == NULL:
+        larger = <uint8_t*>realloc(w.key, size * 2)
+        if larger == NULL:
             w.broken = True
             return
-        w.key = fresh
+        w.key = larger
         w.room = size * 2
     memcpy(w.key, key, size)
     w.size = size
 
 
-cdef void cut(SkipCache* r, int at, const uint8_t* key, size_t size) noexcept nogil:
-    """Remove `key` from the run that contains it."""
-    cdef TombstoneRun* run = r.runs[at]
+cdef void cut(SkipCache* cache, int index, const uint8_t* key, size_t size) noexcept nogil:
+    """Remove `key` from the run at `index`, which contains it.
+
+    The parts on either side are kept if there is credit and memory for them. Forgetting a run is always safe."""
+    cdef TombstoneRun* run = cache.runs[index]
     cdef TombstoneRun* left = NULL
     cdef TombstoneRun* right = NULL
     cdef uint8_t[KEY_MAX + 1] after
-    if r.credit > 0 and size < KEY_MAX:
+    if cache.credit > 0 and size < KEY_MAX:
         memcpy(after, key, size)
-        after[size] = 0
+        after[size] = 0                 # the smallest key above `key`
         if compare_bytes(run_first(run), run.first_size, key, size) < 0:
             left = new_run(run_first(run), run.first_size, key, size)
         if compare_bytes(after, size + 1, run_end(run), run.end_size) < 0:
@@ -210,52 +227,52 @@ cdef void cut(SkipCache* r, int at, const uint8_t* key, size_t size) noexcept no
             left.sequence, left.now_ms, left.entries = run.sequence, run.now_ms, run.entries
         if right != NULL:
             right.sequence, right.now_ms, right.entries = run.sequence, run.now_ms, run.entries
-        r.credit -= 1
-        r.age += 1                      # among equal runs, those that were cut off longest ago are evicted first
-    remove(r, at, 1)
-    insert(r, at, right)
-    insert(r, at, left)
+        cache.credit -= 1
+        cache.age += 1                  # among equal runs, those that were cut off longest ago are evicted first
+    remove(cache, index, 1)
+    insert(cache, index, right)
+    insert(cache, index, left)
 
 
-cdef void skip_cache_put(SkipCache* r, const uint8_t* key, size_t size) noexcept nogil:
-    cdef Watch* w = r.watches
-    cdef int at = 0
+cdef void skip_cache_put(SkipCache* cache, const uint8_t* key, size_t size) noexcept nogil:
+    cdef Watch* w = cache.watches
+    cdef int index = 0
     while w != NULL:
         watch_put(w, key, size)
         w = w.following
-    if r.count and holding(r, key, size, &at) != NULL:
-        cut(r, at, key, size)
+    if cache.count and run_containing(cache, key, size, &index) != NULL:
+        cut(cache, index, key, size)
 
 
-cdef void watch_begin(SkipCache* r, Watch* w, const uint8_t* lower, size_t lower_size) noexcept nogil:
-    skip_cache_retain(r)
-    w.following = r.watches
+cdef void watch_begin(SkipCache* cache, Watch* w, const uint8_t* lower, size_t lower_size) noexcept nogil:
+    skip_cache_retain(cache)
+    w.following = cache.watches
     w.lower = lower
     w.lower_size = lower_size
     w.broken = False
     w.key = NULL
-    r.watches = w
-    r.eager = True
+    cache.watches = w
+    cache.eager = True
 
 
-cdef void watch_end(SkipCache* r, Watch* w) noexcept nogil:
-    cdef Watch** place = &r.watches
+cdef void watch_end(SkipCache* cache, Watch* w) noexcept nogil:
+    cdef Watch** place = &cache.watches
     while place[0] != w:
         place = &place[0].following
     place[0] = w.following
     free(w.key)
-    tell(r)
-    skip_cache_release(r)
+    update_eager(cache)
+    skip_cache_release(cache)
 
 
 # -- what readers do --------------------------------------------------------------------------------------------------
 cdef bint reserve(Edge* e, size_t size) noexcept nogil:
-    cdef uint8_t* fresh
+    cdef uint8_t* larger
     if size > e.room:
-        fresh = <uint8_t*>realloc(e.key, 2 * size)
-        if fresh == NULL:
+        larger = <uint8_t*>realloc(e.key, 2 * size)
+        if larger == NULL:
             return False
-        e.key = fresh
+        e.key = larger
         e.room = 2 * size
     return True
 
@@ -270,7 +287,7 @@ cdef bint put_edge(Edge* e, const uint8_t* key, size_t size, bint after) noexcep
     return True
 
 
-cdef bint mark(Passage* p, const uint8_t* key, size_t size, bint backward) noexcept nogil:
+cdef bint begin_run(Passage* p, const uint8_t* key, size_t size, bint backward) noexcept nogil:
     """Begin an empty run next to `key`. The key itself is excluded, because it may have a value."""
     p.walked = p.spared = 0
     p.jumps = 0
@@ -279,7 +296,7 @@ cdef bint mark(Passage* p, const uint8_t* key, size_t size, bint backward) noexc
 
 
 cdef bint jump(Passage* p, Cursor* c, const TombstoneRun* run, bint backward) noexcept nogil:
-    """Move the cursor past the run that it is in."""
+    """Move the cursor past the run that it is in. Return True, which is the result of `pass_over`."""
     cdef Slice target
     cdef size_t size = run.first_size if backward else run.end_size
     cdef uint8_t[KEY_MAX + TRAILER_SIZE] key         # a copy, because the run may be evicted while the cursor moves
@@ -309,22 +326,28 @@ cdef bint pass_over(Passage* p, Cursor* c, int64_t yielded, bint backward) noexc
     cdef const uint8_t* key = c.key.data
     cdef size_t size = c.key.size - TRAILER_SIZE
     cdef TombstoneRun* run
-    cdef int at = 0
+    cdef int index = 0
     if p.runs == NULL:
         return False
+
+    # 1. Begin a new run if the reader has met a value since the last call. Otherwise extend the run to the cursor.
     if not p.marked or p.yielded != yielded:
         pass_end(p)
         p.yielded = yielded
-        if not mark(p, key, size, backward):
+        if not begin_run(p, key, size, backward):
             return False
     else:
         p.walked += LOOKUP_STEPS
         if not put_edge(&p.low if backward else &p.high, key, size, backward):
             p.marked = False
             return False
-    run = holding(p.runs, key, size, &at) if p.runs.count else NULL
+
+    # 2. Look for a known run. One that was found at a later sequence or time may hide values that this reader still sees.
+    run = run_containing(p.runs, key, size, &index) if p.runs.count else NULL
     if run == NULL or run.sequence > p.sequence or run.now_ms > p.now_ms:
         return False
+
+    # 3. Make it part of the reader's own run, and jump over it.
     run.priority = p.runs.age + run.entries
     if compare_bytes(run_first(run), run.first_size, p.low.key, p.low.size) < 0:
         p.marked = put_edge(&p.low, run_first(run), run.first_size, False)
@@ -342,7 +365,7 @@ cdef bint find_version(Passage* p, Cursor* c, const uint8_t* key, size_t size) n
         c.status = CURSOR_NO_MEMORY
         return False
     memcpy(p.sought.key, key, size)
-    put_trailer(p.sought.key + size, p.sequence, 255)
+    put_trailer(p.sought.key + size, p.sequence, KIND_SEEK)
     p.sought.size = size
     target.data = p.sought.key
     target.size = size + TRAILER_SIZE
@@ -368,6 +391,7 @@ cdef void pass_end(Passage* p) noexcept nogil:
     if not p.marked:
         return
     p.marked = False
+    # A run is worth recording if it joins known runs, if it extends one by GROWTH entries, or if it is new and long enough.
     if w == NULL or w.broken or (p.jumps < 2 and p.walked < (GROWTH if p.jumps else RUN_ENTRIES_MIN)):
         return
     if w.key != NULL and compare_bytes(w.key, w.size, end, end_size) < 0:

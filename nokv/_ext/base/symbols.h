@@ -23,14 +23,14 @@ enum {
     NOKV_SYMBOL_MAX = 15,
     NOKV_SYMBOLS_MAX = 1 << 14,
     NOKV_SLACK = 16,                    /* bytes after the end of every buffer that may be read or overwritten */
-    NOKV_LITERAL = 0x40,
+    NOKV_LITERAL = 0x40,                /* the lowest first byte of each kind of token, and the limits of its length */
     NOKV_LITERAL_MAX = 128,
     NOKV_COPY = 0xC0,
     NOKV_COPY_MIN = 5,
     NOKV_LONG_COPY = 0xFF,
-    NOKV_BUCKET_BITS = 15,
+    NOKV_BUCKET_BITS = 15,              /* the packer finds symbols by a hash of this many bits */
     NOKV_BUCKET_SYMBOLS_MAX = 24,       /* limits the encoder's work at one position */
-    NOKV_RECENT_BITS = 12
+    NOKV_RECENT_BITS = 12               /* and earlier bytes of the same value by one of this many */
 };
 
 typedef struct nokv_symbol {
@@ -61,6 +61,7 @@ static inline uint64_t nokv_little64(const uint8_t* p) {
     return word;
 }
 
+/* Knuth's multiplicative hash of the first four bytes. Only its high bits are well mixed. */
 static inline uint32_t nokv_hash_of_four(const uint8_t* p) { return (uint32_t)nokv_little64(p) * 2654435761u; }
 static inline uint32_t nokv_bucket(const uint8_t* p) { return nokv_hash_of_four(p) >> (32 - NOKV_BUCKET_BITS); }
 
@@ -106,29 +107,33 @@ static inline int nokv_unpack(const nokv_symbols* symbols, const uint8_t* in, si
     while (in < end && out < limit) {
         size_t first = in[0], number = first << 8 | in[1], length, distance;
         if (__builtin_expect(first < NOKV_LITERAL + 16, 1)) {
+            /* `is_symbol` is all ones for a symbol and zero for literals, and selects between the two without a branch. */
             size_t is_symbol = -(size_t)(first < NOKV_LITERAL);
             size_t code = first > NOKV_LITERAL ? first : NOKV_LITERAL;      /* a symbol is as long as one literal's token */
+            /* Refuse count <= number < NOKV_SYMBOLS_MAX. A smaller number wraps around, and that of literals is larger. */
             if (__builtin_expect(number - count < NOKV_SYMBOLS_MAX - count, 0)) return 0;
             const nokv_symbol* symbol = &items[number & is_symbol];
             uintptr_t literals = (uintptr_t)(in + 1);
+            /* Copy 16 bytes of the symbol or of the literals, and then advance by the true lengths. */
             memcpy(out, (const void*)(literals ^ ((literals ^ (uintptr_t)symbol) & is_symbol)), 16);
             out += code - (NOKV_LITERAL - 1) + ((size_t)(symbol->size - 1) & is_symbol);
             in += code - (NOKV_LITERAL - 2);
-        } else if (first < NOKV_COPY) {
+        } else if (first < NOKV_COPY) {                 /* more than 16 literals */
             length = first - NOKV_LITERAL + 1;
             in++;
             if (length > (size_t)(end - in) || length > (size_t)(limit - out)) return 0;
             for (size_t at = 0; at < length; at += 16) memcpy(out + at, in + at, 16);
             in += length;
             out += length;
-        } else {
+        } else {                                        /* a copy of earlier output */
             distance = in[1] | (size_t)in[2] << 8;
             length = first == NOKV_LONG_COPY ? in[3] | (size_t)in[4] << 8 : first - NOKV_COPY + NOKV_COPY_MIN;
             in += first == NOKV_LONG_COPY ? 5 : 3;
             if (distance == 0 || distance > (size_t)(out - target) || length > (size_t)(limit - out)) return 0;
-            if (distance < 16) {
+            if (distance < 16) {                        /* a move of 16 bytes would overlap its own source */
                 nokv_repeat(out, distance, length);
             } else {
+                /* Most copies are short, so the first 32 bytes are moved whatever the length, as far as the slack allows. */
                 memcpy(out, out - distance, 16);
                 if (limit - out >= 16) memcpy(out + 16, out + 16 - distance, 16);
                 for (size_t at = 32; at < length; at += 16) memcpy(out + at, out + at - distance, 16);
@@ -141,7 +146,9 @@ static inline int nokv_unpack(const nokv_symbols* symbols, const uint8_t* in, si
 
 /* -- packing -------------------------------------------------------------------------------------------------------- */
 
-/* Training orders the symbols by bucket, and the longest first. With another order the packer finds fewer of them. */
+/* Prepare a packer for these symbols, which may be NULL. Those of bucket b are then first[b] to first[b + 1] - 1.
+ *
+ * Training orders the symbols by bucket, and the longest first. With another order the packer finds fewer of them. */
 static void nokv_packer_start(nokv_packer* packer, const nokv_symbols* symbols) {
     packer->symbols = symbols != NULL && symbols->count ? symbols : NULL;
     packer->base = 1;
@@ -154,7 +161,7 @@ static void nokv_packer_start(nokv_packer* packer, const nokv_symbols* symbols) 
 
 /* Return the length of the longest symbol that the `left` bytes at `at` begin with, or 0. */
 static inline size_t nokv_find_symbol(const nokv_packer* packer, const uint8_t* at, size_t left, uint32_t* number) {
-    static const uint64_t masks[16][2] = {
+    static const uint64_t masks[16][2] = {      /* by a symbol's size: the bits of its two words that belong to it */
 #define NOKV_ONES(n) (((uint64_t)1 << 8 * (n)) - 1)
         {0, 0}, {NOKV_ONES(1), 0}, {NOKV_ONES(2), 0}, {NOKV_ONES(3), 0},
         {NOKV_ONES(4), 0}, {NOKV_ONES(5), 0}, {NOKV_ONES(6), 0}, {NOKV_ONES(7), 0},
@@ -177,6 +184,7 @@ static inline size_t nokv_find_symbol(const nokv_packer* packer, const uint8_t* 
     return 0;
 }
 
+/* These two write tokens, and return the position after them. They may overwrite the slack beyond it. */
 static inline uint8_t* nokv_put_literals(uint8_t* out, const uint8_t* from, size_t count) {
     while (count) {
         size_t part = count < NOKV_LITERAL_MAX ? count : NOKV_LITERAL_MAX;
@@ -200,11 +208,15 @@ static inline uint8_t* nokv_put_copy(uint8_t* out, size_t distance, size_t lengt
 /* Return the size of the buffer that nokv_pack needs for `size` bytes, with its slack. */
 static inline size_t nokv_pack_bound(size_t size) { return size + size / NOKV_LITERAL_MAX + 1 + NOKV_SLACK; }
 
-/* Pack a value of less than 1 GiB, which needs slack, and return the size of the result. */
+/* Pack a value of less than 1 GiB, which needs slack, and return the size of the result.
+ *
+ * The parse is greedy. At each position it looks for the longest symbol, and for the last place in this value that
+ * began with the same four bytes. The bytes from `done` to `at` have matched neither, and will become literals. */
 static size_t nokv_pack(nokv_packer* packer, const uint8_t* source, size_t size, uint8_t* target) {
     size_t at = 0, done = 0;
     uint8_t* out = target;
     uint32_t base;
+    /* Raising `base` forgets the earlier values without clearing `recent`. Clear it only before `base` can overflow. */
     if (packer->base > 1u << 31) nokv_packer_start(packer, packer->symbols);
     base = packer->base;
     packer->base += (uint32_t)size;
@@ -216,14 +228,17 @@ static size_t nokv_pack(nokv_packer* packer, const uint8_t* source, size_t size,
         if (seen < at && at - seen <= UINT16_MAX) {
             size_t most = size - at < UINT16_MAX ? size - at : UINT16_MAX;
             size_t copied = nokv_common_prefix(source + seen, source + at, most);
+            /* A copy takes three bytes and a symbol two, so the copy must be more than half as long again. */
             if (copied >= NOKV_COPY_MIN && 2 * copied > 3 * length) {
                 /* Positions are skipped in bytes that do not compress, so a run may be found at a longer distance. */
                 if (source[at] == source[at - 1] && nokv_common_prefix(source + at - 1, source + at, copied) == copied)
                     seen = at - 1;
+                /* Extend the copy backward over bytes that would otherwise be literals. */
                 while (at > done && seen && copied < UINT16_MAX && source[at - 1] == source[seen - 1])
                     at--, seen--, copied++;
                 out = nokv_put_copy(nokv_put_literals(out, source + done, at - done), at - seen, copied);
-                done = at += copied;
+                at += copied;
+                done = at;
                 continue;
             }
         }
@@ -231,7 +246,8 @@ static size_t nokv_pack(nokv_packer* packer, const uint8_t* source, size_t size,
             out = nokv_put_literals(out, source + done, at - done);
             *out++ = (uint8_t)(number >> 8);
             *out++ = (uint8_t)number;
-            done = at += length;
+            at += length;
+            done = at;
         } else {
             at += 1 + (at - done) / 64;                     /* move faster through bytes that do not compress */
         }
@@ -241,6 +257,8 @@ static size_t nokv_pack(nokv_packer* packer, const uint8_t* source, size_t size,
 
 /* -- training ------------------------------------------------------------------------------------------------------- */
 
+/* Training first finds the frequent strings of the sample. Each round then parses the sample with the symbols so far, counts
+ * how often each is used and which frequent strings would fill the gaps, and keeps those that cover the most bytes. */
 enum {
     NOKV_FREQUENT = 5,                  /* occurrences in the sample that make a string a possible symbol */
     NOKV_TRAINING_ROUNDS = 3
@@ -255,9 +273,10 @@ typedef struct nokv_candidates {
     nokv_candidate* items;
     uint32_t* slots;                    /* an open-addressing hash table of 1 + the index of an item */
     uint32_t count, count_max;
-    int bits;
+    int bits;                           /* there are 2 ** bits slots */
 } nokv_candidates;
 
+/* Hash a string of 4 to 15 bytes. The shifts drop the bytes that the two loads read beyond it. */
 static inline uint64_t nokv_string_hash(const uint8_t* p, size_t size) {
     uint64_t low = nokv_little64(p), high = size > 8 ? nokv_little64(p + 8) << (128 - 8 * size) : 0;
     uint64_t hash = (size < 8 ? low << (64 - 8 * size) | size : low) * 0x9E3779B97F4A7C15u;
@@ -265,7 +284,9 @@ static inline uint64_t nokv_string_hash(const uint8_t* p, size_t size) {
 }
 
 /* Set longest[i] to the length of the longest frequent string at position i, or 0. On entry it is the length that fits
- * into the value. A string can only be frequent if its prefix is, so each pass looks at fewer positions. */
+ * into the value. A string can only be frequent if its prefix is, so each pass looks at fewer positions.
+ *
+ * Strings are counted only by their hash, so a rare one may pass for frequent. Return 0 if there is no memory. */
 static int nokv_find_frequent(const uint8_t* sample, size_t size, uint8_t* longest) {
     int bits = 10;
     size_t count = 0;
@@ -298,6 +319,7 @@ static int nokv_find_frequent(const uint8_t* sample, size_t size, uint8_t* longe
     return ok;
 }
 
+/* Count one use of a string, which becomes a candidate if it is new and there is room. */
 static inline void nokv_count_use(nokv_candidates* all, const uint8_t* p, size_t size) {
     nokv_symbol symbol = {{0}, (uint8_t)size};
     size_t slot = nokv_string_hash(p, size) >> (64 - all->bits);
@@ -363,6 +385,7 @@ static void nokv_count_uses(nokv_candidates* all, const nokv_packer* packer, con
     }
 }
 
+/* Order candidates by the bytes that they cover, most first. Ties go by their bytes, so the result does not depend on qsort. */
 static int nokv_by_gain(const void* a, const void* b) {
     const nokv_candidate *x = (const nokv_candidate*)a, *y = (const nokv_candidate*)b;
     uint32_t gain_x = x->uses * x->symbol.size, gain_y = y->uses * y->symbol.size;
@@ -370,12 +393,14 @@ static int nokv_by_gain(const void* a, const void* b) {
                             : memcmp(&x->symbol, &y->symbol, sizeof x->symbol);
 }
 
+/* Order symbols as the packer needs them: by bucket, and within a bucket the longest first. */
 static int nokv_by_bucket(const void* a, const void* b) {
     const nokv_symbol *x = (const nokv_symbol*)a, *y = (const nokv_symbol*)b;
     int order = (int)nokv_bucket(x->bytes) - (int)nokv_bucket(y->bytes);
     return order ? order : x->size != y->size ? y->size - x->size : memcmp(x, y, sizeof *x);
 }
 
+/* Replace `symbols` by the best candidates that have at least `uses_min` uses. `bucket_sizes` is scratch space. */
 static void nokv_select(nokv_candidates* all, nokv_symbols* symbols, uint16_t* bucket_sizes, uint32_t uses_min) {
     uint32_t kept = 0;
     for (uint32_t i = 0; i < all->count; i++)

@@ -25,7 +25,7 @@ cdef extern from *:
     object adopt "nokv_adopt"(PyObject* item)   # takes over the reference
 
 cdef enum:
-    UNLOCKED_KEY_MAX = 263
+    UNLOCKED_KEY_MAX = 263              # the key is copied to the stack; a longer one takes the locked path
 
 cdef inline int find_unlocked(Store core, const uint8_t* prefix, size_t size, uint64_t hash, uint64_t sequence, Slice* value,
                               int* kind) noexcept nogil:
@@ -64,6 +64,7 @@ cdef inline object get_unlocked(PyObject* store, uint8_t family, object key, con
         return False
     if (<Store>store)._state == STATE_OPEN and not (family and (<Store>store)._view.frozen):      # see Family.check
         found = find_unlocked(<Store>store, prefix, size + 1, hash, sequence[0], &value, &kind)
+    # A negative `found` sends the caller to the locked path. That path raises errors, judges expiry and reads value files.
     if found == 1 and kind == KIND_PUT:
         copy = new_bytes(<const char*>value.data, <Py_ssize_t>value.size)
         if copy == NULL:

@@ -1,3 +1,8 @@
+"""The interface of a memtable for compiled code. memtable.pyx documents each method and the thread rules.
+
+A `prefix` is an internal key without its trailer: family || user key.
+"""
+
 from libc.stdint cimport uint8_t, uint64_t
 
 from nokv._ext.base.cursor cimport Cursor, Slice

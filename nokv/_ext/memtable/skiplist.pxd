@@ -1,3 +1,14 @@
+"""The structs of a memtable, and the inline functions that read and link its nodes. skiplist.pyx explains the design.
+
+A node is one allocation in the arena. A Node* points into its middle, so the struct is at a fixed place whatever the height:
+
+    next pointer of level height - 1 | ... | next pointer of level 0 | Node | family || user key | value of the first entry
+
+Each further version of the key is an allocation of its own:
+
+    pointer to the next older entry | Entry | value
+"""
+
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
 
 from nokv._ext.base.arena cimport Chunk, Pool
@@ -24,7 +35,7 @@ cdef extern from *:
     void* nokv_load_acquire(void** place) noexcept nogil
 
 cdef enum:
-    HEIGHT_MAX = 12
+    HEIGHT_MAX = 12                 # each level has a quarter of the nodes of the one below, so this suits 4 ** 12 keys
     RECENT = 1024                   # the number of recent writes whose nodes are remembered; a power of two
     PIECES_MAX = 64                 # never reached, because each piece is at least twice as large as the next
     KEY_BITS = 17                   # fields of Entry.shape: the size of the key before the value (0 without a key),
@@ -44,7 +55,7 @@ cdef struct Node:                   # one user key, preceded by `height` next po
 
 cdef enum:
     ORDER_LEVEL = 2                 # one node in sixteen reaches this level
-    ORDER_PREFIX = 64
+    ORDER_PREFIX = 64               # maximum size of the common prefix that an Order leaves out of its heads
 
 cdef struct Order:                  # a sorted sample of the linked nodes, where searches begin; `count` heads, then their nodes
     Order* older                    # kept as long as the table, because readers use it without a lock
@@ -57,19 +68,19 @@ cdef struct Order:                  # a sorted sample of the linked nodes, where
     uint8_t[ORDER_PREFIX] prefix    # the common prefix
 
 cdef struct Table:                  # everything a cursor needs, without a Python object
-    Node* head
-    Node* tails[12]                 # last node of each level: ascending keys are appended without a search
-    int height
+    Node* head                      # a sentinel with all levels and an empty key
+    Node* tails[HEIGHT_MAX]         # last node of each level: ascending keys are appended without a search
+    int height                      # the number of levels in use
     Order* order                    # or NULL
-    uint64_t rng
+    uint64_t rng                    # the state of the generator of heights
     uint64_t* slots                 # open addressing: 16 bits of hash, 48 bits of Node*
     uint64_t slot_count             # a power of two
-    uint64_t nodes
-    uint64_t entries
-    uint64_t deletes
+    uint64_t nodes                  # the number of keys, linked or pending
+    uint64_t entries                # the number of versions that are still in a chain
+    uint64_t deletes                # how many of those are deletes
     uint64_t expiring               # entries with an expiry that were ever added
-    Chunk* chunks
-    uint8_t* free
+    Chunk* chunks                   # the arena, newest chunk first
+    uint8_t* free                   # the unused end of the current chunk
     uint64_t free_size
     uint64_t next_chunk_size
     Pool* pool                      # where chunks come from and go; may be NULL
@@ -78,7 +89,7 @@ cdef struct Table:                  # everything a cursor needs, without a Pytho
     uint64_t largest_sequence
     Node* pending                   # keys that are in the hash index but not yet in the skiplist, newest first
     uint64_t pending_count
-    RangeList* pieces[64]           # range deletes; each list is at least twice as long as the one after it
+    RangeList* pieces[PIECES_MAX]   # range deletes; each list is at least twice as long as the one after it
     int piece_count
     uint64_t range_deletes          # the number ever added
     Node** recent                   # the node that sequence s wrote, at s % RECENT; NULL for none or a range delete
@@ -93,26 +104,35 @@ cdef struct SortItem:
 
 # -- nodes ------------------------------------------------------------------------------------------------------------
 cdef inline uint32_t entry_shape(size_t key_size, int height, uint64_t slack) noexcept nogil:
+    """Pack the fields of Entry.shape. Slack above SLACK_MAX is given up, which only wastes that memory."""
     return <uint32_t>key_size | (<uint32_t>height << KEY_BITS) | (<uint32_t>min(slack, <uint64_t>SLACK_MAX) << (KEY_BITS + HEIGHT_BITS))
 
+cdef inline size_t shape_key_size(uint32_t shape) noexcept nogil:
+    return shape & ((1 << KEY_BITS) - 1)
+
+cdef inline int shape_height(uint32_t shape) noexcept nogil:
+    return (shape >> KEY_BITS) & ((1 << HEIGHT_BITS) - 1)
+
 cdef inline size_t node_key_size(Node* node) noexcept nogil:
-    return node.first.shape & ((1 << KEY_BITS) - 1)
+    return shape_key_size(node.first.shape)
 
 cdef inline int node_height(Node* node) noexcept nogil:
-    return (node.first.shape >> KEY_BITS) & ((1 << HEIGHT_BITS) - 1)
+    return shape_height(node.first.shape)
 
 cdef inline uint8_t* node_key(Node* node) noexcept nogil:
     return <uint8_t*>node + sizeof(Node)
 
 cdef inline uint8_t* entry_value(Entry* entry) noexcept nogil:
-    return <uint8_t*>entry + sizeof(Entry) + (entry.shape & ((1 << KEY_BITS) - 1))
+    return <uint8_t*>entry + sizeof(Entry) + shape_key_size(entry.shape)
 
 cdef inline Entry* entry_older(Entry* entry) noexcept nogil:
-    if (entry.shape >> KEY_BITS) & ((1 << HEIGHT_BITS) - 1):
-        return NULL                 # a node's first entry
+    """Return the next older version of the key, or NULL."""
+    if shape_height(entry.shape):
+        return NULL                 # only a node's first entry has a height, and nothing is older than it
     return (<Entry**>entry - 1)[0]
 
 cdef inline Node* node_next(Node* node, int level) noexcept nogil:
+    """Return the node's successor on a level. The acquire load pairs with `set_node_next`, so the successor is complete."""
     return <Node*>nokv_load_acquire(<void**>node - 1 - level)
 
 cdef inline void set_node_next(Node* node, int level, Node* value) noexcept nogil:
@@ -121,6 +141,7 @@ cdef inline void set_node_next(Node* node, int level, Node* value) noexcept nogi
 cdef inline Node* node_before(Node* node) noexcept nogil:
     """Return the previous pending node. Most are adjacent in memory, so later ones can be prefetched by extrapolation."""
     cdef Node* previous = node.previous
+    # If the nodes keep their distance, this is the one that the caller will reach in eight steps. A wrong guess does no harm.
     nokv_prefetch(<void*>(<uint64_t>node - 8 * (<uint64_t>node - <uint64_t>previous)))
     return previous
 
@@ -131,6 +152,7 @@ cdef inline void link_node(Table* t, Node* node, Node** before) noexcept nogil:
     cdef Node* after = node_next(before[0], 0)
     if height > t.height:
         t.height = height
+    # Set all of the node's own links before any other node points to it, because readers take no lock.
     node.previous = before[0]
     for level in range(height):
         set_node_next(node, level, node_next(before[level], level))
@@ -144,6 +166,8 @@ cdef inline void link_node(Table* t, Node* node, Node** before) noexcept nogil:
 
 # Build a new Order for `linked` nodes if one is due and there is memory. Only the linking thread may call this.
 cdef void renew_order(Table* t, uint64_t linked) noexcept nogil
+
+# skiplist.pyx documents these four.
 cdef void settle_nodes(Table* t, Node* latest, uint64_t count, SortItem* items) noexcept nogil
 cdef SortItem* sort_nodes(Node* latest, uint64_t count, SortItem* items) noexcept nogil
 cdef Cursor* new_cursor(Table* t) noexcept nogil

@@ -1,7 +1,28 @@
 """The key order of a memtable: the skiplist, the sort of keys that wait to be linked, and the cursors.
 
-memtable.pyx owns the nodes' memory and the hash index, and states the thread rules. Only one thread links nodes at a time. Cursors
-need no lock, because a node is complete before the store that links it.
+Scans and flushes need a memtable's keys in order. LevelDB and RocksDB insert each key into a skiplist (Pugh, 1990) as it is
+written, and every step of that search is a likely cache miss. Here a write goes only to the hash index, and its key stays
+*pending* until a reader needs the order. memtable.pyx makes that decision and owns the memory. This file sorts the pending
+keys, links them, and walks the list. skiplist.pxd shows the layout of a node.
+
+Three invariants let cursors run without a lock, as in LevelDB. Only one thread links nodes at a time. A node is complete before
+the release store that links it. No node is unlinked or freed before the whole table. So a reader may miss a node that is being
+linked, but it never sees a broken list. It does not need that node either, because all keys that are older than the reader were
+linked before its cursor was made.
+
+Everything else here serves to avoid cache misses, or to make them overlap.
+
+A search usually skips the upper levels. It begins in the table's *Order*, a sorted array of the nodes that reach ORDER_LEVEL.
+The array has the *head* of each key: the eight bytes after the prefix that all of them share, as a number. A binary search of
+the heads touches no node. The Order is only a sample, so a stale one is still correct. It is rebuilt when the table has grown
+by half, and a search that meets too many newer nodes starts again from the top of the list.
+
+Pending keys are sorted by their heads too, and are then linked in one of two ways. If they lie close together, each search
+continues from the place of the key before it, which is known as a finger search. If they are scattered, INTERLEAVED searches
+take turns. Each prefetches its next node, and then lets the others run while that node arrives.
+
+There are two cursors. The ordinary one follows the links. The flush cursor walks a sorted array of all nodes, so a memtable
+that was never scanned is flushed without being linked at all.
 """
 
 from libc.stdint cimport UINT64_MAX, uint8_t, uint32_t, uint64_t
@@ -9,25 +30,31 @@ from libc.stdlib cimport calloc, free, malloc, realloc
 from libc.string cimport memcmp, memcpy, memset
 
 from nokv._ext.base.cursor cimport (
+    CACHE_LINE,
     CURSOR_NO_MEMORY,
     TRAILER_SIZE,
     Cursor,
     CursorOps,
     Slice,
     compare_bytes,
+    kind_of,
     put_trailer,
     read_trailer,
+    sequence_of,
 )
 from nokv._ext.threads.scheduling cimport nokv_pass
 
 cdef enum:
     PASS_ITEMS = 1024               # a sort yields the processor after this many items
-    AHEAD = 6                       # a flush prefetches this many nodes ahead
-    LANES = 16                      # searches that take turns, so that their cache misses overlap
+    FLUSH_AHEAD = 6                 # a flush prefetches this many nodes ahead
+    INTERLEAVED = 16                # searches that take turns, so that their cache misses overlap
+    LINK_AHEAD = 4                  # a finger search prefetches this many nodes ahead
+    MEMCMP_WIDTH = 32               # memcmp may read this many bytes at once, even of a shorter key
+    NOT_PREFETCHED = -1
     RUN_NODES = 4                   # successive new nodes that show whether the new keys are neighbours
 
 cdef uint64_t RADIX_MIN = 512           # minimum number of keys for a radix sort of their heads
-cdef Py_ssize_t ORDER_STEPS_MAX = 8
+cdef Py_ssize_t ORDER_STEPS_MAX = 8     # a search gives up on the Order after passing this many nodes that are newer than it
 cdef uint64_t ORDER_MIN = 256           # minimum number of keys for an Order; a search among fewer is short
 _KNOBS = {"RADIX_MIN": <size_t>&RADIX_MIN, "ORDER_STEPS_MAX": <size_t>&ORDER_STEPS_MAX, "ORDER_MIN": <size_t>&ORDER_MIN}
 
@@ -36,9 +63,10 @@ _KNOBS = {"RADIX_MIN": <size_t>&RADIX_MIN, "ORDER_STEPS_MAX": <size_t>&ORDER_STE
 cdef struct Search:
     Node* node                      # the last one known to be smaller than the key
     Node* after                     # its successor, at the level that was walked last
-    Node* known                     # compared already, and not smaller
+    Node* known                     # a node that is not smaller; a lower level that reaches it need not compare it again
 
 cdef inline uint64_t _head(const uint8_t* key, size_t size, size_t start) noexcept nogil:
+    """Return eight bytes of a key from `start` on, padded with zeros, as a number that sorts like them."""
     cdef uint64_t head = 0
     cdef size_t i
     if start + 8 <= size:
@@ -49,45 +77,53 @@ cdef inline uint64_t _head(const uint8_t* key, size_t size, size_t start) noexce
     return head
 
 cdef inline bint _is_below(Node* node, const uint8_t* key, size_t size) noexcept nogil:
-    """Return True if the node's key is smaller. memcmp reads 32 bytes at once, which may cost a short key a cache miss."""
-    cdef const uint8_t* own = node_key(node)
-    cdef size_t at = 0, shorter = min(node_key_size(node), size)
-    cdef uint64_t a, b
-    if shorter >= 32:
-        return compare_bytes(own, node_key_size(node), key, size) < 0
-    while at + 8 < shorter and memcmp(own + at, key + at, 8) == 0:      # the compiler makes this one comparison of words
-        at += 8
+    """Return True if the node's key is smaller than `key`.
+
+    Short keys are compared word by word, because the wide loads of memcmp could touch one more cache line."""
+    cdef const uint8_t* node_bytes = node_key(node)
+    cdef size_t offset = 0, shorter = min(node_key_size(node), size)
+    cdef uint64_t node_word, key_word
+    if shorter >= MEMCMP_WIDTH:
+        return compare_bytes(node_bytes, node_key_size(node), key, size) < 0
+    while offset + 8 < shorter and memcmp(node_bytes + offset, key + offset, 8) == 0:  # the compiler makes this one comparison of words
+        offset += 8
     if shorter >= 8:                # the last word overlaps bytes that are known to be equal
-        at = min(at, shorter - 8)
-    a, b = _head(own, shorter, at), _head(key, shorter, at)
-    return a < b if a != b else node_key_size(node) < size
+        offset = min(offset, shorter - 8)
+    node_word = _head(node_bytes, shorter, offset)
+    key_word = _head(key, shorter, offset)
+    return node_word < key_word if node_word != key_word else node_key_size(node) < size
 
 cdef inline void _prefetch_node(Node* node) noexcept nogil:
-    """Prefetch what a search reads: the lowest links, and the start of the key."""
+    """Prefetch what a search reads: the two lowest links, and the first 16 bytes of the key. `node` may be NULL."""
     nokv_prefetch(<void*>(<size_t>node - 16))
     nokv_prefetch(<void*>(<size_t>node + sizeof(Node) + 15))
 
 cdef inline uint64_t _heads_below(const Order* order, uint64_t head) noexcept nogil:
-    """Count the smaller heads. This binary search has no branch that depends on them."""
-    cdef uint64_t low = 0, left = order.count, half
-    while left > 1:
-        half = left // 2
+    """Return the number of the Order's heads that are below `head`.
+
+    This binary search has no branch that depends on the heads, so the processor mispredicts nothing. Each round prefetches both
+    places that the next one may probe."""
+    cdef uint64_t low = 0, remaining = order.count, half
+    while remaining > 1:
+        half = remaining // 2
         nokv_prefetch(&order.heads[low + half // 2])
         nokv_prefetch(&order.heads[low + half + half // 2])
         low += half * (order.heads[low + half - 1] < head)
-        left -= half
+        remaining -= half
     return low + (order.heads[low] < head)
 
 cdef uint64_t _count_below(const Order* order, const uint8_t* key, size_t size) noexcept nogil:
     """Return the number of the Order's nodes that are smaller than the key."""
     cdef uint64_t low, high, middle, head
     cdef int difference = memcmp(key, order.prefix, min(size, order.common))
+    # A key without the common prefix is below or above all of the nodes.
     if difference != 0 or size < order.common:
         return order.count if difference > 0 else 0
     head = _head(key, size, order.common)
     low = _heads_below(order, head)
     if low == order.count or order.heads[low] != head:
         return low
+    # The nodes in [low, high) have the same head as the key, so only their whole keys can decide.
     high = order.count if head == UINT64_MAX else _heads_below(order, head + 1)
     while low < high:
         middle = low + (high - low) // 2
@@ -97,7 +133,8 @@ cdef uint64_t _count_below(const Order* order, const uint8_t* key, size_t size) 
             high = middle
     return low
 
-cdef inline void _begin_in_order(Table* t, Search* s, const Order* order, const uint8_t* key, size_t size) noexcept nogil:
+cdef inline void _start_from_order(Table* t, Search* s, const Order* order, const uint8_t* key, size_t size) noexcept nogil:
+    """Start a search between the two nodes of the Order that surround the key."""
     cdef uint64_t below = _count_below(order, key, size)
     s.node = order.nodes[below - 1] if below else t.head
     s.known = order.nodes[below] if below < order.count else NULL
@@ -105,8 +142,10 @@ cdef inline void _begin_in_order(Table* t, Search* s, const Order* order, const 
     _prefetch_node(s.node)
 
 cdef inline bint _walk_order(Search* s, const uint8_t* key, size_t size) noexcept nogil:
-    """Walk the top level of a search that began in the Order. Return False if too many nodes were linked here since it was
-    built."""
+    """Like `_walk_level`, for the top level of a search that began in the Order.
+
+    Return False if too many nodes were linked here since the Order was built. A search from the top of the list is faster
+    then."""
     cdef int steps
     s.after = node_next(s.node, ORDER_LEVEL)
     for steps in range(ORDER_STEPS_MAX):
@@ -122,6 +161,7 @@ cdef inline bint _walk_order(Search* s, const uint8_t* key, size_t size) noexcep
     return False
 
 cdef inline void _walk_level(Search* s, const uint8_t* key, size_t size, int level) noexcept nogil:
+    """Advance on one level until `s.node` is its last node below the key, and `s.after` the next one or NULL."""
     s.after = node_next(s.node, level)
     while s.after != NULL and s.after != s.known:
         _prefetch_node(s.after)
@@ -137,9 +177,9 @@ cdef Node* _find(Table* t, const uint8_t* key, size_t size) noexcept nogil:
     """Return the first node >= key, or NULL."""
     cdef Search s
     cdef const Order* order = <Order*>nokv_load_acquire(<void**>&t.order)
-    cdef int level = ORDER_LEVEL
+    cdef int level = ORDER_LEVEL        # the lowest level that has been walked
     if order != NULL:
-        _begin_in_order(t, &s, order, key, size)
+        _start_from_order(t, &s, order, key, size)
     if order == NULL or not _walk_order(&s, key, size):
         level = t.height
         s.node = t.head
@@ -153,6 +193,7 @@ cdef void renew_order(Table* t, uint64_t linked) noexcept nogil:
     cdef uint64_t count = 0, i
     cdef Node* node
     cdef Order* order
+    # Rebuilding only after a growth by half bounds both the total work and the memory of the old Orders.
     if linked < ORDER_MIN or (t.order != NULL and linked < t.order.made + t.order.made // 2):
         return
     node = node_next(t.head, ORDER_LEVEL)
@@ -161,10 +202,13 @@ cdef void renew_order(Table* t, uint64_t linked) noexcept nogil:
         node = node_next(node, ORDER_LEVEL)
     if count == 0:
         return
-    order = <Order*>malloc(sizeof(Order) + 16 * count)
+
+    # One allocation holds the struct and both arrays. Without memory, searches just keep using the old Order.
+    cdef size_t size = sizeof(Order) + count * (sizeof(uint64_t) + sizeof(Node*))
+    order = <Order*>malloc(size)
     if order == NULL:
         return
-    order.size = sizeof(Order) + 16 * count
+    order.size = size
     order.older = t.order
     order.made = linked
     order.count = count
@@ -174,21 +218,23 @@ cdef void renew_order(Table* t, uint64_t linked) noexcept nogil:
     for i in range(count):
         node = node_next(node, ORDER_LEVEL)
         order.nodes[i] = node
-    order.common = _common(order.nodes[0], node, ORDER_PREFIX)
+
+    # The nodes are sorted, so all share the common prefix of the first and the last.
+    order.common = _common_prefix(order.nodes[0], node, ORDER_PREFIX)
     memcpy(order.prefix, node_key(node), order.common)
     for i in range(count):
         order.heads[i] = _head(node_key(order.nodes[i]), node_key_size(order.nodes[i]), order.common)
     nokv_store_release(<void**>&t.order, order)
 
 
-# -- order ------------------------------------------------------------------------------------------------------------
+# -- linking ----------------------------------------------------------------------------------------------------------
 cdef inline bint _precedes(Node* node, Node* other) noexcept nogil:
-    """Return True if `node` sorts before `other`. NULL sorts after every node."""
+    """Return True if `node` sorts before `other`. NULL, the end of a level, sorts after every node."""
     return node != NULL and _is_below(node, node_key(other), node_key_size(other))
 
 cdef void _link_sorted(Table* t, SortItem* items, uint64_t count) noexcept nogil:
-    """Link sorted nodes. Each search starts where the previous one ended, climbs as far as needed, and descends."""
-    cdef Node* before[HEIGHT_MAX]
+    """Link sorted nodes with a finger search: each search starts where the previous one ended."""
+    cdef Node* before[HEIGHT_MAX]   # on each level, the last node that is known to be smaller
     cdef Node* node
     cdef Node* after
     cdef Node* known                # compared already, and not smaller
@@ -199,9 +245,12 @@ cdef void _link_sorted(Table* t, SortItem* items, uint64_t count) noexcept nogil
         before[level] = t.head
     for i in range(count):
         node = items[i].node
-        if i + 4 < count:
-            nokv_prefetch(items[i + 4].node)
-            nokv_prefetch(<uint8_t*>items[i + 4].node + 64)
+        if i + LINK_AHEAD < count:
+            nokv_prefetch(items[i + LINK_AHEAD].node)
+            nokv_prefetch(<uint8_t*>items[i + LINK_AHEAD].node + CACHE_LINE)
+
+        # 1. Climb to the first level whose next node is not smaller. From there up, `before` is still right. The first search
+        # has no finger yet, and starts at the top.
         level = 0 if i else t.height
         known = NULL
         while level < t.height:
@@ -210,7 +259,9 @@ cdef void _link_sorted(Table* t, SortItem* items, uint64_t count) noexcept nogil
                 known = after
                 break
             level += 1
-        moved = False                   # a level that has moved is at or after the level below it
+
+        # 2. Descend. Once a level has advanced, its node is a better start for the levels below than their own.
+        moved = False
         while level > 0:
             level -= 1
             if moved:
@@ -227,32 +278,33 @@ cdef void _link_sorted(Table* t, SortItem* items, uint64_t count) noexcept nogil
                 moved = True
         link_node(t, node, before)
 
-cdef struct Lane:                   # the search for the place of one new node
+cdef struct Insertion:              # the search for the place of one new node
     Search search                   # `after` has been prefetched and is compared next, unless it is NULL
-    Node* node
-    int level
-    Node* before[HEIGHT_MAX]
+    Node* node                      # the new node
+    int level                       # the level being walked, or -1 at the end
+    Node* before[HEIGHT_MAX]        # its predecessor on each level that has been walked
 
-cdef inline bint _step(Lane* lane) noexcept nogil:
+cdef inline bint _compare_once(Insertion* insertion) noexcept nogil:
     """Make one comparison, and prefetch the node for the next one. Return False if the search has ended."""
-    cdef Search* s = &lane.search
-    if _precedes(s.after, lane.node):
+    cdef Search* s = &insertion.search
+    if _precedes(s.after, insertion.node):
         s.node = s.after
     elif s.after != NULL:
         s.known = s.after
-    while lane.level >= 0:
-        s.after = node_next(s.node, lane.level)
+    # Descend past the levels whose next node needs no comparison.
+    while insertion.level >= 0:
+        s.after = node_next(s.node, insertion.level)
         if s.after != NULL and s.after != s.known:
             _prefetch_node(s.after)
             return True
-        lane.before[lane.level] = s.node
-        lane.level -= 1
+        insertion.before[insertion.level] = s.node
+        insertion.level -= 1
     return False
 
 cdef bint _are_scattered(const Order* order, SortItem* items, uint64_t count) noexcept nogil:
-    """Return False if the sorted nodes are so close that each search had better continue the last one.
+    """Return True if the sorted nodes lie so far apart that interleaved searches beat a finger search.
 
-    That is so if they outnumber the Order's nodes, or if a sample of successive ones has none of those in between."""
+    They do not if they outnumber the Order's nodes, or if a sample of successive ones has none of those in between."""
     if count > order.count:
         return False
     if count < 2 * RUN_NODES:
@@ -265,41 +317,52 @@ cdef bint _link_scattered(Table* t, SortItem* items, int count) noexcept nogil:
     """Link up to LANES sorted nodes, whose searches begin in the Order and take turns.
 
     Return False, and link nothing, if a search passes too many nodes that are newer than the Order."""
-    cdef Lane[LANES] lanes
-    cdef Lane* running[LANES]
-    cdef Lane* lane
-    cdef int i, kept, left = count, rounds = 0
+    cdef Insertion[INTERLEAVED] insertions
+    cdef Insertion* running[INTERLEAVED]
+    cdef Insertion* insertion
+    cdef int i, kept, unfinished = count, rounds = 0
+
+    # 1. Start all searches.
     for i in range(count):
-        lane = running[i] = &lanes[i]
-        lane.node = items[i].node
-        if node_height(lane.node) > ORDER_LEVEL + 1:    # it needs predecessors on levels that the Order skips
-            lane.search, lane.level = Search(t.head, NULL, NULL), HEIGHT_MAX - 1
+        insertion = running[i] = &insertions[i]
+        insertion.node = items[i].node
+        if node_height(insertion.node) > ORDER_LEVEL + 1:  # it needs predecessors on levels that the Order skips
+            insertion.search = Search(t.head, NULL, NULL)
+            insertion.level = HEIGHT_MAX - 1
         else:
-            _begin_in_order(t, &lane.search, t.order, node_key(lane.node), node_key_size(lane.node))
-            lane.level = ORDER_LEVEL
-    while left:
+            _start_from_order(t, &insertion.search, t.order, node_key(insertion.node), node_key_size(insertion.node))
+            insertion.level = ORDER_LEVEL
+
+    # 2. In each round, every search makes one comparison. Those that have not ended move to the front of `running`.
+    while unfinished:
         kept = 0
-        for i in range(left):
-            lane = running[kept] = running[i]
-            if rounds > ORDER_STEPS_MAX and lane.level == ORDER_LEVEL and node_height(lane.node) <= ORDER_LEVEL + 1:
+        for i in range(unfinished):
+            insertion = running[kept] = running[i]
+            if rounds > ORDER_STEPS_MAX and insertion.level == ORDER_LEVEL and node_height(insertion.node) <= ORDER_LEVEL + 1:
                 return False
-            kept += _step(lane)
-        left = kept
+            kept += _compare_once(insertion)
+        unfinished = kept
         rounds += 1
-    for i in reversed(range(count)):                    # a greater node does not change the predecessors of a smaller one
-        link_node(t, lanes[i].node, lanes[i].before)
+
+    # 3. Link from the greatest node down, because a greater node does not change the predecessors of a smaller one.
+    for i in reversed(range(count)):
+        link_node(t, insertions[i].node, insertions[i].before)
     return True
 
+
+# -- sorting ----------------------------------------------------------------------------------------------------------
 cdef inline bint _sorts_before(SortItem* a, SortItem* b) noexcept nogil:
     if a.head != b.head:
         return a.head < b.head
     return compare_bytes(node_key(a.node), node_key_size(a.node), node_key(b.node), node_key_size(b.node)) < 0
 
-cdef SortItem* _sort(SortItem* items, SortItem* room, uint64_t count) noexcept nogil:
-    """Merge sort, starting with runs of eight. Return the result, which is in `items` or `room`."""
-    cdef SortItem* target
+cdef SortItem* _sort(SortItem* items, SortItem* spare, uint64_t count) noexcept nogil:
+    """Sort with a bottom-up merge sort, using `spare` as the second buffer. Return the buffer that has the result."""
+    cdef SortItem* merged
     cdef SortItem item
     cdef uint64_t width = 8, low, middle, high, i, j, out
+
+    # 1. Sort runs of eight by insertion.
     for low in range(0, count, 8):
         high = min(low + 8, count)
         for i in range(low + 1, high):
@@ -309,6 +372,8 @@ cdef SortItem* _sort(SortItem* items, SortItem* room, uint64_t count) noexcept n
                 items[j] = items[j - 1]
                 j -= 1
             items[j] = item
+
+    # 2. Merge pairs of runs into the other buffer, until one run is left.
     while width < count:
         low = 0
         while low < count:
@@ -317,72 +382,78 @@ cdef SortItem* _sort(SortItem* items, SortItem* room, uint64_t count) noexcept n
             middle = min(low + width, count)
             high = min(middle + width, count)
             if middle == high or not _sorts_before(&items[middle], &items[middle - 1]):
-                memcpy(room + low, items + low, (high - low) * sizeof(SortItem))
+                # There is only one run, or the two are in order already, as they are after ascending writes.
+                memcpy(spare + low, items + low, (high - low) * sizeof(SortItem))
             else:
                 i = low
                 j = middle
                 out = low
                 while i < middle and j < high:
                     if _sorts_before(&items[j], &items[i]):
-                        room[out] = items[j]
+                        spare[out] = items[j]
                         j += 1
                     else:
-                        room[out] = items[i]
+                        spare[out] = items[i]
                         i += 1
                     out += 1
-                memcpy(room + out, items + i, (middle - i) * sizeof(SortItem))
+                memcpy(spare + out, items + i, (middle - i) * sizeof(SortItem))
                 out += middle - i
-                memcpy(room + out, items + j, (high - j) * sizeof(SortItem))
+                memcpy(spare + out, items + j, (high - j) * sizeof(SortItem))
             low = high
-        target = room
-        room = items
-        items = target
+        merged = spare
+        spare = items
+        items = merged
         width *= 2
     return items
 
-cdef SortItem* _sort_by_head(SortItem* items, SortItem* room, uint64_t count) noexcept nogil:
-    """Like `_sort`, but radix sort the heads first, least significant byte first and skipping common bytes. Then sort the items
-    with equal heads."""
+cdef SortItem* _sort_by_head(SortItem* items, SortItem* spare, uint64_t count) noexcept nogil:
+    """Like `_sort`, but with a radix sort of the heads, which is faster for many items."""
     cdef uint32_t counts[8][256]
     cdef uint64_t i, j, differing = 0
-    cdef uint32_t total, n
-    cdef int byte, value
-    cdef SortItem* target
+    cdef uint32_t total, bucket_size
+    cdef int byte, digit
+    cdef SortItem* sorted_items
+
+    # 1. Count the values of each byte, and find the bits in which the heads differ.
     memset(counts, 0, sizeof(counts))
     for i in range(count):
         differing |= items[i].head ^ items[0].head
         for byte in range(8):
             counts[byte][(items[i].head >> (8 * byte)) & 255] += 1
+
+    # 2. Distribute the items by each byte, least significant first. A byte that all heads share needs no pass.
     for byte in range(8):
         if ((differing >> (8 * byte)) & 255) == 0:
             continue
-        total = 0
-        for value in range(256):
-            n = counts[byte][value]
-            counts[byte][value] = total
-            total += n
+        total = 0                       # each count becomes the index at which its bucket begins
+        for digit in range(256):
+            bucket_size = counts[byte][digit]
+            counts[byte][digit] = total
+            total += bucket_size
         for i in range(count):
             if i % PASS_ITEMS == 0:
                 nokv_pass()
-            value = (items[i].head >> (8 * byte)) & 255
-            room[counts[byte][value]] = items[i]
-            counts[byte][value] += 1
-        target = room
-        room = items
-        items = target
+            digit = (items[i].head >> (8 * byte)) & 255
+            spare[counts[byte][digit]] = items[i]
+            counts[byte][digit] += 1
+        sorted_items = spare
+        spare = items
+        items = sorted_items
+
+    # 3. Sort each run of equal heads by the whole keys.
     i = 0
     while i < count:
         j = i + 1
         while j < count and items[j].head == items[i].head:
             j += 1
         if j - i > 1:
-            target = _sort(items + i, room + i, j - i)
-            if target != items + i:
-                memcpy(items + i, target, (j - i) * sizeof(SortItem))
+            sorted_items = _sort(items + i, spare + i, j - i)
+            if sorted_items != items + i:
+                memcpy(items + i, sorted_items, (j - i) * sizeof(SortItem))
         i = j
     return items
 
-cdef size_t _common(Node* a, Node* b, size_t most) noexcept nogil:
+cdef size_t _common_prefix(Node* a, Node* b, size_t most) noexcept nogil:
     """Return the length of the common prefix of both keys, up to `most`."""
     cdef size_t k = 0
     most = min(most, min(node_key_size(a), node_key_size(b)))
@@ -403,16 +474,18 @@ cdef SortItem* sort_nodes(Node* latest, uint64_t count, SortItem* items) noexcep
         items[i].node = node
         node = node_before(node)
     first = items[0].node
-    common = node_key_size(first)
-    common = _common(first, latest, node_key_size(first))       # a guess at the common prefix, which the loop corrects
+
+    # Guess the common prefix from the oldest and the newest key, which saves a pass over the nodes.
+    common = _common_prefix(first, latest, node_key_size(first))  # the loop corrects it
     i = 0
     while i < count:
         if i % PASS_ITEMS == PASS_ITEMS - 1:
             nokv_pass()
         node = items[i].node
         if node_key_size(node) < common or memcmp(node_key(node), node_key(first), common) != 0:
+            # The guess was too long. Find the true prefix, and compute the heads again. This happens at most once.
             for i in range(count):
-                common = _common(first, items[i].node, common)
+                common = _common_prefix(first, items[i].node, common)
             i = 0
             node = first
         items[i].head = _head(node_key(node), node_key_size(node), common)
@@ -421,34 +494,36 @@ cdef SortItem* sort_nodes(Node* latest, uint64_t count, SortItem* items) noexcep
 
 cdef void settle_nodes(Table* t, Node* latest, uint64_t count, SortItem* items) noexcept nogil:
     """Sort the `count` pending nodes from `latest` on and link them. `items` has room for twice as many."""
-    cdef int group
+    cdef int batch
     items = sort_nodes(latest, count, items)
     if t.order != NULL and _are_scattered(t.order, items, count):
         while count:
-            group = <int>min(count, <uint64_t>LANES)
-            if not _link_scattered(t, items, group):
+            batch = <int>min(count, <uint64_t>INTERLEAVED)
+            if not _link_scattered(t, items, batch):
                 break
-            items += group
-            count -= group
+            items += batch
+            count -= batch
+    # This links whatever the interleaved searches have left.
     _link_sorted(t, items, count)
 
 
 # -- cursors ----------------------------------------------------------------------------------------------------------
-cdef struct Walk:
+cdef struct Walk:                   # the state of a cursor; it follows the Cursor in one allocation
     Table* table
     Node* node
     Entry* entry
-    uint64_t packed                 # the entry's value when the cursor reached it; an overwrite may have changed it since
+    uint64_t packed                 # the entry's version when the cursor reached it; an overwrite may have changed it since
     uint64_t newest                 # the table's newest sequence when the cursor was created
     uint8_t* key                    # prefix || trailer
     size_t capacity
     Search search                   # the prefetching search for the next seek
-    int asked                       # the level that this search has reached, or -1 if it has not begun
+    int prefetched_level            # the level that this search has reached, or NOT_PREFETCHED
     Node** nodes                    # flush cursors only: all nodes, in order
     uint64_t count
-    uint64_t at
+    uint64_t index                  # of the current node in `nodes`
 
 cdef Cursor* new_cursor(Table* t) noexcept nogil:
+    """Return a cursor over the linked nodes, or NULL if memory runs out. It shows every version of every key."""
     cdef Cursor* c = <Cursor*>calloc(1, sizeof(Cursor) + sizeof(Walk))
     cdef Walk* w
     if c == NULL:
@@ -456,7 +531,7 @@ cdef Cursor* new_cursor(Table* t) noexcept nogil:
     w = <Walk*>(<uint8_t*>c + sizeof(Cursor))
     w.table = t
     w.newest = t.largest_sequence
-    w.asked = -1
+    w.prefetched_level = NOT_PREFETCHED
     c.impl = w
     c.ops = &_ops
     return c
@@ -477,33 +552,35 @@ cdef inline void _prefetch_entry(Node* node) noexcept nogil:
     """Prefetch a node from its lowest link to the end of a short value."""
     cdef size_t line
     for line in range(4):
-        nokv_prefetch(<void*>(<size_t>node - 8 + 64 * line))
+        nokv_prefetch(<void*>(<size_t>node - 8 + CACHE_LINE * line))
 
-cdef void _stand(Cursor* c, Node* node, Entry* entry) noexcept nogil:
+cdef void _set_position(Cursor* c, Node* node, Entry* entry) noexcept nogil:
     """Set the cursor's position to (node, entry). NULL makes the cursor invalid."""
     cdef Walk* w = <Walk*>c.impl
     cdef size_t size, key_size
-    cdef uint8_t* fresh
+    cdef uint8_t* larger
     if node == NULL or entry == NULL:
         c.valid = False
         return
     key_size = node_key_size(node)
     size = key_size + TRAILER_SIZE
     if size > w.capacity:
-        fresh = <uint8_t*>realloc(w.key, size * 2)
-        if fresh == NULL:
+        larger = <uint8_t*>realloc(w.key, size * 2)
+        if larger == NULL:
             c.valid = False
             c.status = CURSOR_NO_MEMORY
             return
-        w.key = fresh
+        w.key = larger
         w.capacity = size * 2
+    # A node stores its key without a trailer, so the cursor assembles the internal key. Between two versions of one key, only
+    # the trailer changes.
     if node != w.node or c.key.size != size or not c.valid:
         memcpy(w.key, node_key(node), key_size)
         _prefetch_entry(node_next(node, 0))         # for the next move
     w.node = node
     w.entry = entry
     w.packed = entry.packed
-    put_trailer(w.key + key_size, entry.packed >> 8, <int>(entry.packed & 255))
+    put_trailer(w.key + key_size, sequence_of(entry.packed), kind_of(entry.packed))
     c.key.data = w.key
     c.key.size = size
     c.value.data = entry_value(entry)
@@ -516,78 +593,89 @@ cdef inline Entry* _oldest(Node* node) noexcept nogil:
         entry = entry_older(entry)
     return entry
 
-cdef void _stand_newest(Cursor* c, Node* node) noexcept nogil:
-    _stand(c, node, <Entry*>nokv_load_acquire(<void**>&node.newest) if node != NULL else NULL)
+cdef void _go_to_newest(Cursor* c, Node* node) noexcept nogil:
+    """Enter a node going forward. NULL, the end of the list, makes the cursor invalid."""
+    _set_position(c, node, <Entry*>nokv_load_acquire(<void**>&node.newest) if node != NULL else NULL)
 
-cdef void _stand_oldest(Cursor* c, Node* node) noexcept nogil:
+cdef void _go_to_oldest(Cursor* c, Node* node) noexcept nogil:
+    """Enter a node going backward. The sentinel at the head of the list makes the cursor invalid."""
     if node == NULL or node == (<Walk*>c.impl).table.head:
         c.valid = False
     else:
-        _stand(c, node, _oldest(node))
+        _set_position(c, node, _oldest(node))
 
 cdef void _seek_first(Cursor* c) noexcept nogil:
-    _stand_newest(c, node_next((<Walk*>c.impl).table.head, 0))
+    _go_to_newest(c, node_next((<Walk*>c.impl).table.head, 0))
 
 cdef void _seek_last(Cursor* c) noexcept nogil:
-    _stand_oldest(c, (<Walk*>c.impl).table.tails[0])
+    _go_to_oldest(c, (<Walk*>c.impl).table.tails[0])
 
 cdef void _seek(Cursor* c, Slice target) noexcept nogil:
     cdef Walk* w = <Walk*>c.impl
     cdef size_t size = target.size - TRAILER_SIZE
     cdef uint64_t packed = read_trailer(target.data + size)
-    cdef Node* node = w.search.after if w.asked == 0 else _find(w.table, target.data, size)
+    # If `_prefetch_seek` has come down to level 0, it has already found the node.
+    cdef Node* node = w.search.after if w.prefetched_level == 0 else _find(w.table, target.data, size)
     cdef Entry* entry
-    w.asked = -1
+    w.prefetched_level = NOT_PREFETCHED
     _prefetch_entry(node)
     if node != NULL and node_key_size(node) == size and memcmp(node_key(node), target.data, size) == 0:
+        # This is the target's own key. Pass its newer versions, and go on to the next key if no other version is left.
         entry = <Entry*>nokv_load_acquire(<void**>&node.newest)
         while entry != NULL and entry.packed > packed:
             entry = entry_older(entry)
         if entry != NULL:
-            _stand(c, node, entry)
+            _set_position(c, node, entry)
             return
         node = node_next(node, 0)
-    _stand_newest(c, node)
+    _go_to_newest(c, node)
 
-cdef void _ask(Cursor* c, Slice target, int step) noexcept nogil:
-    """Advance the search for a coming seek by one level, starting from the Order, and prefetch what the next call needs."""
+cdef void _prefetch_seek(Cursor* c, Slice target, int step) noexcept nogil:
+    """Advance the search for a coming seek by one level, and prefetch what the next call needs (CursorOps.ask).
+
+    Step 0 searches the Order, and steps 1 to 3 walk the levels from ORDER_LEVEL down to 0."""
     cdef Walk* w = <Walk*>c.impl
     cdef Search* s = &w.search
     cdef size_t size = target.size - TRAILER_SIZE
     cdef int level = ORDER_LEVEL + 1 - step
     cdef const Order* order
     if step == 0:
-        w.asked = -1
+        w.prefetched_level = NOT_PREFETCHED
         order = <Order*>nokv_load_acquire(<void**>&w.table.order)      # it may be replaced without the GIL
         if order != NULL:
-            w.asked = level
-            _begin_in_order(w.table, s, order, target.data, size)
+            w.prefetched_level = level
+            _start_from_order(w.table, s, order, target.data, size)
             nokv_prefetch(<uint8_t*>s.node - 8 * level)
         return
-    if w.asked != level + 1:
+    # The search has not begun if there is no Order, and it may have given up. The seek then searches by itself.
+    if w.prefetched_level != level + 1:
         return
     if level == ORDER_LEVEL:
         if not _walk_order(s, target.data, size):
-            w.asked = -1
+            w.prefetched_level = NOT_PREFETCHED
             return
     else:
         _walk_level(s, target.data, size, level)
-    w.asked = level
+    w.prefetched_level = level
     if level > 0:
         s.after = node_next(s.node, level - 1)
     if s.after != NULL:
         nokv_prefetch(s.after)
-        nokv_prefetch(<uint8_t*>s.after + 64)
+        nokv_prefetch(<uint8_t*>s.after + CACHE_LINE)
 
 cdef void _move_next(Cursor* c) noexcept nogil:
     cdef Walk* w = <Walk*>c.impl
     cdef Entry* older = entry_older(w.entry)
     if older != NULL:
-        _stand(c, w.node, older)
+        _set_position(c, w.node, older)
     else:
-        _stand_newest(c, node_next(w.node, 0))
+        _go_to_newest(c, node_next(w.node, 0))
 
 cdef void _move_prev(Cursor* c) noexcept nogil:
+    """Move to the next newer version of the key, or else to the oldest version of the key before it.
+
+    A chain only leads to older versions, so this walks it from the front. It compares versions and not pointers, because a
+    writer may have replaced or unlinked the current entry."""
     cdef Walk* w = <Walk*>c.impl
     cdef Entry* entry = <Entry*>nokv_load_acquire(<void**>&w.node.newest)
     cdef Entry* newer = NULL
@@ -595,31 +683,32 @@ cdef void _move_prev(Cursor* c) noexcept nogil:
         newer = entry
         entry = entry_older(entry)
     if newer != NULL:
-        _stand(c, w.node, newer)
+        _set_position(c, w.node, newer)
     else:
-        _stand_oldest(c, <Node*>nokv_load_acquire(<void**>&w.node.previous))
+        _go_to_oldest(c, <Node*>nokv_load_acquire(<void**>&w.node.previous))
 
-cdef void _flush_stand(Cursor* c, uint64_t at) noexcept nogil:
+cdef void _flush_go_to(Cursor* c, uint64_t index) noexcept nogil:
+    """Move a flush cursor to the newest version of the node at this index, and prefetch a later node."""
     cdef Walk* w = <Walk*>c.impl
     cdef uint8_t* ahead
-    w.at = at
-    if at + AHEAD < w.count:
-        ahead = <uint8_t*>w.nodes[at + AHEAD]
+    w.index = index
+    if index + FLUSH_AHEAD < w.count:
+        ahead = <uint8_t*>w.nodes[index + FLUSH_AHEAD]
         nokv_prefetch(ahead)
-        nokv_prefetch(ahead + 64)
-        nokv_prefetch(ahead + 128)
-    _stand_newest(c, w.nodes[at] if at < w.count else NULL)
+        nokv_prefetch(ahead + CACHE_LINE)
+        nokv_prefetch(ahead + 2 * CACHE_LINE)
+    _go_to_newest(c, w.nodes[index] if index < w.count else NULL)
 
 cdef void _flush_seek_first(Cursor* c) noexcept nogil:
-    _flush_stand(c, 0)
+    _flush_go_to(c, 0)
 
 cdef void _flush_next(Cursor* c) noexcept nogil:
     cdef Walk* w = <Walk*>c.impl
     cdef Entry* older = entry_older(w.entry)
     if older != NULL:
-        _stand(c, w.node, older)
+        _set_position(c, w.node, older)
     else:
-        _flush_stand(c, w.at + 1)
+        _flush_go_to(c, w.index + 1)
 
 cdef void _flush_seek(Cursor* c, Slice target) noexcept nogil:
     cdef Walk* w = <Walk*>c.impl
@@ -631,16 +720,19 @@ cdef void _flush_seek(Cursor* c, Slice target) noexcept nogil:
             low = middle + 1
         else:
             high = middle
-    _flush_stand(c, low)
+    _flush_go_to(c, low)
     if c.valid and node_key_size(w.node) == size and memcmp(node_key(w.node), target.data, size) == 0:
+        # This is the target's own key, so pass its newer versions.
         while c.valid and w.node == w.nodes[low] and w.packed > read_trailer(target.data + size):
             _flush_next(c)
 
 cdef void _flush_seek_last(Cursor* c) noexcept nogil:
-    (<Walk*>c.impl).at = (<Walk*>c.impl).count - 1
-    _stand_oldest(c, (<Walk*>c.impl).nodes[(<Walk*>c.impl).at])
+    cdef Walk* w = <Walk*>c.impl
+    w.index = w.count - 1           # a flush cursor is never empty
+    _go_to_oldest(c, w.nodes[w.index])
 
 cdef void _flush_prev(Cursor* c) noexcept nogil:
+    """Like `_move_prev`. The table takes no more writes, so the current entry is still in its chain."""
     cdef Walk* w = <Walk*>c.impl
     cdef Entry* entry = w.node.newest
     cdef Entry* newer = NULL
@@ -648,16 +740,16 @@ cdef void _flush_prev(Cursor* c) noexcept nogil:
         newer = entry
         entry = entry_older(entry)
     if newer != NULL:
-        _stand(c, w.node, newer)
-    elif w.at == 0:
+        _set_position(c, w.node, newer)
+    elif w.index == 0:
         c.valid = False
     else:
-        w.at -= 1
-        _stand_oldest(c, w.nodes[w.at])
+        w.index -= 1
+        _go_to_oldest(c, w.nodes[w.index])
 
-cdef void _rest(Cursor* c) noexcept nogil:
+cdef void _reset(Cursor* c) noexcept nogil:
     c.valid = False
-    (<Walk*>c.impl).newest = <uint64_t>-1       # entries that are added meanwhile count when it is used again
+    (<Walk*>c.impl).newest = UINT64_MAX         # the next scan will also see entries that are added meanwhile
 
 cdef void _destroy(Cursor* c) noexcept nogil:
     free((<Walk*>c.impl).nodes)
@@ -669,13 +761,13 @@ cdef uint64_t _newest(Cursor* c, Slice low, Slice high) noexcept nogil:
 
 cdef CursorOps _ops
 _ops.newest = _newest
-_ops.ask = _ask
+_ops.ask = _prefetch_seek
 _ops.seek_first = _seek_first
 _ops.seek_last = _seek_last
 _ops.seek = _seek
 _ops.next = _move_next
 _ops.prev = _move_prev
-_ops.rest = _rest
+_ops.reset = _reset
 _ops.destroy = _destroy
 
 cdef CursorOps _flush_ops
@@ -685,5 +777,5 @@ _flush_ops.seek_last = _flush_seek_last
 _flush_ops.seek = _flush_seek
 _flush_ops.next = _flush_next
 _flush_ops.prev = _flush_prev
-_flush_ops.rest = _rest
+_flush_ops.reset = _reset
 _flush_ops.destroy = _destroy

@@ -2,6 +2,8 @@
 
 A released value near an end is removed at once. Others stay, counted in `unheld`, until they make up half of the array. Releasing
 in any order therefore costs only an occasional pass over the array.
+
+The first and the last element are always held, so the oldest and the newest value can be read without a search.
 """
 
 from libc.stdint cimport uint32_t, uint64_t
@@ -13,149 +15,165 @@ _KNOBS = {"NEAR": <size_t>&NEAR}
 
 
 cdef SnapshotList* snapshots_new() noexcept nogil:
-    cdef SnapshotList* h = <SnapshotList*>calloc(1, sizeof(SnapshotList))
-    if h != NULL:
-        h.references = 1
-    return h
+    cdef SnapshotList* s = <SnapshotList*>calloc(1, sizeof(SnapshotList))
+    if s != NULL:
+        s.references = 1
+    return s
 
 
-cdef SnapshotList* snapshots_retain(SnapshotList* h) noexcept nogil:
-    if h != NULL:
-        h.references += 1
-    return h
+cdef SnapshotList* snapshots_retain(SnapshotList* s) noexcept nogil:
+    if s != NULL:
+        s.references += 1
+    return s
 
 
-cdef void snapshots_release(SnapshotList* h) noexcept nogil:
-    if h == NULL:
+cdef void snapshots_release(SnapshotList* s) noexcept nogil:
+    if s == NULL:
         return
-    h.references -= 1
-    if h.references == 0:
-        free(h.values)
-        free(h.holders)
-        free(h)
+    s.references -= 1
+    if s.references == 0:
+        free(s.values)
+        free(s.pins)
+        free(s)
 
 
-cdef Py_ssize_t find(const SnapshotList* h, uint64_t value) noexcept nogil:
+cdef Py_ssize_t find(const SnapshotList* s, uint64_t value) noexcept nogil:
     """Return the index of the first element >= `value`, or the end."""
-    cdef Py_ssize_t low = h.first, high = h.first + h.count, middle
+    cdef Py_ssize_t low = s.first, high = s.first + s.count, middle
     while low < high:
         middle = low + (high - low) // 2
-        if h.values[middle] < value:
+        if s.values[middle] < value:
             low = middle + 1
         else:
             high = middle
     return low
 
 
-cdef inline void move(SnapshotList* h, Py_ssize_t to, Py_ssize_t at, Py_ssize_t count) noexcept nogil:
-    h.moved += count
-    memmove(h.values + to, h.values + at, count * sizeof(uint64_t))
-    memmove(h.holders + to, h.holders + at, count * sizeof(uint32_t))
+cdef inline void move(SnapshotList* s, Py_ssize_t target, Py_ssize_t source, Py_ssize_t count) noexcept nogil:
+    """Move `count` elements within the array. The two ranges may overlap."""
+    s.moved += count
+    memmove(s.values + target, s.values + source, count * sizeof(uint64_t))
+    memmove(s.pins + target, s.pins + source, count * sizeof(uint32_t))
 
 
-cdef void tidy(SnapshotList* h) noexcept nogil:
-    cdef Py_ssize_t i, kept = h.first
-    h.moved += h.count
-    for i in range(h.first, h.first + h.count):
-        if h.holders[i]:
-            h.values[kept] = h.values[i]
-            h.holders[kept] = h.holders[i]
+cdef void drop_unheld(SnapshotList* s) noexcept nogil:
+    """Remove all elements that no reader holds, and close the gaps."""
+    cdef Py_ssize_t i, kept = s.first
+    s.moved += s.count
+    for i in range(s.first, s.first + s.count):
+        if s.pins[i]:
+            s.values[kept] = s.values[i]
+            s.pins[kept] = s.pins[i]
             kept += 1
-    h.count = kept - h.first
-    h.unheld = 0
+    s.count = kept - s.first
+    s.unheld = 0
 
 
-cdef bint make_room(SnapshotList* h) noexcept nogil:
+cdef bint make_room(SnapshotList* s) noexcept nogil:
     """Make room at both ends of the array. Return False if memory runs out."""
-    cdef Py_ssize_t capacity = max(h.count * 2 + 16, h.capacity if h.count * 2 <= h.capacity else 0)
-    cdef Py_ssize_t first = (capacity - h.count) // 4
+    # Keep the array if it is at least as large as a new one would be. Most values are added at the end, which therefore gets
+    # three quarters of the free room.
+    cdef Py_ssize_t capacity = max(s.count * 2 + 16, s.capacity)
+    cdef Py_ssize_t first = (capacity - s.count) // 4
     cdef uint64_t* values
-    cdef uint32_t* holders
-    if capacity == h.capacity:
-        move(h, first, h.first, h.count)
-        h.first = first
+    cdef uint32_t* pins
+    if capacity == s.capacity:
+        move(s, first, s.first, s.count)
+        s.first = first
         return True
     values = <uint64_t*>malloc(capacity * sizeof(uint64_t))
-    holders = <uint32_t*>malloc(capacity * sizeof(uint32_t))
-    if values == NULL or holders == NULL:
+    pins = <uint32_t*>malloc(capacity * sizeof(uint32_t))
+    if values == NULL or pins == NULL:
         free(values)
-        free(holders)
+        free(pins)
         return False
-    h.moved += h.count
-    if h.count:
-        memcpy(values + first, h.values + h.first, h.count * sizeof(uint64_t))
-        memcpy(holders + first, h.holders + h.first, h.count * sizeof(uint32_t))
-    free(h.values)
-    free(h.holders)
-    h.values = values
-    h.holders = holders
-    h.first = first
-    h.capacity = capacity
+    s.moved += s.count
+    if s.count:
+        memcpy(values + first, s.values + s.first, s.count * sizeof(uint64_t))
+        memcpy(pins + first, s.pins + s.first, s.count * sizeof(uint32_t))
+    free(s.values)
+    free(s.pins)
+    s.values = values
+    s.pins = pins
+    s.first = first
+    s.capacity = capacity
     return True
 
 
-cdef bint snapshots_add(SnapshotList* h, uint64_t value) noexcept nogil:
-    cdef Py_ssize_t end = h.first + h.count
-    cdef Py_ssize_t at = end
-    if h.count and h.values[end - 1] >= value:
-        at = end - 1 if h.values[end - 1] == value else find(h, value)
-        if h.values[at] == value:
-            h.unheld -= h.holders[at] == 0
-            h.holders[at] += 1
+cdef bint snapshots_add(SnapshotList* s, uint64_t value) noexcept nogil:
+    """Hold `value` once more. Return False if memory runs out."""
+    cdef Py_ssize_t end = s.first + s.count
+    cdef Py_ssize_t index = end
+    # A value above all others is simply appended. Any other may be in the list already.
+    if s.count and s.values[end - 1] >= value:
+        index = end - 1 if s.values[end - 1] == value else find(s, value)
+        if s.values[index] == value:
+            s.unheld -= s.pins[index] == 0
+            s.pins[index] += 1
             return True
-    if h.first == 0 or end == h.capacity:
-        at -= h.first
-        if not make_room(h):
+
+    # Either end may have to move, so both need a free element.
+    if s.first == 0 or end == s.capacity:
+        index -= s.first
+        if not make_room(s):
             return False
-        at += h.first
-        end = h.first + h.count
-    if at < end and at - h.first < end - at:
-        move(h, h.first - 1, h.first, at - h.first)
-        h.first -= 1
-        at -= 1
-    elif at < end:
-        move(h, at + 1, at, end - at)
-    h.values[at] = value
-    h.holders[at] = 1
-    h.count += 1
+        index += s.first
+        end = s.first + s.count
+
+    # Open a gap by moving the shorter side.
+    if index < end and index - s.first < end - index:
+        move(s, s.first - 1, s.first, index - s.first)
+        s.first -= 1
+        index -= 1
+    elif index < end:
+        move(s, index + 1, index, end - index)
+    s.values[index] = value
+    s.pins[index] = 1
+    s.count += 1
     return True
 
 
-cdef void snapshots_remove(SnapshotList* h, uint64_t value) noexcept nogil:
-    cdef Py_ssize_t end = h.first + h.count
-    cdef Py_ssize_t at = end - 1
-    if h.count == 0 or h.values[at] != value:
-        at = find(h, value)
-    if at == end or h.values[at] != value or h.holders[at] == 0:
+cdef void snapshots_remove(SnapshotList* s, uint64_t value) noexcept nogil:
+    """Release one hold of `value`. Do nothing if it is not held."""
+    cdef Py_ssize_t end = s.first + s.count
+    cdef Py_ssize_t index = end - 1
+    if s.count == 0 or s.values[index] != value:
+        index = find(s, value)
+    if index == end or s.values[index] != value or s.pins[index] == 0:
         return
-    h.holders[at] -= 1
-    if h.holders[at]:
+    s.pins[index] -= 1
+    if s.pins[index]:
         return
-    if end - at <= NEAR:
-        if at + 1 < end:
-            move(h, at, at + 1, end - at - 1)
-        h.count -= 1
-    elif at - h.first <= NEAR:
-        move(h, h.first + 1, h.first, at - h.first)
-        h.first += 1
-        h.count -= 1
+
+    # That was the last hold. Close the gap if few elements have to move for it, and otherwise leave the element in place.
+    if end - index <= NEAR:
+        if index + 1 < end:
+            move(s, index, index + 1, end - index - 1)
+        s.count -= 1
+    elif index - s.first <= NEAR:
+        move(s, s.first + 1, s.first, index - s.first)
+        s.first += 1
+        s.count -= 1
     else:
-        h.unheld += 1
-    while h.count and h.holders[h.first] == 0:
-        h.first += 1
-        h.count -= 1
-        h.unheld -= 1
-    while h.count and h.holders[h.first + h.count - 1] == 0:
-        h.count -= 1
-        h.unheld -= 1
-    if h.unheld * 2 > h.count:
-        tidy(h)
+        s.unheld += 1
+
+    # Restore the invariant that both ends are held.
+    while s.count and s.pins[s.first] == 0:
+        s.first += 1
+        s.count -= 1
+        s.unheld -= 1
+    while s.count and s.pins[s.first + s.count - 1] == 0:
+        s.count -= 1
+        s.unheld -= 1
+    if s.unheld * 2 > s.count:
+        drop_unheld(s)
 
 
-cdef bint snapshots_between(const SnapshotList* h, uint64_t low, uint64_t high) noexcept nogil:
-    cdef Py_ssize_t at = find(h, low), end = h.first + h.count
-    while at < end and h.values[at] < high:
-        if h.holders[at]:
+cdef bint snapshots_between(const SnapshotList* s, uint64_t low, uint64_t high) noexcept nogil:
+    """Return True if a reader holds a value with low <= value < high."""
+    cdef Py_ssize_t index = find(s, low), end = s.first + s.count
+    while index < end and s.values[index] < high:
+        if s.pins[index]:
             return True
-        at += 1
+        index += 1
     return False

@@ -25,9 +25,11 @@ from nokv._ext.base.cursor cimport (
     Slice,
     compare_bytes,
     kind_expires,
+    kind_of,
     live_value,
     read_expiry,
     read_trailer,
+    sequence_of,
 )
 from nokv._ext.base.skipcache cimport (
     VERSIONS_MAX,
@@ -55,6 +57,7 @@ from nokv.errors import Closed, Corruption, UsageError
 cdef enum:
     FORWARD = 0
     BACKWARD = 1
+    COMPARISONS_MAX = 64 * RECENT   # beyond this many pairs of a write and a range, `changed` seeks instead
 
 cdef bytes NEWEST = b"\0" * TRAILER_SIZE       # sorts before every real trailer of the same key
 
@@ -65,13 +68,14 @@ cdef struct Bytes:
     size_t capacity
 
 
-cdef int store(Bytes* target, const uint8_t* data, size_t size) except -1:
-    cdef uint8_t* fresh
+cdef int copy_into(Bytes* target, const uint8_t* data, size_t size) except -1:
+    """Replace the contents of `target`, which grows if necessary."""
+    cdef uint8_t* larger
     if size > target.capacity:
-        fresh = <uint8_t*>realloc(target.data, size * 2)
-        if fresh == NULL:
+        larger = <uint8_t*>realloc(target.data, size * 2)
+        if larger == NULL:
             raise MemoryError()
-        target.data = fresh
+        target.data = larger
         target.capacity = size * 2
     if size:
         memcpy(target.data, data, size)
@@ -123,19 +127,22 @@ cdef class Iterator:
     cdef View view
     cdef object owner               # the snapshot, if any; closing it closes the iterator
     cdef Cursor* c
-    cdef bytes head, lower, upper
+    cdef bytes family_byte
+    cdef bytes lower, upper         # the bounds as family || user key; `upper` may be None
     cdef readonly uint64_t sequence
     cdef uint64_t now_ms            # expiry is judged at this time for the iterator's whole life
     cdef int kind                   # of the current entry
     cdef uint64_t written_at        # the sequence of the entry that the last forward move found
-    cdef bint held, busy, on
-    cdef int direction
+    cdef bint held                  # the store holds `sequence` and `now_ms` for this iterator
+    cdef bint busy                  # a move is running, which may release the GIL
+    cdef bint on_entry
+    cdef int direction              # of the last move
     cdef Bytes current              # family || user key of the current entry
     cdef Bytes value_data           # its stored value, going backward
     cdef Slice value_slice          # the live part of its stored value
     cdef Passage passage            # tracks the skipping of entries that are not values
-    cdef bint looked                # this call has skipped, or may skip, entries that are not values
-    cdef Watch watch                # in use while `looked` is true
+    cdef bint is_skipping           # this call has skipped, or may skip, entries that are not values
+    cdef Watch watch                # in use while `is_skipping` is true
 
     def __cinit__(self, Store core not None, int family, sequence, uint64_t now_ms, start, end, prefix, owner=None):
         self.c = NULL
@@ -144,7 +151,7 @@ cdef class Iterator:
         core.check_open()
         self.core = core
         self.owner = owner
-        self.head = bytes((family,))
+        self.family_byte = bytes((family,))
         self.lower, self.upper = bounds(family, start, end, prefix)
         self.sequence = core.sequence if sequence is None else sequence
         self.now_ms = now_ms
@@ -163,7 +170,8 @@ cdef class Iterator:
         self._release()
 
     cdef _release(self):
-        self.on = False
+        """Free the cursor and the buffers, and stop holding the sequence and the time. This may be called again."""
+        self.on_entry = False
         if self.c != NULL:
             self.c.ops.destroy(self.c)
             self.c = NULL
@@ -180,6 +188,7 @@ cdef class Iterator:
         self.view = None
 
     cdef int check(self) except -1:
+        """Raise Closed or UsageError unless this thread may use the iterator now."""
         self.core.check_open()
         if self.c == NULL:
             raise Closed("the iterator is closed")
@@ -189,35 +198,37 @@ cdef class Iterator:
             raise UsageError("the iterator is in use by another thread", hint="one thread walks an iterator at a time")
         return 0
 
-    cdef int check_on(self) except -1:
+    cdef int check_on_entry(self) except -1:
         self.check()
-        if not self.on:
+        if not self.on_entry:
             raise UsageError("the iterator stands on no entry", hint="seek first, and look at `valid`")
         return 0
 
-    cdef void look_out(self) noexcept:
+    cdef void begin_skipping(self) noexcept:
         """Start watching puts if the view has all writes so far. The skipped tombstones can then be cached for later readers."""
-        self.looked = True
+        self.is_skipping = True
         if self.sequence == self.core.sequence:
             watch_begin(self.view.runs, &self.watch, <const uint8_t*>PyBytes_AS_STRING(self.lower), <size_t>PyBytes_GET_SIZE(self.lower))
             self.passage.watch = &self.watch
 
-    cdef inline bint pass_by(self, Cursor* c, bint backward) noexcept:
+    cdef inline bint note_skipped(self, Cursor* c, bint backward) noexcept:
         """Note an entry that gave no value. Return True if the skip cache has moved `c` to the next entry to read."""
-        if not self.looked:
-            self.look_out()
+        if not self.is_skipping:
+            self.begin_skipping()
         return pass_entry(&self.passage, c, 0, backward)
 
     cdef inline int begin(self) except -1:
+        """Begin a move. The caller must call `end` afterwards, even if the move fails."""
         self.busy = True
         read_clock()                            # pages may have been evicted since the last call
-        if self.passage.seek_below != NULL:     # hidden entries are filtered out before they get here
-            self.look_out()
+        if self.passage.seek_below != NULL:     # range deletes apply, and their cursor skips entries without telling us
+            self.begin_skipping()
         return 0
 
     cdef inline int end(self) except -1:
-        if self.looked:
-            self.looked = False
+        """End a move, and record in the skip cache what it has found."""
+        if self.is_skipping:
+            self.is_skipping = False
             pass_end(&self.passage)
             self.core.passed += self.passage.passed
             self.passage.passed = 0
@@ -236,7 +247,7 @@ cdef class Iterator:
         self.c.ops.seek(self.c, key)
         return 0
 
-    cdef int before(self, bytes prefix) except -1:
+    cdef int seek_cursor_below(self, bytes prefix) except -1:
         """Move the merge cursor to the last entry below `prefix`, or to the very last one if `prefix` is None."""
         cdef bytes target
         cdef Slice key
@@ -257,29 +268,34 @@ cdef class Iterator:
         cdef const uint8_t* key
         cdef size_t size
         cdef uint64_t packed
-        self.on = False
+        self.on_entry = False
         self.direction = FORWARD
         while c.valid:
             key = c.key.data
             size = c.key.size - TRAILER_SIZE
             packed = read_trailer(key + size)
-            if (packed >> 8) <= self.sequence and not (
+            # The first version that the reader sees decides about its key. Newer versions, and those after the decision, are
+            # passed.
+            if sequence_of(packed) <= self.sequence and not (
                 skip and size == self.current.size and memcmp(key, self.current.data, size) == 0
             ):
                 if upper != NULL and compare_bytes(key, size, upper, upper_size) >= 0:
                     return 0
-                store(&self.current, key, size)
-                if self.is_live(<int>(packed & 255), c.value):
-                    self.written_at = packed >> 8
-                    self.on = True
+                copy_into(&self.current, key, size)
+                if self.is_live(kind_of(packed), c.value):
+                    self.written_at = sequence_of(packed)
+                    self.on_entry = True
                     return 0
                 skip = True                     # deleted: its older versions are hidden
-            if not self.pass_by(c, False):
+            if not self.note_skipped(c, False):
                 c.ops.next(c)
         return 0
 
     cdef int find_backward(self) except -1:
-        """Move back to the nearest key with a visible value. Versions of a key come oldest first."""
+        """Move back to the nearest key with a visible value.
+
+        The versions of a key come oldest first, so the one that the reader sees is known only once the cursor has left the key.
+        Each visible version is therefore copied, over the one before it."""
         cdef Cursor* c = self.c
         cdef const uint8_t* lower = <const uint8_t*>PyBytes_AS_STRING(self.lower)
         cdef size_t lower_size = <size_t>len(self.lower)
@@ -288,16 +304,16 @@ cdef class Iterator:
         cdef uint64_t packed
         cdef Slice stored
         cdef int kind = 0, versions
-        cdef bint found
-        self.on = False
+        cdef bint has_value
+        self.on_entry = False
         self.direction = BACKWARD
         while c.valid:
             key = c.key.data
             size = c.key.size - TRAILER_SIZE
             if compare_bytes(key, size, lower, lower_size) < 0:
                 return 0
-            store(&self.current, key, size)
-            found = False
+            copy_into(&self.current, key, size)
+            has_value = False
             versions = 0
             while c.valid:
                 key = c.key.data
@@ -305,32 +321,33 @@ cdef class Iterator:
                 if size != self.current.size or memcmp(key, self.current.data, size) != 0:
                     break
                 versions += 1
+                # The key has many versions. Seek to the visible one, and then to the key before, instead of passing them all.
                 if versions == VERSIONS_MAX:
                     if not find_version(&self.passage, c, key, size):
-                        found = False
+                        has_value = False
                         leave_versions(&self.passage, c)
                         break
                     key = c.key.data
                 packed = read_trailer(key + size)
-                if (packed >> 8) <= self.sequence:
-                    found = (packed & 255) != KIND_DELETE
-                    if found:
-                        kind = <int>(packed & 255)
-                        store(&self.value_data, c.value.data, c.value.size)
+                if sequence_of(packed) <= self.sequence:
+                    has_value = kind_of(packed) != KIND_DELETE
+                    if has_value:
+                        kind = kind_of(packed)
+                        copy_into(&self.value_data, c.value.data, c.value.size)
                 if versions == VERSIONS_MAX:
                     leave_versions(&self.passage, c)
                     break
                 c.ops.prev(c)
             if c.status < 0:
                 return 0
-            if found:
+            if has_value:
                 stored.data = self.value_data.data
                 stored.size = self.value_data.size
                 if self.is_live(kind, stored):
-                    self.on = True
+                    self.on_entry = True
                     return 0
             if c.valid:
-                self.pass_by(c, True)
+                self.note_skipped(c, True)
         return 0
 
     cdef bint is_live(self, int kind, Slice value) except -1:
@@ -347,10 +364,11 @@ cdef class Iterator:
         return True
 
     cdef bint finish(self) except *:
+        """Raise the cursor's error if it has one. Otherwise return True if the iterator is on an entry."""
         if self.c.status < 0:
-            self.on = False
+            self.on_entry = False
             self.view.version.raise_status(self.c.status)
-        return self.on
+        return self.on_entry
 
     def seek_first(self):
         """Move to the first entry within the bounds. Return True if there is one."""
@@ -362,12 +380,13 @@ cdef class Iterator:
 
     def seek(self, key):
         """Move to the first entry whose key is >= `key`. Return True if there is one."""
-        cdef bytes target = joined(self.head, as_bytes(key, "key"))
+        cdef bytes target = joined(self.family_byte, as_bytes(key, "key"))
         return self._seek(target if target > self.lower else self.lower)
 
     def seek_for_prev(self, key):
         """Move to the last entry whose key is <= `key`. Return True if there is one."""
-        cdef bytes after = self.head + as_bytes(key, "key") + b"\0"
+        cdef bytes after = self.family_byte + as_bytes(key, "key") + b"\0"
+        # `after` is the smallest key above `key`.
         return self._seek_below(after if self.upper is None or after < self.upper else self.upper)
 
     cdef _seek(self, bytes target):
@@ -384,7 +403,7 @@ cdef class Iterator:
         self.check()
         self.begin()
         try:
-            self.before(target)
+            self.seek_cursor_below(target)
             self.find_backward()
             return self.finish()
         finally:
@@ -392,7 +411,7 @@ cdef class Iterator:
 
     def next(self):
         """Move to the next entry. Return True if there is one. Raise UsageError if the iterator is not on an entry."""
-        self.check_on()
+        self.check_on_entry()
         self.begin()
         try:
             if self.direction == BACKWARD:
@@ -406,11 +425,11 @@ cdef class Iterator:
 
     def prev(self):
         """Move to the previous entry. Return True if there is one. Raise UsageError if the iterator is not on an entry."""
-        self.check_on()
+        self.check_on_entry()
         self.begin()
         try:
             if self.direction == FORWARD:
-                self.before(self.current.data[:self.current.size])
+                self.seek_cursor_below(self.current.data[:self.current.size])
             self.find_backward()
             return self.finish()
         finally:
@@ -418,37 +437,37 @@ cdef class Iterator:
 
     def _written_at(self):
         """Return the sequence of the entry that the last forward move found. A compaction may have set it to 0."""
-        self.check_on()
+        self.check_on_entry()
         return self.written_at
 
     @property
     def valid(self):
         """True if the iterator is on an entry."""
         self.check()
-        return self.on
+        return self.on_entry
 
     @property
     def key(self):
         """The key of the current entry."""
-        self.check_on()
+        self.check_on_entry()
         return PyBytes_FromStringAndSize(<const char*>self.current.data + 1, <Py_ssize_t>self.current.size - 1)
 
     @property
     def value(self):
         """The value of the current entry."""
-        self.check_on()
+        self.check_on_entry()
         return self.core.user_value(self.view, self.kind, &self.value_slice)
 
     @property
     def expires_at_ms(self):
         """The Unix millisecond from which on this entry is absent, or None."""
-        self.check_on()
+        self.check_on_entry()
         return read_expiry(self.value_slice.data - EXPIRY_SIZE) if kind_expires(self.kind) else None
 
     @property
     def item(self):
         """The current entry as (key, value)."""
-        self.check_on()
+        self.check_on_entry()
         key = PyBytes_FromStringAndSize(<const char*>self.current.data + 1, <Py_ssize_t>self.current.size - 1)
         return key, self.core.user_value(self.view, self.kind, &self.value_slice)
 
@@ -484,25 +503,26 @@ cdef bint deleted_range(Store core, View view, bytes lower, bytes upper, uint64_
 cdef Py_ssize_t recently_changed(Store core, uint64_t sequence, list ranges) except -2:
     """Like `changed`, when the memtables remember the keys of all writes since `sequence`. Return the range's index, or -1."""
     cdef View view = core._view
-    cdef Py_ssize_t found = len(ranges), i
-    cdef uint64_t s
+    cdef Py_ssize_t first_changed = len(ranges), i
+    cdef uint64_t written
     cdef bytes lower, upper
     cdef Node* node
     for table in (view.mem, *view.immutables):
-        for s in range(sequence + 1, core.sequence + 1):
-            node = (<MemTable>table).t.recent[s & (RECENT - 1)]
-            if node == NULL or (node.newest.packed >> 8) <= sequence:       # the slot is left over from an earlier write
+        for written in range(sequence + 1, core.sequence + 1):
+            node = (<MemTable>table).t.recent[written & (RECENT - 1)]
+            if node == NULL or sequence_of(node.newest.packed) <= sequence:  # the slot is left over from an earlier write
                 continue
-            for i in range(found):
+            # Only a range before the best one so far can change the result.
+            for i in range(first_changed):
                 lower, upper = <tuple>ranges[i]
                 if compare_bytes(node_key(node), node_key_size(node), <const uint8_t*>PyBytes_AS_STRING(lower), <size_t>len(lower)) < 0:
                     break               # they are in order
                 if upper is None or compare_bytes(
                     node_key(node), node_key_size(node), <const uint8_t*>PyBytes_AS_STRING(upper), <size_t>len(upper)
                 ) < 0:
-                    found = i
+                    first_changed = i
                     break
-    return found if found < len(ranges) else -1
+    return first_changed if first_changed < len(ranges) else -1
 
 
 def changed(Store core not None, uint64_t sequence, list ranges not None, bint tables):
@@ -515,16 +535,20 @@ def changed(Store core not None, uint64_t sequence, list ranges not None, bint t
     cdef Slice target
     cdef bytes lower, upper, key
     cdef size_t size
-    cdef Py_ssize_t at
+    cdef Py_ssize_t index
     tables = tables or view.version.newest_sequence > sequence      # a flush may have ended since the caller looked
-    if not tables and core.sequence - sequence <= RECENT and (core.sequence - sequence) * len(ranges) <= RECENT * 64:
-        at = recently_changed(core, sequence, ranges)
-        if at >= 0:
-            return ranges[at]
+
+    # After few writes, compare their keys with the ranges. That needs no cursor, so the pending keys need not be sorted.
+    if not tables and core.sequence - sequence <= RECENT and (core.sequence - sequence) * len(ranges) <= COMPARISONS_MAX:
+        index = recently_changed(core, sequence, ranges)
+        if index >= 0:
+            return ranges[index]
         for lower, upper in ranges:
             if deleted_range(core, view, lower, upper, sequence):
                 return lower, upper
         return None
+
+    # Otherwise walk every range, and look at the sequences of its entries.
     if not tables:
         view = View(view.mem, view.immutables, Version([]))
     c = core.open_raw_cursor(view)
@@ -542,7 +566,7 @@ def changed(Store core not None, uint64_t sequence, list ranges not None, bint t
                     c.key.data, size, <const uint8_t*>PyBytes_AS_STRING(upper), <size_t>len(upper)
                 ) >= 0:
                     break
-                if (read_trailer(c.key.data + size) >> 8) > sequence:
+                if sequence_of(read_trailer(c.key.data + size)) > sequence:
                     return lower, upper
                 c.ops.next(c)
             if c.status < 0:

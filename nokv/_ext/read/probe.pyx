@@ -7,7 +7,7 @@ use this module.
 from libc.stdint cimport uint8_t, uint32_t
 
 from nokv._ext.sst.block cimport TableData
-from nokv._ext.base.cursor cimport CURSOR_OK, Cursor, Slice, TRAILER_SIZE, load_value, read_trailer
+from nokv._ext.base.cursor cimport CURSOR_OK, TRAILER_SIZE, Cursor, Slice, kind_of, load_value, read_trailer
 from nokv._ext.base.filter cimport filter_hash, filter_may_hold
 from nokv._ext.memtable.memtable cimport MemTable
 from nokv._ext.sst.table cimport Table
@@ -41,8 +41,9 @@ def block_of(Table table not None, bytes prefix not None):
     cdef uint32_t number = find_block(t, <const uint8_t*><const char*>prefix, len(prefix), <const uint8_t*><const char*>NEWEST)
     if number >= t.blocks:
         return None
-    return number, t.blocks, t.group_bytes if t.has_records else t.index[number].stored_size, \
-        not t.has_records and t.homes[number].block != NULL
+    if t.has_records:
+        return number, t.blocks, t.group_bytes, False
+    return number, t.blocks, t.index[number].stored_size, t.homes[number].block != NULL
 
 
 def first_in_table(Table table not None, bytes prefix not None):
@@ -76,6 +77,6 @@ cdef object first_entry(Cursor* c, bytes target, Table table):
             return None
         size = c.key.size - TRAILER_SIZE
         value = (<const char*>c.value.data)[:c.value.size] if c.value.size else b""
-        return (<const char*>c.key.data)[:size], <int>(read_trailer(c.key.data + size) & 255), value
+        return (<const char*>c.key.data)[:size], kind_of(read_trailer(c.key.data + size)), value
     finally:
         c.ops.destroy(c)

@@ -1,7 +1,12 @@
 """A cursor that wraps another one and skips the entries that the range deletes of a view hide (base/ranges.pyx).
 
-A range may hide millions of entries. Some of them are stepped over, and then the inner cursor jumps to the end of the range. What was
-stepped over is noted for the next reader (base/skipcache.pyx).
+An entry is hidden if its sequence is below the *cover* of its key, which is the sequence of the newest range delete of that key
+that the reader sees. Finding the cover takes a binary search in every source. So the cursor also remembers the interval of keys
+that have the same cover, and searches again only when it leaves that interval.
+
+A range may hide millions of entries. The cursor steps over HIDDEN_MAX of them, and then makes the older children of the inner
+cursor jump to the end of the interval. A child that also has newer entries cannot jump. What was stepped over there is noted
+for the next reader (base/skipcache.pyx).
 """
 
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
@@ -17,6 +22,7 @@ from nokv._ext.base.cursor cimport (
     compare_bytes,
     compare_slices,
     read_trailer,
+    sequence_of,
 )
 from nokv._ext.base.skipcache cimport LOOKUP_STEPS, Passage, pass_end, pass_free, pass_over
 from nokv._ext.base.merge cimport cursor_skip
@@ -29,13 +35,13 @@ _KNOBS = {"HIDDEN_MAX": <size_t>&HIDDEN_MAX}
 cdef struct RangeTombstoneCursor:
     Cursor base
     Cursor* inner
-    uint64_t sequence
+    uint64_t sequence               # of the reader
     RangeSource* sources
     int source_count
     RangeList** lists               # of all sources, one after the other
     int list_count
     bint known                      # `cover` is right for low <= key < high (a NULL bound is open)
-    uint64_t cover
+    uint64_t cover                  # 0 if no visible range delete covers these keys
     Slice low
     Slice high
     int hidden                      # entries that were stepped over between low and high
@@ -45,21 +51,21 @@ cdef struct RangeTombstoneCursor:
     Passage passage                 # tracks the skipping of hidden entries
 
 
-cdef void look(RangeTombstoneCursor* h, const uint8_t* key, size_t size) noexcept nogil:
+cdef void find_cover(RangeTombstoneCursor* rc, const uint8_t* key, size_t size) noexcept nogil:
     """Find the newest range delete that covers `key`, and the interval around `key` that has the same one."""
     cdef int i, first, last, middle
-    cdef uint32_t f
+    cdef uint32_t fragment
     cdef uint64_t newest
     cdef RangeSource* source
     cdef RangeList* list
     cdef Slice low, high
-    h.known = True
-    h.hidden = 0
-    h.cover = 0
-    h.low.data = h.high.data = NULL
-    h.low.size = h.high.size = 0
-    for i in range(h.source_count):
-        source = &h.sources[i]
+    rc.known = True
+    rc.hidden = 0
+    rc.cover = 0
+    rc.low.data = rc.high.data = NULL
+    rc.low.size = rc.high.size = 0
+    for i in range(rc.source_count):
+        source = &rc.sources[i]
         first = 0                   # the first list that ends above the key
         last = source.count
         while first < last:
@@ -69,145 +75,149 @@ cdef void look(RangeTombstoneCursor* h, const uint8_t* key, size_t size) noexcep
                 first = middle + 1
             else:
                 last = middle
+        # Find the fragment of this source that has the key, or else the gap around the key.
         low.data = high.data = NULL
         low.size = high.size = 0
-        if first == source.count:
+        if first == source.count:       # the key is above all fragments
             list = source.lists[first - 1]
             low = list.ends[list.count - 1]
         else:
             list = source.lists[first]
-            f = ranges_find(list, key, size)
-            if compare_bytes(list.starts[f].data, list.starts[f].size, key, size) <= 0:
-                newest = fragment_newest(list, f, h.sequence)
-                if newest > h.cover:
-                    h.cover = newest
-                low = list.starts[f]
-                high = list.ends[f]
-            else:
-                high = list.starts[f]
-                if f:
-                    low = list.ends[f - 1]
+            fragment = ranges_find(list, key, size)
+            if compare_bytes(list.starts[fragment].data, list.starts[fragment].size, key, size) <= 0:
+                newest = fragment_newest(list, fragment, rc.sequence)
+                if newest > rc.cover:
+                    rc.cover = newest
+                low = list.starts[fragment]
+                high = list.ends[fragment]
+            else:                   # the key is in the gap before this fragment
+                high = list.starts[fragment]
+                if fragment:
+                    low = list.ends[fragment - 1]
                 elif first:
                     list = source.lists[first - 1]
                     low = list.ends[list.count - 1]
-        if low.data != NULL and (h.low.data == NULL or compare_slices(low, h.low) > 0):
-            h.low = low
-        if high.data != NULL and (h.high.data == NULL or compare_slices(high, h.high) < 0):
-            h.high = high
+        # The cover stays the same only within the intersection of the intervals of all sources.
+        if low.data != NULL and (rc.low.data == NULL or compare_slices(low, rc.low) > 0):
+            rc.low = low
+        if high.data != NULL and (rc.high.data == NULL or compare_slices(high, rc.high) < 0):
+            rc.high = high
 
 
-cdef bint jump(RangeTombstoneCursor* h, bint backward) noexcept nogil:
+cdef bint jump(RangeTombstoneCursor* rc, bint backward) noexcept nogil:
     """Move every child cursor that is older than the range delete to the other end of the range, which may hide millions of entries.
 
     Return False if there is no memory."""
-    cdef Slice* to = &h.low if backward else &h.high       # both bounds are set, because a range delete covers the key
-    cdef size_t size = to.size + TRAILER_SIZE
+    cdef Slice* bound = &rc.low if backward else &rc.high  # both bounds are set, because a range delete covers the key
+    cdef size_t size = bound.size + TRAILER_SIZE
     cdef uint8_t* room
     cdef Slice target
-    if size > h.target_room:
-        room = <uint8_t*>realloc(h.target, size)
+    if size > rc.target_room:
+        room = <uint8_t*>realloc(rc.target, size)
         if room == NULL:
             return False
-        h.target = room
-        h.target_room = size
-    memcpy(h.target, to.data, to.size)
-    memset(h.target + to.size, 0, TRAILER_SIZE)
-    target.data = h.target
+        rc.target = room
+        rc.target_room = size
+    memcpy(rc.target, bound.data, bound.size)
+    memset(rc.target + bound.size, 0, TRAILER_SIZE)
+    target.data = rc.target
     target.size = size
-    cursor_skip(h.inner, h.low, h.high, target, h.cover, backward)
+    cursor_skip(rc.inner, rc.low, rc.high, target, rc.cover, backward)
     return True
 
 
-cdef bint pass_hidden(RangeTombstoneCursor* h, bint backward) noexcept nogil:
-    h.passage.runs = h.reader.runs
-    h.passage.watch = h.reader.watch
-    h.passage.sequence = h.reader.sequence
-    h.passage.now_ms = h.reader.now_ms
-    return pass_over(&h.passage, h.inner, 0, backward)
+cdef bint pass_hidden(RangeTombstoneCursor* rc, bint backward) noexcept nogil:
+    """Look in the skip cache for a run of hidden entries. Return True if the inner cursor has jumped over one."""
+    rc.passage.runs = rc.reader.runs
+    rc.passage.watch = rc.reader.watch
+    rc.passage.sequence = rc.reader.sequence
+    rc.passage.now_ms = rc.reader.now_ms
+    return pass_over(&rc.passage, rc.inner, 0, backward)
 
 
-cdef void settle(RangeTombstoneCursor* h, bint backward) noexcept nogil:
+cdef void skip_hidden(RangeTombstoneCursor* rc, bint backward) noexcept nogil:
     """Advance the inner cursor to the first entry that is not hidden."""
-    cdef Cursor* inner = h.inner
+    cdef Cursor* inner = rc.inner
     cdef size_t size
     cdef uint64_t passed = 0
     while inner.valid:
         size = inner.key.size - TRAILER_SIZE
-        if not h.known or (h.high.data != NULL and compare_bytes(inner.key.data, size, h.high.data, h.high.size) >= 0) or (
-            h.low.data != NULL and compare_bytes(inner.key.data, size, h.low.data, h.low.size) < 0
+        # Find the cover again if the key has left the interval, at either end.
+        if not rc.known or (rc.high.data != NULL and compare_bytes(inner.key.data, size, rc.high.data, rc.high.size) >= 0) or (
+            rc.low.data != NULL and compare_bytes(inner.key.data, size, rc.low.data, rc.low.size) < 0
         ):
-            look(h, inner.key.data, size)
-        if h.cover <= (read_trailer(inner.key.data + size) >> 8):
-            break
-        h.hidden += 1
+            find_cover(rc, inner.key.data, size)
+        if rc.cover <= sequence_of(read_trailer(inner.key.data + size)):
+            break                       # no range delete is newer than the entry
+        rc.hidden += 1
         passed += 1
-        if h.hidden == HIDDEN_MAX and jump(h, backward):
+        if rc.hidden == HIDDEN_MAX and jump(rc, backward):
             continue
-        if passed % LOOKUP_STEPS == 0 and h.reader != NULL and pass_hidden(h, backward):
+        if passed % LOOKUP_STEPS == 0 and rc.reader != NULL and pass_hidden(rc, backward):
             continue
         if backward:
             inner.ops.prev(inner)
         else:
             inner.ops.next(inner)
-    if passed and h.reader != NULL:
-        pass_end(&h.passage)
-        h.reader.passed += passed
-    h.base.valid = inner.valid
-    h.base.status = inner.status
-    h.base.key = inner.key
-    h.base.value = inner.value
+    if passed and rc.reader != NULL:
+        pass_end(&rc.passage)
+        rc.reader.passed += passed
+    rc.base.valid = inner.valid
+    rc.base.status = inner.status
+    rc.base.key = inner.key
+    rc.base.value = inner.value
 
 
 cdef void filtered_seek_first(Cursor* self) noexcept nogil:
-    cdef RangeTombstoneCursor* h = <RangeTombstoneCursor*>self.impl
-    h.hidden = 0
-    h.inner.ops.seek_first(h.inner)
-    settle(h, False)
+    cdef RangeTombstoneCursor* rc = <RangeTombstoneCursor*>self.impl
+    rc.hidden = 0
+    rc.inner.ops.seek_first(rc.inner)
+    skip_hidden(rc, False)
 
 
 cdef void filtered_seek_last(Cursor* self) noexcept nogil:
-    cdef RangeTombstoneCursor* h = <RangeTombstoneCursor*>self.impl
-    h.hidden = 0
-    h.inner.ops.seek_last(h.inner)
-    settle(h, True)
+    cdef RangeTombstoneCursor* rc = <RangeTombstoneCursor*>self.impl
+    rc.hidden = 0
+    rc.inner.ops.seek_last(rc.inner)
+    skip_hidden(rc, True)
 
 
 cdef void filtered_seek(Cursor* self, Slice internal_key) noexcept nogil:
-    cdef RangeTombstoneCursor* h = <RangeTombstoneCursor*>self.impl
-    h.hidden = 0
-    h.inner.ops.seek(h.inner, internal_key)
-    settle(h, False)
+    cdef RangeTombstoneCursor* rc = <RangeTombstoneCursor*>self.impl
+    rc.hidden = 0
+    rc.inner.ops.seek(rc.inner, internal_key)
+    skip_hidden(rc, False)
 
 
 cdef void filtered_next(Cursor* self) noexcept nogil:
-    cdef RangeTombstoneCursor* h = <RangeTombstoneCursor*>self.impl
-    h.inner.ops.next(h.inner)
-    settle(h, False)
+    cdef RangeTombstoneCursor* rc = <RangeTombstoneCursor*>self.impl
+    rc.inner.ops.next(rc.inner)
+    skip_hidden(rc, False)
 
 
 cdef void filtered_prev(Cursor* self) noexcept nogil:
-    cdef RangeTombstoneCursor* h = <RangeTombstoneCursor*>self.impl
-    h.inner.ops.prev(h.inner)
-    settle(h, True)
+    cdef RangeTombstoneCursor* rc = <RangeTombstoneCursor*>self.impl
+    rc.inner.ops.prev(rc.inner)
+    skip_hidden(rc, True)
 
 
-cdef void filtered_rest(Cursor* self) noexcept nogil:
-    cdef RangeTombstoneCursor* h = <RangeTombstoneCursor*>self.impl
+cdef void filtered_reset(Cursor* self) noexcept nogil:
+    cdef RangeTombstoneCursor* rc = <RangeTombstoneCursor*>self.impl
     self.valid = False
-    h.inner.ops.rest(h.inner)
+    rc.inner.ops.reset(rc.inner)
 
 
 cdef void filtered_destroy(Cursor* self) noexcept nogil:
-    cdef RangeTombstoneCursor* h = <RangeTombstoneCursor*>self.impl
+    cdef RangeTombstoneCursor* rc = <RangeTombstoneCursor*>self.impl
     cdef int i
-    h.inner.ops.destroy(h.inner)
-    for i in range(h.list_count):
-        ranges_release(h.lists[i])
-    free(h.lists)
-    free(h.sources)
-    free(h.target)
-    pass_free(&h.passage)
-    free(h)
+    rc.inner.ops.destroy(rc.inner)
+    for i in range(rc.list_count):
+        ranges_release(rc.lists[i])
+    free(rc.lists)
+    free(rc.sources)
+    free(rc.target)
+    pass_free(&rc.passage)
+    free(rc)
 
 
 cdef CursorOps FILTERED_OPS
@@ -216,37 +226,37 @@ FILTERED_OPS.seek_last = filtered_seek_last
 FILTERED_OPS.seek = filtered_seek
 FILTERED_OPS.next = filtered_next
 FILTERED_OPS.prev = filtered_prev
-FILTERED_OPS.rest = filtered_rest
+FILTERED_OPS.reset = filtered_reset
 FILTERED_OPS.destroy = filtered_destroy
 
 
 cdef Cursor* range_tombstone_cursor(Cursor* inner, RangeSource* sources, int count, uint64_t sequence) noexcept nogil:
-    cdef RangeTombstoneCursor* h = <RangeTombstoneCursor*>calloc(1, sizeof(RangeTombstoneCursor))
+    cdef RangeTombstoneCursor* rc = <RangeTombstoneCursor*>calloc(1, sizeof(RangeTombstoneCursor))
     cdef int i, j
-    if h == NULL:
+    if rc == NULL:
         return NULL
     for i in range(count):
-        h.list_count += sources[i].count
-    h.sources = <RangeSource*>malloc((count + 1) * sizeof(RangeSource))
-    h.lists = <RangeList**>malloc((h.list_count + 1) * sizeof(RangeList*))
-    if h.sources == NULL or h.lists == NULL:
-        free(h.sources)
-        free(h.lists)
-        free(h)
+        rc.list_count += sources[i].count
+    rc.sources = <RangeSource*>malloc((count + 1) * sizeof(RangeSource))
+    rc.lists = <RangeList**>malloc((rc.list_count + 1) * sizeof(RangeList*))
+    if rc.sources == NULL or rc.lists == NULL:
+        free(rc.sources)
+        free(rc.lists)
+        free(rc)
         return NULL
-    h.list_count = 0
+    rc.list_count = 0
     for i in range(count):
-        h.sources[i].lists = h.lists + h.list_count
-        h.sources[i].count = sources[i].count
+        rc.sources[i].lists = rc.lists + rc.list_count
+        rc.sources[i].count = sources[i].count
         for j in range(sources[i].count):
-            h.lists[h.list_count] = ranges_retain(sources[i].lists[j])
-            h.list_count += 1
-    h.source_count = count
-    h.inner = inner
-    h.sequence = sequence
-    h.base.impl = h
-    h.base.ops = &FILTERED_OPS
-    return &h.base
+            rc.lists[rc.list_count] = ranges_retain(sources[i].lists[j])
+            rc.list_count += 1
+    rc.source_count = count
+    rc.inner = inner
+    rc.sequence = sequence
+    rc.base.impl = rc
+    rc.base.ops = &FILTERED_OPS
+    return &rc.base
 
 
 cdef void filtered_seek_below(Cursor* self, Slice target) noexcept nogil:
@@ -255,15 +265,15 @@ cdef void filtered_seek_below(Cursor* self, Slice target) noexcept nogil:
     A seek followed by a step back would not do. The seek may go far past `target` over hidden entries, and if it has
     also jumped over entries that are not hidden, the step back ends in the wrong place.
     """
-    cdef RangeTombstoneCursor* h = <RangeTombstoneCursor*>self.impl
-    cdef Cursor* inner = h.inner
-    h.hidden = 0
+    cdef RangeTombstoneCursor* rc = <RangeTombstoneCursor*>self.impl
+    cdef Cursor* inner = rc.inner
+    rc.hidden = 0
     inner.ops.seek(inner, target)
     if inner.valid:
         inner.ops.prev(inner)
     elif inner.status == CURSOR_OK:
         inner.ops.seek_last(inner)
-    settle(h, True)
+    skip_hidden(rc, True)
 
 
 cdef void use_skip_cache(Cursor* c, Passage* reader) noexcept nogil:

@@ -42,13 +42,13 @@ cdef class Version:
     cdef readonly dict values           # number -> ValueFile that the tables refer to
     cdef readonly uint64_t newest_sequence      # the newest sequence in its tables
     cdef public dict families           # name -> id when this version was made, or None if unknown; never changed
-    cdef Level* data
+    cdef Level* data                    # the same tables as `levels`, for code without Python objects
     cdef int level_count
     cdef Level** filled_levels          # the levels below 0 that have tables, from the top
     cdef int filled_count
     cdef RangeSource* range_sources     # the range deletes: a source for each table of level 0 and each level below
     cdef int range_source_count
-    cdef RangeList** range_lists
+    cdef RangeList** range_lists        # the lists of all sources, one source after the other
 
     # Find the newest entry of `prefix` (family || user key) with a sequence <= `sequence`. `hash` is filter_hash(prefix). Return 1
     # if there is one, which may be a delete, 0 if there is none, or a negative CursorStatus to pass to raise_status. See table_get
@@ -65,7 +65,6 @@ cdef class Version:
     cdef int cursor_count(self) noexcept nogil                          # how many cursors add_cursors makes
     # Return the number of cursors made, or a negative CursorStatus and make none. See sst/tablecursor.pxd for `cached`.
     cdef int add_cursors(self, Cursor** out, int max, bint cached) noexcept nogil
-    cdef int _undo(self, Cursor** out, int n) noexcept nogil
+    cdef int _destroy_cursors(self, Cursor** out, int n) noexcept nogil
     cdef int _gather_ranges(self) except -1
-    # Raise Corruption with file and offset, MemoryError, .
     cpdef raise_status(self, int status)

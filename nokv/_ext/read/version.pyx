@@ -1,11 +1,18 @@
-"""An immutable set of tables. Point reads probe filters first; range reads use one cursor per level-0 table and one per level below.
+"""An immutable set of tables by level, like LevelDB's Version, with the point reads and the cursors over them.
 
-Sequences of level-0 tables do not overlap (a flush covers a span of its own, an ingested group has one sequence to itself), so
-the first hit from newest to oldest is the newest version. Below level 0 a deeper level never holds anything newer.
+The key ranges of level-0 tables may overlap, but their sequences do not: a flush covers a span of its own, and an ingested
+group has one sequence to itself. Below level 0, the tables of a level are sorted and disjoint, and a deeper level never holds a
+newer version of a key. So a get asks the tables from the top, and its first hit is the newest version.
+
+Most of those tables do not have the key, and each of their Bloom filters is a cache miss. A get therefore first lists its
+tables in a `Hint` and prefetches all their filters, and only then tests them one by one.
+
+A range read has one cursor for each table of level 0, and one for each level below, which moves from table to table.
 """
 
 cimport cython
 from cpython.bytes cimport PyBytes_FromStringAndSize
+from libc.errno cimport EIO
 from libc.stdint cimport uint8_t, uint64_t
 from libc.stdlib cimport calloc, free, malloc
 from libc.string cimport memcpy
@@ -43,24 +50,24 @@ cdef struct LevelCursor:
     TableData** tables
     const Slice* largest
     int count
-    int at
-    bint asked
-    Cursor* inner
+    int current                         # the table that `inner` reads
+    bint asked                          # level_ask has already opened the table for the next seek
+    Cursor* inner                       # one table cursor, which is reused for all tables
 
 
-cdef inline void open_at(LevelCursor* lc, int at) noexcept nogil:
-    lc.at = at
-    table_cursor_reset(lc.inner, lc.tables[at])
+cdef inline void open_table(LevelCursor* lc, int index) noexcept nogil:
+    lc.current = index
+    table_cursor_reset(lc.inner, lc.tables[index])
 
 
-cdef void settle(LevelCursor* lc, int direction) noexcept nogil:
-    """Show the entry of `inner`. If its table has ended, continue in the adjacent table first."""
+cdef void show_inner(LevelCursor* lc, int direction) noexcept nogil:
+    """Show the entry of `inner`. If its table has ended, continue in the next one (`direction` 1) or the previous one (-1)."""
     while not lc.inner.valid and lc.inner.status == CURSOR_OK:
-        if direction > 0 and lc.at + 1 < lc.count:
-            open_at(lc, lc.at + 1)
+        if direction > 0 and lc.current + 1 < lc.count:
+            open_table(lc, lc.current + 1)
             lc.inner.ops.seek_first(lc.inner)
-        elif direction < 0 and lc.at > 0:
-            open_at(lc, lc.at - 1)
+        elif direction < 0 and lc.current > 0:
+            open_table(lc, lc.current - 1)
             lc.inner.ops.seek_last(lc.inner)
         else:
             break
@@ -73,41 +80,41 @@ cdef void settle(LevelCursor* lc, int direction) noexcept nogil:
 
 cdef void level_seek_first(Cursor* self) noexcept nogil:
     cdef LevelCursor* lc = <LevelCursor*>self.impl
-    open_at(lc, 0)
+    open_table(lc, 0)
     lc.inner.ops.seek_first(lc.inner)
-    settle(lc, 1)
+    show_inner(lc, 1)
 
 
 cdef void level_seek_last(Cursor* self) noexcept nogil:
     cdef LevelCursor* lc = <LevelCursor*>self.impl
-    open_at(lc, lc.count - 1)
+    open_table(lc, lc.count - 1)
     lc.inner.ops.seek_last(lc.inner)
-    settle(lc, -1)
+    show_inner(lc, -1)
 
 
 cdef void level_seek(Cursor* self, Slice internal_key) noexcept nogil:
     cdef LevelCursor* lc = <LevelCursor*>self.impl
-    cdef int at
+    cdef int index
     if lc.asked:                        # level_ask has opened the table
         lc.asked = False
     else:
-        at = find_table(lc.largest, lc.count, internal_key.data, internal_key.size - TRAILER_SIZE)
-        if at == lc.count:
+        index = find_table(lc.largest, lc.count, internal_key.data, internal_key.size - TRAILER_SIZE)
+        if index == lc.count:
             self.valid = False
             return
-        open_at(lc, at)
+        open_table(lc, index)
     lc.inner.ops.seek(lc.inner, internal_key)
-    settle(lc, 1)
+    show_inner(lc, 1)
 
 
 cdef void level_ask(Cursor* self, Slice internal_key, int step) noexcept nogil:
     cdef LevelCursor* lc = <LevelCursor*>self.impl
-    cdef int at
+    cdef int index
     if step == 0:
-        at = find_table(lc.largest, lc.count, internal_key.data, internal_key.size - TRAILER_SIZE)
-        if at < lc.count:
-            open_at(lc, at)
-        lc.asked = at < lc.count
+        index = find_table(lc.largest, lc.count, internal_key.data, internal_key.size - TRAILER_SIZE)
+        if index < lc.count:
+            open_table(lc, index)
+        lc.asked = index < lc.count
     if lc.asked:
         lc.inner.ops.ask(lc.inner, internal_key, step)
 
@@ -115,19 +122,19 @@ cdef void level_ask(Cursor* self, Slice internal_key, int step) noexcept nogil:
 cdef void level_next(Cursor* self) noexcept nogil:
     cdef LevelCursor* lc = <LevelCursor*>self.impl
     lc.inner.ops.next(lc.inner)
-    settle(lc, 1)
+    show_inner(lc, 1)
 
 
 cdef void level_prev(Cursor* self) noexcept nogil:
     cdef LevelCursor* lc = <LevelCursor*>self.impl
     lc.inner.ops.prev(lc.inner)
-    settle(lc, -1)
+    show_inner(lc, -1)
 
 
-cdef void level_rest(Cursor* self) noexcept nogil:
+cdef void level_reset(Cursor* self) noexcept nogil:
     cdef LevelCursor* lc = <LevelCursor*>self.impl
     self.valid = False
-    lc.inner.ops.rest(lc.inner)
+    lc.inner.ops.reset(lc.inner)
 
 
 cdef void level_destroy(Cursor* self) noexcept nogil:
@@ -137,6 +144,7 @@ cdef void level_destroy(Cursor* self) noexcept nogil:
 
 
 cdef uint64_t level_newest(Cursor* self, Slice low, Slice high) noexcept nogil:
+    """Return the newest sequence of the tables that overlap low <= key < high (CursorOps.newest)."""
     cdef LevelCursor* lc = <LevelCursor*>self.impl
     cdef uint64_t newest = 0
     cdef int i = find_table(lc.largest, lc.count, low.data, low.size)
@@ -155,11 +163,12 @@ LEVEL_OPS.seek_last = level_seek_last
 LEVEL_OPS.seek = level_seek
 LEVEL_OPS.next = level_next
 LEVEL_OPS.prev = level_prev
-LEVEL_OPS.rest = level_rest
+LEVEL_OPS.reset = level_reset
 LEVEL_OPS.destroy = level_destroy
 
 
 cdef Cursor* level_cursor(const Level* level, bint cached) noexcept nogil:
+    """Return a cursor over a level below 0 that has tables, or NULL if there is no memory."""
     if level.count == 1:
         return table_cursor(level.tables[0], cached)
     cdef LevelCursor* lc = <LevelCursor*>calloc(1, sizeof(LevelCursor))
@@ -178,6 +187,7 @@ cdef Cursor* level_cursor(const Level* level, bint cached) noexcept nogil:
 
 
 cdef int copy_largest(Level* level) except -1:
+    """Copy the largest keys of a level's tables into one allocation, so that a binary search touches few cache lines."""
     cdef size_t size = level.count * sizeof(Slice)
     cdef int i
     for i in range(level.count):
@@ -199,12 +209,12 @@ cdef inline bint can_filter(const TableData* t) noexcept nogil:
     return t.ranges == NULL and nokv_parts(&t.parts) & PART_FILTER
 
 
-cdef inline TableData* table_in(const Level* level, const uint8_t* prefix, size_t size) noexcept nogil:
+cdef inline TableData* table_for_key(const Level* level, const uint8_t* prefix, size_t size) noexcept nogil:
     """Return the only table of a level below 0 that may hold the key, or NULL."""
     if level.count == 1:                # its filter answers as fast as a comparison
         return level.tables[0]
-    cdef int at = find_table(level.largest, level.count, prefix, size)
-    return level.tables[at] if at < level.count else NULL
+    cdef int index = find_table(level.largest, level.count, prefix, size)
+    return level.tables[index] if index < level.count else NULL
 
 
 cdef inline void find_tables(Version version, const uint8_t* prefix, size_t size, uint64_t hash, Hint* hint) noexcept nogil:
@@ -219,32 +229,34 @@ cdef inline void find_tables(Version version, const uint8_t* prefix, size_t size
     hint.lead.lines = 0
     hint.next_level = min(version.filled_count, <int>SORTED_RUNS_MAX)
     for i in range(hint.next_level):
-        t = table_in(version.filled_levels[i], prefix, size)
+        t = table_for_key(version.filled_levels[i], prefix, size)
         if t != NULL:
             filter_ask_for(t.filter, t.filter_lines, hash)
             hint.tables[hint.count] = t
             hint.count += 1
 
 
-cdef inline TableData* candidate(Version version, const Hint* hint, int i) noexcept nogil:
+cdef inline TableData* table_to_ask(Version version, const Hint* hint, int i) noexcept nogil:
     """Return the i-th table that a get asks: first all of level 0, and then those of the hint."""
     return version.data[0].tables[i] if i < version.data[0].count else hint.tables[i - version.data[0].count]
 
 
 cdef inline int search(Version version, const uint8_t* prefix, size_t size, uint64_t hash, uint64_t sequence, Slice* value, int* kind,
                        CachedBlock** pin, const Hint* hint) noexcept nogil:
+    """Ask the tables from the newest to the oldest, and return the first answer. The result is that of `Version.get`."""
     cdef int i, found
     cdef bint tested
     cdef TableData* t
     for i in range(version.data[0].count + hint.count):
-        t = candidate(version, hint, i)
+        t = table_to_ask(version, hint, i)
         tested = can_filter(t)
         if not tested or filter_may_hold(t.filter, t.filter_lines, hash):
             found = table_get(t, prefix, size, hash, sequence, value, kind, pin, &hint.lead, tested)
             if found != 0:
                 return found
+    # A hint has room for SORTED_RUNS_MAX levels. Any deeper ones are asked without prefetching.
     for i in range(hint.next_level, version.filled_count):
-        t = table_in(version.filled_levels[i], prefix, size)
+        t = table_for_key(version.filled_levels[i], prefix, size)
         if t != NULL:
             found = table_get(t, prefix, size, hash, sequence, value, kind, pin, &hint.lead, False)
             if found != 0:
@@ -279,6 +291,7 @@ cdef class Version:
                 table = tables[j]
                 self.data[i].tables[j] = &table.t
                 self.newest_sequence = max(self.newest_sequence, table.t.newest_sequence)
+                # Every search below level 0 relies on this order.
                 if i and j and compare_bytes(self.data[i].tables[j - 1].largest.data, self.data[i].tables[j - 1].largest.size,
                                              table.t.smallest.data, table.t.smallest.size) >= 0:
                     raise InvariantError(f"level {i}: {tables[j - 1].path} and {table.path} overlap")
@@ -291,8 +304,9 @@ cdef class Version:
             disown(part)
 
     cdef int _gather_ranges(self) except -1:
+        """Group the tables' range deletes into sources, whose lists are sorted and disjoint."""
         cdef int i, j, lists = 0
-        cdef bint alone
+        cdef bint begins_source
         cdef RangeSource* source = NULL
         for i in range(self.level_count):
             for j in range(self.data[i].count):
@@ -305,11 +319,11 @@ cdef class Version:
             raise MemoryError
         lists = 0
         for i in range(self.level_count):
-            alone = True
+            begins_source = True
             for j in range(self.data[i].count):
                 if self.data[i].tables[j].ranges == NULL:
                     continue
-                if alone:
+                if begins_source:
                     source = &self.range_sources[self.range_source_count]
                     source.lists = self.range_lists + lists
                     source.count = 0
@@ -317,7 +331,7 @@ cdef class Version:
                 self.range_lists[lists] = self.data[i].tables[j].ranges
                 source.count += 1
                 lists += 1
-                alone = i == 0              # tables of level 0 overlap
+                begins_source = i == 0      # tables of level 0 overlap, so each is a source of its own
         return 0
 
     def __dealloc__(self):
@@ -338,10 +352,11 @@ cdef class Version:
         if self.level_count == 0:
             return 0
         find_tables(self, prefix, prefix_size, hash, &hint)
-        # Most keys are in the oldest table. That is less certain in level 0, so only a hash index is cheap enough to ask there.
+        # Most keys are in the oldest table, so prefetch the key's place there while the filters arrive. That guess is less
+        # certain if the table is in level 0, and then it pays only with a hash index, which needs no search.
         cdef int count = self.data[0].count + hint.count
-        if hint.count or (count and has_hash_index(candidate(self, &hint, count - 1))):
-            find_place(candidate(self, &hint, count - 1), Slice(prefix, prefix_size), hash, &hint.lead)
+        if hint.count or (count and has_hash_index(table_to_ask(self, &hint, count - 1))):
+            find_place(table_to_ask(self, &hint, count - 1), Slice(prefix, prefix_size), hash, &hint.lead)
             prefetch_lines(hint.lead.next, hint.lead.lines)
         return search(self, prefix, prefix_size, hash, sequence, value, kind, pin, &hint)
 
@@ -357,7 +372,7 @@ cdef class Version:
         cdef TableData* t
         cdef int i
         for i in range(self.data[0].count + hint.count):
-            t = candidate(self, hint, i)
+            t = table_to_ask(self, hint, i)
             if not can_filter(t) or filter_may_hold(t.filter, t.filter_lines, hash):
                 find_place(t, Slice(prefix, prefix_size), hash, &hint.lead)
                 return t
@@ -376,15 +391,16 @@ cdef class Version:
                 out[n] = table_cursor(self.data[0].tables[i], cached)
                 n += 1
                 if out[n - 1] == NULL:
-                    return self._undo(out, n - 1)
+                    return self._destroy_cursors(out, n - 1)
         for i in range(self.filled_count):
             out[n] = level_cursor(self.filled_levels[i], cached)
             n += 1
             if out[n - 1] == NULL:
-                return self._undo(out, n - 1)
+                return self._destroy_cursors(out, n - 1)
         return n
 
-    cdef int _undo(self, Cursor** out, int n) noexcept nogil:
+    cdef int _destroy_cursors(self, Cursor** out, int n) noexcept nogil:
+        """Destroy the `n` cursors that were made before an allocation failed. Return CURSOR_NO_MEMORY."""
         cdef int i
         for i in range(n):
             out[i].ops.destroy(out[i])
@@ -398,13 +414,14 @@ cdef class Version:
             raise MemoryError
         if status == CURSOR_NOT_IN_MEMORY:
             raise NotInMemory
+        # The status does not say which table is damaged. That table has recorded it, and raises the error with its path.
         for tables in self.levels:
             for table in tables:
                 if status == CURSOR_CORRUPT:
                     (<Table>table).raise_status(status)
         if status == CURSOR_CORRUPT:
             raise Corruption("damaged data under a cursor")
-        raise OSError(5, "a block could not be decoded")
+        raise OSError(EIO, "a block could not be decoded")
 
     # -- for Python: the engine's steps, offline tools, tests -----------------------------------------------------------
     def lookup(self, bytes prefix not None, uint64_t sequence=(1 << 56) - 1):
@@ -438,6 +455,7 @@ cdef class Version:
             free(children)
             raise MemoryError
         for i in range(0 if keep_packed is None else n):
+            # A level cursor reads all of its tables through one table cursor.
             table_cursor_keep_packed((<LevelCursor*>children[i].impl).inner if children[i].ops == &LEVEL_OPS else children[i],
                                      <const uint8_t*><const char*>keep_packed, size_max, table_format >= 4)
         merged = merge_cursors(children, n)

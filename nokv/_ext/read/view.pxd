@@ -1,3 +1,5 @@
+"""The structs and classes of the read side, for the compiled code that reads a database. view.pyx documents them."""
+
 from libc.stdint cimport uint8_t, uint64_t
 
 from nokv._ext.base.cursor cimport Cursor, Slice
@@ -9,11 +11,11 @@ from nokv._ext.read.version cimport Version
 cdef enum:
     STATE_OPEN = 0
     STATE_CLOSED = 1
-    STATE_FORKED = 2
+    STATE_FORKED = 2                    # this is the child of a fork, and the parent still owns the directory
 
 cdef struct Walker:                     # the cursor and buffers of a scan; they point into its view
     Cursor* c
-    bint kept                           # the view may keep it for the next scan
+    bint kept                           # the view may keep it for the next scan, because it does not depend on a sequence
     uint8_t* key                        # for the scan's own use
     size_t key_room
     Passage passage
@@ -37,7 +39,7 @@ cdef class Store:
     cdef public int _family_count       # ids 0 .. _family_count - 1 exist
     cdef public object _now_ms          # set once by the owner: () -> the time in Unix ms
     cdef public object _family_id       # set once by the owner: (name) -> the id of this family, or NotFound
-    cdef readonly uint64_t _newest_snapshot
+    cdef readonly uint64_t _newest_snapshot     # the largest sequence in `held`, or 0
     cdef SnapshotList* held             # the sequences that readers hold
     cdef uint64_t* live                 # the values of `held` in rising order; some may have been released
     cdef Py_ssize_t live_count

@@ -1,7 +1,19 @@
 """The read side of a database: the current view, the sequences and times that readers hold, point reads and cursors.
 
-Writes are in db/apply.pyx and scans in scan.pyx. The owner of a store supplies the clock and the names of families as functions.
-Any thread may read. A read takes one reference to the current View and works on that.
+A `View` is the active memtable, the immutable ones and a version of the tables, like RocksDB's SuperVersion. It never changes:
+a flush or a compaction installs a new one. Any thread may read. A read takes one reference to the current view and works on
+that, which keeps the view's memory and files alive without a lock.
+
+A reader also has a sequence, and sees only entries up to it. The writer overwrites a version in the memtable if no reader needs
+it, and compactions drop such versions. So a reader that may let other threads run must first *hold* its sequence, which enters
+it in the snapshot list. An ordinary get need not, because it copies a value from the memtable before it releases the GIL. In
+the same way, a reader pins the time at which it judges expiry.
+
+A read of many keys works in batches of HINTED. It prefetches in stages for a whole batch, so that the cache misses of its keys
+overlap. If the tables are not in memory, it also requests the pages of many keys from the disk at once.
+
+Writes are in db/apply.pyx and scans in scan.pyx. The owner of a store supplies the clock and the names of families as
+functions. A `prefix` is an internal key without its trailer: family || user key.
 """
 
 cimport cython
@@ -21,8 +33,10 @@ from nokv._ext.base.cursor cimport (
     Slice,
     kind_expires,
     kind_is_reference,
+    kind_of,
     live_value,
     read_trailer,
+    sequence_of,
 )
 from nokv._ext.base.skipcache cimport pass_free, skip_cache_check, skip_cache_new, skip_cache_release, skip_cache_retain
 from nokv._ext.base.filter cimport filter_hash, key_hash
@@ -54,15 +68,15 @@ from nokv._ext.sst.valuefile import request_values
 from nokv.api import types
 from nokv.errors import Closed, Corruption, NotFound
 
-cdef object UNREAD = types.UNREAD
+cdef object UNREAD = types.UNREAD   # as the default of a read: return True for a value, without copying it
 
 cdef enum:
-    KEY_ON_STACK = 264
+    KEY_ON_STACK = 264              # a prefix up to this size needs no allocation
     HINTED = 16                     # point reads whose cache misses overlap
     VALUES_AHEAD = 128              # values in value files that are requested from the disk together
     FETCH_ROUNDS = 3                # a cold get needs filters, then slots of the hash index, and then a group
 
-cdef size_t KEY_KEPT_MAX = 4096
+cdef size_t KEY_KEPT_MAX = 4096     # a walker with a larger key buffer is freed rather than kept
 _KNOBS = {"KEY_KEPT_MAX": <size_t>&KEY_KEPT_MAX}
 
 SEQUENCE_MAX = (1 << 56) - 1
@@ -77,7 +91,7 @@ cdef class View:
         self.mem = mem
         self.immutables = immutables
         self.version = version
-        share_runs(self)
+        attach_skip_cache(self)
         disown(self)
 
     def __dealloc__(self):
@@ -90,11 +104,11 @@ cdef class View:
         if self.idle != NULL or not walker.kept or walker.c.status != CURSOR_OK or walker.key_room > KEY_KEPT_MAX:
             free_walker(walker)
             return
-        walker.c.ops.rest(walker.c)
+        walker.c.ops.reset(walker.c)
         self.idle = walker
 
 
-cdef int share_runs(View view) except -1:
+cdef int attach_skip_cache(View view) except -1:
     """Give the view its tombstone skip cache.
 
     An empty memtable shares the cache of the one before it. A writer may still add to that one, and both must cut the same runs."""
@@ -132,13 +146,15 @@ cdef void free_walker(Walker* walker) noexcept:
 
 
 cdef inline int settle_all(View view) except -1:
+    """Link the pending keys of all memtables, so that cursors see them. This may release the GIL."""
     view.mem.settle()
     for item in view.immutables:
         (<MemTable>item).settle()
     return 0
 
 
-cdef int range_pieces(MemTable mem, RangeSource* sources, RangeList** lists, int n) noexcept:
+cdef int add_range_sources(MemTable mem, RangeSource* sources, RangeList** lists, int n) noexcept:
+    """Append each list of a memtable's range deletes as a source of its own, after the first `n`. Return the new number."""
     cdef int i
     for i in range(mem.t.piece_count):
         lists[n] = mem.t.pieces[i]
@@ -148,7 +164,7 @@ cdef int range_pieces(MemTable mem, RangeSource* sources, RangeList** lists, int
     return n
 
 
-cdef inline bint hides(View view) noexcept:
+cdef inline bint has_range_deletes(View view) noexcept:
     """Return True if the view has a range delete."""
     if view.mem.t.piece_count or view.version.range_source_count:
         return True
@@ -171,26 +187,29 @@ cdef inline bint _search_memory(View view, const uint8_t* prefix, size_t size, u
     return False
 
 
-cdef inline void note_held(Store core) noexcept:
+cdef inline void mirror_snapshots(Store core) noexcept:
+    """Update the store's copies of facts about the snapshot list, which the write path reads."""
     core.live = core.held.values + core.held.first
     core.live_count = core.held.count
     core._newest_snapshot = snapshots_newest(core.held)
 
 
 cdef inline void copy_key(uint8_t* out, const char* key, size_t size) noexcept:
-    """Copy a short key. GCC would turn a memcpy of a bounded size into a string instruction, which is slow to start."""
-    cdef size_t at = 0
+    """Copy a short key word by word. The last word overlaps the one before it.
+
+    GCC would turn a memcpy of a bounded size into a string instruction, which is slow to start."""
+    cdef size_t done = 0
     if size < 8:
-        for at in range(size):
-            out[at] = key[at]
+        for done in range(size):
+            out[done] = key[done]
         return
-    while at + 8 < size:
-        memcpy(out + at, key + at, 8)
-        at += 8
+    while done + 8 < size:
+        memcpy(out + done, key + done, 8)
+        done += 8
     memcpy(out + size - 8, key + size - 8, 8)
 
 
-cdef struct Ask:                    # one of several point reads that are made together
+cdef struct BatchedGet:             # one of several point reads that are made together
     size_t size                     # of its prefix; 0: this one is read by itself
     uint64_t hash
     Hint hint
@@ -198,50 +217,59 @@ cdef struct Ask:                    # one of several point reads that are made t
     uint8_t[KEY_ON_STACK] prefix
 
 
-cdef void _ask_ahead(View view, uint8_t family, list items, Py_ssize_t first, int count, Ask* asks) noexcept:
+cdef void _prefetch_batch(View view, uint8_t family, list items, Py_ssize_t first, int count, BatchedGet* gets) noexcept:
     """Prefetch the memory that gets of these keys will read, so that their cache misses overlap."""
-    cdef Ask* ask
+    cdef BatchedGet* get
     cdef object key
     cdef int i
     cdef MemTable mem = view.mem
     cdef Version version = view.version
+
+    # 1. Hash each key, and prefetch its slot in the memtable and its lines in the filters.
     for i in range(count):
-        ask = &asks[i]
-        ask.size = 0
+        get = &gets[i]
+        get.size = 0
         key = items[first + i]
         if type(key) is not bytes or PyBytes_GET_SIZE(key) >= KEY_ON_STACK:
             continue
-        ask.size = <size_t>PyBytes_GET_SIZE(key) + 1
-        ask.prefix[0] = family
-        copy_key(ask.prefix + 1, PyBytes_AS_STRING(key), ask.size - 1)
-        ask.hash = key_hash(family, <const uint8_t*>PyBytes_AS_STRING(key), ask.size - 1)
+        get.size = <size_t>PyBytes_GET_SIZE(key) + 1
+        get.prefix[0] = family
+        copy_key(get.prefix + 1, PyBytes_AS_STRING(key), get.size - 1)
+        get.hash = key_hash(family, <const uint8_t*>PyBytes_AS_STRING(key), get.size - 1)
         if mem.t.nodes:
-            prefetch_slot(&mem.t, ask.hash)
-        version.prefetch_filters(ask.prefix, ask.size, ask.hash, &ask.hint)
+            prefetch_slot(&mem.t, get.hash)
+        version.prefetch_filters(get.prefix, get.size, get.hash, &get.hint)
+
+    # 2. Prefetch its node. Find the first table whose filter passes it, and prefetch that table's hash index or directory.
     for i in range(count):
-        ask = &asks[i]
-        if ask.size:
+        get = &gets[i]
+        if get.size:
             if mem.t.nodes:
-                prefetch_node(&mem.t, ask.hash)
-            ask.table = version.find_lead(ask.prefix, ask.size, ask.hash, &ask.hint)
-    _prefetch_leads(asks, count)
+                prefetch_node(&mem.t, get.hash)
+            get.table = version.find_lead(get.prefix, get.size, get.hash, &get.hint)
+    _prefetch_leads(gets, count)
+
+    # 3. Read those, and prefetch the group that they name.
     read_clock()
     for i in range(count):
-        ask = &asks[i]
-        if ask.size and ask.table != NULL:
-            find_records(ask.table, Slice(&ask.prefix[0], ask.size), ask.hash, &ask.hint.lead)
-    _prefetch_leads(asks, count)
+        get = &gets[i]
+        if get.size and get.table != NULL:
+            find_records(get.table, Slice(&get.prefix[0], get.size), get.hash, &get.hint.lead)
+    _prefetch_leads(gets, count)
 
 
-cdef inline void _prefetch_leads(const Ask* asks, int count) noexcept:
-    """A prefetch that misses the TLB holds up the instructions after it, so such misses overlap only in a short loop."""
+cdef inline void _prefetch_leads(const BatchedGet* gets, int count) noexcept:
+    """Prefetch the cache lines that the next stage of each get will read.
+
+    A prefetch that misses the TLB holds up the instructions after it, so such misses overlap only in a short loop. The first
+    loop therefore asks for just one line of each get."""
     cdef int i
     for i in range(count):
-        if asks[i].size and asks[i].hint.lead.lines:
-            prefetch_lines(asks[i].hint.lead.next, 1)
+        if gets[i].size and gets[i].hint.lead.lines:
+            prefetch_lines(gets[i].hint.lead.next, 1)
     for i in range(count):
-        if asks[i].size:
-            prefetch_lines(asks[i].hint.lead.next, asks[i].hint.lead.lines)
+        if gets[i].size:
+            prefetch_lines(gets[i].hint.lead.next, gets[i].hint.lead.lines)
 
 
 cdef bytes _prefix(uint8_t family, bytes key):
@@ -256,6 +284,7 @@ cdef int _fetch_together(Version version, list prefixes) except -1:
     cdef Hint hint
     cdef uint64_t hash
     cdef int count, round
+    # The pages of one round say which ones the next round needs.
     for round in range(FETCH_ROUNDS):
         count = 0
         for prefix in prefixes:
@@ -267,7 +296,7 @@ cdef int _fetch_together(Version version, list prefixes) except -1:
                 count += extents[count].size != 0
         if count:
             wait_for_all(extents, count)
-        elif round:
+        elif round:                     # the first round may only have loaded filters, so it never ends the loop
             break
     return 0
 
@@ -283,13 +312,13 @@ def fetch_for_gets(Store core not None, list rows not None):
     cdef bytes prefix
     cdef Slice value
     cdef CachedBlock* pin
-    cdef Py_ssize_t at
+    cdef Py_ssize_t i
     cdef uint64_t hash, newest = SEQUENCE_MAX
     cdef int kind = 0, found
     read_clock()
-    for at, (prefix, row) in enumerate(zip(prefixes, rows)):
-        if at % EXTENTS_MAX == 0:
-            _fetch_together(view.version, prefixes[at:at + EXTENTS_MAX])
+    for i, (prefix, row) in enumerate(zip(prefixes, rows)):
+        if i % EXTENTS_MAX == 0:
+            _fetch_together(view.version, prefixes[i:i + EXTENTS_MAX])
         hash = filter_hash(prefix, len(prefix))
         found = _search_memory(view, prefix, len(prefix), hash, newest, &value, &kind)
         if not found:                       # this waits for the few pages that were not foreseen
@@ -313,16 +342,17 @@ def fetch_for_seeks(Store core not None, list rows not None):
     cdef Extent extent, last = Extent(NULL, 0, 0)
     cdef Level* level
     cdef bytes prefix
-    cdef int depth, run, at, count = 0
+    cdef int depth, run, table_index, count = 0
     read_clock()
     for depth in range(version.level_count):
         level = &version.data[depth]
         for run in range(min(level.count, 1) if depth else level.count):        # each table of level 0 is a sorted run
             for prefix in prefixes:
-                at = find_table(level.largest, level.count, prefix, len(prefix)) if depth else run
-                if at == level.count:
+                table_index = find_table(level.largest, level.count, prefix, len(prefix)) if depth else run
+                if table_index == level.count:
                     break
-                extent = _missing_block(level.tables[at], prefix)
+                extent = _missing_block(level.tables[table_index], prefix)
+                # The keys are sorted, so those that need the same block follow each other.
                 if extent.size and (extent.table != last.table or extent.offset != last.offset):
                     extents[count] = last = extent
                     count += 1
@@ -355,7 +385,9 @@ cdef inline bytes copy_value(const Slice* value):
 
 cdef inline object _result(Store core, View view, int found, int kind, Slice* value, CachedBlock* pin, object default,
                            uint64_t sequence, uint64_t now_ms):
-    """Turn the outcome of a search into the result of a get. If `now_ms` is 0, read the clock when the value can expire."""
+    """Turn the outcome of a search into the result of a get. If `now_ms` is 0, read the clock when the value can expire.
+
+    `found` is 1, 0 or a negative CursorStatus, and `pin` is the borrowed block that holds `value`, or NULL."""
     if found == 1 and kind == KIND_PUT:
         return True if default is UNREAD else copy_value(value)
     if found == 0:
@@ -378,18 +410,18 @@ cdef inline object _result(Store core, View view, int found, int kind, Slice* va
         release_block(pin)
 
 
-cdef int _read_referenced(Store core, View view, list found, list results, uint64_t sequence, uint64_t now_ms) except -1:
-    """Read values from value files into `results`. `found` has the index, the kind and the stored entry of each."""
+cdef int _read_referenced(Store core, View view, list referenced, list results, uint64_t sequence, uint64_t now_ms) except -1:
+    """Read values from value files into `results`. `referenced` has the index, the kind and the stored entry of each."""
     cdef Slice value
     cdef bytes stored
     cdef Py_ssize_t i
-    for i in range(len(found)):
+    for i in range(len(referenced)):
         core.check_open()
         if i % VALUES_AHEAD == 0:
-            request_values(view.version.values, [each[2] for each in found[i:i + VALUES_AHEAD]])
-        at, kind, stored = found[i]
+            request_values(view.version.values, [entry for _, _, entry in referenced[i:i + VALUES_AHEAD]])
+        index, kind, stored = referenced[i]
         value = Slice(<const uint8_t*>PyBytes_AS_STRING(stored), len(stored))
-        results[at] = _result(core, view, 1, kind, &value, NULL, None, sequence, now_ms)
+        results[index] = _result(core, view, 1, kind, &value, NULL, None, sequence, now_ms)
     return 0
 
 
@@ -412,7 +444,8 @@ cdef class Store:
         return self._now_ms()
 
     cdef uint64_t now_ms_at(self, uint64_t sequence) except? 0:
-        """Return the time. Writers may run during that call, so hold `sequence` to keep them from overwriting what was found."""
+        """Return the time. Writers may run during that call, so `sequence` is held to keep them from overwriting what was
+        found."""
         self.hold(sequence)
         try:
             return self.now_ms()
@@ -443,11 +476,11 @@ cdef class Store:
 
     def _expired_ms(self):
         """Return a time such that values that had expired by then are absent for all present and future readers, or 0."""
-        cdef uint64_t horizon
+        cdef uint64_t now_ms
         if not self._expiring:
             return 0
-        horizon = self._now_ms()
-        return min(horizon, snapshots_oldest(self.read_times)) if self.read_times.count else horizon
+        now_ms = self._now_ms()
+        return min(now_ms, snapshots_oldest(self.read_times)) if self.read_times.count else now_ms
 
     cdef inline object user_value(self, View view, int kind, const Slice* value):
         """Return the user's bytes of a value that `live_value` found alive."""
@@ -456,6 +489,7 @@ cdef class Store:
         return copy_value(value)
 
     cdef int check_open(self) except -1:
+        """Raise Closed unless the store is open in this process."""
         if self._state == STATE_OPEN:
             return 0
         if self._state == STATE_FORKED:
@@ -467,9 +501,11 @@ cdef class Store:
 
     # -- reads --------------------------------------------------------------------------------------------------------
     cdef object read(self, uint8_t family, object key, uint64_t sequence, object default, uint64_t now_ms):
+        """Return the value of a key as of `sequence` in the current view, or `default` if it has none."""
         return self.read_in(self._view, family, key, sequence, default, now_ms)
 
     cdef object read_in(self, View view, uint8_t family, object key, uint64_t sequence, object default, uint64_t now_ms):
+        """Like `read`, in the given view. The memtables are searched first, because their entries are newer."""
         cdef uint8_t small[KEY_ON_STACK]
         cdef uint8_t* prefix = small
         cdef size_t size
@@ -502,11 +538,12 @@ cdef class Store:
                 free(prefix)
 
     cdef list read_many(self, uint8_t family, object keys, uint64_t sequence, uint64_t now_ms):
-        # Read first: it belongs to `sequence`, and a reader's refresh may replace both.
+        """Return the value of each key as of `sequence`, with None for those that have none."""
+        # Take the view before anything else. It belongs to `sequence`, and the refresh of a read-only store replaces both.
         cdef View view = self._view
         cdef list items, results, referenced = []
         cdef Py_ssize_t count, i = 0, fetched = 0
-        cdef Ask[HINTED] asks
+        cdef BatchedGet[HINTED] gets
         cdef Slice value
         cdef int hinted, j, kind = 0, found
         cdef CachedBlock* pin
@@ -522,23 +559,26 @@ cdef class Store:
             results = [None] * count
             while i < count:
                 hinted = <int>min(HINTED, count - i)
-                _ask_ahead(view, family, items, i, hinted, asks)
+                _prefetch_batch(view, family, items, i, hinted, gets)
                 for j in range(hinted):
-                    if asks[j].size == 0:
+                    if gets[j].size == 0:
                         results[i + j] = self.read_in(view, family, items[i + j], sequence, None, now_ms)
                         continue
-                    if asks[j].table != NULL and is_missing_pages(asks[j].table) and fetched <= i + j < count - 1 and may_wait():
+                    # In a cold store, request the pages of the next keys together. `fetched` is where the last such request
+                    # ended.
+                    if gets[j].table != NULL and is_missing_pages(gets[j].table) and fetched <= i + j < count - 1 and may_wait():
                         fetched = i + j + EXTENTS_MAX
                         _fetch_together(view.version, [_prefix(family, key) for key in items[i + j:fetched] if type(key) is bytes])
                     if self._state != STATE_OPEN:
                         self.check_open()
                     self._gets += 1
                     pin = NULL
-                    found = _search_memory(view, asks[j].prefix, asks[j].size, asks[j].hash, sequence, &value, &kind)
+                    found = _search_memory(view, gets[j].prefix, gets[j].size, gets[j].hash, sequence, &value, &kind)
                     if not found:
-                        found = view.version.get_hinted(asks[j].prefix, asks[j].size, asks[j].hash, sequence, &value, &kind, &pin,
-                                                        &asks[j].hint)
+                        found = view.version.get_hinted(gets[j].prefix, gets[j].size, gets[j].hash, sequence, &value, &kind, &pin,
+                                                        &gets[j].hint)
                     if found == 1 and kind_is_reference(kind):
+                        # Values in value files are read at the end, so that the disk gets their requests together too.
                         referenced.append((i + j, kind, copy_value(&value)))
                     else:
                         results[i + j] = _result(self, view, found, kind, &value, pin, None, sequence, now_ms)
@@ -564,6 +604,7 @@ cdef class Store:
         return _result(self, view, found, kind, &value, pin, None, self.sequence, now_ms)
 
     def _family_number(self, family):
+        """Return the id of a family that is given as None (the first one), an id, a name or a handle."""
         if family is None:
             return 0
         if isinstance(family, int):
@@ -599,46 +640,48 @@ cdef class Store:
     # This is a C array because the garbage collector empties the lists in a cycle before its last members release their sequences.
     cdef int hold(self, uint64_t sequence) except -1:
         """Keep the versions that a reader at `sequence` sees, until let_go is called."""
-        cdef SnapshotList* known
-        cdef SnapshotList* h = self.held
-        cdef Py_ssize_t end = h.first + h.count
-        if end < h.capacity and (h.count == 0 or h.values[end - 1] < sequence) and self._view is not None and \
-                self._view.mem.t.held == h:
-            h.values[end] = sequence            # the common case
-            h.holders[end] = 1
-            h.count += 1
-            self.live_count = h.count
+        cdef SnapshotList* previous
+        cdef SnapshotList* snapshots = self.held
+        cdef Py_ssize_t end = snapshots.first + snapshots.count
+        cdef bint is_newest = snapshots.count == 0 or snapshots.values[end - 1] < sequence
+        if is_newest and end < snapshots.capacity and self._view is not None and self._view.mem.t.held == snapshots:
+            snapshots.values[end] = sequence    # the common case, which needs no call into another module
+            snapshots.pins[end] = 1
+            snapshots.count += 1
+            self.live_count = snapshots.count
             self._newest_snapshot = sequence
             return 0
         if not snapshots_add(self.held, sequence):
             raise MemoryError()
+        # Give the active memtable the list, so that its writer can drop the versions between two snapshots.
         if self._view is not None and not self._view.frozen and self._view.mem.t.held != self.held:
-            known = self._view.mem.t.held
+            previous = self._view.mem.t.held
             self._view.mem.t.held = snapshots_retain(self.held)
-            snapshots_release(known)
-        note_held(self)
+            snapshots_release(previous)
+        mirror_snapshots(self)
         return 0
 
     cdef void let_go(self, uint64_t sequence) noexcept:
-        cdef SnapshotList* h = self.held
-        cdef Py_ssize_t last = h.first + h.count - 1
-        if h.count and h.values[last] == sequence and h.holders[last] > 1:
-            h.holders[last] -= 1
+        """Undo one call of `hold`. The two common cases are handled here, without a call into another module."""
+        cdef SnapshotList* snapshots = self.held
+        cdef Py_ssize_t last = snapshots.first + snapshots.count - 1
+        if snapshots.count and snapshots.values[last] == sequence and snapshots.pins[last] > 1:
+            snapshots.pins[last] -= 1
             return
-        if h.count == 1 and h.values[last] == sequence:
-            h.count = self.live_count = 0
+        if snapshots.count == 1 and snapshots.values[last] == sequence:
+            snapshots.count = self.live_count = 0
             self._newest_snapshot = 0
             return
         snapshots_remove(self.held, sequence)
-        note_held(self)
+        mirror_snapshots(self)
 
     def _snapshot_sequences(self):
         """Return the sequence of each live snapshot and scan, in rising order."""
         cdef Py_ssize_t i
-        cdef list found = []
+        cdef list sequences = []
         for i in range(self.held.first, self.held.first + self.held.count):
-            found += [self.held.values[i]] * self.held.holders[i]
-        return found
+            sequences += [self.held.values[i]] * self.held.pins[i]
+        return sequences
 
     @property
     def _held_moved(self):
@@ -649,7 +692,8 @@ cdef class Store:
     cdef Walker* take_walker(self, View view, uint64_t sequence) except NULL:
         cdef Walker* walker
         settle_all(view)
-        if view.idle != NULL and not hides(view):       # no other thread may run after this test
+        # A cursor that applies range deletes is made for one sequence, so only one without them can be reused.
+        if view.idle != NULL and not has_range_deletes(view):  # no other thread may run after this test
             walker = view.idle
             view.idle = NULL
             return walker
@@ -658,7 +702,7 @@ cdef class Store:
             raise MemoryError()
         try:
             walker.c = self.open_raw_cursor(view)
-            walker.kept = not hides(view)
+            walker.kept = not has_range_deletes(view)
             if not walker.kept:
                 walker.c = self.hide(view, walker.c, sequence)
         except BaseException:
@@ -671,7 +715,7 @@ cdef class Store:
 
         The GIL guards the block cache, so a cursor that moves without the GIL must not be `cached`."""
         cdef Cursor* inner = self.open_raw_cursor(view, cached)
-        return self.hide(view, inner, sequence) if hides(view) else inner
+        return self.hide(view, inner, sequence) if has_range_deletes(view) else inner
 
     cdef Cursor* hide(self, View view, Cursor* inner, uint64_t sequence) except NULL:
         """Wrap `inner` in a cursor that applies the range deletes. Take ownership of `inner` even on failure."""
@@ -686,9 +730,9 @@ cdef class Store:
         lists = <RangeList**>malloc((count + 1) * sizeof(RangeList*))
         filtered = NULL
         if sources != NULL and lists != NULL:
-            n = range_pieces(view.mem, sources, lists, 0)
+            n = add_range_sources(view.mem, sources, lists, 0)
             for item in view.immutables:
-                n = range_pieces(<MemTable>item, sources, lists, n)
+                n = add_range_sources(<MemTable>item, sources, lists, n)
             for i in range(view.version.range_source_count):
                 sources[n] = view.version.range_sources[i]
                 n += 1
@@ -718,35 +762,37 @@ cdef class Store:
         return False
 
     cdef Cursor* open_raw_cursor(self, View view, bint cached=True) except NULL:
-        cdef Cursor** parts
+        """Return a merge of the view's memtables and tables. It shows every entry, even those that range deletes hide."""
+        cdef Cursor** children
         cdef Cursor* merged
         cdef int count = 0, tables, most, i
         cdef bint ok = True
         settle_all(view)
         tables = view.version.cursor_count()
         most = 1 + <int>len(view.immutables) + tables
-        parts = <Cursor**>malloc(sizeof(Cursor*) * most)
-        if parts == NULL:
+        children = <Cursor**>malloc(sizeof(Cursor*) * most)
+        if children == NULL:
             raise MemoryError()
-        parts[0] = view.mem.cursor()
-        ok = parts[0] != NULL
+        # After a failure, `count` is the number of cursors that were made and have to be destroyed.
+        children[0] = view.mem.cursor()
+        ok = children[0] != NULL
         count = 1 if ok else 0
         for item in view.immutables:
             if ok:
-                parts[count] = (<MemTable>item).cursor()
-                ok = parts[count] != NULL
+                children[count] = (<MemTable>item).cursor()
+                ok = children[count] != NULL
                 count += 1 if ok else 0
         if ok and tables:
-            i = view.version.add_cursors(parts + count, tables, cached)
+            i = view.version.add_cursors(children + count, tables, cached)
             ok = i >= 0
             count += i if ok else 0
         merged = NULL
         if ok:
-            merged = parts[0] if count == 1 else merge_cursors(parts, count)
+            merged = children[0] if count == 1 else merge_cursors(children, count)
         if merged == NULL:
             for i in range(count):
-                parts[i].ops.destroy(parts[i])
-        free(parts)
+                children[i].ops.destroy(children[i])
+        free(children)
         if merged == NULL:
             raise MemoryError()
         return merged
@@ -755,15 +801,16 @@ cdef class Store:
         """Return every entry, visible or not, as (prefix, sequence, kind, value). Tests and checks use this."""
         cdef Cursor* c = self.open_raw_cursor(view)
         cdef uint64_t packed
-        cdef list found = []
+        cdef list entries = []
         try:
             c.ops.seek_first(c)
             while c.valid:
                 packed = read_trailer(c.key.data + c.key.size - TRAILER_SIZE)
-                found.append((c.key.data[:c.key.size - TRAILER_SIZE], packed >> 8, <int>(packed & 255), c.value.data[:c.value.size]))
+                prefix = <bytes>c.key.data[:c.key.size - TRAILER_SIZE]
+                entries.append((prefix, sequence_of(packed), kind_of(packed), c.value.data[:c.value.size]))
                 c.ops.next(c)
             if c.status < 0:
                 view.version.raise_status(c.status)
         finally:
             c.ops.destroy(c)
-        return found
+        return entries

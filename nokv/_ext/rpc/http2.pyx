@@ -44,10 +44,15 @@ cdef enum:  # error codes
 cdef enum:  # the sizes of fixed fields
     FRAME_HEADER_BYTES = 9  # length (24 bits), type, flags, stream id (32 bits)
     PREFIX_BYTES = 5  # before a gRPC message: the compression flag, and the length (32 bits)
-    PRIORITY_BYTES = 5
-    SETTING_BYTES = 6
+    PRIORITY_BYTES = 5  # a stream id and a weight
+    SETTING_BYTES = 6  # an identifier (16 bits) and a value (32 bits)
+    RESET_BYTES = 4  # the error code
+    WINDOW_BYTES = 4  # the increment
     PING_BYTES = 8
     GOAWAY_BYTES = 8  # the last stream id and the error code, before the reason
+
+cdef enum:  # offsets in a frame header
+    TYPE_AT = 3, FLAGS_AT = 4, NUMBER_AT = 5
 
 cdef enum:
     REASON_BYTES_MAX = 200  # of a GOAWAY, in both directions
@@ -55,11 +60,12 @@ cdef enum:
     CONNECTION_LOST = -1  # in place of an error code, for `on_failure`
     FRAME_BYTES = 64 << 10  # the largest frame that this side accepts
     FRAME_BYTES_MIN = 16 << 10  # the frame size that every implementation must accept
-    STREAM_WINDOW = 4 << 20
-    CONNECTION_WINDOW = 16 << 20
-    DEFAULT_WINDOW = 65535
+    FRAME_BYTES_LIMIT = 0xFFFFFF  # the largest length that a frame header can state
+    STREAM_WINDOW = 4 << 20  # this side's receive window for each stream,
+    CONNECTION_WINDOW = 16 << 20  # and for all of them together
+    DEFAULT_WINDOW = 65535  # every window has this size until the peer changes it
     INT31_MAX = 0x7FFFFFFF  # the largest window and the largest stream id
-    HEADER_BYTES_MAX = 16 << 10
+    HEADER_BYTES_MAX = 16 << 10  # the largest header list that this side accepts
     EMPTY_MAX = 1000  # consecutive frames without content: pings, settings, empty data
     RAPID_RESETS_MAX = 1000  # consecutive calls that arrived together with their own reset
     HEADER_TABLE_BYTES = 4096  # the size of HPACK's dynamic table until a setting changes it
@@ -106,13 +112,13 @@ cdef int _unpad(Reader* payload) except -1:
 cdef class Stream:
     """One call on a connection."""
 
-    cdef public object handler
+    cdef public object handler  # receives the stream's events; None once the stream is gone
     cdef public bint plain  # an ordinary HTTP request, where each piece of the body is a message
-    cdef public int64_t message_bytes_max
+    cdef public int64_t message_bytes_max  # a larger incoming message is reported to `on_oversize`
     cdef public int window_bits  # zlib's wbits for compressed messages, or 0 if none are announced
-    cdef readonly uint32_t number
+    cdef readonly uint32_t number  # the stream id
     cdef readonly object pending  # None, or a queue of (data, is_headers, is_last) that waits for a window
-    cdef readonly bint local_ended, remote_ended
+    cdef readonly bint local_ended, remote_ended  # this side, or the peer, has sent END_STREAM
     cdef bint open  # True while it is in the connection's `streams`
     cdef int64_t sent  # bytes already sent of the first item in `pending`
     cdef int64_t waiting  # total bytes in `pending`
@@ -142,7 +148,7 @@ cdef class Core:
     On a server, `accept(stream, headers)` returns the handler for each incoming call. A client passes None.
     """
 
-    cdef readonly dict streams
+    cdef readonly dict streams  # the open streams, by their id
     cdef readonly bint closing  # either side has sent GOAWAY, so no more calls may start
     cdef readonly bint settings_received  # the peer's SETTINGS have arrived, so it speaks HTTP/2
     cdef readonly str broken  # if not empty, the reason why the connection must be closed
@@ -152,8 +158,10 @@ cdef class Core:
     cdef readonly str goaway_reason  # the reason in the peer's GOAWAY
     cdef public bint pinging  # a ping has been sent and not yet answered
     cdef public bint changed  # SETTINGS or GOAWAY has arrived; the owner clears the flag
-    cdef object _accept, _decode
-    cdef int64_t _message_bytes_max, _streams_max
+    cdef object _accept  # see the docstring
+    cdef object _decode  # decodes a header block, and keeps HPACK's table
+    cdef int64_t _message_bytes_max  # the initial limit of each stream
+    cdef int64_t _streams_max  # this side's limit on concurrent incoming calls
     cdef public int64_t burst_bytes  # bytes of a huge message to frame per `take`, or 0 for no limit
     cdef readonly bint throttled  # a message is waiting for `resume_burst`
     cdef bint _is_server
@@ -167,7 +175,7 @@ cdef class Core:
     cdef int64_t _last_before_receive  # `_last_number` when the current `receive` began
     cdef Buffer _block  # the header block being received
     cdef uint32_t _block_number  # its stream id, or 0 between blocks
-    cdef uint8_t _block_flags
+    cdef uint8_t _block_flags  # those of its HEADERS frame
     cdef int64_t _owed, _unread, _room  # as in `Stream`, for the whole connection
     cdef int64_t _first_room  # the send window of a new stream
     cdef int64_t _frame_bytes  # the largest frame that this side sends
@@ -175,7 +183,7 @@ cdef class Core:
     cdef int64_t _empty_frames, _rapid_resets  # these count up to EMPTY_MAX and RAPID_RESETS_MAX
     cdef int64_t _late_resets  # the number of resets that may still arrive for streams that have ended
     cdef int64_t _incomplete, _backlog  # bytes of partly received messages, and of those waiting for a window
-    cdef Buffer _out
+    cdef Buffer _out  # the frames that `take` has not returned yet
 
     def __cinit__(self, accept, *, int64_t message_bytes_max, int64_t streams_max=1024):
         self.streams = {}
@@ -198,7 +206,7 @@ cdef class Core:
         if accept is None and not append(&self._out, preface, len(preface)):
             raise MemoryError
         self._send(SETTINGS, 0, 0, settings, len(settings))
-        _put32(self._frame(WINDOW, 0, 0, 4), CONNECTION_WINDOW - DEFAULT_WINDOW)
+        _put32(self._frame(WINDOW, 0, 0, WINDOW_BYTES), CONNECTION_WINDOW - DEFAULT_WINDOW)
 
     def __dealloc__(self):
         free(self._out.data)
@@ -241,7 +249,7 @@ cdef class Core:
     def reset(self, Stream stream not None, uint32_t code):
         """Abort the call on both sides. Its handler gets no further callbacks."""
         if stream.open:
-            _put32(self._frame(RESET, 0, stream.number, 4), code)
+            _put32(self._frame(RESET, 0, stream.number, RESET_BYTES), code)
             self._forget(stream)
 
     def consumed(self, Stream stream not None, int64_t size):
@@ -306,9 +314,9 @@ cdef class Core:
             raise MemoryError
         cdef uint8_t* head = self._out.data + self._out.size
         self._out.size += FRAME_HEADER_BYTES + size
-        _put32(head, size << 8 | kind)
-        head[4] = flags
-        _put32(head + 5, number)
+        _put32(head, size << 8 | kind)  # the 24-bit length and the type share one word
+        head[FLAGS_AT] = flags
+        _put32(head + NUMBER_AT, number)
         return head + FRAME_HEADER_BYTES
 
     cdef int _send(self, uint8_t kind, uint8_t flags, uint32_t number, const uint8_t* data, size_t size) except -1:
@@ -431,7 +439,7 @@ cdef class Core:
             self._rapid_resets = 0
             self._expect_late_reset()
             if not stream.remote_ended:  # The response is complete, so the rest of the request is not needed.
-                _put32(self._frame(RESET, 0, stream.number, 4), NO_ERROR)
+                _put32(self._frame(RESET, 0, stream.number, RESET_BYTES), NO_ERROR)
                 stream.remote_ended = True
         if stream.remote_ended:
             self._forget(stream)
@@ -453,7 +461,7 @@ cdef class Core:
         return 0
 
     cdef int _fail(self, Stream stream, str why, uint32_t code=PROTOCOL_ERROR) except -1:
-        _put32(self._frame(RESET, 0, stream.number, 4), code)
+        _put32(self._frame(RESET, 0, stream.number, RESET_BYTES), code)
         self._forget(stream).on_failure(code, why)
         return 0
 
@@ -481,10 +489,10 @@ cdef class Core:
         """
         if stream is not None and stream.open and not stream.remote_ended:
             if stream.owed >= STREAM_WINDOW // 4 and stream.unread <= STREAM_WINDOW // 2:
-                _put32(self._frame(WINDOW, 0, stream.number, 4), stream.owed)
+                _put32(self._frame(WINDOW, 0, stream.number, WINDOW_BYTES), stream.owed)
                 stream.owed = 0
         if self._owed >= CONNECTION_WINDOW // 4 and self._unread <= CONNECTION_WINDOW // 2 and not self.broken:
-            _put32(self._frame(WINDOW, 0, 0, 4), self._owed)
+            _put32(self._frame(WINDOW, 0, 0, WINDOW_BYTES), self._owed)
             self._owed = 0
         return 0
 
@@ -514,13 +522,13 @@ cdef class Core:
                 return data
             self._prefaced = True
         while left(&r) >= FRAME_HEADER_BYTES:
-            size = _get32(r.pos) >> 8
+            size = _get32(r.pos) >> 8  # without the type
             if size > FRAME_BYTES:
                 raise _ProtocolError(FRAME_SIZE_ERROR, f"a frame of {size} bytes")
             head = take(&r, FRAME_HEADER_BYTES + size)
             if head == NULL:
                 break
-            self._on_frame(head[3], head[4], _get32(head + 5) & INT31_MAX, reader(head + FRAME_HEADER_BYTES, size))
+            self._on_frame(head[TYPE_AT], head[FLAGS_AT], _get32(head + NUMBER_AT) & INT31_MAX, reader(head + FRAME_HEADER_BYTES, size))
         return r.pos[:left(&r)]
 
     cdef int _on_frame(self, uint8_t kind, uint8_t flags, uint32_t number, Reader payload) except -1:
@@ -698,7 +706,7 @@ cdef class Core:
         if self.closing or len(self.streams) >= self._streams_max:
             if not self.closing:  # After GOAWAY, any number of calls may still be in flight.
                 self._note_empty()
-            _put32(self._frame(RESET, 0, number, 4), REFUSED_STREAM)
+            _put32(self._frame(RESET, 0, number, RESET_BYTES), REFUSED_STREAM)
             return None
         self._last_taken = number
         cdef Stream stream = self._open(number)
@@ -706,7 +714,7 @@ cdef class Core:
         return stream
 
     cdef int _on_window(self, uint32_t number, Reader payload) except -1:
-        if left(&payload) != 4:
+        if left(&payload) != WINDOW_BYTES:
             raise _ProtocolError(FRAME_SIZE_ERROR, "a malformed window update")
         cdef int64_t more = _get32(payload.pos) & INT31_MAX
         if not more:
@@ -725,7 +733,7 @@ cdef class Core:
         return self._resume(stream)
 
     cdef int _on_reset(self, uint32_t number, Reader payload) except -1:
-        if left(&payload) != 4 or not number:
+        if left(&payload) != RESET_BYTES or not number:
             raise _ProtocolError(FRAME_SIZE_ERROR if number else PROTOCOL_ERROR, "a malformed reset")
         cdef Stream stream = self.streams.get(number)
         if stream is None:
@@ -768,7 +776,7 @@ cdef class Core:
                     raise _ProtocolError(FLOW_CONTROL_ERROR, "a window is too large")
                 first_room = value
             elif key == FRAME_MAX:
-                if not FRAME_BYTES_MIN <= value < 1 << 24:
+                if not FRAME_BYTES_MIN <= value <= FRAME_BYTES_LIMIT:
                     raise _ProtocolError(PROTOCOL_ERROR, "a frame size out of range")
                 self._frame_bytes = min(value, FRAME_BYTES)
         for stream in self.streams.values():  # A new initial window also changes those of open streams (RFC 9113, 6.9.2).
@@ -799,10 +807,13 @@ cdef class ConnectionBase:
     """Moves bytes between `core` and an asyncio transport. Its subclass `Connection` handles the rare cases."""
 
     cdef readonly Core core
-    cdef public object _transport, _otherwise, _checking
-    cdef public bint full, _receiving
-    cdef public int64_t _silent_checks
-    cdef public double _pinged_at_s
+    cdef public object _transport  # None while there is no connection
+    cdef public object _otherwise  # if not None, the first bytes must still show whether the peer speaks HTTP/2
+    cdef public object _checking  # the timer of the next keepalive check, or None
+    cdef public bint full  # the transport has asked us to stop writing
+    cdef public bint _receiving  # `core` is processing input, so output waits
+    cdef public int64_t _silent_checks  # keepalive checks since the peer last sent anything
+    cdef public double _pinged_at_s  # when the unanswered ping was sent, or 0
 
     def __init__(self, Core core not None):
         self.core = core
@@ -849,7 +860,9 @@ cdef class RequestTaker:
 
     cdef public Core _core
     cdef public Stream _stream
-    cdef public object _take, _deserialize, _waiter
+    cdef public object _take  # handles a request at once and returns True, or declines it; may be None
+    cdef public object _deserialize  # turns a message into a request
+    cdef public object _waiter  # the future on which the service waits for its next request, or None
 
     def on_message(self, message):
         if self._take is not None and self._waiter is not None and not self._waiter.done():

@@ -29,7 +29,9 @@ cdef enum:
     CODEC_ZSTD = 1
     CODEC_LZ4 = 2
     CODEC_RECORDS = 3                   # every data block of formats 3 and 4
-    BLOCK_TRAILER_SIZE = 9
+    BLOCK_TRAILER_SIZE = 9              # after each payload: codec (1) | raw size, or size of the directory (4) | CRC-32C (4)
+    BLOCK_SIZE_AT = 1                   # offsets in that trailer
+    BLOCK_CHECKSUM_AT = 5
     INTERNAL_KEY_SIZE_MAX = 1 << 17
     ZSTD_RAW_SIZE_MAX = 4 << 20         # larger blocks are stored plain, so a frame can never blow up memory
     PACKED_SIZE_MIN = 16                # the sizes of values that may be packed
@@ -63,15 +65,15 @@ cdef struct TableData:                  # the fields that every get reads come f
     uint64_t slot_count
     int offset_bits                     # of a slot
     bint has_global_sequence
-    const uint8_t* base
-    uint64_t data_end
+    const uint8_t* base                 # the start of the file
+    uint64_t data_end                   # the offset at which the data blocks end
     size_t size
     const void* symbols                 # the Symbols of its dictionary once that is loaded; NULL if it has none
     bint has_zstd                       # format 4: its groups may be compressed, and its dictionary is one of zstd
     void* zstd_dictionary               # once that is loaded, or NULL
     CacheData* cache
-    uint64_t global_sequence
-    IndexEntry* index
+    uint64_t global_sequence            # of an ingested table: it replaces the sequences in the file
+    IndexEntry* index                   # one for each of the `blocks`, once PART_INDEX is loaded
     uint64_t* heads                     # for each index key: the eight bytes after the common prefix, as a big-endian number
     size_t common                       # length of the prefix that all index keys share
     const uint8_t* common_bytes
@@ -101,7 +103,7 @@ cdef struct TableData:                  # the fields that every get reads come f
     const char* error_reason
     DecodedFrames decoded               # its groups of zstd that are in the cache
 
-cdef struct Entry:
+cdef struct Entry:                      # the header of an entry of an expanded block
     uint32_t key_size
     uint32_t value_size
 
@@ -113,7 +115,7 @@ cdef struct BlockRoom:                  # buffers that are reused for consecutiv
     size_t spare                        # extra room to allocate, in sixteenths
 
 cdef enum:
-    GROUP = 16
+    GROUP = 16                          # entries in a group of an expanded block; unrelated to the groups of formats 3 and 4
     ENTRY_ALIGN = 8
     EXPANDED_KEYS_MAX = 64 << 20        # a block whose keys take more is refused; no writer produces one
 
@@ -143,9 +145,11 @@ cdef inline uint32_t group_size(const CachedBlock* block, uint32_t ordinal) noex
     return min(<uint32_t>GROUP, block.count - (ordinal & ~<uint32_t>(GROUP - 1)))
 
 cdef inline uint32_t* head_place(const CachedBlock* block, uint32_t ordinal) noexcept nogil:
+    """Return the address of an entry's head."""
     return block_group(block, ordinal) + (ordinal & (GROUP - 1))
 
 cdef inline uint32_t* entry_place(const CachedBlock* block, uint32_t ordinal) noexcept nogil:
+    """Return the address of an entry's offset."""
     return head_place(block, ordinal) + group_size(block, ordinal)
 
 cdef inline const uint8_t* block_entry(const CachedBlock* block, uint32_t ordinal) noexcept nogil:
@@ -162,7 +166,8 @@ cdef inline int damage(TableData* t, uint64_t offset, const char* reason) noexce
     return CURSOR_CORRUPT
 
 cdef inline bint checksum_holds(const uint8_t* payload, uint64_t stored_size) noexcept nogil:
-    return crc32c(0, payload, stored_size + 5) == get_fixed32(payload + stored_size + 5)
+    """Return True if the checksum in a block's trailer matches the payload, the codec and the raw size."""
+    return crc32c(0, payload, stored_size + BLOCK_CHECKSUM_AT) == get_fixed32(payload + stored_size + BLOCK_CHECKSUM_AT)
 
 # Return the ordinal of the first entry that is not below prefix || trailer, or `count` if there is none.
 cdef uint32_t find_in_block(const CachedBlock* block, const uint8_t* prefix, size_t size, const uint8_t* trailer) noexcept nogil

@@ -1,4 +1,4 @@
-"""Reads and searches the data blocks of table formats 1 and 2.
+"""Reads and searches the data blocks of table formats 1 and 2, whose keys are prefix-compressed as in LevelDB.
 
     data block ... | range block (if there are range deletes) | filter block | properties block | index block | footer (64 bytes)
     block   = payload | codec (1) | raw size (4) | CRC-32C of payload, codec and raw size (4)
@@ -9,20 +9,22 @@ A block's checksum, lengths, restart points and key order are checked every time
 It is then expanded (see block.pxd), so that readers search, compare and copy without decoding.
 """
 
-from libc.stdint cimport uint8_t, uint32_t, uint64_t
+from libc.stdint cimport INT32_MAX, uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport free, malloc
 from libc.string cimport memcmp, memcpy, memset
 
 from nokv._ext.sst.blockcache cimport PREFIX_KEPT, CachedBlock, cache_add, nokv_ask_for
 from nokv._ext.base.codec cimport Reader, get_fixed32, left, read_varint, reader, take
 from nokv._ext.base.cursor cimport (
+    CACHE_LINE,
     CURSOR_CORRUPT,
     CURSOR_NO_MEMORY,
     CURSOR_OK,
-    Slice,
     TRAILER_SIZE,
+    Slice,
     compare_bytes,
     compare_internal,
+    kind_of,
     put_trailer,
     read_trailer,
 )
@@ -33,9 +35,13 @@ from nokv._ext.sst.zstd cimport zstd_decompress
 
 cdef enum:
     ENTRY_LINES = 8                     # cache lines to prefetch; the processor's own prefetcher takes over from there
+    RESTART_SIZE = 4                    # of a restart point's offset, and of their count
 
 
 cdef bint make_room(void** data, size_t* room, size_t need, size_t spare) noexcept nogil:
+    """Make a buffer hold `need` bytes, without keeping its contents. Return False if there is no memory.
+
+    A new buffer gets `spare` sixteenths more, so that it probably fits the next block too."""
     if need <= room[0]:
         return True
     free(data[0])
@@ -73,9 +79,10 @@ cdef int read_block(TableData* t, uint32_t i, BlockRoom* room) noexcept nogil:
 
 
 cdef int expand_block(TableData* t, const IndexEntry* entry, BlockRoom* room) noexcept nogil:
+    """Check a block's checksum, decompress it if necessary, and expand it into `room`. Return a CursorStatus."""
     cdef const uint8_t* stored = t.base + entry.offset
     cdef uint8_t codec = stored[entry.stored_size]
-    cdef size_t raw_size = get_fixed32(stored + entry.stored_size + 1)
+    cdef size_t raw_size = get_fixed32(stored + entry.stored_size + BLOCK_SIZE_AT)
     cdef int status
     if not checksum_holds(stored, entry.stored_size):
         return damage(t, entry.offset, "the checksum of a data block does not match")
@@ -101,9 +108,9 @@ cdef int expand_block(TableData* t, const IndexEntry* entry, BlockRoom* room) no
 
 
 # -- expanding --------------------------------------------------------------------------------------------------------
-cdef struct RawEntry:
-    size_t shared
-    size_t unshared
+cdef struct RawEntry:                   # an entry as the file stores it
+    size_t shared                       # bytes of its internal key that come from the key before
+    size_t unshared                     # the other bytes, which are at `suffix`
     size_t value_size
     const uint8_t* suffix
     const uint8_t* value
@@ -114,6 +121,7 @@ cdef inline const char* read_entry(Reader* r, size_t last_size, RawEntry* entry)
     cdef uint64_t shared = 0
     cdef uint64_t unshared = 0
     cdef uint64_t value_size = 0
+    # Nearly always, each of the three varints has one byte.
     if left(r) >= 3 and (r.pos[0] | r.pos[1] | r.pos[2]) < 128:
         shared = r.pos[0]
         unshared = r.pos[1]
@@ -121,7 +129,8 @@ cdef inline const char* read_entry(Reader* r, size_t last_size, RawEntry* entry)
         r.pos += 3
     elif not (read_varint(r, &shared) and read_varint(r, &unshared) and read_varint(r, &value_size)):
         return "an entry's lengths are cut off"
-    # a key shares at most the user key with the one before it, so that its trailer is its own
+    # A key shares at most the user key with the one before it, so its trailer is its own. Each length is checked by itself
+    # before the two are added, so that the sum cannot wrap around.
     if unshared < TRAILER_SIZE or unshared > INTERNAL_KEY_SIZE_MAX or shared > INTERNAL_KEY_SIZE_MAX \
             or shared + unshared > INTERNAL_KEY_SIZE_MAX or shared + unshared <= TRAILER_SIZE \
             or (shared and shared + TRAILER_SIZE > last_size):
@@ -149,48 +158,53 @@ cdef int expand(TableData* t, uint64_t offset, const uint8_t* raw, size_t raw_si
     cdef RawEntry entry
     cdef Reader r
     cdef const uint8_t* restarts
-    cdef const char* wrong
+    cdef const char* problem
     cdef size_t entries_end, last_size = 0
-    cdef uint64_t size = sizeof(CachedBlock), keys = 0
+    cdef uint64_t size = sizeof(CachedBlock), key_bytes = 0
     cdef uint32_t count = 0, restart = 0, restart_count
-    if raw_size < 8:
+    if raw_size < 2 * RESTART_SIZE:     # every block has the count and at least one restart point
         return damage(t, offset, "a data block is too short")
-    restart_count = get_fixed32(raw + raw_size - 4)
-    if restart_count == 0 or restart_count > (raw_size - 4) // 4:
+    restart_count = get_fixed32(raw + raw_size - RESTART_SIZE)
+    if restart_count == 0 or restart_count > (raw_size - RESTART_SIZE) // RESTART_SIZE:
         return damage(t, offset, "a data block states a wrong number of restart points")
-    entries_end = raw_size - 4 - 4 * <size_t>restart_count
+    entries_end = raw_size - RESTART_SIZE - RESTART_SIZE * <size_t>restart_count
     restarts = raw + entries_end
+
+    # The first pass. Each restart point must be the start of an entry, and they must come in order.
     r = reader(raw, entries_end)
     while left(&r):
-        if restart < restart_count and get_fixed32(restarts + 4 * <size_t>restart) == <uint32_t>(r.pos - raw):
+        if restart < restart_count and get_fixed32(restarts + RESTART_SIZE * <size_t>restart) == <uint32_t>(r.pos - raw):
             restart += 1
             last_size = 0
-        wrong = read_entry(&r, last_size, &entry)
-        if wrong != NULL:
-            return damage(t, offset, wrong)
+        problem = read_entry(&r, last_size, &entry)
+        if problem != NULL:
+            return damage(t, offset, problem)
         last_size = entry.shared + entry.unshared
-        keys += last_size
+        key_bytes += last_size
         size += expanded_size(&entry)
         count += 1
     if restart != restart_count or count == 0:
         return damage(t, offset, "the restart points do not fit the entries")
     size += places_size(count)
-    if keys > EXPANDED_KEYS_MAX or size > <uint64_t>0x7FFFFFFF:
+    if key_bytes > EXPANDED_KEYS_MAX or size > <uint64_t>INT32_MAX:
         return damage(t, offset, "the keys of a data block take more than the limit")
+
+    # The second pass.
     if not make_room(<void**>&room.block, &room.block_room, <size_t>size, room.spare):
         return CURSOR_NO_MEMORY
     memset(room.block, 0, sizeof(CachedBlock))
     room.block.size = size
     room.block.count = count
     room.block.end = <uint32_t>size
-    wrong = write_entries(t, raw, entries_end, room.block)
-    if wrong != NULL:
-        return damage(t, offset, wrong)
+    problem = write_entries(t, raw, entries_end, room.block)
+    if problem != NULL:
+        return damage(t, offset, problem)
     write_heads(room.block)
     return CURSOR_OK
 
 
 cdef const char* write_entries(TableData* t, const uint8_t* raw, size_t entries_end, CachedBlock* block) noexcept nogil:
+    """Write the expanded entries and their offsets, and check the order of the keys. Return NULL, or what is wrong."""
     cdef Reader r = reader(raw, entries_end)
     cdef RawEntry entry
     cdef uint8_t* out = <uint8_t*>first_entry(block)
@@ -199,13 +213,14 @@ cdef const char* write_entries(TableData* t, const uint8_t* raw, size_t entries_
     cdef Slice last, current
     cdef size_t size
     cdef uint32_t i
-    cdef const char* wrong
+    cdef const char* problem
+    cdef bint plainly_greater
     last.data = NULL
     last.size = 0
     for i in range(block.count):
-        wrong = read_entry(&r, last.size, &entry)
-        if wrong != NULL:
-            return wrong
+        problem = read_entry(&r, last.size, &entry)
+        if problem != NULL:
+            return problem
         size = expanded_size(&entry)
         if size > <size_t>(end - out):
             return "a data block changed while it was read"
@@ -221,9 +236,11 @@ cdef const char* write_entries(TableData* t, const uint8_t* raw, size_t entries_
         key += current.size
         memcpy(key, entry.value, entry.value_size)
         if t.has_global_sequence:       # on disk all sequences are 0
-            put_trailer(key - TRAILER_SIZE, t.global_sequence, <int>(read_trailer(key - TRAILER_SIZE) & 255))
-        if i and not (entry.unshared > TRAILER_SIZE and entry.shared + TRAILER_SIZE < last.size
-                      and entry.suffix[0] > last.data[entry.shared]) and compare_internal(last, current) >= 0:
+            put_trailer(key - TRAILER_SIZE, t.global_sequence, kind_of(read_trailer(key - TRAILER_SIZE)))
+        # Usually both user keys go on after the shared bytes, and the next byte already shows that the new key is greater.
+        plainly_greater = entry.unshared > TRAILER_SIZE and entry.shared + TRAILER_SIZE < last.size \
+            and entry.suffix[0] > last.data[entry.shared]
+        if i and not plainly_greater and compare_internal(last, current) >= 0:
             return "the keys of a data block are not in order"
         last = current
         out += size
@@ -233,6 +250,7 @@ cdef const char* write_entries(TableData* t, const uint8_t* raw, size_t entries_
 
 
 cdef inline uint32_t head_of(const uint8_t* key, size_t size) noexcept nogil:
+    """Return the first four bytes of a key, padded with zeros, as a number that sorts like them."""
     cdef uint32_t head = 0
     cdef size_t i
     if size >= 4:
@@ -243,6 +261,7 @@ cdef inline uint32_t head_of(const uint8_t* key, size_t size) noexcept nogil:
 
 
 cdef void write_heads(CachedBlock* block) noexcept nogil:
+    """Find the prefix that all keys of an expanded block share, and write the head of each entry and of each group."""
     cdef Slice first = entry_key(block_entry(block, 0))
     cdef Slice key = entry_key(block_entry(block, block.count - 1))
     cdef size_t common = 0
@@ -280,6 +299,7 @@ cdef inline uint32_t first_head(const CachedBlock* block, uint32_t head) noexcep
     cdef const uint32_t* heads
     if low == 0:
         return 0
+    # The entry is in the last group that begins below `head`, or right after it. Counting there needs no branch.
     low = (low - 1) * GROUP
     heads = block_group(block, low)
     for i in range(group_size(block, low)):
@@ -294,7 +314,7 @@ cdef void ask_for_group(const CachedBlock* block, const uint8_t* prefix, size_t 
         low = groups_below(block, head_of(prefix + block.common, size - block.common))
         group = <const uint8_t*>block_group(block, low * GROUP - GROUP if low else 0)
         nokv_ask_for(group)
-        nokv_ask_for(group + 64)
+        nokv_ask_for(group + CACHE_LINE)
 
 
 cdef void ask_for_entry(const CachedBlock* block, const uint8_t* prefix, size_t size) noexcept nogil:
@@ -304,16 +324,18 @@ cdef void ask_for_entry(const CachedBlock* block, const uint8_t* prefix, size_t 
         low = first_head(block, head_of(prefix + block.common, size - block.common))
         entry = block_entry(block, min(low, block.count - 1))
         for line in range(ENTRY_LINES):
-            nokv_ask_for(entry + 64 * line)
+            nokv_ask_for(entry + CACHE_LINE * line)
 
 
 cdef uint32_t find_in_block(const CachedBlock* block, const uint8_t* prefix, size_t size, const uint8_t* trailer) noexcept nogil:
-    cdef uint32_t low, high, middle, head
+    cdef uint32_t low, high, middle, last_equal, head
     cdef size_t common = block.common
     cdef size_t compared = min(size, common)
     cdef const uint8_t* start = &block.prefix[0]
     cdef Slice key
     cdef int order
+
+    # 1. Compare with the common prefix. The header has only its start, so a longer one is read from the first key.
     if compared > PREFIX_KEPT:
         start = first_entry(block) + sizeof(Entry)
     order = memcmp(prefix, start, compared)
@@ -321,6 +343,8 @@ cdef uint32_t find_in_block(const CachedBlock* block, const uint8_t* prefix, siz
         return 0 if order < 0 else block.count
     if size < common:
         return 0
+
+    # 2. Find the entries [low, high) that have the key's head. Usually there is at most one.
     head = head_of(prefix + common, size - common)
     low = first_head(block, head)
     if low == block.count or head_place(block, low)[0] > head:
@@ -328,12 +352,15 @@ cdef uint32_t find_in_block(const CachedBlock* block, const uint8_t* prefix, siz
     high = low + 1
     if high < block.count and head_place(block, high)[0] == head:
         high = block.count
-        middle = low
-        while middle + 1 < high:        # high: the first with a greater head
-            if head_place(block, middle + (high - middle) // 2)[0] > head:
-                high = middle + (high - middle) // 2
+        last_equal = low
+        while last_equal + 1 < high:
+            middle = last_equal + (high - last_equal) // 2
+            if head_place(block, middle)[0] > head:
+                high = middle
             else:
-                middle += (high - middle) // 2
+                last_equal = middle
+
+    # 3. Compare their whole keys.
     while low < high:
         middle = low + (high - low) // 2
         key = entry_key(block_entry(block, middle))

@@ -19,7 +19,7 @@ cdef extern from *:
     void nokv_ask_for(const void* p) noexcept nogil
 
 cdef enum:
-    PREFIX_KEPT = 16
+    PREFIX_KEPT = 16                    # as much of a block's common prefix as fits into its header's cache line
 
 cdef struct CachedBlock:                # places and entries follow it (see block.pxd); one cache line
     Home* home                          # its table's pointer to it; NULL if it is not in the cache
@@ -51,7 +51,7 @@ cdef struct CacheData:
     CachedBlock* newest
     CachedBlock* oldest
     CachedBlock* limbo                  # evicted blocks that may still be borrowed; released when the next block is added
-    size_t used
+    size_t used                         # in bytes, like `capacity`
     size_t capacity
     CachedBlock* scratch                # holds the value that a point read has unpacked last; borrowed like a block
     Residency residency
@@ -85,6 +85,7 @@ cdef inline void release_block(CachedBlock* block) noexcept nogil:      # accept
 
 # Take ownership of `made`, which comes from malloc, and lend the block at `home`. That is another one if another thread was first.
 cdef CachedBlock* cache_add(CacheData* cache, Home* home, CachedBlock* made) noexcept nogil
+# Remove the blocks of a table that is being closed.
 cdef void cache_forget(CacheData* cache, Home* homes, size_t count) noexcept nogil
 # Add `size` to the bytes in use, and evict blocks to make room for them. No block may be borrowed.
 cdef void cache_reserve(CacheData* cache, size_t size) noexcept nogil

@@ -52,8 +52,8 @@ cdef enum:
     SECOND_CHANCES_MAX = 1024           # for one addition, which would otherwise walk the whole list if all blocks are in use
     FRAME_BYTES_MAX = 4 << 20           # a frame is copied with the GIL, which takes about a millisecond for this size
     FRAME_DIVISOR = 8                   # a frame takes at most one in this many bytes of the capacity
-    BUCKETS_PER_FRAME_MAX = 4
-    SMALL_FRAME_BYTES = 64 << 10
+    BUCKETS_PER_FRAME_MAX = 4           # a hash table with more buckets than this for each frame shrinks
+    SMALL_FRAME_BYTES = 64 << 10        # frames up to this size have size classes, and are reused as spares
     MAPPINGS_MAX = 8192                 # Linux allows a process 65,530 of them
     SIZE_CLASSES = 80                   # more than `size_class` needs for small frames
     SPARES_DIVISOR = 8                  # spares take at most one in this many bytes of the capacity, in addition to it
@@ -70,15 +70,20 @@ cdef struct Frame:                      # its contents follow it
     uint64_t offset                     # in the file
     size_t size                         # of the contents
 
-cdef struct Cache:
+cdef struct Cache:                      # CacheData with the fields that only this module needs
     CacheData data
-    size_t spare_bytes
+    size_t spare_bytes                  # the total size of `spares`
     int trimmed_class                   # the class that has lost a spare last
     Frame* spares[SIZE_CLASSES]
 
 # Until a process has freed a large allocation, glibc returns all freed memory to the system at once, and each page
 # costs a fault when the next blocks need it. Afterwards glibc keeps up to twice that size.
 nokv_keep_freed_memory()
+
+
+cdef inline bint is_frame(const CachedBlock* block) noexcept nogil:
+    """Return True if the block is the header of a Frame. An expanded block always has entries."""
+    return block.count == 0
 
 
 cdef void unlink(CacheData* cache, CachedBlock* block) noexcept nogil:
@@ -104,22 +109,24 @@ cdef void link_newest(CacheData* cache, CachedBlock* block) noexcept nogil:
 
 
 cdef void empty_limbo(CacheData* cache) noexcept nogil:
+    """Release the evicted blocks, which are chained through `older`. No block may be borrowed at this time."""
     cdef CachedBlock* block = cache.limbo
     cdef CachedBlock* following
     cache.limbo = NULL
     while block != NULL:
         following = block.older
         block.older = NULL
-        if block.count != 0:
+        if not is_frame(block):
             release_block(block)
         elif block.references == 1:
             release_frame(<Cache*>cache, <Frame*>block)
         else:                           # A get holds the frame, and only the cache knows how to free it.
-            block.older, cache.limbo = cache.limbo, block
+            block.older = cache.limbo
+            cache.limbo = block
         block = following
 
 
-cdef void leave(CacheData* cache, CachedBlock* block) noexcept nogil:
+cdef void remove_block(CacheData* cache, CachedBlock* block) noexcept nogil:
     """Remove a block from the cache. The cache's reference passes to the caller."""
     block.home.block = NULL
     block.home = NULL
@@ -127,7 +134,8 @@ cdef void leave(CacheData* cache, CachedBlock* block) noexcept nogil:
     cache.used -= block.size
 
 
-cdef void enter(CacheData* cache, Home* home, CachedBlock* block) noexcept nogil:
+cdef void insert_block(CacheData* cache, Home* home, CachedBlock* block) noexcept nogil:
+    """Add a block as the newest one. The caller adds its size to `used`."""
     block.home = home
     block.references = 1
     home.block = block
@@ -136,7 +144,7 @@ cdef void enter(CacheData* cache, Home* home, CachedBlock* block) noexcept nogil
 
 
 cdef void evict(CacheData* cache) noexcept nogil:
-    """Move blocks to limbo until the others fit."""
+    """Move blocks to limbo until the others fit. This is the CLOCK algorithm: a block that was used gets a second chance."""
     cdef CachedBlock* block
     cdef int chances = SECOND_CHANCES_MAX
     while cache.used > cache.capacity and cache.oldest != NULL:
@@ -147,8 +155,8 @@ cdef void evict(CacheData* cache) noexcept nogil:
             unlink(cache, block)
             link_newest(cache, block)
         else:
-            leave(cache, block)
-            if block.count == 0:
+            remove_block(cache, block)
+            if is_frame(block):
                 leave_bucket(<Frame*>block)
             block.older = cache.limbo
             cache.limbo = block
@@ -168,7 +176,7 @@ cdef CachedBlock* cache_add(CacheData* cache, Home* home, CachedBlock* made) noe
         free(made)
         return home.block
     empty_limbo(cache)
-    enter(cache, home, made)
+    insert_block(cache, home, made)
     cache.used += made.size
     evict(cache)                        # this may evict `made` itself, which the caller can still borrow from limbo
     return made
@@ -182,7 +190,7 @@ cdef void cache_forget(CacheData* cache, Home* homes, size_t count) noexcept nog
     for i in range(count):
         block = homes[i].block
         if block != NULL:
-            leave(cache, block)
+            remove_block(cache, block)
             release_block(block)
 
 
@@ -203,6 +211,7 @@ cdef bint admits(CacheData* cache, size_t size) noexcept nogil:
     """Count a miss. If this returns True to a reader, it has changed nothing, and the reader asks again with the engine lock."""
     cdef uint64_t refusals = nokv_load_relaxed(&cache.refusals_left)
     cdef bint admitted = size <= FRAME_BYTES_MAX and charge_for(size) <= cache.capacity // FRAME_DIVISOR
+    # Only a full cache refuses frames that it could hold.
     if admitted and refusals and cache.used + charge_for(size) > cache.capacity:
         nokv_store_relaxed(&cache.refusals_left, refusals - 1)      # A lost update only shifts the next admission.
         admitted = False
@@ -221,12 +230,15 @@ cdef uint8_t* add_decoded(CacheData* cache, DecodedFrames* frames, uint64_t offs
     if frame == NULL:
         cache.used -= charge_for(size)
         return NULL
-    frame.block.size, frame.block.count = charge_for(size), 0
-    frame.owner, frame.offset, frame.size = frames, offset, size
-    enter(cache, &frame.home, &frame.block)
+    frame.block.size = charge_for(size)
+    frame.block.count = 0               # see `is_frame`
+    frame.owner = frames
+    frame.offset = offset
+    frame.size = size
+    insert_block(cache, &frame.home, &frame.block)
     enter_bucket(frame)
     frames.count += 1
-    # With a fixed number, a loop of gets could be refused the same frames forever.
+    # Draw the number of refusals until the next admission. With a fixed one, a loop of gets could be refused the same frames forever.
     cache.refusals_left = spread(cache.misses + offset, 2 * ADMIT_EVERY - 1)
     return <uint8_t*>(frame + 1)
 
@@ -239,56 +251,62 @@ cdef void forget_decoded(CacheData* cache, DecodedFrames* frames) noexcept nogil
         while buckets[i] != NULL:
             frame = buckets[i]
             buckets[i] = frame.next
-            leave(cache, &frame.block)
+            remove_block(cache, &frame.block)
             release_frame(<Cache*>cache, frame)
     free(buckets)
 
 
 cdef inline int size_class(size_t* size) noexcept nogil:
-    """Round the size of a small frame's contents up by at most an eighth, and return its class. Return -1 for a large one."""
+    """Round the size of a small frame's contents up, and return its class. Return -1 for a large one.
+
+    Sizes up to 512 bytes are rounded to multiples of 32. Above that, each doubling has eight classes, so at most an eighth is
+    wasted."""
     cdef int doublings = 0
     cdef size_t step = 32
     if size[0] > SMALL_FRAME_BYTES:
         return -1
     while size[0] > 16 * step:
-        doublings, step = doublings + 1, 2 * step
+        doublings += 1
+        step *= 2
     size[0] = (size[0] + step - 1) & ~(step - 1)
-    return 8 * doublings + <int>(size[0] >> (5 + doublings))
+    return 8 * doublings + <int>(size[0] >> (5 + doublings))        # the shift divides by `step`
 
 
 cdef inline bint is_mapped(Cache* cache, size_t size) noexcept nogil:
+    """Return True if a frame of this size is a mapping of its own. At most MAPPINGS_MAX such frames fit into the cache."""
     return size > SMALL_FRAME_BYTES and size > cache.data.capacity // MAPPINGS_MAX
 
 
 cdef Frame* new_frame(Cache* cache, size_t size) noexcept nogil:
     """Return memory for a frame with contents of this size, or NULL."""
     cdef void* mapping
-    cdef int number = size_class(&size)
+    cdef int class_number = size_class(&size)
     if is_mapped(cache, size):
         mapping = mmap(NULL, sizeof(Frame) + size, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANON, -1, 0)
         return NULL if mapping == MAP_FAILED else <Frame*>mapping
-    if number < 0 or cache.spares[number] == NULL:
+    if class_number < 0 or cache.spares[class_number] == NULL:
         return <Frame*>malloc(sizeof(Frame) + size)
-    return take_spare(cache, number)
+    return take_spare(cache, class_number)
 
 
 cdef void release_frame(Cache* cache, Frame* frame) noexcept nogil:
     """Free a frame that has left the cache and that no get holds, or keep it as a spare."""
     cdef size_t size = frame.size
-    cdef int number = size_class(&size)
+    cdef int class_number = size_class(&size)
     if is_mapped(cache, size):
         munmap(frame, sizeof(Frame) + size)
-    elif number < 0:
+    elif class_number < 0:
         free_frame(frame)
     else:
-        frame.next, cache.spares[number] = cache.spares[number], frame
+        frame.next = cache.spares[class_number]
+        cache.spares[class_number] = frame
         cache.spare_bytes += frame.block.size
         trim_spares(cache, cache.data.capacity // SPARES_DIVISOR)
 
 
-cdef Frame* take_spare(Cache* cache, int number) noexcept nogil:
-    cdef Frame* frame = cache.spares[number]
-    cache.spares[number] = frame.next
+cdef Frame* take_spare(Cache* cache, int class_number) noexcept nogil:
+    cdef Frame* frame = cache.spares[class_number]
+    cache.spares[class_number] = frame.next
     cache.spare_bytes -= frame.block.size
     return frame
 
@@ -302,6 +320,7 @@ cdef void trim_spares(Cache* cache, size_t bytes_max) noexcept nogil:
 
 
 cdef void free_frame(Frame* frame) noexcept nogil:
+    """Free a frame that came from malloc. First give the whole pages within it back to the system, which glibc would not do."""
     cdef size_t start = (<size_t>(frame + 1) + PAGE_BYTES - 1) & ~(PAGE_BYTES - 1)
     cdef size_t end = (<size_t>(frame + 1) + frame.size) & ~(PAGE_BYTES - 1)
     if start < end:
@@ -310,6 +329,7 @@ cdef void free_frame(Frame* frame) noexcept nogil:
 
 
 cdef inline void count_lookup(uint64_t* counter) noexcept nogil:
+    """Count a hit or a miss. Only readers that run side by side pay for an atomic addition."""
     if is_reading():
         nokv_increment(counter)
     else:
@@ -324,6 +344,7 @@ cdef inline size_t charge_for(size_t size) noexcept nogil:
 
 cdef inline uint64_t spread(uint64_t number, uint64_t limit) noexcept nogil:
     """Return a hash of `number` that is below `limit`, which has at most 32 bits."""
+    # Two multiplications by 2 ** 64 / the golden ratio mix the bits. The top 32 of them are then scaled to the limit.
     number *= 0x9E3779B97F4A7C15ULL
     return ((number ^ number >> 32) * 0x9E3779B97F4A7C15ULL >> 32) * limit >> 32
 
@@ -348,6 +369,7 @@ cdef void enter_bucket(Frame* frame) noexcept nogil:
 
 
 cdef void leave_bucket(Frame* frame) noexcept nogil:
+    """Remove a frame from its file's hash table, which shrinks if it has become sparse."""
     cdef DecodedFrames* frames = frame.owner
     cdef Frame** link = bucket_of(frames, frame.offset)
     while link[0] != frame:
@@ -390,7 +412,7 @@ cdef class BlockCache:
     def __dealloc__(self):
         if self.data == NULL:
             return
-        # the files are closed, and with them every block but those in limbo
+        # All files are closed by now and have removed their blocks, so only those in limbo are left.
         empty_limbo(self.data)
         trim_spares(<Cache*>self.data, 0)
         release_block(self.data.scratch)

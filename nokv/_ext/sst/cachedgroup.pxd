@@ -19,7 +19,7 @@ from nokv._ext.sst.records cimport common_prefix, prefetch_lines
 
 cdef enum:
     RESTART_DELTAS = 32                 # a multiple of 8, so that their fields take whole bytes
-    RESTART_HEADER = 3
+    RESTART_HEADER = 3                  # the two sizes before the key
     RESTARTS_ROOM = (DELTAS_MAX // RESTART_DELTAS) * (RESTART_HEADER + SMALL_MAX)
     CACHED_LINES = 12                   # cache lines to prefetch
 
@@ -41,7 +41,9 @@ cdef inline void cache_group(TableData* t, const Group* g) noexcept nogil:
     memset(out + restarts_size + size, 0, GROUP_SLACK)
 
 cdef inline size_t write_restarts(Group g, uint8_t* out) noexcept nogil:
-    """Write the restarts of a group, up to its first malformed delta. Return their size."""
+    """Write the restarts of a group, up to its first malformed delta. Return their size.
+
+    `g` is passed by value, so the caller's position in the group does not move."""
     cdef uint8_t[SMALL_MAX + GROUP_SLACK] key
     cdef Record record
     cdef const uint8_t* start
@@ -51,6 +53,7 @@ cdef inline size_t write_restarts(Group g, uint8_t* out) noexcept nogil:
     cdef size_t key_size = g.first.suffix.size
     copy_short(key, g.first.suffix.data, key_size)
     while g.deltas_left > RESTART_DELTAS:
+        # Assemble the keys of the next RESTART_DELTAS deltas in turn, which leaves the last one in `key`.
         start = g.rest.pos
         for i in range(<size_t>RESTART_DELTAS):
             if not read_next(&g, &record) or record.shared > key_size:
@@ -89,6 +92,7 @@ cdef inline void skip_deltas(Group* g, Reader restarts, Slice key, size_t* match
     while left(&restarts):
         last = Slice(restarts.pos + <size_t>RESTART_HEADER, restarts.pos[0])
         common = common_prefix(last, key.data, key.size)
+        # Stop at a restart that is not below `key`, because the deltas before it may have the key.
         if common == key.size or (common < last.size and last.data[common] > key.data[common]):
             break
         g.rest.pos += restarts.pos[1] | <size_t>restarts.pos[2] << 8

@@ -1,6 +1,11 @@
 """Dictionaries for packed values, and the samples from which they are trained.
 
-`nokv.engine.sst.encoding` decides when to train. Sampling, training and measuring release the GIL.
+A value is packed by itself, so that a get decodes nothing else. A short value has few repetitions of its own, so it is packed
+with a dictionary of strings that are common in the table's values (base/symbols.h).
+
+A `Sample` collects values from the input of a flush or a compaction. Six sevenths of it train a dictionary. The last seventh is
+held out, so that a new dictionary and an old one can be compared on values that neither has seen. `nokv.engine.sst.encoding`
+decides when to train. Sampling, training and measuring release the GIL.
 """
 
 from cpython.bytes cimport PyBytes_FromStringAndSize
@@ -21,6 +26,7 @@ from nokv._ext.base.cursor cimport (
     Cursor,
     Slice,
     compare_internal,
+    kind_of,
     read_trailer,
 )
 from nokv._ext.base.merge cimport OwnedCursor
@@ -58,11 +64,11 @@ cdef extern from *:
 
 cdef enum:
     PIECE_MAX = 2048                    # bytes that a sample takes from one value
-    SAMPLE_MAX = 16 << 20
+    SAMPLE_MAX = 16 << 20               # the most that training accepts
     ENTRIES_EACH_MAX = 1024             # entries that `take_at` looks at after one start key
     PARTS = 7                           # the i-th value belongs to part i % PARTS; a prime, so that periodic data reaches all parts
-    HELD_OUT = 1                        # bit masks of parts
-    PILOT = 2
+    HELD_OUT = 1                        # bit masks of parts: the one that is never trained on,
+    PILOT = 2                           # and the only one that a pilot is trained on
 
 DIGEST_SIZE = DIGEST_BYTES
 
@@ -100,27 +106,28 @@ cdef class Dictionary:
 
 
 cdef int load_symbols(Symbols** shared, const uint8_t* data, size_t size) noexcept nogil:
-    cdef size_t at = 0, length, count_max = min(size // (1 + SYMBOL_MIN), <size_t>SYMBOLS_MAX)
+    cdef size_t offset = 0, length, count_max = min(size // (1 + SYMBOL_MIN), <size_t>SYMBOLS_MAX)
     cdef Symbols* symbols = <Symbols*>calloc(1, sizeof(Symbols) + count_max * sizeof(Symbol))
     if symbols == NULL:
         return CURSOR_NO_MEMORY
-    while at < size:
-        length = data[at]
-        if length < SYMBOL_MIN or length > SYMBOL_MAX or length >= size - at or symbols.count == count_max:
+    # Each symbol is a byte with its length, and then its bytes.
+    while offset < size:
+        length = data[offset]
+        if length < SYMBOL_MIN or length > SYMBOL_MAX or length >= size - offset or symbols.count == count_max:
             free(symbols)
             return CURSOR_CORRUPT
-        memcpy(symbols.items[symbols.count].bytes, data + at + 1, length)
+        memcpy(symbols.items[symbols.count].bytes, data + offset + 1, length)
         symbols.items[symbols.count].size = <uint8_t>length
         symbols.count += 1
-        at += 1 + length
-    if not nokv_publish(shared, symbols):
+        offset += 1 + length
+    if not nokv_publish(shared, symbols):  # another thread has loaded the same dictionary first
         free(symbols)
     return CURSOR_OK
 
 
 cdef inline Slice packable(const Cursor* c, size_t size_max) noexcept nogil:
     """Return the part of the cursor's value that a table would try to pack. It is empty if there is none."""
-    cdef int kind = <int>(read_trailer(c.key.data + c.key.size - TRAILER_SIZE) & 255)
+    cdef int kind = kind_of(read_trailer(c.key.data + c.key.size - TRAILER_SIZE))
     cdef Slice value = c.value
     if kind == KIND_EXPIRING_PUT and value.size >= EXPIRY_SIZE:
         value.data += EXPIRY_SIZE
@@ -133,8 +140,10 @@ cdef inline Slice packable(const Cursor* c, size_t size_max) noexcept nogil:
 
 
 def count_values(OwnedCursor source not None, size_t sampled_bytes_max, size_t value_bytes_max):
-    """Return the number of values under the cursor, the size of those that a Sample of `sampled_bytes_max` takes from, and the
-    size of the others that have at most `value_bytes_max` bytes."""
+    """Measure the values under the cursor, so that the caller can decide how to sample them.
+
+    Return their number, the size of those that a Sample of `sampled_bytes_max` takes from, and the size of the others that have
+    at most `value_bytes_max` bytes."""
     cdef uint64_t count = 0, total = 0, others = 0
     cdef size_t size
     source.check()
@@ -142,7 +151,7 @@ def count_values(OwnedCursor source not None, size_t sampled_bytes_max, size_t v
         gil_away()
         source.c.ops.seek_first(source.c)
         while source.c.valid:
-            count += read_trailer(source.c.key.data + source.c.key.size - TRAILER_SIZE) & 255 != KIND_DELETE
+            count += kind_of(read_trailer(source.c.key.data + source.c.key.size - TRAILER_SIZE)) != KIND_DELETE
             size = packable(source.c, sampled_bytes_max).size
             total += size
             others += source.c.value.size if size == 0 and source.c.value.size <= value_bytes_max else 0
@@ -157,7 +166,12 @@ cdef struct Values:
     Buffer ends                         # a uint32_t for each value: where it ends in `data`
 
 
+cdef inline size_t value_count(const Values* values) noexcept nogil:
+    return values.ends.size // sizeof(uint32_t)
+
+
 cdef bint add_value(Values* values, const uint8_t* data, size_t size) noexcept nogil:
+    """Append a value, followed by the slack that the packer may read. Return False if there is no memory."""
     cdef uint32_t end = <uint32_t>(values.data.size + size)
     if not reserve(&values.data, size + SLACK) or not append(&values.ends, <uint8_t*>&end, sizeof(end)):
         return False
@@ -189,7 +203,8 @@ cdef class Sample:
         if value.size == 0 or self.values.data.size >= SAMPLE_MAX - PIECE_MAX:
             return True
         if pieces:
-            return add_value(&self.values, value.data + self.values.ends.size // 4 % pieces * PIECE_MAX, PIECE_MAX)
+            # Take another piece of each long value, so that the sample does not consist of their beginnings.
+            return add_value(&self.values, value.data + value_count(&self.values) % pieces * PIECE_MAX, PIECE_MAX)
         return add_value(&self.values, value.data, value.size)
 
     def take_evenly(self, OwnedCursor source not None, uint64_t divisor, size_t bytes_max):
@@ -239,6 +254,8 @@ cdef class Sample:
             raise MemoryError
 
     cdef bint take_from(self, Cursor* c, size_t size_wanted) noexcept nogil:
+        """Take values from the cursor's position until the whole sample has `size_wanted` bytes. Return False if there is no
+        memory."""
         cdef int entries = 0
         while c.valid and self.values.data.size < size_wanted and entries < ENTRIES_EACH_MAX:
             if not self.take(packable(c, self.value_bytes_max)):
@@ -263,12 +280,12 @@ cdef class Sample:
         memset(&chosen, 0, sizeof(chosen))
         with nogil:
             gil_away()
-            for i in range(self.values.ends.size // 4):
+            for i in range(value_count(&self.values)):
                 if ok and (parts >> (i % PARTS)) & 1:
                     value = self.value_at(i)
                     ok = add_value(&chosen, value.data, value.size)
             if ok:
-                made.symbols = train_symbols(chosen.data.data, <const uint32_t*>chosen.ends.data, chosen.ends.size // 4)
+                made.symbols = train_symbols(chosen.data.data, <const uint32_t*>chosen.ends.data, value_count(&chosen))
             free(chosen.data.data)
             free(chosen.ends.data)
             gil_back()
@@ -288,9 +305,10 @@ cdef class Sample:
         with nogil:
             gil_away()
             packer_start(packer, symbols)
-            while i < self.values.ends.size // 4:
+            while i < value_count(&self.values):
                 value = self.value_at(i)
                 raw += value.size
+                # One byte stands for the varint of the size. A value that does not shrink is stored as it is.
                 packed += min(1 + pack(packer, value.data, value.size, <uint8_t*>(packer + 1)), value.size)
                 i += PARTS
             gil_back()

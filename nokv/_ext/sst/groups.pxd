@@ -26,22 +26,23 @@ cdef enum:
     GROUP_CONTINUED = 1                 # the flags of a group; format 3 has only this one
     GROUP_DELTAS = 2
     GROUP_ZSTD = 4
-    GROUP_HEADER_MAX = 14
-    GROUP_SLACK = 32
+    GROUP_CHECKSUM_SIZE = 4
+    GROUP_HEADER_MAX = 14               # the checksum and the longest varint
+    GROUP_SLACK = 32                    # bytes past the end of a buffer that may be read or written
     TAG_KIND = 7                        # the bits of a record's tag
     TAG_PACKED = 8
     TAG_SEQUENCE_SHIFT = 4              # three bits: the number of bytes of the sequence
     SMALL_MAX = 255                     # the largest key and value in a group with deltas
-    DELTAS_MAX = 255
-    DELTAS_HEADER = 12
-    DELTA_VALUE_ROOM = 3 * SMALL_MAX + GROUP_SLACK
+    DELTAS_MAX = 255                    # their count is one byte
+    DELTAS_HEADER = 12                  # the count, the least values and the widths
+    DELTA_VALUE_ROOM = 3 * SMALL_MAX + GROUP_SLACK      # for the head, the middle and the tail of a value
 
 cdef enum:                              # the fields of a delta
     FIELD_SHARED, FIELD_UNSHARED, FIELD_STORED, FIELD_TAG, FIELD_KEY_TAIL, FIELD_VALUE_HEAD, FIELD_VALUE_TAIL, FIELDS
 
 cdef struct Record:
     Slice suffix                        # the bytes of family || user key after those that are shared
-    Slice stored
+    Slice stored                        # the value as the file has it, which may be packed
     uint32_t shared                     # bytes in common with the key before it in the group
     uint32_t tag
     bint is_delta
@@ -58,30 +59,34 @@ cdef struct Group:
     uint32_t bit                        # where the fields of the next delta begin in `bits`
     uint32_t width                      # of all fields of a delta
     const uint8_t* bits
-    uint8_t[FIELDS + 1] least           # each of these three is written as one word
-    uint8_t[FIELDS + 1] shifts
-    uint8_t[FIELDS + 1] widths
+    # Each of these arrays has one element more than there are fields, so that it can be written as one word.
+    uint8_t[FIELDS + 1] least           # the value that is added to the field's bits
+    uint8_t[FIELDS + 1] shifts          # the field's first bit within those of a delta
+    uint8_t[FIELDS + 1] widths          # its number of bits
 
 cdef inline int flag_bits(bint has_format_4) noexcept nogil:
+    """Return how many low bits of the varint in a group's header are flags."""
     return 3 if has_format_4 else 1
 
 cdef inline void copy_short(uint8_t* target, const uint8_t* source, size_t size) noexcept nogil:
-    """Copy in moves of fixed size. `target` may begin right after the source's bytes."""
-    cdef size_t at = 0
+    """Copy in moves of a fixed size, which need no call. Up to GROUP_SLACK more bytes are read and written.
+
+    `target` may begin right after the source's bytes."""
+    cdef size_t done = 0
     while True:
-        memmove(target + at, source + at, 16)
-        memmove(target + at + 16, source + at + 16, 16)
-        at += 32
-        if at >= size:
+        memmove(target + done, source + done, 16)
+        memmove(target + done + 16, source + done + 16, 16)
+        done += 32
+        if done >= size:
             return
 
 # -- opening a group --------------------------------------------------------------------------------------------------
 cdef inline size_t read_header(const TableData* t, const uint8_t* data, uint64_t room, uint64_t offset, Group* g) noexcept nogil:
     """Return the size of the group at `data` if it fits into `room` bytes, otherwise 0. `offset` is its place in the file."""
     cdef uint64_t word = 0, size
-    if room < 5:
+    if room <= GROUP_CHECKSUM_SIZE:
         return 0
-    g.rest = reader(data + 4, room - 4)
+    g.rest = reader(data + GROUP_CHECKSUM_SIZE, room - GROUP_CHECKSUM_SIZE)
     if not read_varint(&g.rest, &word):
         return 0
     size = word >> flag_bits(t.has_format_4)
@@ -93,8 +98,11 @@ cdef inline size_t read_header(const TableData* t, const uint8_t* data, uint64_t
     return <size_t>(g.rest.end - data)
 
 cdef inline bint checksum_matches(const uint8_t* data, const Group* g) noexcept nogil:
-    """The offset seeds the checksum, so a value that contains a copy of a group cannot be mistaken for one."""
-    return crc32c(<uint32_t>g.offset, data + 4, <size_t>(g.rest.end - data) - 4) == get_fixed32(data)
+    """Return True if the group at `data`, whose header `read_header` has just parsed, is intact.
+
+    The offset seeds the checksum, so a value that contains a copy of a group cannot be mistaken for one."""
+    cdef const uint8_t* covered = data + GROUP_CHECKSUM_SIZE
+    return crc32c(<uint32_t>g.offset, covered, <size_t>(g.rest.end - covered)) == get_fixed32(data)
 
 cdef inline int decompressed_size(TableData* t, const Group* g, size_t* size) noexcept nogil:
     """Find the size of the payload of a group with GROUP_ZSTD. Return a CursorStatus."""
@@ -105,6 +113,7 @@ cdef inline int decompressed_size(TableData* t, const Group* g, size_t* size) no
     return need(t, PART_DICTIONARY)
 
 cdef inline int decompress_group(TableData* t, Group* g, uint8_t* out, size_t size) noexcept nogil:
+    """Decompress the payload into `out`, and make `g` read from there. Return a CursorStatus."""
     cdef int status = zstd_decompress(t.zstd_dictionary, g.rest.pos, left(&g.rest), out, size)
     g.rest = reader(out, size)
     return damage(t, g.offset, "a compressed group cannot be decoded to its stated size") if status == CURSOR_CORRUPT else status
@@ -121,14 +130,16 @@ cdef inline bint read_first(Group* g) noexcept nogil:
     header = take(&g.rest, DELTAS_HEADER)
     if header == NULL or header[0] == 0 or g.first.suffix.size > SMALL_MAX:
         return False
-    # Move each width into a byte of its own. A multiplication then gives the sum of the widths before each field.
+
+    # The header has seven widths of four bits. Three shifts move each of them into a byte of its own.
     widths = get_fixed32(header + 1 + FIELDS) & 0x0FFFFFFF
     widths = (widths | widths << 16) & 0x0000FFFF0000FFFFULL
     widths = (widths | widths << 8) & 0x00FF00FF00FF00FFULL
     widths = (widths | widths << 4) & 0x0F0F0F0F0F0F0F0FULL
-    if (widths + 0x0707070707070707ULL) & 0x1010101010101010ULL:      # a width is above 8
+    if (widths + 0x0707070707070707ULL) & 0x1010101010101010ULL:      # adding 7 carries into bit 4 if a width is above 8
         return False
     put_fixed64(g.widths, widths)
+    # The multiplication adds each byte to all bytes above it. That gives each field's first bit, and then the total width.
     put_fixed64(g.shifts, widths * 0x0101010101010100ULL)
     memcpy(g.least, header + 1, FIELDS + 1)
     g.deltas_left = header[0]
@@ -140,6 +151,7 @@ cdef inline bint read_first(Group* g) noexcept nogil:
 # -- records ----------------------------------------------------------------------------------------------------------
 cdef inline bint read_record(Reader* r, Record* record) noexcept nogil:
     """Parse a record that is no delta. Return False if it does not fit into the group."""
+    # Nearly always, each of the three varints has one byte. The slack makes it safe to load them before the check.
     cdef uint64_t shared = r.pos[0], unshared = r.pos[1], stored = r.pos[2]
     if left(r) >= 3 and (shared | unshared | stored) < 128:
         r.pos += 3
@@ -154,6 +166,8 @@ cdef inline bint read_record(Reader* r, Record* record) noexcept nogil:
     return read_data(r, record, unshared, stored)
 
 cdef inline bint read_data(Reader* r, Record* record, uint64_t unshared, uint64_t stored) noexcept nogil:
+    """Locate the key's suffix, the sequence and the value, which records and deltas store alike. Return False if they do not
+    fit."""
     cdef size_t sequence_size = record.tag >> TAG_SEQUENCE_SHIFT
     if sequence_size > 7 or unshared + sequence_size + stored > left(r):
         return False
@@ -163,9 +177,11 @@ cdef inline bint read_data(Reader* r, Record* record, uint64_t unshared, uint64_
     return True
 
 cdef inline uint64_t fields_at(const Group* g, uint32_t bit) noexcept nogil:
+    """Return a word whose low bits are the fields of the delta at `bit`. They take at most 56 bits, so one load is enough."""
     return get_fixed64(g.bits + (bit >> 3)) >> (bit & 7)
 
 cdef inline uint32_t field(const Group* g, uint64_t fields, int which) noexcept nogil:
+    """Extract one field, such as FIELD_SHARED, from the result of `fields_at`."""
     cdef const uint8_t* masks = b"\x00\x01\x03\x07\x0f\x1f\x3f\x7f\xff"       # by width
     if which:                           # the first field begins at bit 0
         fields >>= g.shifts[which]
@@ -195,6 +211,7 @@ cdef inline bint read_delta(const Group* g, uint64_t fields, Reader* data, Recor
         and read_data(data, record, field(g, fields, FIELD_UNSHARED), field(g, fields, FIELD_STORED))
 
 cdef inline Slice key_tail(const Group* g, const Record* record) noexcept nogil:
+    """Return the end of a delta's key, which it takes from the group's first key."""
     return Slice(g.first.suffix.data + g.first.suffix.size - record.key_tail, record.key_tail)
 
 cdef inline uint64_t record_version(const Record* record) noexcept nogil:
@@ -227,16 +244,16 @@ cdef inline int unpack_value(TableData* t, const Group* g, const Record* record,
     cdef Reader r = reader(record.stored.data + plain, record.stored.size - plain)
     cdef uint64_t stated = 0
     cdef int status
-    cdef bint whole = read_varint(&r, &stated)
+    cdef bint is_sound = read_varint(&r, &stated)
     memcpy(out, record.stored.data, EXPIRY_SIZE)            # without an expiry, the value overwrites this
     if is_lz77(t.has_format_4, size - plain):
-        whole = whole and lz77_decompress(r.pos, left(&r), out + plain, size - plain)
+        is_sound = is_sound and lz77_decompress(r.pos, left(&r), out + plain, size - plain)
     else:
         status = need(t, PART_DICTIONARY)
         if status != CURSOR_OK:
             return status
-        whole = whole and unpack(<const Symbols*>t.symbols, r.pos, left(&r), out + plain, size - plain)
-    return CURSOR_OK if whole else damage(t, g.offset, "a packed value cannot be unpacked to its stated size")
+        is_sound = is_sound and unpack(<const Symbols*>t.symbols, r.pos, left(&r), out + plain, size - plain)
+    return CURSOR_OK if is_sound else damage(t, g.offset, "a packed value cannot be unpacked to its stated size")
 
 cdef inline int small_value(TableData* t, const Group* g, const Record* record, uint8_t* room, Slice* value) noexcept nogil:
     """Find the bytes that a record of a group with deltas stores. If they are packed, unpack them into `room`."""
@@ -252,16 +269,16 @@ cdef inline int small_value(TableData* t, const Group* g, const Record* record, 
 cdef inline int delta_value(TableData* t, const Group* g, const Record* record, Slice first, uint8_t* out,
                             size_t* size) noexcept nogil:
     """Put the value of a delta together in `out`, which has DELTA_VALUE_ROOM bytes. `first` is the group's first value."""
-    cdef uint8_t* at = out + record.value_head
+    cdef uint8_t* middle_room = out + record.value_head
     cdef Slice middle
     if record.value_head > first.size or record.value_tail > first.size:
         return damage(t, g.offset, "a record takes more bytes than the first value of its group has")
     copy_short(out, first.data, record.value_head)
-    cdef int status = small_value(t, g, record, at, &middle)
+    cdef int status = small_value(t, g, record, middle_room, &middle)
     if status != CURSOR_OK:
         return status
-    if middle.data != at:
-        copy_short(at, middle.data, middle.size)
-    copy_short(at + middle.size, first.data + first.size - record.value_tail, record.value_tail)
+    if middle.data != middle_room:
+        copy_short(middle_room, middle.data, middle.size)
+    copy_short(middle_room + middle.size, first.data + first.size - record.value_tail, record.value_tail)
     size[0] = record.value_head + middle.size + record.value_tail
     return CURSOR_OK

@@ -1,3 +1,5 @@
+"""The classes that pack values and lay out the groups of a table, for recordwriter.pyx. groupwriter.pyx explains them."""
+
 cimport cython
 from libc.stdint cimport uint8_t, uint64_t
 
@@ -9,12 +11,14 @@ from nokv._ext.sst.dictionary cimport Dictionary
 from nokv._ext.sst.groups cimport DELTAS_MAX, FIELDS, SMALL_MAX
 
 cdef enum:
-    GROUP_IS_FULL = 1
+    GROUP_IS_FULL = 1                   # a result of `offer`, beside the CursorStatus values
 
 cdef inline size_t expiry_size(int kind) noexcept nogil:
+    """Return the number of bytes before the user's bytes in a value of this kind. Packing leaves them as they are."""
     return EXPIRY_SIZE if kind == KIND_EXPIRING_PUT else 0
 
 cdef inline bint is_packable(int kind, size_t size) noexcept nogil:
+    """Return True if a value of this kind and size may be packed."""
     if kind != KIND_PUT and kind != KIND_EXPIRING_PUT:
         return False
     return PACKED_SIZE_MIN <= size - expiry_size(kind) <= PACKED_SIZE_MAX
@@ -24,7 +28,8 @@ cdef class ValuePacker:
     cdef Dictionary dictionary
     cdef bint has_format_4
     cdef Packer* packer
-    cdef Buffer padded, packed
+    cdef Buffer padded                  # a copy of the value with room after it, because the packer reads past its end
+    cdef Buffer packed
     cdef uint64_t misses                # consecutive values that packing did not shrink
 
     # Set `result` to the packed form of `value`, which is valid until the next call, or to an empty slice if the value
@@ -41,13 +46,13 @@ cdef class GroupWriter:
     cdef Slice stored                   # the value of a record that did not fit, as it will be stored
     cdef bint stored_is_ready, stored_is_packed
     cdef Buffer payload                 # of the open group; `finish` completes it
-    cdef int records
-    cdef size_t payload_max
+    cdef int records                    # in the open group, including its deltas
+    cdef size_t payload_max             # the size at which the open group ends
     cdef bint has_deltas                # the open group's further records are deltas
     cdef Buffer delta_data
-    cdef Slice first_key, first_value
+    cdef Slice first_key, first_value   # of a group with deltas; they point into `first_bytes`
     cdef uint8_t[2 * SMALL_MAX] first_bytes
-    cdef uint8_t[DELTAS_MAX][FIELDS] fields
+    cdef uint8_t[DELTAS_MAX][FIELDS] fields     # of each delta, one byte each until `finish` turns them into bits
     cdef uint64_t value_bytes           # of all values before packing
     cdef uint64_t stored_value_bytes
     cdef uint64_t packed_values

@@ -18,6 +18,7 @@ from nokv._ext.sst.block cimport HASHED_DATA_MAX, TableData
 from nokv._ext.sst.blockcache cimport cache_reserve
 from nokv._ext.sst.groups cimport DELTAS_MAX, Group, read_header
 from nokv._ext.sst.records cimport (
+    SLOT_BYTES,
     Item,
     Walk,
     add_slot,
@@ -37,12 +38,13 @@ cdef enum:
     CACHE_DIVISOR = 8                   # the indexes take at most one in this many bytes of the cache, as none is ever evicted
 
 cdef inline bint can_index(const TableData* t, uint64_t hash, uint64_t offset) noexcept nogil:
-    """Return True if `index_group` has room for the key with this hash, which is in the group at `offset`, and lacks it."""
+    """Return True if the key with this hash, which is in the group at `offset`, is not yet in the index and can be added."""
     if t.memory_slots != NULL:
         return vacant_slot(t.memory_slots, t.slot_count, hash, slot_for(hash, t.offset_bits, offset)) != NULL
+    # There is no index in memory yet. A table that has one in its file, that uses zstd or that is too large never gets one.
     if t.slots != NULL or t.has_zstd or max(t.data_end, t.entries) >= HASHED_DATA_MAX:
         return False
-    return t.cache.index_bytes + 4 * slot_count_for(t.entries) <= t.cache.capacity // CACHE_DIVISOR
+    return t.cache.index_bytes + SLOT_BYTES * slot_count_for(t.entries) <= t.cache.capacity // CACHE_DIVISOR
 
 cdef inline void index_group(TableData* t, uint64_t offset) noexcept nogil:
     """Add the keys of a group that a get has just read, after `can_index`. Damage or a lack of memory only leaves keys out."""
@@ -50,8 +52,9 @@ cdef inline void index_group(TableData* t, uint64_t offset) noexcept nogil:
     if t.memory_slots == NULL and not create_memory_index(t):
         return
     cdef size_t i, count = hash_keys(t, offset, hashes)
+    # Prefetch all windows first, so that their cache misses overlap.
     for i in range(count):
-        prefetch_lines(t.memory_slots + 4 * home_slot(hashes[i], t.slot_count), 1)
+        prefetch_lines(t.memory_slots + SLOT_BYTES * home_slot(hashes[i], t.slot_count), 1)
     for i in range(count):
         add_slot(t.memory_slots, t.slot_count, hashes[i], slot_for(hashes[i], t.offset_bits, offset))
 
@@ -78,15 +81,15 @@ cdef inline size_t hash_keys(TableData* t, uint64_t offset, uint64_t* hashes) no
 cdef inline bint create_memory_index(TableData* t) noexcept nogil:
     """Allocate an empty index. Return False if there is no memory."""
     t.slot_count = slot_count_for(t.entries)
-    t.memory_slots = <uint8_t*>calloc(t.slot_count, 4)
+    t.memory_slots = <uint8_t*>calloc(t.slot_count, SLOT_BYTES)
     if t.memory_slots == NULL:
         return False
-    t.cache.index_bytes += 4 * t.slot_count
-    cache_reserve(t.cache, 4 * t.slot_count)
+    t.cache.index_bytes += SLOT_BYTES * t.slot_count
+    cache_reserve(t.cache, SLOT_BYTES * t.slot_count)
     return True
 
 cdef inline void free_memory_index(TableData* t) noexcept nogil:
     if t.memory_slots != NULL:
-        t.cache.index_bytes -= 4 * t.slot_count
-        t.cache.used -= 4 * t.slot_count
+        t.cache.index_bytes -= SLOT_BYTES * t.slot_count
+        t.cache.used -= SLOT_BYTES * t.slot_count
         free(t.memory_slots)

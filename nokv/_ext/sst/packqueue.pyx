@@ -12,7 +12,7 @@ from libc.stdlib cimport free, malloc
 from libc.string cimport memcpy
 
 from nokv._ext.base.buffer cimport append
-from nokv._ext.base.cursor cimport TRAILER_SIZE, Cursor, Slice, read_trailer
+from nokv._ext.base.cursor cimport TRAILER_SIZE, Cursor, Slice, kind_of, read_trailer
 from nokv._ext.sst.groupwriter cimport expiry_size, is_packable
 from nokv._ext.threads.clock cimport nokv_monotonic_ns
 from nokv._ext.threads.gilhandoff cimport gil_away, gil_back
@@ -64,12 +64,13 @@ cdef class PackQueue:
         free(self.packed)
 
     cdef bint list_jobs(self) noexcept nogil:
+        """List the values that may be packed, in key order. Return False if there is no memory."""
         cdef Cursor* c = self.source.c
         cdef Job job = Job(NULL, 0, 0, 0, 0)
         cdef size_t steps = 0
         c.ops.seek_first(c)
         while c.valid and self.value_bytes < QUEUE_BYTES_MAX:
-            job.kind = read_trailer(c.key.data + c.key.size - TRAILER_SIZE) & 255
+            job.kind = kind_of(read_trailer(c.key.data + c.key.size - TRAILER_SIZE))
             if c.value.size <= JOB_BYTES_MAX and is_packable(job.kind, c.value.size):
                 job.value = c.value.data
                 job.size = <uint32_t>c.value.size
@@ -102,6 +103,7 @@ cdef class PackQueue:
         return <double>(nokv_monotonic_ns() - began) / 1e9
 
     cdef void pack_until(self, long long deadline_ns) noexcept nogil:
+        """Pack values from the back of the queue until the deadline, or until the flush has reached them."""
         cdef size_t back = self.back, done = 0
         cdef Job* job
         cdef Slice packed
@@ -120,20 +122,22 @@ cdef class PackQueue:
             done += job.size
             if done >= STEP_BYTES:
                 done = 0
+                # This release store publishes the finished jobs to the flush.
                 store_size(&self.back, back)
                 if back <= load_size(&self.front) or nokv_monotonic_ns() >= deadline_ns:
                     break
         store_size(&self.back, back)
 
     cdef Slice take(self, Slice value) noexcept nogil:
-        cdef size_t at = self.front
+        cdef size_t index = self.front
         cdef const Job* job = <const Job*>self.jobs.data
-        if at == self.count or job[at].value != value.data or job[at].size != value.size:
+        # Not every value has a job. One that has is recognized by its address in the memtable.
+        if index == self.count or job[index].value != value.data or job[index].size != value.size:
             return Slice(NULL, 0)
-        store_size(&self.front, at + 1)
-        if at + AHEAD < load_size(&self.back):
-            prefetch_value(job[at + AHEAD].value, job[at + AHEAD].size)
-        if at < load_size(&self.back) or job[at].packed_size == 0:
+        store_size(&self.front, index + 1)
+        if index + AHEAD < load_size(&self.back):
+            prefetch_value(job[index + AHEAD].value, job[index + AHEAD].size)
+        if index < load_size(&self.back) or job[index].packed_size == 0:
             return Slice(NULL, 0)
         self.taken += 1
-        return Slice(self.packed + job[at].packed_offset, job[at].packed_size)
+        return Slice(self.packed + job[index].packed_offset, job[index].packed_size)

@@ -9,10 +9,10 @@ from nokv._ext.sst.residency cimport Extent
 
 cdef struct Lead:                       # where prefetching expects a key in a table without a hash index
     const TableData* table              # NULL: nothing is known
-    uint32_t block
+    uint32_t block                      # the block that would hold the key's newest version
     uint64_t place                      # 1 + the offset of the group, or 0 if the directory has not been read
     const uint8_t* next                 # in any table: the cache lines that the get's next step will read
-    uint32_t lines
+    uint32_t lines                      # their number
 
 # Find the newest entry of `prefix` (family || user key) with a sequence <= `sequence`. `hash` is filter_hash(prefix).
 # Return 1 if there is one, 0 if there is none, or a negative CursorStatus.

@@ -5,7 +5,7 @@
     keys      = format 3: common prefix of the groups' first keys | head of each group (4)
                 format 4: for each group but the first: varint shared | varint unshared | unshared bytes of a separator
 
-A checksum is verified every time its bytes are read, so nothing is cached or remembered. A walk can rest for any time, so it
+A checksum is verified every time its bytes are read, so nothing is cached or remembered. A walk can pause for any time, so it
 checks and reads copies of its directory and its group. It keeps the records of that group that it has parsed, with their whole
 keys, so a step back costs no more than a step forward.
 """
@@ -44,6 +44,8 @@ cdef enum:
     GROUPS_MAX = 32                     # in one block
     PREFIX_MAX = 255                    # bytes of the common prefix that a directory of format 3 holds
     SLOT_WINDOW = 32                    # a key is in one of this many slots of the hash index, or it is not in the index
+    SLOT_BYTES = 4
+    WINDOW_BYTES = SLOT_BYTES * SLOT_WINDOW
 
 cdef struct Item:                       # a record that a walk has parsed
     Record record
@@ -113,6 +115,7 @@ cdef inline int walk_value(Walk* w, Slice* value) noexcept nogil:
 
 # -- directories ------------------------------------------------------------------------------------------------------
 cdef inline size_t common_prefix(Slice a, const uint8_t* b, size_t b_size) noexcept nogil:
+    """Return the number of bytes at the start of `a` and `b` that are equal."""
     cdef size_t n = 0, most = min(a.size, b_size)
     cdef uint64_t difference
     if most < 8:
@@ -122,6 +125,7 @@ cdef inline size_t common_prefix(Slice a, const uint8_t* b, size_t b_size) noexc
     while True:
         difference = get_fixed64(a.data + n) ^ get_fixed64(b + n)
         if difference:
+            # The words are little-endian, so the lowest set bit is in the first byte that differs.
             return n + trailing_zeros(difference) // 8
         if n + 8 == most:
             return most
@@ -141,12 +145,14 @@ cdef inline int64_t closeness(size_t shared, uint8_t next_byte) noexcept nogil:
     return <int64_t>(shared << 8) - next_byte
 
 cdef inline int64_t closeness_of(Slice key, size_t shared) noexcept nogil:
+    """Return the closeness of `key` to an earlier key with which it has `shared` bytes in common."""
     return closeness(shared, key.data[shared] if shared < key.size else 0)
 
 cdef inline uint32_t find_group(Slice separators, uint32_t groups, Slice key) noexcept nogil:
     """Return the last group of a block of format 4 whose separator is not above `key`.
 
-    Any bytes are safe, if two more follow them."""
+    The separators need not have been checked: damage gives a wrong group, but no read out of bounds. Two more bytes must be
+    readable after them."""
     cdef Reader r = reader(separators.data, separators.size)
     cdef uint64_t shared, unshared
     cdef size_t matched = 0             # the length of the prefix that `key` has in common with the last separator
@@ -154,6 +160,7 @@ cdef inline uint32_t find_group(Slice separators, uint32_t groups, Slice key) no
     cdef const uint8_t* suffix
     cdef uint32_t group
     for group in range(groups - 1):
+        # Parse the next separator. Nearly always, both of its varints have one byte.
         shared, unshared = r.pos[0], r.pos[1]
         if likely((shared | unshared) < 128 and 2 + unshared <= left(&r)):
             suffix = r.pos + 2
@@ -162,6 +169,8 @@ cdef inline uint32_t find_group(Slice separators, uint32_t groups, Slice key) no
             suffix = take(&r, unshared) if read_varint(&r, &shared) and read_varint(&r, &unshared) else NULL
             if suffix == NULL or shared > INTERNAL_KEY_SIZE_MAX:
                 return group
+
+        # A separator that is closer than the key sorts before it, and a less close one after it. A tie needs a comparison.
         if likely(closeness(shared, suffix[0]) > wanted):
             continue
         if closeness(shared, suffix[0]) < wanted and unshared:      # the versions of one key can repeat a separator
@@ -188,9 +197,11 @@ cdef inline int offset_bits_for(uint64_t data_size) noexcept nogil:
     return bits
 
 cdef inline uint64_t home_slot(uint64_t hash, uint64_t slot_count) noexcept nogil:
+    """Return the first slot of a key's window. The low half of the hash is scaled so that the whole window fits."""
     return (hash & <uint64_t>0xFFFFFFFF) * (slot_count - SLOT_WINDOW + 1) >> 32
 
 cdef inline uint32_t slot_tag(uint64_t hash, int offset_bits) noexcept nogil:
+    """Return the bits of a slot that come from the high half of the key's hash."""
     return <uint32_t>(hash >> 32 << offset_bits)
 
 cdef inline uint32_t slot_for(uint64_t hash, int offset_bits, uint64_t offset) noexcept nogil:
@@ -198,21 +209,23 @@ cdef inline uint32_t slot_for(uint64_t hash, int offset_bits, uint64_t offset) n
     return slot_tag(hash, offset_bits) | <uint32_t>(offset + 1)
 
 cdef inline uint64_t slot_count_for(uint64_t keys) noexcept nogil:
+    """Return the size of a hash index that these keys fill to four fifths."""
     return keys + keys // 4 + SLOT_WINDOW
 
 cdef inline uint8_t* vacant_slot(uint8_t* slots, uint64_t slot_count, uint64_t hash, uint32_t contents) noexcept nogil:
     """Return the slot that a key takes. Return NULL if its window is full, or has a slot with these contents already."""
-    cdef uint8_t* window = slots + 4 * home_slot(hash, slot_count)
-    cdef uint32_t i, found
+    cdef uint8_t* window = slots + SLOT_BYTES * home_slot(hash, slot_count)
+    cdef uint32_t i, slot
     for i in range(<uint32_t>SLOT_WINDOW):
-        found = get_fixed32(window + 4 * i)
-        if found == 0:
-            return window + 4 * i
-        if found == contents:
+        slot = get_fixed32(window + SLOT_BYTES * i)
+        if slot == 0:
+            return window + SLOT_BYTES * i
+        if slot == contents:
             break
     return NULL
 
 cdef inline void add_slot(uint8_t* slots, uint64_t slot_count, uint64_t hash, uint32_t contents) noexcept nogil:
+    """Put a key into the hash index. It is left out if its window is full, and a get then finds it by a seek."""
     cdef uint8_t* vacant = vacant_slot(slots, slot_count, hash, contents)
     if vacant != NULL:
         put_fixed32(vacant, contents)

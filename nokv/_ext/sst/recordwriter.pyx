@@ -9,10 +9,10 @@ from nokv._ext.base.buffer cimport Buffer, append, append_varint, reserve
 from nokv._ext.base.codec cimport put_fixed32, put_varint
 from nokv._ext.base.crc32c cimport crc32c
 from nokv._ext.base.cursor cimport CURSOR_NO_MEMORY, CURSOR_OK, Slice
-from nokv._ext.sst.block cimport BLOCK_TRAILER_SIZE, CODEC_RECORDS, HASHED_DATA_MAX, PACKED_SIZE_MAX
+from nokv._ext.sst.block cimport BLOCK_CHECKSUM_AT, BLOCK_SIZE_AT, BLOCK_TRAILER_SIZE, CODEC_RECORDS, HASHED_DATA_MAX, PACKED_SIZE_MAX
 from nokv._ext.sst.blockcache cimport nokv_ask_for
-from nokv._ext.sst.groups cimport GROUP_HEADER_MAX, GROUP_ZSTD, flag_bits
-from nokv._ext.sst.records cimport add_slot, common_prefix, group_head, home_slot, offset_bits_for, slot_count_for, slot_for
+from nokv._ext.sst.groups cimport GROUP_CHECKSUM_SIZE, GROUP_HEADER_MAX, GROUP_ZSTD, flag_bits
+from nokv._ext.sst.records cimport SLOT_BYTES, add_slot, common_prefix, group_head, home_slot, offset_bits_for, slot_count_for, slot_for
 from nokv._ext.threads.scheduling cimport nokv_pass
 
 cdef enum:
@@ -43,6 +43,7 @@ cdef class RecordWriter:
     cdef int offer(self, Slice key, size_t shared, bint is_new_key, uint64_t version, Slice value, bint is_packed) noexcept nogil:
         cdef uint32_t place = <uint32_t>(self.file.written + self.file.gathered.size)
         cdef FirstKey* first = &self.first_keys[self.block_groups]
+        # The first key of a group goes into the block's directory: as a head in format 3, and as a separator in format 4.
         if self.group.records == 0:
             self.group_continues = not is_new_key
             if not self.has_format_4:
@@ -51,13 +52,17 @@ cdef class RecordWriter:
             elif self.block_groups and not self.add_separator(key, shared, is_new_key):
                 return CURSOR_NO_MEMORY
         cdef int status = self.group.offer(key, shared, version, value, is_packed)
+        # The hash index will lead to the group with the key's newest version.
         if status == CURSOR_OK and is_new_key and not append(&self.places, <uint8_t*>&place, sizeof(place)):
             return CURSOR_NO_MEMORY
         return status
 
     cdef bint add_separator(self, Slice key, size_t shared, bint is_new_key) noexcept nogil:
         """Append the shortest string that is above the key before `key`, and not above `key` unless the two are equal."""
-        cdef size_t size = shared + 1, same = common_prefix(Slice(key.data, min(size, key.size)), self.separator.data, self.separator.size)
+        # That is the key up to its first new byte. For a further version of the same key, it is the key and a zero byte.
+        # `same` counts the bytes that it shares with the separator before it, which may have such a zero byte too.
+        cdef size_t size = shared + 1
+        cdef size_t same = common_prefix(Slice(key.data, min(size, key.size)), self.separator.data, self.separator.size)
         if not is_new_key and same == key.size and self.separator.size > same and self.separator.data[same] == 0:
             same += 1
         self.separator.size = 0
@@ -78,16 +83,17 @@ cdef class RecordWriter:
             if not reserve(&self.frame, payload.size):
                 return False
             size = self.compressor.compress(payload.data, payload.size, self.frame.data, payload.size)
-            if 0 < size < payload.size - payload.size // 32:
+            if 0 < size < payload.size - payload.size // 32:  # a smaller gain is not worth the time to decompress
                 payload = Slice(self.frame.data, size)
                 flags |= GROUP_ZSTD
         if not reserve(file, GROUP_HEADER_MAX + payload.size):
             return False
         cdef uint8_t* out = file.data + file.size
-        cdef size_t header = put_varint(out + 4, <uint64_t>payload.size << flag_bits(self.has_format_4) | flags | self.group_continues)
-        memcpy(out + 4 + header, payload.data, payload.size)
-        put_fixed32(out, crc32c(<uint32_t>offset, out + 4, header + payload.size))
-        file.size += 4 + header + payload.size
+        cdef uint8_t* covered = out + GROUP_CHECKSUM_SIZE
+        cdef size_t header = put_varint(covered, <uint64_t>payload.size << flag_bits(self.has_format_4) | flags | self.group_continues)
+        memcpy(covered + header, payload.data, payload.size)
+        put_fixed32(out, crc32c(<uint32_t>offset, covered, header + payload.size))
+        file.size += GROUP_CHECKSUM_SIZE + header + payload.size
         self.offsets[self.block_groups] = <uint16_t>(offset - self.block_offset)
         self.block_groups += 1
         self.groups += 1
@@ -98,7 +104,7 @@ cdef class RecordWriter:
         return self.block_groups == GROUPS_MAX or size >= self.block_bytes
 
     cdef bint add_heads(self) noexcept nogil:
-        """Make the first part of a directory of format 3."""
+        """Make the first part of a directory of format 3: the common prefix, and a head of four bytes for each group."""
         cdef int i, count = self.block_groups
         cdef const FirstKey* first = &self.first_keys[0]
         cdef const FirstKey* last = &self.first_keys[count - 1]
@@ -131,8 +137,8 @@ cdef class RecordWriter:
             out[keys + 2 * i + 1] = <uint8_t>(self.offsets[i] >> 8)
         out[size - 1] = <uint8_t>count
         out[size] = CODEC_RECORDS
-        put_fixed32(out + size + 1, <uint32_t>size)
-        put_fixed32(out + size + 5, crc32c(<uint32_t>self.block_offset, out, size + 5))
+        put_fixed32(out + size + BLOCK_SIZE_AT, <uint32_t>size)
+        put_fixed32(out + size + BLOCK_CHECKSUM_AT, crc32c(<uint32_t>self.block_offset, out, size + BLOCK_CHECKSUM_AT))
         payload_size[0] = self.file.written + file.size + size - self.block_offset
         file.size += size + BLOCK_TRAILER_SIZE
         self.block_offset = self.file.written + file.size
@@ -144,7 +150,7 @@ cdef class RecordWriter:
         cdef uint64_t count = slot_count_for(keys)
         if self.block_offset >= HASHED_DATA_MAX or self.compressor is not None:
             return 0
-        if self.group.writes_deltas and 4 * count * DELTAS_PER_HASH_BYTE > self.block_offset:
+        if self.group.writes_deltas and SLOT_BYTES * count * DELTAS_PER_HASH_BYTE > self.block_offset:
             return 0
         return count
 
@@ -153,10 +159,10 @@ cdef class RecordWriter:
         cdef size_t i, keys = self.places.size // sizeof(uint32_t)
         cdef uint64_t count = self.hash_slots()
         cdef int bits = offset_bits_for(self.block_offset)
-        memset(slots, 0, 4 * count)
+        memset(slots, 0, SLOT_BYTES * count)
         for i in range(keys):
             if i % PASS_KEYS == 0:
                 nokv_pass()
             if i + SLOTS_AHEAD < keys:
-                nokv_ask_for(slots + 4 * home_slot(hashes[i + SLOTS_AHEAD], count))
+                nokv_ask_for(slots + SLOT_BYTES * home_slot(hashes[i + SLOTS_AHEAD], count))
             add_slot(slots, count, hashes[i], slot_for(hashes[i], bits, places[i]))

@@ -7,7 +7,11 @@ from nokv._ext.sst.block cimport BLOCK_TRAILER_SIZE, PageRun, TableData
 
 cdef enum:
     PAGE_BITS = 12                      # a bit stands for 4 KiB, also where pages are larger
-    EXTENTS_MAX = 256
+    RUN_BITS = 6                        # a PageRun has 2 ** 6 pages, one for each bit of a word
+    RUN_LAST = 63                       # the position of its last page
+    EXTENTS_MAX = 256                   # callers pass at most this many extents to wait_for_all
+    AHEAD_STEP_BYTES = 32768            # a scan reads this much further ahead for each block that it has passed,
+    AHEAD_STEPS_MAX = 16                # up to this many times
     CURSOR_NOT_IN_MEMORY = -4           # a further CursorStatus, for a thread that must not wait
 
 cdef struct Extent:                     # bytes of a table's file
@@ -45,14 +49,15 @@ cdef inline bint are_known(PageRun* runs, const uint8_t* base, uint64_t offset, 
     if runs == NULL:
         return True
     while True:
-        if runs[page >> 6].epoch != epoch:
-            check_run(runs, base, page >> 6)
-        missing = ~runs[page >> 6].known >> (page & 63)
-        if last <= page | 63:
-            return missing << (63 - (last - page)) == 0
+        if runs[page >> RUN_BITS].epoch != epoch:
+            check_run(runs, base, page >> RUN_BITS)
+        # Bit 0 now stands for `page`. If the range ends in this run, the left shift drops the pages after `last`.
+        missing = ~runs[page >> RUN_BITS].known >> (page & RUN_LAST)
+        if last <= page | RUN_LAST:
+            return missing << (RUN_LAST - (last - page)) == 0
         if missing:
             return False
-        page = (page | 63) + 1
+        page = (page | RUN_LAST) + 1
 
 cdef inline bint is_known(const TableData* t, uint64_t offset, uint64_t size) noexcept nogil:
     return are_known(t.runs, t.base, offset, size)
@@ -63,6 +68,7 @@ cdef int wait_for(TableData* t, uint64_t offset, uint64_t size, int64_t ahead) n
 cdef void wait_for_all(const Extent* extents, int count) noexcept nogil         # only for a thread that may wait
 
 cdef inline int fetch(TableData* t, uint64_t offset, uint64_t size) noexcept nogil:
+    """Return once these bytes of the table are in memory. The GIL is released only if they are not known to be."""
     return CURSOR_OK if is_known(t, offset, size) else wait_for(t, offset, size, 0)
 
 cdef inline Extent block_extent(TableData* t, uint32_t block) noexcept nogil:
@@ -73,4 +79,6 @@ cdef inline int fetch_block(TableData* t, uint32_t block, int64_t run) noexcept 
     cdef Extent extent = block_extent(t, block)
     if is_known(t, extent.offset, extent.size):
         return CURSOR_OK
-    return wait_for(t, extent.offset, extent.size, 0 if -2 < run < 2 else max(-16, min(run, 16)) * 32768)
+    # A short scan may cross into one more block. Only the second block suggests a long scan, which is worth reading ahead for.
+    cdef int64_t steps = 0 if -2 < run < 2 else max(-<int64_t>AHEAD_STEPS_MAX, min(run, <int64_t>AHEAD_STEPS_MAX))
+    return wait_for(t, extent.offset, extent.size, steps * AHEAD_STEP_BYTES)

@@ -109,7 +109,7 @@ cdef enum:
     REQUESTS_MAX = 64                   # in one system call
     WINDOW = 8                          # extents that are requested together,
     SLOW_NS = 2000000                   # as long as each window takes more than this
-    PIECE_BYTES = 512 << 10
+    PIECE_BYTES = 512 << 10             # a piece is an aligned part of a table that may be read as a whole
     PIECE_MISSES = 6                    # a piece is read at this miss
     ARRIVAL_MISSES = 64                 # for this many misses of the directory, the piece may still be on its way
     PAUSE_MISSES = 4096                 # after a piece was evicted, none is read for this many misses
@@ -172,6 +172,7 @@ cdef int track_pages(TableData* t, bint owned) except -1:
 
 
 cdef void begin_read(TableData* t) noexcept nogil:
+    """Note that a get or a scan is reading the table, which brings the last miss one read closer to being forgotten."""
     cdef Residency* state = &t.cache.residency
     cdef uint32_t cold_reads = state.cold_reads_left
     if cold_reads:                      # readers that run side by side must not compete for this cache line
@@ -182,6 +183,7 @@ cdef void begin_read(TableData* t) noexcept nogil:
 
 
 cdef void read_clock() noexcept nogil:
+    """Once per tick of the clock, look for evictions, and end the epoch if its time is up."""
     global epoch_began_us
     cdef uint64_t now_us = nokv_new_tick()
     if now_us == 0:
@@ -193,6 +195,7 @@ cdef void read_clock() noexcept nogil:
 
 
 cdef void end_epoch() noexcept nogil:
+    """Make every run stale, so that its next read checks it again."""
     global epoch, epoch_checks
     epoch += 1
     epoch_checks = 0
@@ -200,12 +203,14 @@ cdef void end_epoch() noexcept nogil:
 
 cdef void check_run(PageRun* runs, const uint8_t* base, uint64_t run) noexcept nogil:
     global epoch_checks
-    cdef const uint8_t* start = base + (run << 6 << PAGE_BITS)
+    cdef const uint8_t* start = base + (run << RUN_BITS << PAGE_BITS)
     cdef uint64_t present = 0, known = runs[run].known
     cdef uint32_t pages = runs[run].visible_pages
     cdef bint answered = pages != 0 and nokv_page_cache_read(start, pages, PAGE_BYTES, &present)
+    # The page table shows only what this process has touched. It can clear bits, but must not set any.
     if not answered and known and nokv_pagemap_read(start, PAGE_BYTES, &present):
         present &= known
+    # A page that has gone cancels the extension of the epoch, and a check that confirms the bits extends it.
     if known & ~present:
         epoch_checks = 0
     elif known:
@@ -217,12 +222,13 @@ cdef void check_run(PageRun* runs, const uint8_t* base, uint64_t run) noexcept n
 cdef void mark_known(PageRun* runs, const uint8_t* base, uint64_t offset, uint64_t size) noexcept nogil:
     cdef uint64_t page
     for page in range(offset >> PAGE_BITS, end_page(Extent(NULL, offset, size))):
-        if runs[page >> 6].epoch != epoch:
-            check_run(runs, base, page >> 6)
-        runs[page >> 6].known |= <uint64_t>1 << (page & 63)
+        if runs[page >> RUN_BITS].epoch != epoch:
+            check_run(runs, base, page >> RUN_BITS)
+        runs[page >> RUN_BITS].known |= <uint64_t>1 << (page & RUN_LAST)
 
 
 cdef void notice_evictions() noexcept nogil:
+    """End the epoch if this thread has had a major fault, which shows that a page was wrongly believed to be in memory."""
     if nokv_look().faults:
         end_epoch()
 
@@ -232,7 +238,9 @@ cdef void forget_faults() noexcept nogil:
 
 
 cdef void begin_process() noexcept nogil:
-    """The child of a fork has a page table of its own, in which no page of a file is mapped yet."""
+    """Open this process's page table, and distrust all bits.
+
+    This also runs in the child of a fork, which has a page table of its own in which no page of a file is mapped yet."""
     nokv_pagemap_open(PAGE_BYTES)
     end_epoch()
 
@@ -254,6 +262,7 @@ cdef int wait_for(TableData* t, uint64_t offset, uint64_t size, int64_t ahead) n
     cdef Extent extent = Extent(t, offset, size), requested
     if nokv_must_not_wait:
         return CURSOR_NOT_IN_MEMORY
+    # The store is warm, so the pages around these are probably in memory too. Touching whole pieces saves their waits.
     if t.cache.residency.hits_needed == 0:
         extent = widened(extent, -<int64_t>(offset % PIECE_BYTES))
         extent = widened(extent, PIECE_BYTES - 1 - <int64_t>((offset + size - 1) % PIECE_BYTES))
@@ -285,14 +294,16 @@ cdef bint bring_in(const Extent* requested, const Extent* needed, int count) noe
     read_extents(requested, needed, count)
     cdef bint missed = nokv_look().waits != before.waits
     PyEval_RestoreThread(thread)
-    if before.faults:
+    if before.faults:                   # these faults came before this wait, so they show an eviction
         end_epoch()
     for i in range(count):
         needed[i].table.has_readers = True
         mark_known(needed[i].table.runs, needed[i].table.base, needed[i].offset, needed[i].size)
-    state.hits_needed = WARM_HITS if missed else state.hits_needed - (state.hits_needed != 0)
     if missed:
+        state.hits_needed = WARM_HITS
         state.cold_reads_left = COLD_READS
+    elif state.hits_needed:
+        state.hits_needed -= 1
     return missed
 
 
@@ -314,29 +325,31 @@ cdef void read_extents(const Extent* requested, const Extent* needed, int count)
 
 
 cdef inline uint64_t end_page(Extent extent) noexcept nogil:
+    """Return the number of the first page after an extent, which must not be empty."""
     return ((extent.offset + extent.size - 1) >> PAGE_BITS) + 1
 
 
 cdef void request(const Extent* extents, int count) noexcept nogil:
     """Ask the disk for extents, without waiting for them. Linux cuts a request at a limit of the device, so use strides."""
     cdef iovec[REQUESTS_MAX] strides
-    cdef uint64_t at, end
+    cdef uint64_t offset, end
     cdef int i, used = 0
     for i in range(count):
-        at = extents[i].offset & ~(PAGE_BYTES - 1)
+        offset = extents[i].offset & ~(PAGE_BYTES - 1)
         end = extents[i].offset + extents[i].size
-        while at < end:
+        while offset < end:
             if used == REQUESTS_MAX:
                 nokv_will_need(strides, used)
                 used = 0
-            strides[used].iov_base = <void*>(extents[i].table.base + at)
-            strides[used].iov_len = min(end - at, <uint64_t>STRIDE_BYTES)
-            at += STRIDE_BYTES
+            strides[used].iov_base = <void*>(extents[i].table.base + offset)
+            strides[used].iov_len = min(end - offset, <uint64_t>STRIDE_BYTES)
+            offset += STRIDE_BYTES
             used += 1
     nokv_will_need(strides, used)
 
 
 cdef void count_miss(Extent extent) noexcept nogil:
+    """Count a read that had to wait for the disk, and request its whole piece if that is due."""
     cdef TableData* t = extent.table
     cdef PyThreadState* thread
     t.cache.residency.misses += 1
@@ -354,6 +367,7 @@ cdef inline bint piece_is_due(Residency* state, uint64_t* piece) noexcept nogil:
 
     Below PIECE_MISSES, `piece` is the number of its misses. Afterwards it is the directory's count by which it has arrived."""
     if piece[0] >= PIECE_MISSES:
+        # The piece was read and should have arrived, so it has been evicted again.
         if state.misses > piece[0]:
             state.paused_until = state.misses + PAUSE_MISSES
         return False

@@ -8,8 +8,19 @@ from libc.stdint cimport uint8_t, uint32_t, uint64_t
 
 from nokv._ext.base.codec cimport get_fixed32
 from nokv._ext.base.crc32c cimport crc32c
-from nokv._ext.base.cursor cimport CURSOR_NO_MEMORY, CURSOR_OK, TRAILER_SIZE, Slice, entry_is_sound, read_trailer
+from nokv._ext.base.cursor cimport (
+    CURSOR_NO_MEMORY,
+    CURSOR_OK,
+    TRAILER_SIZE,
+    Slice,
+    entry_is_sound,
+    kind_of,
+    read_trailer,
+    sequence_of,
+)
 from nokv._ext.sst.block cimport (
+    BLOCK_CHECKSUM_AT,
+    BLOCK_SIZE_AT,
     BLOCK_TRAILER_SIZE,
     CODEC_LZ4,
     CODEC_NONE,
@@ -37,10 +48,10 @@ cdef bytes ZSTD_DICTIONARY_MAGIC = b"\x37\xa4\x30\xec"
 
 cdef tuple make_entry(const uint8_t* key, size_t size, uint64_t version, const Slice* value):
     """Return (family || user key, sequence, kind, value). The value is None if it is NULL or does not fit the kind."""
-    cdef int kind = <int>(version & 255)
+    cdef int kind = kind_of(version)
     if value == NULL or not entry_is_sound(kind, value.size):
-        return key[:size], version >> 8, kind, None
-    return key[:size], version >> 8, kind, value.data[:value.size]
+        return key[:size], sequence_of(version), kind, None
+    return key[:size], sequence_of(version), kind, value.data[:value.size]
 
 
 @cython.final
@@ -54,10 +65,11 @@ cdef class Remains:
     cdef readonly Dictionary dictionary         # of packed values, or None
 
     def __cinit__(self, data):
+        # Readers of groups read past their end, which the footer allows in a whole table. Here the footer may be missing.
         self.data = bytes(data) + bytes(2 * GROUP_SLACK)
         self.t.base = <const uint8_t*><const char*>self.data
         self.t.size = len(self.data) - 2 * GROUP_SLACK
-        self.t.parts = PART_DICTIONARY
+        self.t.parts = PART_DICTIONARY  # so that no read tries to load a dictionary by itself
         self.walk.table = &self.t
 
     def __dealloc__(self):
@@ -78,23 +90,24 @@ cdef class Remains:
 
     def groups(self, int version):
         """Return (offset, size, whether its first key continues) for each intact group of a table of this format."""
-        cdef uint64_t at = 0
+        cdef uint64_t offset = 0
         cdef size_t size
         cdef Group g
         cdef list found = []
         self.t.has_format_4 = version >= 4
-        while at < self.t.size:
-            size = read_header(&self.t, self.t.base + at, self.t.size - at, at, &g)
-            # The test of the first bytes spares most checksums, which could each span megabytes.
+        while offset < self.t.size:
+            size = read_header(&self.t, self.t.base + offset, self.t.size - offset, offset, &g)
+            # A payload begins with the magic of zstd, or with a record that shares no key bytes. Testing that first spares most
+            # checksums, which could each span megabytes.
             if size and (get_fixed32(g.rest.pos) == ZSTD_FRAME_MAGIC if g.flags & GROUP_ZSTD else g.rest.pos[0] == 0) \
-                    and checksum_matches(self.t.base + at, &g):
+                    and checksum_matches(self.t.base + offset, &g):
                 if g.flags & GROUP_ZSTD and not self.t.has_zstd:
                     load_zstd()
                     self.t.has_zstd = True
-                found.append((at, size, bool(g.flags & GROUP_CONTINUED)))
-                at += size
+                found.append((offset, size, bool(g.flags & GROUP_CONTINUED)))
+                offset += size
             else:
-                at += 1
+                offset += 1
         return found
 
     def group_entries(self, uint64_t offset, uint64_t size):
@@ -140,10 +153,12 @@ cdef class Remains:
         cdef const uint8_t* base = self.t.base
         cdef uint64_t end, done = offset
         cdef uint32_t crc = 0
+        # Any byte that is a codec may begin the trailer. The checksum runs on from one candidate to the next, so this is one
+        # pass.
         for end in range(offset, self.t.size - min(self.t.size, <uint64_t>BLOCK_TRAILER_SIZE - 1)):
             if base[end] <= CODEC_LZ4:
-                crc = crc32c(crc, base + done, end + 5 - done)
-                done = end + 5
+                crc = crc32c(crc, base + done, end + BLOCK_CHECKSUM_AT - done)
+                done = end + BLOCK_CHECKSUM_AT
                 if crc == get_fixed32(base + done):
                     return end - offset
         return None
@@ -154,7 +169,7 @@ cdef class Remains:
         cdef uint64_t end, size
         cdef list found = []
         for end in range(start, self.t.size - min(self.t.size, <uint64_t>BLOCK_TRAILER_SIZE - 1)):
-            size = get_fixed32(base + end + 1)
+            size = get_fixed32(base + end + BLOCK_SIZE_AT)
             if base[end] == CODEC_NONE and end >= start + size and checksum_holds(base + end - size, size):
                 found.append((end - size, base[end - size:end]))
                 start = end + BLOCK_TRAILER_SIZE

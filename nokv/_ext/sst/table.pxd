@@ -10,6 +10,15 @@ from nokv._ext.sst.blockcache cimport BlockCache
 
 cdef enum:
     FOOTER_SIZE = 64
+    FOOTER_FILTER_OFFSET = 0            # the positions of the footer's fields; offsets and sizes have eight bytes
+    FOOTER_FILTER_SIZE = 8
+    FOOTER_PROPERTIES_OFFSET = 16
+    FOOTER_PROPERTIES_SIZE = 24
+    FOOTER_INDEX_OFFSET = 32
+    FOOTER_INDEX_SIZE = 40
+    FOOTER_VERSION = 48
+    FOOTER_CHECKSUM = 52                # of the bytes before it
+    FOOTER_MAGIC = 56
 
 cdef class Table:
     cdef TableData t
@@ -22,7 +31,7 @@ cdef class Table:
     cdef object shared_dictionary       # a Dictionary, which may not be loaded yet, or None
     cdef object __weakref__
     cdef _damaged(self, uint64_t offset, str reason, expected=*, found=*)
-    cdef int _place(self, uint64_t offset, uint64_t size, uint64_t end, str name) except -1
+    cdef int _check_place(self, uint64_t offset, uint64_t size, uint64_t end, str name) except -1
     cdef const uint8_t* _meta_block(self, uint64_t offset, uint64_t size, uint64_t end, str name) except NULL
     cdef _open(self)
     cdef uint64_t _read_ranges(self, uint64_t filter_offset) except? 0

@@ -1,17 +1,34 @@
 """Opens and verifies a sorted string table (docs/internals/formats/sst.md).
 
-Everything that comes from the file is checked before it is used. Opening checks the footer, the properties and the range
-deletes. The filter, the index and the dictionary are checked on first use (tableparts.pyx), and data when it is read.
+A table is an immutable file of sorted entries, as in LevelDB. It is written once from front to back (tablebuilder.pyx):
+
+    data block ... | dictionary | hash index | range deletes | filter | properties | index | footer
+
+The dictionary, the hash index and the range deletes are optional. A reader finds its way from the end. The footer has a fixed
+size, and gives the places of the index, the properties and the filter. The properties give the sizes of the optional blocks.
+The blocks follow each other without gaps, so each must end exactly where the next begins, and every byte is covered by a
+checksum or is one.
+
+The file is mapped, and a `Table` is the Python object that owns the mapping. Reads do not go through it. They work on its C
+struct, TableData (block.pxd), and need no Python object: pointread.pyx has the gets, and tablecursor.pyx the cursors. Such code
+cannot raise. It records the first damage in the struct and returns a CursorStatus, which `raise_status` turns into an
+exception.
+
+Everything that comes from the file is checked before it is used, but as late as possible, because opening a directory must be
+fast however large its tables are. Opening checks the footer, the properties and the range deletes. The filter, the index and
+the dictionary are checked on first use (tableparts.pyx), and data every time it is read. `verify` checks everything at once.
 """
 
 cimport cython
 from cpython.buffer cimport PyBUF_SIMPLE, PyBuffer_Release, PyObject_GetBuffer
-from libc.stdint cimport uint8_t, uint32_t, uint64_t
+from libc.errno cimport EIO
+from libc.stdint cimport INT32_MAX, uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport calloc, free, malloc
 from libc.string cimport memcpy
 
 from nokv._ext.runtime.ownership cimport disown, disown_buffer
 from nokv._ext.sst.block cimport (
+    BLOCK_SIZE_AT,
     BLOCK_TRAILER_SIZE,
     CODEC_LZ4,
     CODEC_NONE,
@@ -30,13 +47,14 @@ from nokv._ext.base.cursor cimport (
     CURSOR_IO,
     CURSOR_NO_MEMORY,
     CURSOR_OK,
+    TRAILER_SIZE,
     Cursor,
     Slice,
-    TRAILER_SIZE,
     compare_bytes,
     compare_internal,
     entry_is_sound,
     kind_is_reference,
+    kind_of,
     read_trailer,
 )
 from nokv._ext.base.filter cimport LINE, filter_hash, filter_may_hold
@@ -45,7 +63,7 @@ from nokv._ext.base.merge cimport OwnedCursor
 from nokv._ext.sst.dictionary cimport Dictionary
 from nokv._ext.sst.memoryindex cimport free_memory_index
 from nokv._ext.sst.pointread cimport table_get
-from nokv._ext.sst.records cimport SLOT_WINDOW, offset_bits_for
+from nokv._ext.sst.records cimport SLOT_BYTES, WINDOW_BYTES, offset_bits_for
 from nokv._ext.sst.residency cimport track_pages
 from nokv._ext.base.ranges cimport Ranges, ranges_decode, ranges_release, ranges_retain
 from nokv._ext.sst.tablecursor cimport bad_entry, current_block, table_cursor
@@ -83,23 +101,23 @@ cdef tuple rising_numbers(bytes data):
     """Parse a series of varints. Return None if it is malformed or not in rising order."""
     cdef Reader r = reader(<const uint8_t*><const char*>data, len(data))
     cdef uint64_t number = 0
-    cdef uint64_t before = 0
-    found = []
+    cdef uint64_t previous = 0
+    numbers = []
     while left(&r):
-        if not read_varint(&r, &number) or number < before:
+        if not read_varint(&r, &number) or number < previous:
             return None
-        before = number
-        found.append(number)
-    return tuple(found)
+        previous = number
+        numbers.append(number)
+    return tuple(numbers)
 
 
-cdef uint32_t read_end(const TableData* t) noexcept nogil:
-    """Bring the footer and the properties into memory."""
+cdef uint32_t touch_metadata(const TableData* t) noexcept nogil:
+    """Bring the footer and the properties into memory. The checksum only serves to read every byte of them."""
     if t.size < FOOTER_SIZE:
         return 0
     cdef const uint8_t* footer = t.base + t.size - FOOTER_SIZE
-    cdef uint64_t offset = min(get_fixed64(footer + 16), <uint64_t>t.size)
-    return crc32c(0, t.base + offset, min(get_fixed64(footer + 24), t.size - offset))
+    cdef uint64_t offset = min(get_fixed64(footer + FOOTER_PROPERTIES_OFFSET), <uint64_t>t.size)
+    return crc32c(0, t.base + offset, min(get_fixed64(footer + FOOTER_PROPERTIES_SIZE), t.size - offset))
 
 
 cdef bytes bytes_of(const uint8_t* p, size_t n):
@@ -129,13 +147,14 @@ cdef class Table:
         self.meta = meta
         self.t.base = <const uint8_t*>self.view.buf
         self.t.size = <size_t>self.view.len
-        whole = getattr(buffer, "obj", None)
-        self.t.mapped = type(whole) is FileMap and memoryview(whole).nbytes == self.view.len
+        # The page cache is tracked only if the buffer is a whole mapped file. Any other buffer counts as being in memory.
+        exporter = getattr(buffer, "obj", None)
+        self.t.mapped = type(exporter) is FileMap and memoryview(exporter).nbytes == self.view.len
         self.t.cache = cache.data
         if self.t.mapped and self.t.size:
-            track_pages(&self.t, whole.owned)
+            track_pages(&self.t, exporter.owned)
             with nogil:                 # the disk may have to read the footer and the properties
-                read_end(&self.t)
+                touch_metadata(&self.t)
         if global_sequence is not None:
             self.t.global_sequence = global_sequence
             self.t.has_global_sequence = True
@@ -162,21 +181,28 @@ cdef class Table:
         return getattr(<object>self.view.obj, "obj", None) if self.t.mapped else None
 
     cdef _damaged(self, uint64_t offset, str reason, expected=None, found=None):
+        """Return the Corruption to raise for damage at `offset`.
+
+        Bytes that the disk cannot read look like zeros (base/guard.h). In that case this raises Unreadable, which names the
+        real cause."""
         if offset < self.t.size:
             check_read(self.t.base + offset, self.t.size - offset)
         check_read(self.t.base, self.t.size)        # raises Unreadable if the disk cannot read a part of the file
         return Corruption(reason, path=self.path, offset=offset, expected=expected, found=found)
 
-    cdef int _place(self, uint64_t offset, uint64_t size, uint64_t end, str name) except -1:
+    cdef int _check_place(self, uint64_t offset, uint64_t size, uint64_t end, str name) except -1:
+        """Raise Corruption unless a block with this payload and its trailer ends exactly at `end`. No sum here can wrap
+        around."""
         if offset > end or size > end - offset or end - offset - size != BLOCK_TRAILER_SIZE:
             raise self._damaged(self.t.size - FOOTER_SIZE, f"the footer places the {name} block wrongly")
         return 0
 
     cdef const uint8_t* _meta_block(self, uint64_t offset, uint64_t size, uint64_t end, str name) except NULL:
         """Check an uncompressed block that must end at `end`, and return its payload."""
-        self._place(offset, size, end, name)
+        self._check_place(offset, size, end, name)
         cdef const uint8_t* payload = self.t.base + offset
         cdef bint holds
+        # Only the properties are known to be in memory. Another block may have to be read from the disk.
         if self.t.mapped and name != "properties":
             with nogil:
                 holds = checksum_holds(payload, size)
@@ -184,35 +210,41 @@ cdef class Table:
             holds = checksum_holds(payload, size)
         if not holds:
             raise self._damaged(offset, f"the checksum of the {name} block does not match")
-        if payload[size] != CODEC_NONE or get_fixed32(payload + size + 1) != size:
+        if payload[size] != CODEC_NONE or get_fixed32(payload + size + BLOCK_SIZE_AT) != size:
             raise self._damaged(offset, f"the {name} block states a wrong codec or size")
         return payload
 
     cdef _open(self):
+        """Check the footer and the properties, and locate all other parts of the file."""
+        # 1. Check the footer. The checksum comes before the version, so that damage is not mistaken for a newer format.
         if self.t.size < FOOTER_SIZE:
             raise self._damaged(0, "the file is too short for a table", FOOTER_SIZE, self.t.size)
         cdef uint64_t footer_offset = self.t.size - FOOTER_SIZE
         cdef const uint8_t* footer = self.t.base + footer_offset
-        if bytes_of(footer + 56, 8) != MAGIC:
-            raise self._damaged(footer_offset, "this is not a table: wrong magic", MAGIC, bytes_of(footer + 56, 8))
-        if crc32c(0, footer, 52) != get_fixed32(footer + 52):
+        cdef bytes magic = bytes_of(footer + FOOTER_MAGIC, len(MAGIC))
+        if magic != MAGIC:
+            raise self._damaged(footer_offset, "this is not a table: wrong magic", MAGIC, magic)
+        if crc32c(0, footer, FOOTER_CHECKSUM) != get_fixed32(footer + FOOTER_CHECKSUM):
             raise self._damaged(footer_offset, "the checksum of the footer does not match")
-        self.version = get_fixed32(footer + 48)
+        self.version = get_fixed32(footer + FOOTER_VERSION)
         if not FORMAT_VERSION_PLAIN <= self.version <= FORMAT_VERSION:
             raise NotSupported(f"{self.path}: table format version {self.version}, this program reads up to {FORMAT_VERSION}",
                                hint="open the directory with the release that wrote it, or a newer one")
-        cdef uint64_t filter_offset = get_fixed64(footer)
-        cdef uint64_t filter_size = get_fixed64(footer + 8)
-        cdef uint64_t properties_offset = get_fixed64(footer + 16)
-        cdef uint64_t properties_size = get_fixed64(footer + 24)
-        cdef uint64_t index_offset = get_fixed64(footer + 32)
-        cdef uint64_t index_size = get_fixed64(footer + 40)
-        self._place(index_offset, index_size, footer_offset, "index")
+
+        # 2. Check the places of the three blocks that the footer names, from the last to the first, and read the properties.
+        cdef uint64_t filter_offset = get_fixed64(footer + FOOTER_FILTER_OFFSET)
+        cdef uint64_t filter_size = get_fixed64(footer + FOOTER_FILTER_SIZE)
+        cdef uint64_t properties_offset = get_fixed64(footer + FOOTER_PROPERTIES_OFFSET)
+        cdef uint64_t properties_size = get_fixed64(footer + FOOTER_PROPERTIES_SIZE)
+        cdef uint64_t index_offset = get_fixed64(footer + FOOTER_INDEX_OFFSET)
+        cdef uint64_t index_size = get_fixed64(footer + FOOTER_INDEX_SIZE)
+        self._check_place(index_offset, index_size, footer_offset, "index")
         self._meta_block(properties_offset, properties_size, index_offset, "properties")
-        self._place(filter_offset, filter_size, properties_offset, "filter")
+        self._check_place(filter_offset, filter_size, properties_offset, "filter")
         self._read_properties(properties_offset, properties_size)
         cdef uint64_t blocks = self.properties["blocks"]
-        if blocks == 0 or blocks > index_size // 2 or blocks > <uint64_t>0x7FFFFFFF:
+        # The count decides how much memory the index gets, so bound it by the file: an index entry has at least two bytes.
+        if blocks == 0 or blocks > index_size // 2 or blocks > <uint64_t>INT32_MAX:
             raise self._damaged(index_offset, "the index cannot hold that many blocks", blocks, index_size)
         self.t.blocks = <uint32_t>blocks
         self.t.entries = self.properties["entries"]
@@ -220,12 +252,16 @@ cdef class Table:
         self.t.index_size = index_size
         self.t.filter_offset = filter_offset
         self.t.filter_size = filter_size
+
+        # 3. Locate the filter's lines, which begin at a multiple of LINE in the file.
         cdef uint64_t padding = (LINE - filter_offset % LINE) % LINE
         if filter_size:
             if filter_size < padding + LINE or (filter_size - padding) % LINE:
                 raise self._damaged(filter_offset, "the filter is not made of whole lines")
             self.t.filter = self.t.base + filter_offset + padding
             self.t.filter_lines = (filter_size - padding) // LINE
+
+        # 4. Go on backward through the optional blocks. The data is what remains before them.
         self.t.data_end = self._read_ranges(filter_offset)
         if self.version >= FORMAT_VERSION_RECORDS:
             self.t.data_end = self._open_records(self.t.data_end)
@@ -243,19 +279,20 @@ cdef class Table:
         cdef uint64_t size = self.properties["hash_block_bytes"]
         cdef bytes digest = self.properties["dictionary"]
         self.t.has_records = True
-        self.t.has_format_4 = self.version >= 4
+        self.t.has_format_4 = self.version >= FORMAT_VERSION
         self.t.has_zstd = self.t.has_format_4 and self.properties["codec"] == "zstd"
         if size:
             end = self._place_before(end, size, "hash")
-            if size % 4 or size < 4 * SLOT_WINDOW or size >> 34:
+            if size % SLOT_BYTES or size < WINDOW_BYTES or (size // SLOT_BYTES) >> 32:
                 raise self._damaged(end, "the hash block has an impossible size")
             self.t.slots = self.t.base + end
-            self.t.slot_count = size // 4
+            self.t.slot_count = size // SLOT_BYTES
         self.t.dictionary_size = self.properties["dictionary_bytes"]
         if len(digest) != (DIGEST_BYTES if self.t.dictionary_size else 0):
             raise self._damaged(end, "the digest of the dictionary has a wrong size")
         if digest:
             end = self.t.dictionary_offset = self._place_before(end, self.t.dictionary_size, "dictionary")
+        # Tables with the same symbols share them in memory. Each table loads its own dictionary of zstd.
         if digest and not self.t.has_zstd:
             memcpy(self.t.digest, <const char*>digest, DIGEST_BYTES)
             self.shared_dictionary = share_dictionary(self.cache, digest)
@@ -288,6 +325,7 @@ cdef class Table:
         return offset
 
     cdef _read_properties(self, uint64_t offset, uint64_t size):
+        """Parse the properties block, a series of (tag, bytes), into `self.properties`."""
         cdef Reader r = reader(self.t.base + offset, size)
         cdef Reader inner
         cdef uint64_t tag = 0
@@ -295,7 +333,7 @@ cdef class Table:
         cdef const uint8_t* data = NULL
         cdef size_t n = 0
         cdef bytes text
-        found = {}
+        properties = {}
         while left(&r):
             if not read_varint(&r, &tag) or not read_bytes(&r, &data, &n):
                 raise self._damaged(offset, "a property is cut off")
@@ -304,8 +342,8 @@ cdef class Table:
                 # A newer writer's property; one that readers must know would change the format version.
                 continue
             if tag in TEXT_PROPERTIES:
-                found[name] = text = bytes_of(data, n)
-                if name == "smallest":                  # in memory: `properties` holds them
+                properties[name] = text = bytes_of(data, n)
+                if name == "smallest":                  # the slices stay valid, because `properties` keeps `text` alive
                     self.t.smallest.data = <const uint8_t*><const char*>text
                     self.t.smallest.size = n
                 elif name == "largest":
@@ -315,33 +353,36 @@ cdef class Table:
             inner = reader(data, n)
             if not read_varint(&inner, &number) or left(&inner):
                 raise self._damaged(offset, f"the property {name} is not a number")
-            found[name] = number
+            properties[name] = number
+
+        # Fill in the defaults, and decode the two properties that are lists.
         for name in OPTIONAL_PROPERTIES:
-            found.setdefault(name, 0)
-        found["expiries"] = rising_numbers(found["expiries"] or b"")
-        if found["expiries"] is None:
+            properties.setdefault(name, 0)
+        properties["expiries"] = rising_numbers(properties["expiries"] or b"")
+        if properties["expiries"] is None:
             raise self._damaged(offset, "the moments of expiry are not a list of rising numbers")
-        tallies = {}
-        if found["value_files"]:
-            inner = reader(<const uint8_t*><const char*>(<bytes>found["value_files"]), len(found["value_files"]))
+        bytes_by_file = {}
+        if properties["value_files"]:
+            inner = reader(<const uint8_t*><const char*>(<bytes>properties["value_files"]), len(properties["value_files"]))
             while left(&inner):
                 if not read_varint(&inner, &tag) or not read_varint(&inner, &number):
                     raise self._damaged(offset, "the list of value files is cut off")
-                tallies[tag] = number
-        found["value_files"] = tallies
-        missing = [name for name in PROPERTIES.values() if name not in found]
+                bytes_by_file[tag] = number
+        properties["value_files"] = bytes_by_file
+        missing = [name for name in PROPERTIES.values() if name not in properties]
         if missing:
             raise self._damaged(offset, f"the properties {', '.join(missing)} are missing")
-        self.t.newest_sequence = self.t.global_sequence if self.t.has_global_sequence else found["max_sequence"]
-        found["codec"] = CODEC_NAMES.get(found["codec"], "unknown")
-        found["dictionary"] = found["dictionary"] or b""
-        found["external"] = bool(found["external"])
-        self.properties = found
+        self.t.newest_sequence = self.t.global_sequence if self.t.has_global_sequence else properties["max_sequence"]
+        properties["codec"] = CODEC_NAMES.get(properties["codec"], "unknown")
+        properties["dictionary"] = properties["dictionary"] or b""
+        properties["external"] = bool(properties["external"])
+        self.properties = properties
         if self.t.smallest.size == 0 or compare_bytes(self.t.smallest.data, self.t.smallest.size,
                                                       self.t.largest.data, self.t.largest.size) > 0:
             raise self._damaged(offset, "the smallest key lies above the largest")
 
     cdef _check_meta(self, meta):
+        """Raise Corruption unless this is the file that the manifest's FileMeta describes."""
         for name in ("entries", "smallest", "largest"):
             if getattr(meta, name) != self.properties[name]:
                 raise self._damaged(0, f"not the file that the manifest describes: {name} differs",
@@ -355,7 +396,7 @@ cdef class Table:
         if status == CURSOR_NO_MEMORY:
             raise MemoryError
         if status == CURSOR_IO:
-            raise OSError(5, "a block could not be decoded", self.path)
+            raise OSError(EIO, "a block could not be decoded", self.path)
         if status == CURSOR_CORRUPT and self.t.error_offset >= 0:
             raise self._damaged(self.t.error_offset, self.t.error_reason.decode())
 
@@ -393,21 +434,21 @@ cdef class Table:
         Return (a key at or after the end of the piece, its size in the file) for each. An empty `high` means no upper bound."""
         cdef TableData* t = &self.t
         cdef Slice key
-        cdef uint32_t i, step, begin, end
+        cdef uint32_t i, blocks_per_piece, begin, end
         cdef uint64_t size = 0
-        cdef list found = []
+        cdef list pieces = []
         preload(t, PART_INDEX)
         self.raise_status(need(t, PART_INDEX))
         begin = first_block(t, low)
         end = first_block(t, high) if high else t.blocks
-        step = max(1, (end - begin) // max(1, most)) if end > begin else 1
+        blocks_per_piece = max(1, (end - begin) // max(1, most)) if end > begin else 1
         for i in range(begin, end):
             size += t.index[i].stored_size
-            if (i - begin + 1) % step == 0 or i + 1 == end:
+            if (i - begin + 1) % blocks_per_piece == 0 or i + 1 == end:
                 key = t.index[i].key
-                found.append((bytes_of(key.data, key.size - TRAILER_SIZE), size))
+                pieces.append((bytes_of(key.data, key.size - TRAILER_SIZE), size))
                 size = 0
-        return found
+        return pieces
 
     def verify(self):
         """Check every checksum, the order of all keys, the index and the filter. Return the number of entries, or raise Corruption."""
@@ -416,23 +457,30 @@ cdef class Table:
         cdef uint64_t entries = 0
         cdef int status
         cdef bint references = bool(self.properties["value_files"])
-        if crc32c(0, footer, 52) != get_fixed32(footer + 52):
+
+        # 1. Check the footer and the metadata in the file again. They may have been damaged since the table was opened.
+        if crc32c(0, footer, FOOTER_CHECKSUM) != get_fixed32(footer + FOOTER_CHECKSUM):
             raise self._damaged(footer_offset, "the checksum of the footer does not match")
-        self._meta_block(get_fixed64(footer + 32), get_fixed64(footer + 40), footer_offset, "index")
-        self._meta_block(get_fixed64(footer + 16), get_fixed64(footer + 24), get_fixed64(footer + 32), "properties")
-        self._meta_block(get_fixed64(footer), get_fixed64(footer + 8), get_fixed64(footer + 16), "filter")
+        cdef uint64_t index_offset = get_fixed64(footer + FOOTER_INDEX_OFFSET)
+        cdef uint64_t properties_offset = get_fixed64(footer + FOOTER_PROPERTIES_OFFSET)
+        cdef uint64_t filter_offset = get_fixed64(footer + FOOTER_FILTER_OFFSET)
+        cdef uint64_t offset, size
+        self._meta_block(index_offset, get_fixed64(footer + FOOTER_INDEX_SIZE), footer_offset, "index")
+        self._meta_block(properties_offset, get_fixed64(footer + FOOTER_PROPERTIES_SIZE), index_offset, "properties")
+        self._meta_block(filter_offset, get_fixed64(footer + FOOTER_FILTER_SIZE), properties_offset, "filter")
         if self.t.ranges != NULL:
-            self._meta_block(get_fixed64(footer) - BLOCK_TRAILER_SIZE - <uint64_t>self.properties["range_block_bytes"],
-                             self.properties["range_block_bytes"], get_fixed64(footer), "range")
+            size = self.properties["range_block_bytes"]
+            self._meta_block(filter_offset - BLOCK_TRAILER_SIZE - size, size, filter_offset, "range")
         if self.t.slots != NULL:
-            self._meta_block(self.t.slots - self.t.base, 4 * self.t.slot_count,
-                             self.t.slots - self.t.base + 4 * self.t.slot_count + BLOCK_TRAILER_SIZE, "hash")
+            offset, size = self.t.slots - self.t.base, SLOT_BYTES * self.t.slot_count
+            self._meta_block(offset, size, offset + size + BLOCK_TRAILER_SIZE, "hash")
         if self.t.dictionary_size:
-            encoded = bytes_of(self._meta_block(self.t.dictionary_offset, self.t.dictionary_size,
-                                                self.t.dictionary_offset + self.t.dictionary_size + BLOCK_TRAILER_SIZE, "dictionary"),
-                               self.t.dictionary_size)
+            offset, size = self.t.dictionary_offset, self.t.dictionary_size
+            encoded = bytes_of(self._meta_block(offset, size, offset + size + BLOCK_TRAILER_SIZE, "dictionary"), size)
             if digest_of(encoded) != self.properties["dictionary"]:
                 raise self._damaged(self.t.dictionary_offset, "the dictionary is not the one that the properties name")
+
+        # 2. Read every entry.
         with nogil:
             status = need(&self.t, PART_FILTER)
             if status == CURSOR_OK:
@@ -458,17 +506,23 @@ cdef uint32_t first_block(TableData* t, bytes prefix):
     return low
 
 
-cdef inline bint misses(TableData* t, int order) noexcept nogil:
-    """Return True if the first or last key disagrees with the stated bound. Range deletes may extend a bound beyond the keys."""
+cdef inline bint violates_bound(TableData* t, int order) noexcept nogil:
+    """Return True if the first or last key disagrees with the stated bound.
+
+    `order` is positive if the key is inside the bound. That is allowed only if range deletes extend the bound beyond the
+    keys."""
     return order != 0 if t.ranges == NULL else order < 0
 
 
 cdef int verify_blocks(TableData* t, bint references, uint64_t* entries) noexcept nogil:
+    """Check every entry against its neighbour, the index, the filter and the properties. Return a CursorStatus.
+
+    `references` says whether the properties name value files. The entries are counted in `entries`."""
     cdef Cursor* c
     cdef Slice last
     cdef uint8_t* room = NULL
     cdef size_t room_size = 0
-    cdef int status
+    cdef int status, kind
     c = table_cursor(t, False)
     if c == NULL:
         return CURSOR_NO_MEMORY
@@ -480,12 +534,14 @@ cdef int verify_blocks(TableData* t, bint references, uint64_t* entries) noexcep
         if last.size and compare_internal(last, c.key) >= 0:
             bad_entry(c, "the keys are not in order")
             break
-        if not entry_is_sound(<int>(read_trailer(c.key.data + c.key.size - TRAILER_SIZE) & 255), c.value.size):
+        kind = kind_of(read_trailer(c.key.data + c.key.size - TRAILER_SIZE))
+        if not entry_is_sound(kind, c.value.size):
             bad_entry(c, "an entry has an unknown kind, or a value that is none of its kind")
             break
-        if not references and kind_is_reference(<int>(read_trailer(c.key.data + c.key.size - TRAILER_SIZE) & 255)):
+        if not references and kind_is_reference(kind):
             bad_entry(c, "an entry refers to a value file, and the properties name none")
             break
+        # With a global sequence, the cursor's trailers differ from those in the index, so the two cannot be compared.
         if not t.has_global_sequence and compare_internal(c.key, t.index[current_block(c)].key) > 0:
             bad_entry(c, "a key lies above its block's key in the index")
             break
@@ -496,9 +552,10 @@ cdef int verify_blocks(TableData* t, bint references, uint64_t* entries) noexcep
         if not filter_may_hold(t.filter, t.filter_lines, filter_hash(c.key.data, c.key.size - TRAILER_SIZE)):
             bad_entry(c, "the filter denies a key that is there")
             break
-        if last.size == 0 and misses(t, compare_bytes(c.key.data, c.key.size - TRAILER_SIZE, t.smallest.data, t.smallest.size)):
+        if last.size == 0 and violates_bound(t, compare_bytes(c.key.data, c.key.size - TRAILER_SIZE, t.smallest.data, t.smallest.size)):
             bad_entry(c, "the first key is not the smallest that the properties state")
             break
+        # Keep a copy of the key, because the next move invalidates it.
         if c.key.size > room_size:
             free(room)
             room_size = c.key.size * 2
@@ -510,7 +567,7 @@ cdef int verify_blocks(TableData* t, bint references, uint64_t* entries) noexcep
         last.data = room
         last.size = c.key.size
         c.ops.next(c)
-    if c.status == CURSOR_OK and (last.size == 0 or misses(t, compare_bytes(t.largest.data, t.largest.size, last.data,
+    if c.status == CURSOR_OK and (last.size == 0 or violates_bound(t, compare_bytes(t.largest.data, t.largest.size, last.data,
                                                                             last.size - TRAILER_SIZE))):
         bad_entry(c, "the last key is not the largest that the properties state")
     status = c.status

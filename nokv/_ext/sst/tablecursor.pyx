@@ -1,7 +1,15 @@
-"""Cursors over tables. Formats 3 and 4 are walked group by group, and formats 1 and 2 in expanded blocks.
+"""Cursors over tables of all formats. tablecursor.pxd has the contracts of the public functions.
 
-A function that finds damage records its offset in TableData and returns CURSOR_CORRUPT. `Table.raise_status` turns that into
-a Corruption error.
+There are two sets of cursor operations. Those of formats 3 and 4 (`records_...`) wrap a Walk, which reads group by group
+(records.pxd). Those of formats 1 and 2 (`table_...`) move through blocks that were expanded in memory (block.pxd). Both begin a
+seek with `find_block`, which searches the table's index.
+
+A cursor also has one of two modes. A *cached* one serves scans and iterators: it runs with the GIL, uses the block cache, and
+waits for the disk as residency.pyx describes. Any other serves a compaction or a check, which reads everything once: it runs
+without the GIL, requests the pages ahead of it, and unmaps those behind it.
+
+A function that finds damage records its offset in TableData and returns CURSOR_CORRUPT. `Table.raise_status` turns that into a
+Corruption error.
 """
 
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
@@ -28,7 +36,7 @@ from nokv._ext.sst.block cimport (
     read_block,
 )
 from nokv._ext.sst.blockcache cimport CachedBlock, Home, hold_block, nokv_ask_for, release_block
-from nokv._ext.base.cursor cimport CURSOR_OK, Cursor, CursorOps, Slice, TRAILER_SIZE, compare_bytes
+from nokv._ext.base.cursor cimport CACHE_LINE, CURSOR_OK, TRAILER_SIZE, Cursor, CursorOps, Slice, compare_bytes
 from nokv._ext.sst.groups cimport TAG_PACKED, is_lz77, plain_part, unpacked_size
 from nokv._ext.sst.records cimport (
     Walk,
@@ -57,7 +65,7 @@ cdef enum:
     PAGE_MAX = 65536                    # a multiple of every page size
     FAN_OUT = 8                         # parts into which one round of a search divides the index
 
-cdef size_t VALUE_ROOM_KEPT = 64 << 10  # a resting cursor frees a larger buffer
+cdef size_t VALUE_ROOM_KEPT = 64 << 10  # a cursor that is reset frees a larger buffer
 _KNOBS = {"VALUE_ROOM_KEPT": <size_t>&VALUE_ROOM_KEPT}
 
 cdef struct TableCursor:
@@ -98,6 +106,7 @@ cdef uint32_t current_block(const Cursor* c) noexcept nogil:
 
 
 cdef inline void unload(TableCursor* tc) noexcept nogil:
+    """Let go of the current block of format 1 or 2. A cursor that is not cached keeps the block's memory for the next one."""
     if tc.cached:
         release_block(tc.block)
     tc.block = NULL
@@ -108,17 +117,18 @@ cdef inline void ask_for_block(const Home* home) noexcept nogil:
     cdef const uint8_t* block = <const uint8_t*>home.block
     if block != NULL:
         nokv_ask_for(block)
-        nokv_ask_for(block + 64)
-        nokv_ask_for(block + 128)
+        nokv_ask_for(block + CACHE_LINE)
+        nokv_ask_for(block + 2 * CACHE_LINE)
 
 
-cdef void let_go_behind(TableCursor* tc, uint64_t offset) noexcept nogil:
+cdef void unmap_behind(TableCursor* tc, uint64_t offset) noexcept nogil:
     """Unmap the pages behind the cursor, so that a merge does not keep all its inputs mapped. They stay in the page cache.
 
-    Readers of the table would have to map them again, and would take that for an eviction (residency.pyx)."""
+    A table that has readers is left alone. They would have to map the pages again, and would take that for an eviction
+    (residency.pyx)."""
     if tc.table.has_readers:
         return
-    if offset < tc.passed:
+    if offset < tc.passed:              # the cursor has moved backward
         tc.passed = offset & ~<uint64_t>(PAGE_MAX - 1)
     elif offset - tc.passed >= PASSED_BYTES:
         offset &= ~<uint64_t>(PAGE_MAX - 1)
@@ -126,9 +136,10 @@ cdef void let_go_behind(TableCursor* tc, uint64_t offset) noexcept nogil:
         tc.passed = offset
 
 
-cdef void ask_ahead(TableCursor* tc, uint64_t offset) noexcept nogil:
+cdef void read_ahead(TableCursor* tc, uint64_t offset) noexcept nogil:
     """Request the next pages from the disk. Linux stops reading ahead by itself in a file in which many point reads have missed."""
     cdef iovec stride
+    # After a seek, the requested pages are somewhere else, so start again at the cursor.
     if not offset <= tc.fetched <= offset + AHEAD_BYTES + STRIDE_BYTES:
         tc.fetched = offset & ~<uint64_t>(PAGE_MAX - 1)
     if tc.fetched < min(offset + AHEAD_BYTES, tc.table.data_end):
@@ -139,6 +150,7 @@ cdef void ask_ahead(TableCursor* tc, uint64_t offset) noexcept nogil:
 
 
 cdef bint enter_block(TableCursor* tc, uint32_t number) noexcept nogil:
+    """Make a block of format 1 or 2 the current one. Return False if the cursor has failed."""
     cdef TableData* t = tc.table
     cdef CachedBlock* block = NULL
     cdef int status = CURSOR_OK
@@ -159,7 +171,7 @@ cdef bint enter_block(TableCursor* tc, uint32_t number) noexcept nogil:
                 ask_for_block(&t.homes[number + 1])     # where a scan goes on
     else:
         if t.mapped:
-            let_go_behind(tc, t.index[number].offset)
+            unmap_behind(tc, t.index[number].offset)
         status = read_block(t, number, &tc.room)
         block = tc.room.block
     if status != CURSOR_OK:
@@ -170,7 +182,8 @@ cdef bint enter_block(TableCursor* tc, uint32_t number) noexcept nogil:
     return True
 
 
-cdef inline void show(TableCursor* tc, uint32_t ordinal, const uint8_t* entry) noexcept nogil:
+cdef inline void show_entry(TableCursor* tc, uint32_t ordinal, const uint8_t* entry) noexcept nogil:
+    """Put the cursor on an entry of the current block."""
     tc.ordinal = ordinal
     tc.entry = entry
     tc.base.key = entry_key(entry)
@@ -180,43 +193,51 @@ cdef inline void show(TableCursor* tc, uint32_t ordinal, const uint8_t* entry) n
 
 cdef inline void first_of_block(TableCursor* tc, uint32_t number) noexcept nogil:
     if enter_block(tc, number):
-        show(tc, 0, first_entry(tc.block))
+        show_entry(tc, 0, first_entry(tc.block))
 
 
 cdef inline void last_of_block(TableCursor* tc, uint32_t number) noexcept nogil:
     if enter_block(tc, number):
-        show(tc, tc.block.count - 1, block_entry(tc.block, tc.block.count - 1))
+        show_entry(tc, tc.block.count - 1, block_entry(tc.block, tc.block.count - 1))
 
 
 # -- finding a block --------------------------------------------------------------------------------------------------
 cdef void narrow(const TableData* t, const uint8_t* prefix, size_t size, uint32_t* first, uint32_t* last) noexcept nogil:
-    """Narrow the search in the index to the entries [first, last]. Those before `last` have the same head as `prefix`."""
-    cdef uint32_t low = 0, high = t.blocks, middle, below, i
+    """Narrow the search in the index to the entries [first, last], using only the heads of their keys.
+
+    A head is the eight bytes after the prefix that all index keys share. The entries before `last` have the same head as
+    `prefix`, so only their whole keys can decide."""
+    cdef uint32_t low = 0, candidates = t.blocks, stride, high, middle, below, i
     cdef int order = memcmp(prefix, t.common_bytes, size if size < t.common else t.common)
     cdef uint64_t head
-    if order != 0 or size < t.common:
+    if order != 0 or size < t.common:   # without the common prefix, the key is below or above all blocks
         first[0] = last[0] = t.blocks if order > 0 else 0
         return
     head = head_of(prefix + t.common, size - t.common)
-    # `high` is the number of candidates here. The loads of one round do not depend on each other, so their cache misses overlap.
-    while high > 2 * FAN_OUT:
-        middle = high // FAN_OUT
+
+    # 1. Probe several heads in each round. These loads do not depend on each other, so their cache misses overlap.
+    while candidates > 2 * FAN_OUT:
+        stride = candidates // FAN_OUT
         below = 0
         for i in range(1, <uint32_t>FAN_OUT):
-            below += t.heads[low + i * middle - 1] < head
-        low += below * middle
-        high -= (FAN_OUT - 1) * middle
-    for i in range(0, high, 2):
+            below += t.heads[low + i * stride - 1] < head
+        low += below * stride
+        candidates -= (FAN_OUT - 1) * stride
+
+    # 2. Prefetch the remaining index entries, two to a cache line, and meanwhile find the first head that is not smaller.
+    for i in range(0, candidates, 2):
         nokv_ask_for(&t.index[low + i])
-    while high > 1:                     # this form compiles without a branch
-        middle = high // 2
-        low += middle if t.heads[low + middle - 1] < head else 0
-        high -= middle
+    while candidates > 1:               # this form compiles without a branch
+        stride = candidates // 2
+        low += stride if t.heads[low + stride - 1] < head else 0
+        candidates -= stride
     low += t.heads[low] < head
     first[0] = low
     if low == t.blocks or t.heads[low] != head:
         last[0] = low
         return
+
+    # 3. That head is equal, so find the first greater one.
     high = t.blocks
     while low < high:
         middle = low + (high - low) // 2
@@ -250,7 +271,8 @@ cdef uint32_t find_block(const TableData* t, const uint8_t* prefix, size_t size,
 
 
 # -- formats 1 and 2 --------------------------------------------------------------------------------------------------
-cdef inline bint ready(TableCursor* tc) noexcept nogil:
+cdef inline bint prepare_seek(TableCursor* tc) noexcept nogil:
+    """Load the parts of the table that a cursor of any format needs. Return False if the cursor has failed."""
     tc.run = 0
     cdef int status = preload(tc.table, PART_INDEX | PART_DICTIONARY) if tc.cached else CURSOR_OK
     if status == CURSOR_OK:
@@ -264,7 +286,7 @@ cdef inline bint begin_seek(TableCursor* tc, Slice internal_key, uint32_t* numbe
     """Find the block in which a seek begins. Return False if the cursor has failed."""
     cdef size_t size = internal_key.size - TRAILER_SIZE
     tc.base.valid = False
-    if not ready(tc):
+    if not prepare_seek(tc):
         return False
     number[0] = tc.asked_number if tc.asked else find_block(tc.table, internal_key.data, size, internal_key.data + size)
     tc.asked = False
@@ -272,13 +294,13 @@ cdef inline bint begin_seek(TableCursor* tc, Slice internal_key, uint32_t* numbe
 
 
 cdef void table_seek_first(Cursor* self) noexcept nogil:
-    if ready(<TableCursor*>self.impl):
+    if prepare_seek(<TableCursor*>self.impl):
         first_of_block(<TableCursor*>self.impl, 0)
 
 
 cdef void table_seek_last(Cursor* self) noexcept nogil:
     cdef TableCursor* tc = <TableCursor*>self.impl
-    if ready(tc):
+    if prepare_seek(tc):
         last_of_block(tc, tc.table.blocks - 1)
 
 
@@ -292,12 +314,15 @@ cdef void table_seek(Cursor* self, Slice internal_key) noexcept nogil:
     while number < tc.table.blocks and enter_block(tc, number):
         ordinal = find_in_block(tc.block, internal_key.data, size, trailer)
         if ordinal < tc.block.count:
-            show(tc, ordinal, block_entry(tc.block, ordinal))
+            show_entry(tc, ordinal, block_entry(tc.block, ordinal))
             return
         number += 1                     # the key is between the block's last one and the block's key in the index
 
 
 cdef void table_ask(Cursor* self, Slice internal_key, int step) noexcept nogil:
+    """Prefetch for a seek (CursorOps.ask): the block's Home, then its header, then a group of heads, and then the entry.
+
+    This does nothing for a block that is not in the cache."""
     cdef TableCursor* tc = <TableCursor*>self.impl
     cdef TableData* t = tc.table
     cdef size_t size = internal_key.size - TRAILER_SIZE
@@ -323,10 +348,10 @@ cdef void table_next(Cursor* self) noexcept nogil:
     cdef TableCursor* tc = <TableCursor*>self.impl
     cdef const uint8_t* entry = tc.entry + entry_size(tc.entry)
     if entry < tc.end:
-        show(tc, tc.ordinal + 1, entry)
+        show_entry(tc, tc.ordinal + 1, entry)
     elif tc.number + 1 < tc.table.blocks:
         if not tc.cached and tc.table.mapped:
-            ask_ahead(tc, tc.table.index[tc.number + 1].offset)
+            read_ahead(tc, tc.table.index[tc.number + 1].offset)
         tc.run = max(tc.run, 0) + 1
         first_of_block(tc, tc.number + 1)
     else:
@@ -336,7 +361,7 @@ cdef void table_next(Cursor* self) noexcept nogil:
 cdef void table_prev(Cursor* self) noexcept nogil:
     cdef TableCursor* tc = <TableCursor*>self.impl
     if tc.ordinal:
-        show(tc, tc.ordinal - 1, block_entry(tc.block, tc.ordinal - 1))
+        show_entry(tc, tc.ordinal - 1, block_entry(tc.block, tc.ordinal - 1))
     elif tc.number:
         tc.run = min(tc.run, 0) - 1
         last_of_block(tc, tc.number - 1)
@@ -346,7 +371,7 @@ cdef void table_prev(Cursor* self) noexcept nogil:
 
 # -- formats 3 and 4 --------------------------------------------------------------------------------------------------
 cdef inline void show_record(TableCursor* tc, int status) noexcept nogil:
-    """Show the record on which the walk stands after a move that returned `status`."""
+    """Put the cursor on the walk's current record, after a move that returned `status`."""
     cdef Walk* w = &tc.walk
     tc.base.packed_in = NULL
     if w.valid:
@@ -354,11 +379,13 @@ cdef inline void show_record(TableCursor* tc, int status) noexcept nogil:
         if w.block != tc.number:
             tc.number = w.block
             if not tc.cached and tc.table.mapped:
-                let_go_behind(tc, w.offsets[0])
+                unmap_behind(tc, w.offsets[0])
         if tc.kept_size_max and stays_packed(tc):
+            # A compaction copies the packed bytes as they are.
             tc.base.value = w.item.record.stored
             walk_key(w)[tc.base.key.size - 1] &= <uint8_t>(255 - KIND_PACKED)       # a trailer has the complement of the kind
         elif tc.cached and w.item.record.tag & TAG_PACKED:
+            # A scan may skip this entry, so leave the unpacking to load_value.
             tc.base.value = Slice(NULL, 0)
             tc.base.packed_in = &tc.base
         else:
@@ -373,12 +400,14 @@ cdef int records_unpack(Cursor* self, Slice* value) noexcept nogil:
 
 
 cdef inline bint stays_packed(TableCursor* tc) noexcept nogil:
+    """Return True if the table being written would pack the current value exactly as it is packed here."""
     cdef Walk* w = &tc.walk
     cdef size_t size = 0
     if w.item.record.is_delta or not w.item.record.tag & TAG_PACKED \
             or unpacked_size(tc.table, &w.group, &w.item.record, &size) != CURSOR_OK or size > tc.kept_size_max:
         return False
     size -= plain_part(&w.item.record)
+    # A long value of format 4 uses no dictionary, so it only needs both tables to have that format.
     if is_lz77(tc.table.has_format_4, size) or is_lz77(tc.kept_for_format_4, size):
         return tc.table.has_format_4 and tc.kept_for_format_4
     return memcmp(tc.kept_digest, tc.table.digest, DIGEST_BYTES) == 0
@@ -386,13 +415,13 @@ cdef inline bint stays_packed(TableCursor* tc) noexcept nogil:
 
 cdef void records_seek_first(Cursor* self) noexcept nogil:
     cdef TableCursor* tc = <TableCursor*>self.impl
-    if ready(tc):
+    if prepare_seek(tc):
         show_record(tc, walk_first(&tc.walk))
 
 
 cdef void records_seek_last(Cursor* self) noexcept nogil:
     cdef TableCursor* tc = <TableCursor*>self.impl
-    if ready(tc):
+    if prepare_seek(tc):
         show_record(tc, walk_last(&tc.walk))
 
 
@@ -405,6 +434,7 @@ cdef void records_seek(Cursor* self, Slice internal_key) noexcept nogil:
 
 
 cdef void records_ask(Cursor* self, Slice internal_key, int step) noexcept nogil:
+    """Prefetch for a seek (CursorOps.ask): the block's index entry, then its directory, and then the group."""
     cdef TableCursor* tc = <TableCursor*>self.impl
     cdef TableData* t = tc.table
     cdef size_t size = internal_key.size - TRAILER_SIZE
@@ -424,7 +454,7 @@ cdef void records_next(Cursor* self) noexcept nogil:
     cdef TableCursor* tc = <TableCursor*>self.impl
     cdef int status = walk_next(&tc.walk)
     if tc.walk.block != tc.number and not tc.cached and tc.table.mapped:
-        ask_ahead(tc, tc.walk.offsets[0])
+        read_ahead(tc, tc.walk.offsets[0])
     show_record(tc, status)
 
 
@@ -434,7 +464,7 @@ cdef void records_prev(Cursor* self) noexcept nogil:
 
 
 # -- all formats ------------------------------------------------------------------------------------------------------
-cdef void table_rest(Cursor* self) noexcept nogil:
+cdef void table_reset(Cursor* self) noexcept nogil:
     cdef TableCursor* tc = <TableCursor*>self.impl
     self.valid = False
     unload(tc)
@@ -461,7 +491,7 @@ TABLE_OPS.seek_last = table_seek_last
 TABLE_OPS.seek = table_seek
 TABLE_OPS.next = table_next
 TABLE_OPS.prev = table_prev
-TABLE_OPS.rest = table_rest
+TABLE_OPS.reset = table_reset
 TABLE_OPS.destroy = table_destroy
 
 cdef CursorOps RECORD_OPS = TABLE_OPS
@@ -480,7 +510,7 @@ cdef Cursor* table_cursor(TableData* t, bint cached) noexcept nogil:
         return NULL
     tc.base.impl = tc
     tc.cached = tc.walk.holds_gil = cached
-    tc.room.spare = 2
+    tc.room.spare = 2                   # in sixteenths, so that a slightly larger block needs no new allocation
     table_cursor_reset(&tc.base, t)
     return &tc.base
 

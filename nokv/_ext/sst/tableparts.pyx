@@ -9,12 +9,13 @@ so a check of the mapping would say nothing about later reads.
 """
 
 from cpython.pystate cimport PyThreadState
-from libc.stdint cimport uint8_t, uint32_t, uint64_t
+from libc.stdint cimport UINT32_MAX, uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport calloc, free, malloc
 from libc.string cimport memcpy
 from posix.stdlib cimport posix_memalign
 
 from nokv._ext.sst.block cimport (
+    BLOCK_SIZE_AT,
     BLOCK_TRAILER_SIZE,
     CODEC_NONE,
     IndexEntry,
@@ -73,13 +74,21 @@ cdef int check_part(TableData* t, int part) noexcept nogil:
     if (loaded.parts | loaded.bad_parts) & part:
         return CURSOR_OK if loaded.parts & part else CURSOR_CORRUPT
     loaded.error_offset = -1
-    status = check_filter(&loaded) if part == PART_FILTER else check_index(&loaded) if part == PART_INDEX else check_dictionary(&loaded)
+    if part == PART_FILTER:
+        status = check_filter(&loaded)
+    elif part == PART_INDEX:
+        status = check_index(&loaded)
+    else:
+        status = check_dictionary(&loaded)
+
+    # Publish the outcome. A lack of memory is not remembered, so the next use tries again.
     pthread_mutex_lock(&t.checking)
     if status == CURSOR_CORRUPT:
         damage(t, loaded.error_offset, loaded.error_reason)
         t.bad_parts |= part
     elif status == CURSOR_OK and not t.parts & part:
         move_part(t, &loaded, part)
+        # Readers test this bit without the lock, so the release store comes after the part is in place.
         nokv_set_parts(&t.parts, t.parts | part)
     elif status == CURSOR_OK:
         free_part(&loaded, part)
@@ -88,6 +97,7 @@ cdef int check_part(TableData* t, int part) noexcept nogil:
 
 
 cdef void move_part(TableData* t, const TableData* loaded, int part) noexcept nogil:
+    """Copy the fields of one part from `loaded` to `t`, which takes over their memory."""
     if part == PART_FILTER:
         t.filter, t.filter_copy = loaded.filter, loaded.filter_copy
     elif part == PART_INDEX:
@@ -107,10 +117,11 @@ cdef void free_part(TableData* t, int part) noexcept nogil:
 
 
 cdef inline bint is_quick(const TableData* t, uint64_t offset, uint64_t size) noexcept nogil:
+    """Return True if a block is absent, or is small and in memory."""
     return size == 0 or (size <= QUICK_BYTES_MAX and is_known(t, offset, size + BLOCK_TRAILER_SIZE))
 
 
-cdef bint load_quickly(const TableData* t, int parts) noexcept nogil:
+cdef bint loads_quickly(const TableData* t, int parts) noexcept nogil:
     """Return True if these parts load faster than a busy thread would give the GIL back."""
     read_clock()
     if parts & PART_FILTER and not is_quick(t, t.filter_offset, t.filter_size):
@@ -123,9 +134,9 @@ cdef bint load_quickly(const TableData* t, int parts) noexcept nogil:
 cdef int load_parts(TableData* t, int parts) noexcept nogil:
     if t.mapped and not may_wait():
         return CURSOR_NOT_IN_MEMORY
-    cdef PyThreadState* thread = PyEval_SaveThread() if t.mapped and not load_quickly(t, parts) else NULL
+    cdef PyThreadState* thread = PyEval_SaveThread() if t.mapped and not loads_quickly(t, parts) else NULL
     cdef int part = PART_FILTER
-    while part <= parts:
+    while part <= parts:                # each part is one bit
         if parts & part:
             need(t, part)
         part <<= 1
@@ -141,7 +152,7 @@ cdef int copy_block(TableData* t, uint64_t offset, uint64_t size, void** copy, c
         copy[0] = NULL
         return CURSOR_NO_MEMORY
     payload[0] = <const uint8_t*>memcpy(<uint8_t*>copy[0] + offset % LINE, t.base + offset, size + BLOCK_TRAILER_SIZE)
-    if checksum_holds(payload[0], size) and payload[0][size] == CODEC_NONE and get_fixed32(payload[0] + size + 1) == size:
+    if checksum_holds(payload[0], size) and payload[0][size] == CODEC_NONE and get_fixed32(payload[0] + size + BLOCK_SIZE_AT) == size:
         return CURSOR_OK
     free(copy[0])
     copy[0] = NULL
@@ -149,10 +160,13 @@ cdef int copy_block(TableData* t, uint64_t offset, uint64_t size, void** copy, c
 
 
 cdef int check_filter(TableData* t) noexcept nogil:
+    """Load the filter. Like the other two `check_` functions, this works on a private copy of the table, and returns a
+    CursorStatus."""
     cdef const uint8_t* payload = NULL
     cdef int status = copy_block(t, t.filter_offset, t.filter_size, &t.filter_copy, &payload,
                                  "the checksum, codec or size of the filter block does not match")
     if status == CURSOR_OK:
+        # The lines end the payload, after its padding.
         t.filter = payload + t.filter_size - LINE * t.filter_lines
     return status
 
@@ -206,8 +220,9 @@ cdef void free_index(TableData* t) noexcept nogil:
 
 
 cdef int read_index(TableData* t, const uint8_t* payload) noexcept nogil:
+    """Parse the index, and check that its keys rise and that its blocks cover the data exactly. Return a CursorStatus."""
     cdef Reader r = reader(payload, t.index_size)
-    cdef uint64_t at = 0, stored = 0
+    cdef uint64_t offset = 0, stored = 0
     cdef uint32_t i
     cdef IndexEntry* entry
     t.index = <IndexEntry*>malloc(t.blocks * sizeof(IndexEntry))
@@ -226,18 +241,19 @@ cdef int read_index(TableData* t, const uint8_t* payload) noexcept nogil:
             return damage(t, t.index_offset, "an index key is too short")
         if i and compare_internal(t.index[i - 1].key, entry.key) >= 0:
             return damage(t, t.index_offset, "the index keys are not in order")
-        if stored > t.data_end - at or t.data_end - at - stored < BLOCK_TRAILER_SIZE or stored > <uint64_t>0xFFFFFFFF:
+        if stored > t.data_end - offset or t.data_end - offset - stored < BLOCK_TRAILER_SIZE or stored > <uint64_t>UINT32_MAX:
             return damage(t, t.index_offset, "the index describes blocks outside the data")
-        entry.offset = at
+        entry.offset = offset
         entry.stored_size = <uint32_t>stored
-        at += stored + BLOCK_TRAILER_SIZE
-    if left(&r) or at != t.data_end:
+        offset += stored + BLOCK_TRAILER_SIZE
+    if left(&r) or offset != t.data_end:
         return damage(t, t.index_offset, "the index does not cover the data")
     read_heads(t)
     return CURSOR_OK
 
 
 cdef void read_heads(TableData* t) noexcept nogil:
+    """Compute the heads of the index keys, which `find_block` searches instead of the keys themselves (tablecursor.pyx)."""
     cdef Slice first = t.index[0].key
     cdef Slice last = t.index[t.blocks - 1].key
     cdef size_t most = min(first.size, last.size) - TRAILER_SIZE

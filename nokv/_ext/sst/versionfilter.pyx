@@ -92,8 +92,8 @@ cdef class VersionFilter:
     cdef bint hidden(self, const uint8_t* prefix, size_t size, uint64_t sequence, int kind) noexcept nogil:
         """Return True if a range delete hides the entry from every reader that would see it. Keys must not fall between calls."""
         cdef RangeList* list = self.ranges.list
-        cdef uint32_t at
-        cdef uint64_t above
+        cdef uint32_t index
+        cdef uint64_t deleted_at
         while self.fragment < list.count and compare_bytes(list.ends[self.fragment].data, list.ends[self.fragment].size,
                                                            prefix, size) <= 0:
             self.fragment += 1
@@ -101,25 +101,25 @@ cdef class VersionFilter:
                                                         prefix, size) > 0:
             return False
         # Find the oldest range delete that is newer than the entry. A delete with the same sequence adds nothing to it.
-        at = list.first[self.fragment + 1]
-        while at > list.first[self.fragment]:
-            at -= 1
-            above = list.sequences[at]
-            if above > sequence or (above == sequence and kind == KIND_DELETE):
+        index = list.first[self.fragment + 1]
+        while index > list.first[self.fragment]:
+            index -= 1
+            deleted_at = list.sequences[index]
+            if deleted_at > sequence or (deleted_at == sequence and kind == KIND_DELETE):
                 if self.export:
-                    return above <= self.snapshots[0]
-                return self.stripe(above) == self.stripe(sequence)
+                    return deleted_at <= self.snapshots[0]
+                return self.stripe(deleted_at) == self.stripe(sequence)
         return False
 
     cdef int keep(self, const uint8_t* prefix, size_t size, uint64_t sequence, int kind, Slice value) noexcept nogil:
         """Return LEAVE_OUT, KEEP, KEEP_AS_DELETE or a negative CursorStatus."""
-        cdef bint same = self.has_last and self.last.size == size and memcmp(self.last.data, prefix, size) == 0
+        cdef bint is_same_key = self.has_last and self.last.size == size and memcmp(self.last.data, prefix, size) == 0
         cdef uint64_t newer = self.last_sequence
         cdef bint expired = False
         self.read_bytes += size + value.size
         if self.export and sequence > self.snapshots[0]:
             return LEAVE_OUT            # the entry is not visible yet, so ignore it
-        if not same:
+        if not is_same_key:
             self.last.size = 0
             if not append(&self.last, prefix, size):
                 return CURSOR_NO_MEMORY
@@ -128,7 +128,8 @@ cdef class VersionFilter:
         if self.ranges is not None and self.hidden(prefix, size, sequence, kind):
             self.dropped += 1
             return LEAVE_OUT
-        if same and self.stripe(newer) == self.stripe(sequence):
+        # Every reader that sees this version sees the newer one too.
+        if is_same_key and self.stripe(newer) == self.stripe(sequence):
             self.dropped += 1
             return LEAVE_OUT
         if not kind_is_value(kind) and kind != KIND_DELETE:
@@ -140,6 +141,7 @@ cdef class VersionFilter:
                 kind = KIND_DELETE
                 expired = True
                 self.expired += 1
+        # Every reader sees this delete, and nothing older is left for it to hide.
         if kind == KIND_DELETE and self.bottom and self.stripe(sequence) == 0:
             self.dropped += 1
             return LEAVE_OUT

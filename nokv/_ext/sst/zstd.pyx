@@ -36,8 +36,8 @@ cdef extern from "<pthread.h>" nogil:
     int pthread_setspecific(pthread_key_t key, const void* value)
 
 cdef enum:
-    PARAMETER_LEVEL = 100
-    PARAMETER_DICTIONARY_ID = 202
+    PARAMETER_LEVEL = 100               # ZSTD_c_compressionLevel in zstd.h
+    PARAMETER_DICTIONARY_ID = 202       # ZSTD_c_dictIDFlag; a table has only one dictionary, so its frames need not name it
 
 cdef struct Functions:                  # in the order of NAMES
     unsigned (*is_error)(size_t result) noexcept nogil
@@ -116,6 +116,7 @@ cdef bint find_functions(void* library) except -1:
         function, exported = dlsym(library, <bytes>NAMES[i]), dlsym(RTLD_DEFAULT, <bytes>NAMES[i])
         if function == NULL or (exported != NULL and exported != function):
             return False
+        # Functions consists only of pointers, in the order of NAMES.
         (<void**>&zstd)[i] = function
     return True
 
@@ -128,6 +129,9 @@ cdef uint64_t zstd_raw_size(const uint8_t* frame, size_t size) noexcept nogil:
     """Read the field Frame_Content_Size of the header (RFC 8878, section 3.1.1.1)."""
     if size < 5 or memcmp(frame, b"\x28\xb5\x2f\xfd", 4) != 0:
         return UINT64_MAX
+    # The header is: magic (4) | descriptor (1) | window (1, unless single segment) | dictionary id | content size. Bits 0-1 of
+    # the descriptor give the id 0, 1, 2 or 4 bytes. Bits 6-7 give the size 2, 4 or 8 bytes, or, if they are 0, one byte in a
+    # single segment and none otherwise.
     cdef uint8_t descriptor = frame[4]
     cdef bint is_single_segment = descriptor >> 5 & 1
     cdef size_t dictionary_id_bytes = 1 << (descriptor & 3) >> 1
@@ -138,7 +142,7 @@ cdef uint64_t zstd_raw_size(const uint8_t* frame, size_t size) noexcept nogil:
         return UINT64_MAX
     for i in range(width):
         stated |= <uint64_t>frame[start + i] << 8 * i
-    return stated + 256 if width == 2 else stated
+    return stated + 256 if width == 2 else stated  # a size of two bytes is stored minus 256
 
 
 cdef int zstd_decompress(const void* dictionary, const uint8_t* frame, size_t size, uint8_t* out, size_t raw_size) noexcept nogil:
@@ -155,6 +159,7 @@ cdef int zstd_decompress(const void* dictionary, const uint8_t* frame, size_t si
 
 cdef int decompress_in_python(DictionaryCopy* dictionary, const uint8_t* frame, size_t size, uint8_t* out,
                               size_t raw_size) noexcept with gil:
+    """Do the work of `zstd_decompress` with the package `zstandard`. Return a CursorStatus."""
     cdef list idle
     cdef bytes raw
     if is_reading():                    # A reader must not call Python code. This gives it the engine lock.
@@ -184,6 +189,7 @@ cdef int decompress_in_python(DictionaryCopy* dictionary, const uint8_t* frame, 
 
 
 cdef list decompressors_of(DictionaryCopy* dictionary):
+    """Return the list of idle decompressors that have loaded this dictionary."""
     cdef list idle = []                 # made first, because an allocation may run a collection, and so another thread
     if dictionary.idle == NULL:
         Py_INCREF(idle)
@@ -198,7 +204,9 @@ cdef object new_decompressor(const DictionaryCopy* dictionary):
 
 
 cdef void* zstd_dictionary_new(const uint8_t* data, size_t size) noexcept nogil:
-    """The Python interface finds a malformed dictionary only at its first use, which then reports damage."""
+    """Load a dictionary for `zstd_decompress`, or return NULL.
+
+    The Python interface finds a malformed dictionary only at its first use, which then reports damage."""
     if has_library:
         return zstd.new_dictionary(data, size)
     cdef DictionaryCopy* copy = <DictionaryCopy*>malloc(sizeof(DictionaryCopy) + size)
@@ -257,6 +265,7 @@ cdef class ZstdCompressor:
 
 
 cdef size_t compress_in_python(void* compressor, const uint8_t* data, size_t size, uint8_t* out, size_t room) noexcept with gil:
+    """Compress with the package `zstandard`. Return the size of the frame, or 0 if that fails or needs more than `room`."""
     cdef bytes frame
     try:
         frame = (<object>compressor).compress(PyMemoryView_FromMemory(<char*>data, <Py_ssize_t>size, PyBUF_READ))
