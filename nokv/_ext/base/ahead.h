@@ -9,7 +9,8 @@
 
 typedef struct nokv_ahead_map {
     unsigned char* base;                /* NULL if there is no mapping */
-    uint64_t capacity, ready;
+    uint64_t capacity;
+    uint64_t ready;                     /* the pages before this offset are populated */
     const uint64_t* end;                /* stored by the writer and loaded by the thread */
     uint64_t* due;                      /* stored by both */
 } nokv_ahead_map;
@@ -17,7 +18,7 @@ typedef struct nokv_ahead_map {
 typedef struct nokv_ahead {
     pthread_mutex_t lock;               /* guards `map` and `left_behind`; held for one piece of work */
     nokv_ahead_map map;
-    uint64_t left_behind;
+    uint64_t left_behind;               /* the pages of `map` before this offset have been unmapped */
 
     /* Guards `next`, `posted`, `before` and `map.base`. It is held only briefly, and is taken after `lock` if both are
      * needed. */
@@ -31,8 +32,8 @@ typedef struct nokv_ahead {
     sem_t wakes;
     pid_t pid;                          /* 0 if there is no thread; the child of a fork has none either */
     int stop, entering;                 /* `entering` counts the threads that wait for `lock` */
-    uint64_t syncs;
-    void* pool;
+    uint64_t syncs;                     /* counts the syncs of the log */
+    void* pool;                         /* the memtables' Pool (arena.pxd), which the thread fills */
 } nokv_ahead;
 
 #define nokv_get(place) __atomic_load_n(place, __ATOMIC_ACQUIRE)
@@ -41,6 +42,7 @@ typedef struct nokv_ahead {
 
 static inline int nokv_ahead_lives(const nokv_ahead* a) { return a->pid != 0 && a->pid == getpid(); }
 
+/* Start the thread. Return 0 if that fails. */
 static inline int nokv_ahead_start(nokv_ahead* a, void* (*run)(void*)) {
     pthread_attr_t attributes;
     int failed;
@@ -131,6 +133,7 @@ static inline void nokv_ahead_drop(nokv_ahead* a, const unsigned char* base) {
     nokv_ahead_leave(a);
 }
 
+/* Stop the thread, and wait until it has ended. */
 static inline void nokv_ahead_end(nokv_ahead* a) {
     nokv_set(&a->stop, 1);
     nokv_ahead_wake(a);

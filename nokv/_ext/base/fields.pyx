@@ -34,6 +34,7 @@ cdef class FieldReader:
         self.r = reader(<const uint8_t*>PyBytes_AS_STRING(data) + start, <size_t>(stop - start))
 
     def damaged(self, str reason not None):
+        """Return the Corruption to raise for this record."""
         return Corruption(reason, path=self.path, offset=self.offset)
 
     def left(self):
@@ -44,6 +45,7 @@ cdef class FieldReader:
         cdef size_t i
         if read_varint(&self.r, &value):
             return value
+        # Say why it failed. A varint that ends, or that has its maximum size, is too large. Any other is cut off.
         for i in range(min(left(&self.r), <size_t>VARINT_SIZE_MAX)):
             if self.r.pos[i] < 128:
                 raise self.damaged("a number does not fit 64 bits")
@@ -56,11 +58,11 @@ cdef class FieldReader:
 
     def varints(self, Py_ssize_t count):
         """Read `count` varints and return them as a list."""
-        cdef list found = []
+        cdef list numbers = []
         cdef Py_ssize_t _
         for _ in range(count):
-            found.append(self.number())
-        return found
+            numbers.append(self.number())
+        return numbers
 
     def take(self, uint64_t size):
         cdef const uint8_t* start = take(&self.r, size)
@@ -76,12 +78,13 @@ cdef class FieldReader:
         """Read a varint length, and return a FieldReader for that many bytes."""
         cdef uint64_t size = self.number()
         cdef const uint8_t* start = take(&self.r, size)
-        cdef Py_ssize_t at
+        cdef Py_ssize_t position
         if start == NULL:
             raise self.damaged("a field runs past the end of its record")
-        at = start - <const uint8_t*>PyBytes_AS_STRING(self.data)
-        return FieldReader(self.data, self.path, self.offset, at, at + <Py_ssize_t>size)
+        position = start - <const uint8_t*>PyBytes_AS_STRING(self.data)
+        return FieldReader(self.data, self.path, self.offset, position, position + <Py_ssize_t>size)
 
     def finish(self):
+        """Raise Corruption unless all bytes have been read."""
         if left(&self.r):
             raise self.damaged("a field is longer than what it holds")

@@ -12,6 +12,10 @@
 #include <string.h>
 
 enum {
+    NOKV_LZ4_MATCH_MIN = 4,             /* a token states a match's length minus this */
+    NOKV_LZ4_MORE = 15,                 /* in either half of a token: more length bytes follow */
+    NOKV_LZ4_LAST_LITERALS = 5,
+    NOKV_LZ4_LAST_MATCH = 12,           /* the last match begins at least this far from the end */
     NOKV_LZ4_HASH_BITS = 14,
     NOKV_LZ4_LONG_INPUT = 8 << 10,      /* from this size on, short matches are passed over, which speeds up decoding */
     NOKV_LZ4_STRIDE = 64                /* the decoder copies this many bytes of a match at once */
@@ -42,12 +46,13 @@ static inline size_t nokv_lz4_alike(const uint8_t *at, const uint8_t *from, cons
     return (size_t)(at - start);
 }
 
-static inline uint8_t *nokv_lz4_put_length(uint8_t *out, size_t rest) {
-    while (rest >= 255) {
+/* Write the part of a length that did not fit into its token, and return the position after it. */
+static inline uint8_t *nokv_lz4_put_length(uint8_t *out, size_t length) {
+    while (length >= 255) {
         *out++ = 255;
-        rest -= 255;
+        length -= 255;
     }
-    *out++ = (uint8_t)rest;
+    *out++ = (uint8_t)length;
     return out;
 }
 
@@ -55,20 +60,21 @@ static inline uint8_t *nokv_lz4_put_length(uint8_t *out, size_t rest) {
  * sequence. */
 static inline uint8_t *nokv_lz4_put_sequence(uint8_t *out, const uint8_t *limit, const uint8_t *literals, size_t count,
                                              size_t match, size_t distance) {
+    /* At worst: the token, the literals with their length bytes, the distance, and the match's length bytes. */
     size_t most = 1 + count / 255 + 1 + count + 2 + match / 255 + 1;
     uint8_t *token = out;
     if (most > (size_t)(limit - out)) return NULL;
     out++;
-    *token = (uint8_t)((count < 15 ? count : 15) << 4);
-    if (count >= 15) out = nokv_lz4_put_length(out, count - 15);
+    *token = (uint8_t)((count < NOKV_LZ4_MORE ? count : NOKV_LZ4_MORE) << 4);
+    if (count >= NOKV_LZ4_MORE) out = nokv_lz4_put_length(out, count - NOKV_LZ4_MORE);
     memcpy(out, literals, count);
     out += count;
     if (match == 0) return out;
     *out++ = (uint8_t)distance;
     *out++ = (uint8_t)(distance >> 8);
-    match -= 4;
-    *token |= (uint8_t)(match < 15 ? match : 15);
-    if (match >= 15) out = nokv_lz4_put_length(out, match - 15);
+    match -= NOKV_LZ4_MATCH_MIN;
+    *token |= (uint8_t)(match < NOKV_LZ4_MORE ? match : NOKV_LZ4_MORE);
+    if (match >= NOKV_LZ4_MORE) out = nokv_lz4_put_length(out, match - NOKV_LZ4_MORE);
     return out;
 }
 
@@ -82,8 +88,8 @@ static size_t nokv_lz4_compress(const uint8_t *source, size_t size, uint8_t *tar
     if (size == 0) return 0;
     while (bits < NOKV_LZ4_HASH_BITS && (size_t)1 << bits < size) bits++;
     memset(table, 0, sizeof *table << bits);
-    if (size >= 13) {
-        const uint8_t *last_start = end - 12, *match_end = end - 5;
+    if (size > NOKV_LZ4_LAST_MATCH) {
+        const uint8_t *last_start = end - NOKV_LZ4_LAST_MATCH, *match_end = end - NOKV_LZ4_LAST_LITERALS;
         size_t misses = 0;
         at++;
         while (at <= last_start) {
@@ -92,18 +98,19 @@ static size_t nokv_lz4_compress(const uint8_t *source, size_t size, uint8_t *tar
             const uint8_t *from = at - distance;
             *seen = (uint16_t)(at - source);
             if (distance == 0 || (nokv_lz4_load(from) ^ nokv_lz4_load(at)) << ignored) {
-                size_t step = 1 + (misses++ >> 6);
+                size_t step = 1 + (misses++ >> 6);      /* move faster through bytes that do not compress */
                 if (step > (size_t)(last_start - at)) break;
                 at += step;
                 continue;
             }
             misses = 0;
             length = nokv_lz4_alike(at, from, match_end);
+            /* Extend the match backward over bytes that would otherwise be literals. */
             while (at > done && from > source && at[-1] == from[-1]) at--, from--, length++;
             out = nokv_lz4_put_sequence(out, limit, done, (size_t)(at - done), length, distance);
             if (out == NULL) return 0;
             done = at + length;
-            if (done <= last_start) {
+            if (done <= last_start) {       /* entering a few positions of the match is enough for later ones to find it */
                 table[nokv_lz4_hash(at + 1, ignored, bits)] = (uint16_t)(at + 1 - source);
                 table[nokv_lz4_hash(done - 4, ignored, bits)] = (uint16_t)(done - 4 - source);
                 table[nokv_lz4_hash(done - 2, ignored, bits)] = (uint16_t)(done - 2 - source);
@@ -155,20 +162,23 @@ static int nokv_lz4_decompress(const uint8_t *source, size_t size, uint8_t *targ
     while (at < end) {
         unsigned token = *at++;
         size_t count = token >> 4, length = token & 15, distance;
-        if (__builtin_expect(count < 15 && end - at >= 18 && limit - out >= 16 + NOKV_LZ4_STRIDE, 1)) {
-            size_t goes_on = length == 15, more = at[count + 2] & -goes_on;
+        if (__builtin_expect(count < NOKV_LZ4_MORE && end - at >= 18 && limit - out >= 16 + NOKV_LZ4_STRIDE, 1)) {
+            /* The fast path has few literals and is far from both ends. `more` is the match's first further length
+             * byte, or 0 if it has none. If the whole match fits into one stride, the sequence is finished here. */
+            size_t goes_on = length == NOKV_LZ4_MORE, more = at[count + 2] & -goes_on;
             memcpy(out, at, 16);
             at += count;
             out += count;
             distance = at[0] | (size_t)at[1] << 8;
-            if (__builtin_expect(more <= NOKV_LZ4_STRIDE - 19 && distance >= 16 && distance <= (size_t)(out - target), 1)) {
+            if (__builtin_expect(more <= NOKV_LZ4_STRIDE - NOKV_LZ4_MATCH_MIN - NOKV_LZ4_MORE &&
+                                 distance >= 16 && distance <= (size_t)(out - target), 1)) {
                 nokv_lz4_stride(out, out - distance);
                 at += 2 + goes_on;
-                out += 4 + length + more;
+                out += NOKV_LZ4_MATCH_MIN + length + more;
                 continue;
             }
         } else {
-            if (count == 15 && !nokv_lz4_more_length(&at, end, raw_size, &count)) return 0;
+            if (count == NOKV_LZ4_MORE && !nokv_lz4_more_length(&at, end, raw_size, &count)) return 0;
             if (count > (size_t)(end - at) || count > (size_t)(limit - out)) return 0;
             if (count <= 32 && end - at >= 32 && limit - out >= 32) memcpy(out, at, 32);
             else memcpy(out, at, count);
@@ -178,10 +188,11 @@ static int nokv_lz4_decompress(const uint8_t *source, size_t size, uint8_t *targ
             if (end - at < 2) return 0;
             distance = at[0] | (size_t)at[1] << 8;
         }
+        /* Any other match is checked and copied exactly. */
         at += 2;
         if (distance == 0 || distance > (size_t)(out - target)) return 0;
-        if (length == 15 && !nokv_lz4_more_length(&at, end, raw_size, &length)) return 0;
-        length += 4;
+        if (length == NOKV_LZ4_MORE && !nokv_lz4_more_length(&at, end, raw_size, &length)) return 0;
+        length += NOKV_LZ4_MATCH_MIN;
         if (length > (size_t)(limit - out)) return 0;
         out = nokv_lz4_copy_match(out, limit, distance, length);
     }

@@ -50,14 +50,15 @@ static PyObject* nokv_new_pair(const uint8_t* key, size_t key_size, const uint8_
 static inline int nokv_refill(nokv_kept_pair* kept, int i, const uint8_t* data, size_t size) {
     PyObject *item = PyTuple_GET_ITEM(kept->pair, i), *fresh;
     size_t room = kept->room[i];
-    if (nokv_is_unused(item) && room - size <= room / 8) {      /* it fits, and wastes little if the caller keeps it */
+    /* Reuse the object if the data fits, and wastes little should the caller keep it. A larger size wraps around. */
+    if (nokv_is_unused(item) && room - size <= room / 8) {
         char* bytes = PyBytes_AS_STRING(item);
         memcpy(bytes, data, size);
         bytes[size] = 0;
         Py_SET_SIZE(item, (Py_ssize_t)size);
 #pragma GCC diagnostic push
 #pragma GCC diagnostic ignored "-Wdeprecated-declarations"
-        ((PyBytesObject*)item)->ob_shash = -1;
+        ((PyBytesObject*)item)->ob_shash = -1;      /* forget the cached hash of the old contents */
 #pragma GCC diagnostic pop
         return 1;
     }

@@ -1,3 +1,5 @@
+"""The interface of the prefault thread for the log's writer. prefault.pyx explains how the two work together."""
+
 from libc.stdint cimport uint8_t, uint64_t
 
 from nokv._ext.base.arena cimport ArenaPool

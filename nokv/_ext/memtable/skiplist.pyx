@@ -85,7 +85,7 @@ cdef inline bint _is_below(Node* node, const uint8_t* key, size_t size) noexcept
     cdef uint64_t node_word, key_word
     if shorter >= MEMCMP_WIDTH:
         return compare_bytes(node_bytes, node_key_size(node), key, size) < 0
-    while offset + 8 < shorter and memcmp(node_bytes + offset, key + offset, 8) == 0:  # the compiler makes this one comparison of words
+    while offset + 8 < shorter and memcmp(node_bytes + offset, key + offset, 8) == 0:  # compiles to one comparison
         offset += 8
     if shorter >= 8:                # the last word overlaps bytes that are known to be equal
         offset = min(offset, shorter - 8)

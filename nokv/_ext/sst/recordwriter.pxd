@@ -1,3 +1,5 @@
+"""The writer of the data blocks and the hash index of table formats 3 and 4, for tablebuilder.pyx."""
+
 cimport cython
 from libc.stdint cimport uint8_t, uint16_t, uint64_t
 
@@ -20,16 +22,16 @@ cdef class RecordWriter:
     cdef ZstdCompressor compressor      # of groups, or None
     cdef bint has_format_4
     cdef size_t block_bytes
-    cdef bint group_continues
-    cdef Buffer frame
-    cdef uint64_t block_offset
+    cdef bint group_continues           # the open group begins with a further version of the key before it
+    cdef Buffer frame                   # a compressed group
+    cdef uint64_t block_offset          # of the open block in the file
     cdef int block_groups               # closed groups in the open block
-    cdef uint16_t[GROUPS_MAX] offsets
+    cdef uint16_t[GROUPS_MAX] offsets   # of those groups in the block
     cdef FirstKey[GROUPS_MAX] first_keys
     cdef Buffer group_keys              # the first part of the open block's directory
     cdef Buffer separator               # the last one in it
     cdef Buffer places                  # a uint32_t for each distinct key: the offset of its newest version's group
-    cdef uint64_t groups
+    cdef uint64_t groups                # in the whole table
 
     # Like GroupWriter.offer. After GROUP_IS_FULL, the caller closes the group, and the block if that is full.
     cdef int offer(self, Slice key, size_t shared, bint is_new_key, uint64_t version, Slice value, bint is_packed) noexcept nogil

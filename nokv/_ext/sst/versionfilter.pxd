@@ -12,9 +12,9 @@ cdef enum:
     KEEP_AS_DELETE = 2
 
 cdef class VersionFilter:
-    cdef uint64_t* snapshots
+    cdef uint64_t* snapshots            # `count` distinct sequences in rising order
     cdef int count
-    cdef bint bottom
+    cdef bint bottom                    # the class's docstring explains this and the next six fields
     cdef bint export
     cdef bint tombstones
     cdef bint settled
