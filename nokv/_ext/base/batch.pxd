@@ -1,3 +1,5 @@
+"""The layout of a write batch's records (docs/internals/formats/write_batch.md), and the classes and checks of batch.pyx."""
+
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
 from libc.string cimport memcpy
 
@@ -61,8 +63,8 @@ cdef class WriteBatch:
     cdef uint32_t deletes, range_deletes    # how many of the `count` operations are of these kinds
     cdef uint32_t clears            # how often `clear` was called
     cdef bint frozen                # the batch is being written, so nothing may be added
-    cdef int family_max
-    cdef object resolve
+    cdef int family_max             # the largest family id in the batch
+    cdef object resolve             # `__init__` explains these three
     cdef object find
     cdef object now_ms
     cdef dict families              # maps each `family` argument to its FamilyRef; None until there is one

@@ -27,6 +27,7 @@ PAIRS_HINT = "each is a tuple of a key and a value; nothing was put"
 
 
 cdef bytes as_bytes(object value, str what):
+    """Return `value` as bytes, copying it if it is another kind of buffer. `what` names it in the error if it is none."""
     if type(value) is bytes:
         return <bytes>value
     view = buffer_of(value, what)
@@ -36,6 +37,7 @@ cdef bytes as_bytes(object value, str what):
 
 
 cdef object _iterated(object pairs):
+    """Return the pairs of a dict, or `pairs` itself. Raise BytesRequired if it cannot be iterated."""
     if isinstance(pairs, dict):
         return pairs.items()
     if not hasattr(pairs, "__iter__") and not hasattr(pairs, "__getitem__"):
@@ -68,31 +70,32 @@ cdef tuple _checked_pair(object pair, Py_ssize_t index):
 def checked_pairs(pairs):
     """Convert a dict or an iterable of pairs to a list of (key, value) in bytes. Raise UsageError for the first bad pair."""
     cdef Py_ssize_t index = 0
-    cdef list found = []
+    cdef list checked = []
     for pair in _iterated(pairs):
-        found.append(_checked_pair(pair, index))
+        checked.append(_checked_pair(pair, index))
         index += 1
-    return found
+    return checked
 
 
 def checked_slices(pairs, Py_ssize_t count_max, Py_ssize_t bytes_max):
     """Like `checked_pairs`, but yield lists. Each ends with the pair that reaches one of the limits."""
     cdef Py_ssize_t index = 0, size = 0
-    cdef list found = []
+    cdef list current = []
     cdef tuple checked
     for pair in _iterated(pairs):
         checked = _checked_pair(pair, index)
-        found.append(checked)
+        current.append(checked)
         index += 1
         size += PyBytes_GET_SIZE(checked[0]) + PyBytes_GET_SIZE(checked[1])
-        if len(found) >= count_max or size >= bytes_max:
-            yield found
-            found, size = [], 0
-    if found:
-        yield found
+        if len(current) >= count_max or size >= bytes_max:
+            yield current
+            current, size = [], 0
+    if current:
+        yield current
 
 
 cdef int check_sizes(bytes key, Py_ssize_t value_size) except -1:
+    """Raise UsageError if the key, or a value of this size, is too long to be stored."""
     if PyBytes_GET_SIZE(key) > KEY_BYTES_MAX:
         raise UsageError(f"a key of {len(key)} bytes is too long", hint=f"keys have at most {KEY_BYTES_MAX} bytes")
     if value_size > VALUE_BYTES_MAX:
@@ -122,6 +125,7 @@ cdef bytes range_end(int family, object end):
         return bytes((family,)) + as_bytes(end, "end")
     if family < 255:
         return bytes((family + 1,))
+    # The last family has no next one, so its end is a string above the longest possible key.
     return b"\xff" * (KEY_BYTES_MAX + 1) + b"\0"
 
 
@@ -195,38 +199,42 @@ cdef class WriteBatch:
         free(self.data)
 
     cdef int family_id(self, object family) except -1:
-        """Return the id of `family`, and remember the family itself, so that the write can be refused if it is dropped meanwhile."""
-        cdef FamilyRef found = None
+        """Return the id of `family`, which is a name, an id or a handle.
+
+        The batch remembers the family's handle, so that the write can be refused if the family is dropped meanwhile."""
+        cdef FamilyRef handle = None
         cdef int number
         if family is None:
             return 0
         if self.families is not None and isinstance(family, (str, int, FamilyRef)):
-            found = self.families.get(family)
-        if found is None:
+            handle = self.families.get(family)
+        if handle is None:
             if isinstance(family, FamilyRef):
-                found = family
+                handle = family
             elif isinstance(family, str):
                 if self.find is None:
                     if self.resolve is None:
                         raise UsageError("this batch does not know family names", hint="pass db.family(name), or use db.write_batch()")
                     return self.family_id(self.resolve(family))
-                found = self.find(family)
+                handle = self.find(family)
             elif isinstance(family, int):
                 number = family
                 if not 0 <= number <= 255:
                     raise UsageError(f"family id {number} is out of range")
+                # The built-in families cannot be dropped, so they need no handle.
                 if number >= FIRST_FREE_FAMILY and self.find is not None:
-                    found = self.find(number)
-                if found is None:
+                    handle = self.find(number)
+                if handle is None:
                     return number
             else:
+                # A wrapper of a family, or any other object with an id.
                 return self.family_id(family._family if hasattr(family, "_family") else family.id)
             if self.families is None:
                 self.families = {}
-            self.families[family] = found
-        if found._dropped:
-            found.refuse()
-        return found.number
+            self.families[family] = handle
+        if handle._dropped:
+            handle.refuse()
+        return handle.number
 
     cdef int check_families(self) except -1:
         """Raise NotFound if a family of the batch was dropped. No other thread runs meanwhile."""
@@ -248,6 +256,7 @@ cdef class WriteBatch:
         return 0
 
     cdef int add(self, int kind, int family, bytes key, bytes value) except -1:
+        """Append one operation. `value` is the stored value, or None for a delete. After an error the batch is unchanged."""
         cdef uint64_t key_size = <uint64_t>PyBytes_GET_SIZE(key)
         cdef uint64_t value_size = 0 if value is None else <uint64_t>PyBytes_GET_SIZE(value)
         cdef const uint8_t* value_data = <const uint8_t*>NULL if value is None else <const uint8_t*>PyBytes_AS_STRING(value)
@@ -317,22 +326,24 @@ cdef class WriteBatch:
         self.add_range(0 if family is None else self.family_id(family), start, end)
 
     cdef int add_range(self, int family, object start, object end) except -1:
+        """Append a range delete, unless the range is empty. Raise UsageError if it is reversed."""
         cdef bytes first = b"" if start is None else as_bytes(start, "start")
-        cdef bytes last = range_end(family, end)
-        if PyBytes_GET_SIZE(first) > KEY_BYTES_MAX or (end is not None and PyBytes_GET_SIZE(last) > KEY_BYTES_MAX + 1):
+        cdef bytes stored_end = range_end(family, end)
+        if PyBytes_GET_SIZE(first) > KEY_BYTES_MAX or (end is not None and PyBytes_GET_SIZE(stored_end) > KEY_BYTES_MAX + 1):
             check_sizes(first, 0)
-            check_sizes(last[1:], 0)
-        if end is not None and first >= last[1:]:
-            if first == last[1:]:
+            check_sizes(stored_end[1:], 0)
+        if end is not None and first >= stored_end[1:]:
+            if first == stored_end[1:]:
                 return 0
             raise UsageError("the range's start is after its end", hint="a range is start <= key < end")
-        return self.add(KIND_RANGE_DELETE, family, first, last)
+        return self.add(KIND_RANGE_DELETE, family, first, stored_end)
 
     def put_many(self, pairs, family=None):
         """Add a put for each (key, value) pair of an iterable or a dict. If a pair is invalid, raise UsageError and add none."""
         cdef int number = 0 if family is None else self.family_id(family)
         cdef object pair, key, value
         cdef Py_ssize_t index = 0
+        # Remember the batch's state, to restore it after an error. Iterating may run the user's code, which may even clear it.
         cdef size_t size = self.size
         cdef uint32_t count = self.count, deletes = self.deletes, range_deletes = self.range_deletes, clears = self.clears
         cdef int family_max = self.family_max
@@ -369,6 +380,7 @@ cdef class WriteBatch:
 
     @property
     def size_bytes(self):
+        """The size of the batch's payload in the log."""
         return self.size
 
     @property
@@ -377,12 +389,12 @@ cdef class WriteBatch:
 
     def payload(self, uint64_t first_sequence):
         """Return the WAL payload for a write of this batch at `first_sequence`."""
-        cdef bytes made = PyBytes_FromStringAndSize(<const char*>self.data, <Py_ssize_t>self.size)
+        cdef bytes copy = PyBytes_FromStringAndSize(<const char*>self.data, <Py_ssize_t>self.size)
         # Leave the batch's own buffer alone, because a write may be using it.
-        cdef uint8_t* header = <uint8_t*>PyBytes_AS_STRING(made)
+        cdef uint8_t* header = <uint8_t*>PyBytes_AS_STRING(copy)
         put_fixed64(header, first_sequence)
         put_fixed32(header + 8, self.count)
-        return made
+        return copy
 
     def __repr__(self):
         return f"WriteBatch({self.count} operations, {self.size} bytes)"
@@ -400,7 +412,7 @@ def decode_batch(const uint8_t[::1] payload not None):
     cdef const uint8_t* prefix = NULL
     cdef const uint8_t* value = NULL
     cdef size_t prefix_size = 0, value_size = 0
-    cdef list found = []
+    cdef list operations = []
     if not read_fixed64(&r, &sequence) or not read_fixed32(&r, &count):
         raise Corruption("write batch has no header", offset=0)
     if not sequences_are_sound(sequence, count):
@@ -417,7 +429,7 @@ def decode_batch(const uint8_t[::1] payload not None):
                              found=kind)
         if kind == KIND_RANGE_DELETE and compare_bytes(prefix, prefix_size, value, value_size) >= 0:
             raise Corruption("write batch has a range delete that ends before it begins", offset=total - left(&r))
-        found.append((kind, prefix[0], prefix[1:prefix_size], None if kind == KIND_DELETE else value[:value_size]))
+        operations.append((kind, prefix[0], prefix[1:prefix_size], None if kind == KIND_DELETE else value[:value_size]))
     if left(&r):
         raise Corruption("write batch has bytes after its last record", offset=total - left(&r))
-    return sequence, found
+    return sequence, operations

@@ -46,7 +46,7 @@ NOKV_CRC32C_TARGET static inline uint64_t nokv_crc32c_8(uint64_t crc, const uint
 NOKV_CRC32C_TARGET static inline uint64_t nokv_crc32c_1(uint64_t crc, uint8_t byte) { return _mm_crc32_u8((uint32_t)crc, byte); }
 static int nokv_crc32c_cpu_has_it(void) { return __builtin_cpu_supports("sse4.2") != 0; }
 
-/* Three lanes for short buffers, such as a group of records. They are as long as the buffer allows, and are joined with
+/* Three interleaved streams for short buffers, such as a group of records. They are as long as possible, and are joined with
  * carry-less multiplications. nokv_crc32c_powers[k] is x^(64 k - 33), which advances a register over k words. */
 #define NOKV_CRC32C_WORDS_MAX 32
 static uint32_t nokv_crc32c_powers[2 * NOKV_CRC32C_WORDS_MAX + 1];
@@ -63,10 +63,10 @@ NOKV_CRC32C_TARGET static inline __m128i nokv_crc32c_advance(uint64_t crc, size_
     return _mm_clmulepi64_si128(_mm_cvtsi64_si128((long long)crc), _mm_cvtsi32_si128((int)nokv_crc32c_powers[words]), 0);
 }
 
-/* `n` is from 24 to 24 * NOKV_CRC32C_WORDS_MAX. The bytes that do not fill the lanes come first, and take no branch,
+/* `n` is from 24 to 24 * NOKV_CRC32C_WORDS_MAX. The bytes that do not fill the streams come first, and take no branch,
  * because their number is hard to predict. */
 NOKV_CRC32C_TARGET static inline uint64_t nokv_crc32c_joined(uint64_t a, const uint8_t *p, size_t n) {
-    size_t words = n / 24, lane = 8 * words, extra = n % 24, bits = 8 * (extra % 8);
+    size_t words = n / 24, stream_size = 8 * words, extra = n % 24, bits = 8 * (extra % 8);
     uint64_t b = 0, c = 0, word;
     memcpy(&word, p, 8);
     a = _mm_crc32_u64(0, (a ^ word) << 1 << (63 - bits)) ^ a >> bits; /* leading zeros leave a register of 0 as it is */
@@ -74,10 +74,10 @@ NOKV_CRC32C_TARGET static inline uint64_t nokv_crc32c_joined(uint64_t a, const u
     a ^= (a ^ nokv_crc32c_8(a, p)) & (0 - (uint64_t)(extra >= 8));
     a ^= (a ^ nokv_crc32c_8(a, p + 8)) & (0 - (uint64_t)(extra >= 16));
     p += extra / 8 * 8;
-    for (const uint8_t *end = p + lane; p < end; p += 8) {
+    for (const uint8_t *end = p + stream_size; p < end; p += 8) {
         a = nokv_crc32c_8(a, p);
-        b = nokv_crc32c_8(b, p + lane);
-        c = nokv_crc32c_8(c, p + 2 * lane);
+        b = nokv_crc32c_8(b, p + stream_size);
+        c = nokv_crc32c_8(c, p + 2 * stream_size);
     }
     word = (uint64_t)_mm_cvtsi128_si64(_mm_xor_si128(nokv_crc32c_advance(a, 2 * words), nokv_crc32c_advance(b, words)));
     return _mm_crc32_u64(0, word) ^ c;
@@ -85,7 +85,7 @@ NOKV_CRC32C_TARGET static inline uint64_t nokv_crc32c_joined(uint64_t a, const u
 
 /* Long buffers are folded on a CPU that multiplies four words at once (Gopal et al., "Fast CRC computation for generic
  * polynomials using PCLMULQDQ instruction", 2009). Each step advances 128 bytes of state over the next 128 bytes, and adds
- * those. Unlike lanes, this reads in order, so it keeps up with a plain copy from main memory, and can be that copy. */
+ * those. Unlike streams, this reads in order, so it keeps up with a plain copy from main memory, and can be that copy. */
 enum { NOKV_CRC32C_FOLD = 128, NOKV_CRC32C_AHEAD = 3072 };
 static size_t nokv_crc32c_folded_min = SIZE_MAX; /* stays so on other CPUs */
 
@@ -142,10 +142,10 @@ static int nokv_crc32c_cpu_has_it(void) {
 #endif
 
 #if defined(NOKV_CRC32C_TARGET)
-/* The CRC instruction takes three cycles, but one can start in every cycle, so three lanes of a buffer are processed at
- * once. A lane starts with a register of zero. To join it to the lane before, that lane's register is advanced over as
+/* The CRC instruction takes three cycles, but one can start in every cycle, so three streams of a buffer are processed at
+ * once. A stream starts with a register of zero. To join it to the stream before, that stream's register is advanced over as
  * many zero bytes. This operation is linear, so it takes four table lookups. */
-/* Lane sizes in bytes. Three long lanes cover most of a block. */
+/* Stream sizes in bytes. Three long streams cover most of a block. */
 enum { NOKV_CRC32C_LONG = 1344, NOKV_CRC32C_SHORT = 256 };
 static uint32_t nokv_crc32c_over_long[4][256], nokv_crc32c_over_short[4][256];
 
@@ -153,22 +153,22 @@ static inline uint32_t nokv_crc32c_over(const uint32_t (*t)[256], uint32_t crc) 
     return t[0][crc & 255] ^ t[1][(crc >> 8) & 255] ^ t[2][(crc >> 16) & 255] ^ t[3][crc >> 24];
 }
 
-NOKV_CRC32C_TARGET static void nokv_crc32c_lanes(uint32_t (*t)[256], size_t lane) {
+NOKV_CRC32C_TARGET static void nokv_crc32c_streams(uint32_t (*t)[256], size_t stream_size) {
     static const uint8_t zeros[8];
     for (int bit = 0; bit < 32; bit++) {
         uint64_t c = (uint64_t)1 << bit;
         uint32_t *row = t[bit / 8];
-        for (size_t i = 0; i < lane; i += 8) c = nokv_crc32c_8(c, zeros);
+        for (size_t i = 0; i < stream_size; i += 8) c = nokv_crc32c_8(c, zeros);
         for (int n = 0; n < 1 << bit % 8; n++) row[n + (1 << bit % 8)] = row[n] ^ (uint32_t)c; /* row[0] is 0 */
     }
 }
 
-NOKV_CRC32C_TARGET static inline uint64_t nokv_crc32c_three(uint64_t crc, const uint8_t *p, size_t lane, const uint32_t (*t)[256]) {
+NOKV_CRC32C_TARGET static inline uint64_t nokv_crc32c_three(uint64_t crc, const uint8_t *p, size_t stream_size, const uint32_t (*t)[256]) {
     uint64_t b = 0, c = 0;
-    for (const uint8_t *end = p + lane; p < end; p += 8) {
+    for (const uint8_t *end = p + stream_size; p < end; p += 8) {
         crc = nokv_crc32c_8(crc, p);
-        b = nokv_crc32c_8(b, p + lane);
-        c = nokv_crc32c_8(c, p + 2 * lane);
+        b = nokv_crc32c_8(b, p + stream_size);
+        c = nokv_crc32c_8(c, p + 2 * stream_size);
     }
     return nokv_crc32c_over(t, nokv_crc32c_over(t, (uint32_t)crc) ^ (uint32_t)b) ^ c;
 }
@@ -225,8 +225,8 @@ __attribute__((constructor)) static void nokv_crc32c_start(void) {
 #endif
 #if defined(NOKV_CRC32C_TARGET)
     if (nokv_crc32c_cpu_has_it()) {
-        nokv_crc32c_lanes(nokv_crc32c_over_long, NOKV_CRC32C_LONG);
-        nokv_crc32c_lanes(nokv_crc32c_over_short, NOKV_CRC32C_SHORT);
+        nokv_crc32c_streams(nokv_crc32c_over_long, NOKV_CRC32C_LONG);
+        nokv_crc32c_streams(nokv_crc32c_over_short, NOKV_CRC32C_SHORT);
 #if defined(NOKV_CRC32C_WORDS_MAX)
         nokv_crc32c_start_joining();
         if (__builtin_cpu_supports("avx2") && __builtin_cpu_supports("vpclmulqdq")) nokv_crc32c_folded_min = 3 * NOKV_CRC32C_SHORT;

@@ -31,6 +31,7 @@ typedef struct nokv_lz77_writer {
     uint8_t *literals, *tokens;
 } nokv_lz77_writer;
 
+/* Write a little-endian number of `bytes` bytes in front of the tokens so far. */
 static inline void nokv_lz77_put_field(nokv_lz77_writer *w, size_t field, int bytes) {
     w->tokens -= bytes;
     for (int i = 0; i < bytes; i++) w->tokens[i] = (uint8_t)(field >> 8 * i);
@@ -44,12 +45,14 @@ static inline void nokv_lz77_put_short(nokv_lz77_writer *w, size_t count, size_t
 static inline int nokv_lz77_put(nokv_lz77_writer *w, const uint8_t *literals, const uint8_t *end, size_t count,
                                 size_t length, size_t distance) {
     size_t room = (size_t)(w->tokens - w->literals);
+    /* The fast path: a near match, and both buffers have room for moves of a fixed size. A longer run becomes several short
+     * tokens. A distance of 0 wraps around, and takes the other path. */
     if (__builtin_expect(count + length <= NOKV_LZ77_SPLIT_MAX && distance - 1 < NOKV_LZ77_NEAR_MAX &&
                          room >= 2 * NOKV_LZ77_SPLIT_MAX && end - literals >= 2 * NOKV_LZ77_SPLIT_MAX, 1)) {
         for (; count > NOKV_LZ77_RUN_MAX; count -= NOKV_LZ77_RUN_MAX) {
             memcpy(w->literals, literals, 32);
             w->literals += NOKV_LZ77_RUN_MAX, literals += NOKV_LZ77_RUN_MAX;
-            nokv_lz77_put_short(w, NOKV_LZ77_RUN_MAX, 0, NOKV_LZ77_RUN_MAX);
+            nokv_lz77_put_short(w, NOKV_LZ77_RUN_MAX, 0, NOKV_LZ77_RUN_MAX);    /* an empty match with a harmless distance */
         }
         memcpy(w->literals, literals, 32);
         w->literals += count;
@@ -61,6 +64,7 @@ static inline int nokv_lz77_put(nokv_lz77_writer *w, const uint8_t *literals, co
     if (count > room) return 0;         /* at once, because an input that does not compress is all literals */
     while (count || length) {
         size_t part = count < NOKV_LZ77_LONG_COUNT_MAX ? count : NOKV_LZ77_LONG_COUNT_MAX;
+        /* The match comes only after the last of the literals. */
         size_t copied = part < count ? 0 : length < UINT16_MAX ? length : UINT16_MAX;
         if (part + NOKV_LZ77_LONG_TOKEN > (size_t)(w->tokens - w->literals)) return 0;
         memcpy(w->literals, literals, part);
@@ -94,14 +98,17 @@ static size_t nokv_lz77_compress(const uint8_t *source, size_t size, uint8_t *ta
         size_t distance = (uint16_t)(at - source - *seen), length = 0;
         const uint8_t *from = at - distance;
         *seen = (uint16_t)(at - source);
+        /* Pass this position if its bytes differ from the candidate's, or if the match is short and would decode slowly,
+         * which it does at a distance below 16 or above NOKV_LZ77_NEAR_MAX. */
         if (distance == 0 || (nokv_lz4_load(from) ^ nokv_lz4_load(at)) << ignored ||
             ((length = nokv_lz4_alike(at, from, end)) < NOKV_LZ77_SLOW_LENGTH_MIN && distance - 16 > NOKV_LZ77_NEAR_MAX - 16)) {
-            size_t step = 1 + (misses++ >> 6);
+            size_t step = 1 + (misses++ >> 6);      /* move faster through bytes that do not compress */
             if (step > (size_t)(last_start - at)) break;
             at += step;
             continue;
         }
         misses = 0;
+        /* Extend the match backward over bytes that would otherwise be literals. */
         while (at > done && from > source && at[-1] == from[-1]) at--, from--, length++;
         if (!nokv_lz77_put(&w, done, end, (size_t)(at - done), length, distance)) return 0;
         done = at + length;
@@ -111,13 +118,14 @@ static size_t nokv_lz77_compress(const uint8_t *source, size_t size, uint8_t *ta
             table[nokv_lz4_hash(done - 2, ignored, NOKV_LZ77_HASH_BITS)] = (uint16_t)(done - 2 - source);
         }
         at = done;
+        /* Decide once: if the output so far exceeds five eighths of the input, accept matches of 6 bytes from now on. */
         if ((size_t)(at - source) >= probe) {
             if (room - (size_t)(w.tokens - w.literals) > (size_t)(at - source) / 8 * 5) ignored = 16;
             probe = SIZE_MAX;
         }
     }
     if (!nokv_lz77_put(&w, done, end, (size_t)(end - done), 0, 0)) return 0;
-    tokens = (size_t)(target + room - w.tokens);
+    tokens = (size_t)(target + room - w.tokens);    /* close the gap between the literals and the tokens */
     memmove(w.literals, w.tokens, tokens);
     return (size_t)(w.literals - target) + tokens;
 }
@@ -134,7 +142,7 @@ static int nokv_lz77_decompress(const uint8_t *source, size_t size, uint8_t *tar
         size_t safe = (size_t)(tokens - literals) / 64, by_output = (size_t)(limit - out) / 64;
         const uint8_t *last = tokens - NOKV_LZ77_TOKEN * (safe < by_output ? safe : by_output);
         while (tokens != last) {
-            token = (size_t)(nokv_lz4_load(tokens - 8) >> 40);
+            token = (size_t)(nokv_lz4_load(tokens - 8) >> 40);      /* the three bytes before `tokens` */
             count = token & 31, distance = token >> 10;
             if (__builtin_expect(distance < 16 || distance > (size_t)(out - target), 0)) break;
             memcpy(out, literals, 32);
@@ -144,11 +152,12 @@ static int nokv_lz77_decompress(const uint8_t *source, size_t size, uint8_t *tar
             out += token >> 5 & 31;
             tokens -= NOKV_LZ77_TOKEN;
         }
+        /* Decode one token with all checks. The fast loop leaves long tokens, close matches and the end of the block to this. */
         if (tokens - literals < NOKV_LZ77_TOKEN) return 0;
         tokens -= NOKV_LZ77_TOKEN;
         token = tokens[0] | (size_t)tokens[1] << 8 | (size_t)tokens[2] << 16;
         count = token & 31, length = token >> 5 & 31, distance = token >> 10;
-        if (distance == 0) {
+        if (distance == 0) {            /* a long token, which has four more bytes */
             if (tokens - literals < 4) return 0;
             tokens -= 4;
             count = token, distance = tokens[0] | (size_t)tokens[1] << 8, length = tokens[2] | (size_t)tokens[3] << 8;

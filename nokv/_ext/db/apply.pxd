@@ -1,3 +1,5 @@
+"""The store that takes writes, for the compiled code that calls it. apply.pyx explains the write path and each method."""
+
 from libc.stdint cimport uint8_t, uint64_t
 
 from nokv._ext.base.batch cimport FamilyRef, WriteBatch

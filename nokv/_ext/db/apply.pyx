@@ -1,14 +1,29 @@
 # cython: embedsignature.format=clinic
 """The write path: put, delete, write, put_many, and the replay of the log by recovery and by readers.
 
-This module enforces the order "log, insert, publish". It does not decide when to flush, where files are, or what to do
-when a log is full. For those it calls its port (`WritePort` in engine/write/writer.py), which an ordinary write never
-needs.
+Every write takes three steps, in this order. It appends a record to the log, inserts its entries into the memtable, and then
+*publishes* them by raising the store's sequence. Readers ignore entries above their sequence, so they see a batch as a whole or
+not at all. The log comes first, so whatever a reader has seen can be replayed after the process has crashed. A sync, if the
+write needs one, follows afterwards. If the insert fails after the record was logged, the log and the memtable disagree, and the
+store refuses all further writes.
 
-Any thread may write. A write holds the GIL from its check for room until it is published, and calls no Python code in
-between, so writes need no lock of their own. Freeing a memtable or a segment lets other threads run, and an assignment
-frees the variable's old value. A write therefore drops its references before it asks for room, because they could be
-the last ones by the time the request returns.
+Any thread may write, and the log must have the writes in the order of their sequences. LevelDB ensures that with a queue of
+writers, and Pebble with its commit pipeline. Here the GIL does it. The log is a mapped file, so an append is usually just a
+copy. A write holds the GIL from its check for room until it is published, and calls no Python code in between, so it needs no
+lock of its own.
+
+This module does not decide when to flush, where files are, or what to do when a log is full. For those it calls its port
+(`WritePort` in engine/write/writer.py), which an ordinary write never needs. Such a call lets other threads run, and they may
+close the store, drop a family or use up the new room. So each write is a loop: it checks all its conditions, and either
+proceeds at once, or asks the port for room and starts over. A log that is not mapped is left to the port entirely, which takes
+a lock.
+
+One rule follows from relying on the GIL. Freeing a memtable or a segment lets other threads run, and an assignment frees the
+variable's old value. A write therefore drops its references before it asks for room. They could be the last ones by the time
+the request returns, and replacing them would then release the GIL between the checks and the write.
+
+A put is written straight into the log, and so is a `put_many` of plain bytes unless it is large. Everything else goes through a
+`WriteBatch` (base/batch.pyx). All of them produce the same record (docs/internals/formats/write_batch.md).
 """
 
 cimport cython
@@ -34,7 +49,19 @@ from nokv._ext.base.batch cimport (
     sequences_are_sound,
     with_expiry,
 )
-from nokv._ext.base.codec cimport Reader, get_fixed32, get_fixed64, left, put_fixed32, put_fixed64, read_byte, read_bytes, read_fixed32, read_fixed64, reader
+from nokv._ext.base.codec cimport (
+    Reader,
+    get_fixed32,
+    get_fixed64,
+    left,
+    put_fixed32,
+    put_fixed64,
+    read_byte,
+    read_bytes,
+    read_fixed32,
+    read_fixed64,
+    reader,
+)
 from nokv._ext.base.cursor cimport (
     CURSOR_NO_MEMORY,
     CURSOR_OK,
@@ -65,13 +92,14 @@ cdef extern from "Python.h":        # these skip reference counting, which would
     const bint FREE_THREADED "CYTHON_COMPILING_IN_CPYTHON_FREETHREADING"
 
 cdef enum:
-    DURABILITY_SYNC = 2
-    AHEAD = 16                      # a power of two
+    DURABILITY_SYNC = 2             # every write is synced, unless it says otherwise
+    AHEAD = 16                      # `_insert` parses this many records ahead; a power of two
+    COUNT_AT = 8                    # a batch's header is its first sequence (8) and its number of records (4)
 
 
-cdef struct Record:
-    const uint8_t* prefix
-    const uint8_t* value
+cdef struct Record:                 # one operation of a batch
+    const uint8_t* prefix           # family || user key
+    const uint8_t* value            # for a range delete, the family || user key at which it ends
     size_t prefix_size
     size_t value_size
     uint64_t hash
@@ -79,6 +107,7 @@ cdef struct Record:
 
 
 cdef inline bint _read_record(Reader* r, Record* record) noexcept nogil:
+    """Parse the next operation of a batch. Return False if it is malformed."""
     record.value = NULL
     record.value_size = 0
     if not read_byte(r, &record.kind) or not read_bytes(r, &record.prefix, &record.prefix_size) or record.prefix_size == 0:
@@ -93,14 +122,14 @@ cdef int _insert_range(Store core, MemTable mem, uint64_t sequence, const Record
     cdef Slice start, end
     cdef uint64_t* held = core.live
     cdef size_t count = <size_t>core.live_count
-    cdef int done
+    cdef int status
     start.data = record.prefix
     start.size = record.prefix_size
     end.data = record.value
     end.size = record.value_size
     if compare_bytes(start.data, start.size, end.data, end.size) >= 0:
         return 0
-    # In a reader beside a writer, the visible sequence counts as held.
+    # A reader beside a writer inserts entries that it has not published yet. Its visible sequence then counts as held too.
     if newest_snapshot > core._newest_snapshot:
         held = <uint64_t*>malloc((count + 1) * sizeof(uint64_t))
         if held == NULL:
@@ -109,10 +138,10 @@ cdef int _insert_range(Store core, MemTable mem, uint64_t sequence, const Record
             memcpy(held, core.live, count * sizeof(uint64_t))
         held[count] = newest_snapshot
         count += 1
-    done = mem.add_range(sequence, start, end, held, count)
+    status = mem.add_range(sequence, start, end, held, count)
     if held != core.live:
         free(held)
-    return 1 if done == CURSOR_OK else done
+    return 1 if status == CURSOR_OK else status
 
 
 cdef uint64_t _last_sequence(const uint8_t* data, uint32_t size, str path, uint64_t offset) except? 0:
@@ -120,7 +149,7 @@ cdef uint64_t _last_sequence(const uint8_t* data, uint32_t size, str path, uint6
     if size < BATCH_HEADER_SIZE:
         raise Corruption("write batch has no header", path=path, offset=offset)
     cdef uint64_t first = get_fixed64(data)
-    cdef uint32_t count = get_fixed32(data + 8)
+    cdef uint32_t count = get_fixed32(data + COUNT_AT)
     if not sequences_are_sound(first, count):
         raise Corruption("write batch has an impossible sequence", path=path, offset=offset, expected="1 to 2**56 - 1", found=first)
     return first + count - 1
@@ -149,25 +178,27 @@ cdef int _insert(Store core, MemTable mem, const uint8_t* data, size_t size, uin
     cdef Record ahead[AHEAD]
     cdef Record* record
     cdef uint64_t sequence = 0
-    cdef uint32_t count = 0, i, read = 0
-    cdef int done
+    cdef uint32_t count = 0, i, parsed = 0
+    cdef int status
     if not read_fixed64(&r, &sequence) or not read_fixed32(&r, &count):
         return 0
     for i in range(count):
-        while read < count and read < i + AHEAD:
-            record = &ahead[read & (AHEAD - 1)]
+        # `ahead` is a ring. A record's slot is prefetched when it enters, its node halfway through, and it is inserted at the
+        # end.
+        while parsed < count and parsed < i + AHEAD:
+            record = &ahead[parsed & (AHEAD - 1)]
             if not _read_record(&r, record):
                 return 0
             record.hash = filter_hash(record.prefix, record.prefix_size)
             prefetch_slot(&mem.t, record.hash)
-            read += 1
-        if i + AHEAD // 2 < read:
+            parsed += 1
+        if i + AHEAD // 2 < parsed:
             prefetch_node(&mem.t, ahead[(i + AHEAD // 2) & (AHEAD - 1)].hash)
         record = &ahead[i & (AHEAD - 1)]
         if record.kind == KIND_RANGE_DELETE:
-            done = _insert_range(core, mem, sequence + i, record, newest_snapshot)
-            if done != 1:
-                return done
+            status = _insert_range(core, mem, sequence + i, record, newest_snapshot)
+            if status != 1:
+                return status
         elif mem.add_hashed(sequence + i, record.kind, record.prefix, record.prefix_size, record.hash, record.value,
                           record.value_size, newest_snapshot) != CURSOR_OK:
             return CURSOR_NO_MEMORY
@@ -231,6 +262,7 @@ cdef class WritableStore(Store):
 
     # -- one write ----------------------------------------------------------------------------------------------------
     cdef int write_one(self, int kind, uint8_t family, object key, object value, object sync, FamilyRef handle=None) except -1:
+        """Write one put or delete, directly into the log. `sync` is the user's argument: None means the store's default."""
         cdef bint nested = False
         cdef uint64_t need, key_size, value_size = 0, hash
         cdef const uint8_t* value_data = NULL
@@ -240,6 +272,8 @@ cdef class WritableStore(Store):
         cdef SegmentWriter writer
         cdef MemTable mem
         cdef WriteBatch batch
+
+        # 1. Convert and check the arguments. This may run the user's code, so it comes before all checks of the store.
         if type(key) is not bytes:
             key = as_bytes(key, "key")
         key_size = <uint64_t>PyBytes_GET_SIZE(key)
@@ -251,6 +285,8 @@ cdef class WritableStore(Store):
         if key_size > KEY_BYTES_MAX or value_size > VALUE_BYTES_MAX:
             check_sizes(key, <Py_ssize_t>value_size - (EXPIRY_SIZE if kind_expires(kind) else 0))
         need = BATCH_HEADER_SIZE + record_size(kind, key_size, value_size)
+
+        # 2. Wait until the store takes writes and the log has room.
         while True:
             if self._state != STATE_OPEN:
                 self.check_open()
@@ -268,25 +304,31 @@ cdef class WritableStore(Store):
                     break
             mem, writer = None, None            # see the top of the file
             nested = self._port.make_room(self, need, kind == KIND_DELETE)
+
+        # 3. Log the record. No other thread runs from here until the write is published.
         hash = key_hash(family, <const uint8_t*>PyBytes_AS_STRING(key), key_size)
         prefetch_slot(&mem.t, hash)
         payload = writer.reserve()
         put_fixed64(payload, self.sequence + 1)
-        put_fixed32(payload + 8, 1)
+        put_fixed32(payload + COUNT_AT, 1)
         end = log_record(payload + BATCH_HEADER_SIZE, kind, family, <const uint8_t*>PyBytes_AS_STRING(key), key_size,
                          value_data, value_size, &prefix)
         prefetch_node(&mem.t, hash)         # the load overlaps with the checksum of the record
         if writer.commit(RECORD_BATCH, <uint64_t>(end - payload)) < 0:
-            # Write the record elsewhere, or raise the error.
+            # The disk has refused the record, and the segment now counts as full. A new attempt gets another one, or raises.
             return self.write_one(kind, family, key, value, sync, handle)
         self._wal.appended += 1
         self._wal.appended_bytes += need
+
+        # 4. Insert the entry.
         if mem.add_hashed(self.sequence + 1, kind, prefix, key_size + 1, hash, value_data, value_size,
                           self._newest_snapshot) != CURSOR_OK:
             self._port.refuse_writes(self, "out of memory after a record was logged")
             raise MemoryError()
         if kind_expires(kind):
             self._expiring = True
+
+        # 5. Publish it.
         self.sequence += 1
         self._written_bytes += key_size + value_size
         if kind == KIND_DELETE:
@@ -298,12 +340,13 @@ cdef class WritableStore(Store):
         return self.after_log(sync)
 
     cdef int after_log(self, object sync) except -1:
+        """Finish a logged write: tell the owner that the log needs a sync, sync it if required, and let waiting threads run."""
         if not self._dirty:
             self._dirty = True
             try:
                 self._port.log_is_dirty(self)
-            # An interrupt may come before the call starts; the next write then asks again.
             except BaseException:
+                # An interrupt may come before the call starts. The next write must then tell the owner again.
                 self._dirty = False
                 raise
         if sync is None:
@@ -324,7 +367,7 @@ cdef class WritableStore(Store):
         cdef uint64_t first = self.sequence + 1
         cdef SegmentWriter writer
         put_fixed64(batch.data, first)
-        put_fixed32(batch.data + 8, batch.count)
+        put_fixed32(batch.data + COUNT_AT, batch.count)
         if log:
             writer = self._wal.active
             if writer is None:
@@ -347,8 +390,10 @@ cdef class WritableStore(Store):
         return 0
 
     def _append(self, WriteBatch batch not None, bint log, bint nested, after):
-        """Write the batch for a caller that holds the write lock, or is `nested`. Return True if it was written, False if `after` (None:
-        any) is no longer the newest sequence, and None if the caller has to make room first."""
+        """Write the batch for a caller that holds the write lock, or is `nested`. This never waits.
+
+        Return True if it was written, and None if the caller has to make room first. If `after` is not None, the write is
+        conditional: return False, and write nothing, unless that is still the newest sequence."""
         cdef SegmentWriter writer = self._wal.active
         self.check_open()
         batch.check_families()
@@ -358,7 +403,8 @@ cdef class WritableStore(Store):
             return True
         if batch.family_max >= self._family_count:
             raise NotFound(f"family {batch.family_max} does not exist in this database")
-        if self._exclusive if nested else self._view.mem.t.used >= self._room_bytes:
+        cdef bint must_wait = self._exclusive if nested else self._view.mem.t.used >= self._room_bytes
+        if must_wait:
             return None
         if log and (writer is None or not writer.has_room(batch.size)):
             return None
@@ -378,7 +424,7 @@ cdef class WritableStore(Store):
             raise NotFound(f"family {batch.family_max} does not exist in this database")
         if batch.frozen:
             raise UsageError("the batch is being written")
-        batch.frozen = True
+        batch.frozen = True             # other threads may run while this one waits, and must not change the batch
         try:
             while True:
                 if self._state != STATE_OPEN:
@@ -406,6 +452,7 @@ cdef class WritableStore(Store):
             self.after_log(sync)
 
     cdef int put_expiring(self, uint8_t family, object key, object value, object ttl, object sync, FamilyRef handle=None) except -1:
+        """Write a put whose value expires after `ttl` milliseconds."""
         cdef uint64_t expiry = expiry_of(ttl, self._now_ms())
         return self.write_one(KIND_EXPIRING_PUT, family, key, with_expiry(expiry, as_bytes(value, "value")), sync, handle)
 
@@ -417,6 +464,7 @@ cdef class WritableStore(Store):
         return 0
 
     cdef int _put_many(self, int family, object pairs, object sync, FamilyRef handle=None) except -1:
+        """Write all pairs as one batch. A list or tuple of plain bytes is not copied into a WriteBatch, unless it is large."""
         cdef bint nested = False
         cdef WriteBatch batch
         cdef SegmentWriter writer
@@ -443,6 +491,8 @@ cdef class WritableStore(Store):
                     return self.after_log(sync)
             writer = None                       # see the top of the file
             nested = self._port.make_room(self, need, False)
+
+        # The general path, which also raises the errors for bad pairs and for an unknown family.
         batch = WriteBatch()
         batch.grow(need)
         batch.put_many(pairs, family if handle is None else handle)
@@ -464,7 +514,7 @@ cdef class WritableStore(Store):
         cdef PyObject* value
         cdef uint32_t i
         put_fixed64(payload, self.sequence + 1)
-        put_fixed32(payload + 8, count)
+        put_fixed32(payload + COUNT_AT, count)
         for i in range(count):
             pair = PyList_GET_ITEM(<PyObject*>pairs, i) if is_list else PyTuple_GET_ITEM(<PyObject*>pairs, i)
             key = PyTuple_GET_ITEM(pair, 0)
@@ -494,7 +544,7 @@ cdef class WritableStore(Store):
         cdef const uint8_t* data = NULL
         cdef uint32_t size = 0
         cdef uint64_t offset, last
-        cdef int record_type = 0, done
+        cdef int record_type = 0, status
         while True:
             offset = segment.offset
             if not segment.next(end, &record_type, &data, &size):
@@ -504,12 +554,12 @@ cdef class WritableStore(Store):
             last = _last_sequence(data, size, path, offset)
             if last <= flushed:
                 continue
-            done = _insert(self, mem, data, size, 0)
+            status = _insert(self, mem, data, size, 0)
             if mem.t.expiring:
                 self._expiring = True
-            if done == CURSOR_NO_MEMORY:
+            if status == CURSOR_NO_MEMORY:
                 raise MemoryError()
-            if done != 1:
+            if status != 1:
                 raise Corruption("write batch is malformed", path=path, offset=offset)
             if last > self.sequence:
                 self.sequence = last
@@ -534,10 +584,11 @@ cdef class WritableStore(Store):
 
     cdef object follow_segment(self, LiveSegmentReader segment, MemTable mem, uint64_t end, uint64_t flushed, uint64_t last,
                                uint64_t room, str path):
+        """Do the work of `_follow_segment`, for a caller that already holds the sequences."""
         cdef const uint8_t* data = NULL
         cdef uint32_t size = 0
-        cdef uint64_t offset, begin, stop, first = 0
-        cdef int record_type = 0, done
+        cdef uint64_t offset, batch_first, batch_last, first = 0
+        cdef int record_type = 0, status
         cdef bint gap = False
         while mem.t.used < room:
             offset = segment.offset
@@ -550,20 +601,20 @@ cdef class WritableStore(Store):
                 break
             if record_type != RECORD_BATCH:
                 continue
-            stop = _last_sequence(data, size, path, offset)
-            begin = get_fixed64(data)
-            if stop <= flushed:
+            batch_last = _last_sequence(data, size, path, offset)
+            batch_first = get_fixed64(data)
+            if batch_last <= flushed:
                 continue
-            done = _insert(self, mem, data, size, self.sequence)
+            status = _insert(self, mem, data, size, self.sequence)
             if mem.t.expiring:
                 self._expiring = True
-            if done == CURSOR_NO_MEMORY:
+            if status == CURSOR_NO_MEMORY:
                 raise MemoryError()
-            if done != 1:
+            if status != 1:
                 raise Corruption("write batch is malformed", path=path, offset=offset)
-            if last != 0 and begin != last + 1:
+            if last != 0 and batch_first != last + 1:
                 gap = True
             if first == 0:
-                first = begin
-            last = stop
+                first = batch_first
+            last = batch_last
         return first, last, gap

@@ -1,5 +1,13 @@
 # cython: embedsignature.format=clinic
-"""The compiled methods of snapshots and families."""
+"""The compiled methods of snapshots and families. db.pyx has those of the database itself.
+
+A handle converts its arguments, checks that it is still usable, and calls its store: read/view.pyx for reads, and apply.pyx for
+writes. Converting an argument or reading the clock may run Python code, and so let another thread write or drop the family. The
+order of these steps therefore matters: a read takes its sequence only when nothing else can run before it starts.
+
+In a free-threaded Python, a get first tries the path without the engine lock (unlocked.pxd), which returns False if it cannot
+answer.
+"""
 
 cimport cython
 from cpython.object cimport PyObject
@@ -132,6 +140,8 @@ cdef class Snapshot:
 
 
 cdef class SnapshotFamily:
+    """One family as a snapshot sees it. It can be read until that snapshot is closed."""
+
     cdef Snapshot snapshot
     cdef readonly object name
     cdef readonly int id
@@ -259,9 +269,9 @@ cdef class Family(FamilyRef):
         """Return a cursor over start <= key < end that can seek and step in both directions. It sees no later writes."""
         from nokv._ext.read.iterator import Iterator
 
-        made = Iterator(self.core, self.number, None, self.core.view_time(), start, end, prefix)
+        cursor = Iterator(self.core, self.number, None, self.core.view_time(), start, end, prefix)
         self.check()
-        return made
+        return cursor
 
     def __repr__(self):
         return f"<Family {self.name!r}, dropped>" if self._dropped else f"<Family {self.name!r} id={self.number}>"

@@ -43,7 +43,9 @@ from nokv._ext.base.cursor cimport (
     Slice,
     compare_bytes,
     kind_expires,
+    kind_of,
     read_trailer,
+    sequence_of,
 )
 from nokv._ext.base.skipcache cimport skip_cache_record, skip_cache_put, skip_cache_release
 from nokv._ext.base.filter cimport filter_hash
@@ -79,6 +81,8 @@ from nokv._ext.memtable.skiplist cimport (
     nokv_store_release,
     renew_order,
     settle_nodes,
+    shape_height,
+    shape_key_size,
     sort_nodes,
 )
 from nokv._ext.threads.gilhandoff cimport gil_away, gil_back
@@ -104,12 +108,15 @@ cdef extern from *:
     void nokv_store_word(uint64_t* place, uint64_t value) noexcept nogil
 
 cdef enum:
-    CHUNK_FIRST = 65536
-    SLOTS_SOON = 8192             # a smaller index grows fourfold, because each growth visits every node
-    RANGE_BYTES = 128
+    CHUNK_FIRST = 65536             # chunks double from this size up to CHUNK_BYTES, so that a small table stays small
+    SLOT_BYTES = 8
+    SLOTS_SOON = 8192               # a smaller index grows fourfold, because each growth visits every node
+    GROW_AHEAD = 8                  # a growth prefetches the node this many slots ahead
+    RANGE_BYTES = 128               # counted for each range delete, in addition to its keys
+    SORT_ON_STACK = 16              # up to this many pending keys are sorted without an allocation
     PASS_NODES = 1024               # a walk without the GIL yields the processor after this many nodes
 
-cdef uint64_t SLOTS_FIRST = 2048
+cdef uint64_t SLOTS_FIRST = 2048        # the size of the smallest hash index
 cdef Py_ssize_t FORGET_STEPS = 8        # maximum number of a key's versions that a write examines
 cdef uint64_t SETTLE_HELD_MAX = 128     # up to this many keys are linked with the GIL held, which is cheaper than releasing it
 _KNOBS = {
@@ -129,7 +136,7 @@ cdef uint8_t* _allocate(Table* t, uint64_t size) noexcept nogil:
     if size > t.free_size:
         chunk_size = t.next_chunk_size
         if t.pool != NULL and pool_has_chunk(t.pool):
-            chunk_size = CHUNK_BYTES
+            chunk_size = CHUNK_BYTES    # a pooled chunk costs nothing to obtain, however large it is
         if size > chunk_size // 4:
             # An entry this large gets its own chunk. The current chunk stays in use.
             chunk = chunk_take(t.pool, size + CHUNK_HEADER)
@@ -163,13 +170,13 @@ cdef uint8_t* _allocate(Table* t, uint64_t size) noexcept nogil:
 # -- nodes ------------------------------------------------------------------------------------------------------------
 cdef Node* _new_node(Table* t, int height, const uint8_t* key, size_t key_size, uint64_t packed, const uint8_t* value,
                      size_t value_size) noexcept nogil:
-    """Allocate a node with its key and first version."""
-    cdef uint8_t* p = _allocate(t, <uint64_t>height * 8 + sizeof(Node) + key_size + value_size)
+    """Allocate a node with its key and first version. Return NULL if memory runs out."""
+    cdef uint8_t* p = _allocate(t, <uint64_t>height * sizeof(Node*) + sizeof(Node) + key_size + value_size)
     cdef Node* node
     if p == NULL:
         return NULL
-    memset(p, 0, <size_t>height * 8)
-    node = <Node*>(p + height * 8)
+    memset(p, 0, <size_t>height * sizeof(Node*))
+    node = <Node*>(p + height * sizeof(Node*))
     node.newest = &node.first
     node.previous = NULL
     node.first.packed = packed
@@ -181,6 +188,7 @@ cdef Node* _new_node(Table* t, int height, const uint8_t* key, size_t key_size, 
     return node
 
 cdef Entry* _new_entry(Table* t, uint64_t packed, const uint8_t* value, size_t value_size, Entry* older) noexcept nogil:
+    """Allocate a further version of a key, in front of `older`. Return NULL if memory runs out."""
     cdef uint8_t* p = _allocate(t, sizeof(Entry*) + sizeof(Entry) + value_size)
     cdef Entry* entry
     if p == NULL:
@@ -194,20 +202,23 @@ cdef Entry* _new_entry(Table* t, uint64_t packed, const uint8_t* value, size_t v
         memcpy(entry_value(entry), value, value_size)
     return entry
 
-cdef inline uint64_t _room(uint64_t place, uint64_t value_size) noexcept nogil:
-    """Return the room of a value that begins `place` bytes after its entry. It extends to the next multiple of eight."""
-    return ((place + value_size + 7) & ~<uint64_t>7) - place
+cdef inline uint64_t _room(uint64_t key_size, uint64_t value_size) noexcept nogil:
+    """Return the bytes that a value can use, including its padding. It follows a key of `key_size` bytes, and an allocation
+    ends at a multiple of eight."""
+    return ((key_size + value_size + 7) & ~<uint64_t>7) - key_size
 
 cdef bint _replace(Entry* entry, uint64_t packed, const uint8_t* value, size_t value_size) noexcept nogil:
     """Overwrite the entry with another version. Return False if the value does not fit."""
-    cdef uint64_t place = entry.shape & ((1 << KEY_BITS) - 1)
-    cdef uint64_t room = _room(place, entry.value_size) + 8 * <uint64_t>(entry.shape >> (KEY_BITS + HEIGHT_BITS))
+    cdef uint64_t key_size = shape_key_size(entry.shape)
+    cdef uint64_t slack_words = entry.shape >> (KEY_BITS + HEIGHT_BITS)
+    cdef uint64_t room = _room(key_size, entry.value_size) + 8 * slack_words
     if value_size > room:
         return False
     if value_size:
         memcpy(entry_value(entry), value, value_size)
     entry.value_size = <uint32_t>value_size
-    entry.shape = entry_shape(place, (entry.shape >> KEY_BITS) & ((1 << HEIGHT_BITS) - 1), (room - _room(place, value_size)) // 8)
+    slack_words = (room - _room(key_size, value_size)) // 8     # remembered, so that a later value can grow again
+    entry.shape = entry_shape(key_size, shape_height(entry.shape), slack_words)
     entry.packed = packed
     return True
 
@@ -222,17 +233,19 @@ cdef void _forget_unseen(Table* t, Entry* entry, uint64_t newer, uint64_t newest
     for steps in range(FORGET_STEPS):
         if older == NULL:
             return
-        sequence = older.packed >> 8
+        sequence = sequence_of(older.packed)
+        # A snapshot at s sees this version if sequence <= s < newer. Without the snapshot list, assume that there is one.
         if (sequence <= newest_snapshot and newest_snapshot < newer) or t.held == NULL or snapshots_between(t.held, sequence, newer):
             entry = older               # a snapshot may see it
             newer = sequence
         else:
             nokv_store_release(<void**>entry - 1, <void*>entry_older(older))
             t.entries -= 1
-            t.deletes -= (older.packed & 255) == KIND_DELETE
+            t.deletes -= kind_of(older.packed) == KIND_DELETE
         older = entry_older(entry)
 
 cdef int _random_height(Table* t) noexcept nogil:
+    """Draw the height of a new node with xorshift64. Each further level has a probability of one in four."""
     cdef uint64_t x = t.rng
     cdef int height = 1
     x ^= x << 13
@@ -246,20 +259,23 @@ cdef int _random_height(Table* t) noexcept nogil:
 
 # -- hash index ------------------------------------------------------------------------------------------------------
 cdef bint _grow(Table* t) noexcept nogil:
+    """Move all keys into a larger hash index. Return False, and keep the old one, if memory runs out.
+
+    A slot has only 16 bits of its key's hash, so each key is hashed again."""
     cdef uint64_t count = t.slot_count * (4 if t.slot_count < SLOTS_SOON else 2), i, slot
-    cdef uint64_t* slots = <uint64_t*>zeros_take(t.pool, count * 8)
+    cdef uint64_t* slots = <uint64_t*>zeros_take(t.pool, count * SLOT_BYTES)
     cdef Node* node
     if slots == NULL:
         return False
     for i in range(t.slot_count):
-        if i + 8 < t.slot_count and t.slots[i + 8] != 0:
-            nokv_prefetch(<void*>(t.slots[i + 8] & POINTER_MASK))
+        if i + GROW_AHEAD < t.slot_count and t.slots[i + GROW_AHEAD] != 0:
+            nokv_prefetch(<void*>(t.slots[i + GROW_AHEAD] & POINTER_MASK))
         slot = t.slots[i]
         if slot != 0:
             node = <Node*>(slot & POINTER_MASK)
             slot_put(slots, count - 1, node, filter_hash(node_key(node), node_key_size(node)))
-    zeros_give(t.pool, t.slots, t.slot_count * 8)
-    t.used += (count - t.slot_count) * 8
+    zeros_give(t.pool, t.slots, t.slot_count * SLOT_BYTES)
+    t.used += (count - t.slot_count) * SLOT_BYTES
     t.slots = slots
     t.slot_count = count
     return True
@@ -285,15 +301,16 @@ cdef int _check_node(Table* t, Node* node, Totals* totals) except -1:
     _require(find_node(t, node_key(node), node_key_size(node), hash) == node, "the hash index finds every key")
     totals.nodes += 1
     while entry != NULL:
-        _require(entry.packed >> 8 < newer, "the sequences of a key descend")
-        newer = entry.packed >> 8
+        _require(sequence_of(entry.packed) < newer, "the sequences of a key descend")
+        newer = sequence_of(entry.packed)
         totals.entries += 1
-        if entry.packed & 255 == KIND_DELETE:
+        if kind_of(entry.packed) == KIND_DELETE:
             totals.deletes += 1
         entry = entry_older(entry)
     return 0
 
 cdef int _check_skiplist(Table* t, Totals* totals) except -1:
+    """Check the order and the links of every level, and each linked node."""
     cdef Node* last[HEIGHT_MAX]         # the last node so far on each level
     cdef Node* node = node_next(t.head, 0)
     cdef int level
@@ -314,6 +331,7 @@ cdef int _check_skiplist(Table* t, Totals* totals) except -1:
     return 0
 
 cdef int _check_pending(Table* t, Totals* totals) except -1:
+    """Check the nodes that wait to be linked."""
     cdef Node* node = t.pending
     cdef uint64_t _
     for _ in range(t.pending_count):
@@ -324,6 +342,7 @@ cdef int _check_pending(Table* t, Totals* totals) except -1:
     return 0
 
 cdef int _check_order(Table* t, Order* order) except -1:
+    """Check that the Order is a sample of the nodes of its level, with the right heads."""
     cdef Node* node = t.head
     cdef uint64_t i
     for i in range(order.count):
@@ -343,12 +362,15 @@ cdef class MemTable:
     """The entries of one write buffer. Only compiled code can call `add` (see db/apply.pyx). `insert` is for tests."""
 
     def __cinit__(self, uint64_t seed=1, uint64_t slots=0, ArenaPool pool=None):
-        """`slots` is the initial size of the hash index, usually the `slots` of the previous memtable. `pool` supplies the
+        """Create an empty table.
+
+        `slots` is the initial size of the hash index, usually the `slots` of the previous memtable. `pool` supplies the
         memory."""
         cdef int level
         cdef Table* t = &self.t
         memset(t, 0, sizeof(Table))
         t.next_chunk_size = CHUNK_FIRST
+        # Spread the bits of a small seed. The sum keeps seed 0 from giving the state 0, which xorshift never leaves.
         t.rng = seed * <uint64_t>0x9E3779B97F4A7C15 + 0x1234567
         t.height = 1
         if pool is not None:
@@ -356,7 +378,7 @@ cdef class MemTable:
         t.slot_count = SLOTS_FIRST
         while t.slot_count < slots:
             t.slot_count *= 2
-        t.slots = <uint64_t*>zeros_take(t.pool, t.slot_count * 8)
+        t.slots = <uint64_t*>zeros_take(t.pool, t.slot_count * SLOT_BYTES)
         if t.slots == NULL:
             raise MemoryError()
         pthread_mutex_init(&t.settled, NULL)
@@ -368,7 +390,8 @@ cdef class MemTable:
             raise MemoryError()
         for level in range(HEIGHT_MAX):
             t.tails[level] = t.head
-        t.used = (t.slot_count - SLOTS_FIRST) * 8
+        # The sentinel and the smallest index do not count, so that an empty table is below any limit.
+        t.used = (t.slot_count - SLOTS_FIRST) * SLOT_BYTES
         self.first_segment = 0
 
     def __dealloc__(self):
@@ -387,6 +410,7 @@ cdef class MemTable:
         free(self.t.recent)
         skip_cache_release(self.t.runs)
         snapshots_release(self.t.held)
+        # The pool keeps some chunks for the next memtable. Freeing the others is slow, and needs no GIL.
         while chunk != NULL:
             following = chunk.next
             if not chunk_keep(self.t.pool, chunk):
@@ -400,18 +424,20 @@ cdef class MemTable:
                 gil_back()
         if self.t.slots != NULL:        # else __cinit__ ended before it made the mutex
             pthread_mutex_destroy(&self.t.settled)
-            zeros_give(self.t.pool, self.t.slots, self.t.slot_count * 8)
+            zeros_give(self.t.pool, self.t.slots, self.t.slot_count * SLOT_BYTES)
         pool_release(self.t.pool)
 
     cdef int add(self, uint64_t sequence, int kind, const uint8_t* prefix, size_t prefix_size, const uint8_t* value,
                  size_t value_size, uint64_t newest_snapshot) noexcept nogil:
-        """Add an entry. Return CURSOR_OK, or CURSOR_NO_MEMORY without changing anything. Sequences must increase from call to
-        call."""
+        """Add an entry. Return CURSOR_OK, or CURSOR_NO_MEMORY without changing anything.
+
+        Sequences must increase from call to call. `newest_snapshot` is the largest sequence that a reader holds, or 0."""
         return self.add_hashed(sequence, kind, prefix, prefix_size, filter_hash(prefix, prefix_size), value, value_size,
                                newest_snapshot)
 
     cdef int add_hashed(self, uint64_t sequence, int kind, const uint8_t* prefix, size_t prefix_size, uint64_t hash,
                         const uint8_t* value, size_t value_size, uint64_t newest_snapshot) noexcept nogil:
+        """Like `add`, with `hash` = filter_hash(prefix)."""
         cdef Table* t = &self.t
         cdef uint64_t packed = (sequence << 8) | <uint64_t>kind
         cdef Node* last
@@ -420,7 +446,10 @@ cdef class MemTable:
         cdef Entry* entry
         cdef Entry* newest
         cdef bint at_end = False
-        cdef int level, was
+        cdef int level, replaced_kind
+
+        # 1. Find the key's node. A key above all others is new and needs no lookup. That is known only while all keys are
+        # linked.
         if t.pending == NULL and not nokv_load_flag(&t.settling):
             last = t.tails[0]
             at_end = last == t.head or compare_bytes(node_key(last), node_key_size(last), prefix, prefix_size) < 0
@@ -430,10 +459,12 @@ cdef class MemTable:
             skip_cache_put(t.runs, prefix, prefix_size)
         if not at_end:
             node = find_node(t, prefix, prefix_size, hash)
+
         if node != NULL:
             newest = node.newest
-            if (newest.packed >> 8) > newest_snapshot:      # no reader can see it once the new version is published
-                was = <int>(newest.packed & 255)
+            if sequence_of(newest.packed) > newest_snapshot:
+                # 2a. No reader can see the previous version once the new one is published, so the new one takes its place.
+                replaced_kind = kind_of(newest.packed)
                 if not _replace(newest, packed, value, value_size):
                     entry = _new_entry(t, packed, value, value_size, entry_older(newest))
                     if entry == NULL:
@@ -441,21 +472,24 @@ cdef class MemTable:
                     nokv_store_release(<void**>&node.newest, <void*>entry)
                     newest = entry
                 if entry_older(newest) != NULL:
-                    _forget_unseen(t, newest, packed >> 8, newest_snapshot)
-                if kind != KIND_DELETE and was == KIND_DELETE:
+                    _forget_unseen(t, newest, sequence_of(packed), newest_snapshot)
+                if kind != KIND_DELETE and replaced_kind == KIND_DELETE:
                     t.deletes -= 1
-                elif kind == KIND_DELETE and was != KIND_DELETE:
+                elif kind == KIND_DELETE and replaced_kind != KIND_DELETE:
                     t.deletes += 1
                 t.largest_sequence = sequence
                 t.recent[sequence & (RECENT - 1)] = node
                 return CURSOR_OK
+
+            # 2b. A snapshot may see the previous version, so the new one goes in front of it.
             entry = _new_entry(t, packed, value, value_size, newest)
             if entry == NULL:
                 return CURSOR_NO_MEMORY
             nokv_store_release(<void**>&node.newest, <void*>entry)
             if entry_older(newest) != NULL:
-                _forget_unseen(t, newest, newest.packed >> 8, newest_snapshot)
+                _forget_unseen(t, newest, sequence_of(newest.packed), newest_snapshot)
         else:
+            # 2c. The key is new. Append it to the skiplist if it is the greatest, and otherwise leave it pending.
             if crowded(t.nodes, t.slot_count) and not _grow(t):
                 return CURSOR_NO_MEMORY
             node = _new_node(t, _random_height(t), prefix, prefix_size, packed, value, value_size)
@@ -471,6 +505,8 @@ cdef class MemTable:
                 t.pending_count += 1
             slot_put(t.slots, t.slot_count - 1, node, hash)
             t.nodes += 1
+
+        # 3. Count the new entry. Transactions look for conflicts in `recent` (read/iterator.pyx).
         t.entries += 1
         if kind == KIND_DELETE:
             t.deletes += 1
@@ -485,23 +521,23 @@ cdef class MemTable:
         The kind is a delete if a newer range delete covers the key. `hash` is filter_hash(prefix)."""
         cdef Node* node = NULL
         cdef Entry* entry = NULL
-        cdef uint64_t covered
+        cdef uint64_t deleted_at
         if self.t.nodes:                    # skip the cache miss in an empty index
             node = find_node(&self.t, prefix, prefix_size, hash)
         if node != NULL:
             entry = <Entry*>nokv_load_acquire(<void**>&node.newest)
-            while entry != NULL and (entry.packed >> 8) > sequence:
+            while entry != NULL and sequence_of(entry.packed) > sequence:
                 entry = entry_older(entry)
         if self.t.piece_count:
-            covered = self.cover(prefix, prefix_size, sequence)
-            if covered > (0 if entry == NULL else entry.packed >> 8):
+            deleted_at = self.cover(prefix, prefix_size, sequence)
+            if deleted_at > (0 if entry == NULL else sequence_of(entry.packed)):
                 kind[0] = KIND_DELETE
                 value.data = NULL
                 value.size = 0
                 return 1
         if entry == NULL:
             return 0
-        kind[0] = <int>(entry.packed & 255)
+        kind[0] = kind_of(entry.packed)
         value.data = entry_value(entry)
         value.size = entry.value_size
         return 1
@@ -511,7 +547,7 @@ cdef class MemTable:
         anything. `snapshots` are the sequences below this one that readers use, in ascending order."""
         cdef Table* t = &self.t
         cdef RangeItem item
-        cdef RangeList* fresh
+        cdef RangeList* newest
         cdef RangeList* merged
         cdef RangeList* pair[2]
         cdef int keep = t.piece_count
@@ -519,21 +555,23 @@ cdef class MemTable:
         item.start = start
         item.end = end
         item.sequence = sequence
-        fresh = ranges_build(&item, 1, NULL, 0, False)
-        if fresh == NULL:
+        newest = ranges_build(&item, 1, NULL, 0, False)
+        if newest == NULL:
             return CURSOR_NO_MEMORY
-        while keep > 0 and (t.pieces[keep - 1].sequence_count < 2 * fresh.sequence_count or keep == PIECES_MAX):
+        # Merge with the smallest lists until each is at least twice as long as the next, as in a binary counter. A range is
+        # thus merged only O(log n) times. The table changes only afterwards, when nothing can fail any more.
+        while keep > 0 and (t.pieces[keep - 1].sequence_count < 2 * newest.sequence_count or keep == PIECES_MAX):
             keep -= 1
             pair[0] = t.pieces[keep]
-            pair[1] = fresh
+            pair[1] = newest
             merged = ranges_merge(pair, 2, snapshots, snapshot_count, False)
-            ranges_release(fresh)
+            ranges_release(newest)
             if merged == NULL:
                 return CURSOR_NO_MEMORY
-            fresh = merged
+            newest = merged
         for i in range(keep, t.piece_count):
             ranges_release(t.pieces[i])
-        t.pieces[keep] = fresh
+        t.pieces[keep] = newest
         t.piece_count = keep + 1
         # Count two fragments. `used` never shrinks, so that range deletes alone also lead to a flush.
         t.used += RANGE_BYTES + 2 * (start.size + end.size)
@@ -546,12 +584,12 @@ cdef class MemTable:
 
     cdef uint64_t cover(self, const uint8_t* prefix, size_t prefix_size, uint64_t sequence) noexcept nogil:
         """Return the sequence of the newest range delete of this key that is visible at `sequence`, or 0."""
-        cdef uint64_t newest = 0, found
+        cdef uint64_t newest = 0, deleted_at
         cdef int i
         for i in range(self.t.piece_count):
-            found = ranges_cover(self.t.pieces[i], prefix, prefix_size, sequence)
-            if found > newest:
-                newest = found
+            deleted_at = ranges_cover(self.t.pieces[i], prefix, prefix_size, sequence)
+            if deleted_at > newest:
+                newest = deleted_at
         return newest
 
     def ranges(self):
@@ -559,6 +597,7 @@ cdef class MemTable:
         return [Ranges.make(ranges_retain(self.t.pieces[i])) for i in range(self.t.piece_count)]
 
     cdef void wait_settled(self) noexcept:
+        """Return, with the GIL, once no other thread is linking or sorting this table's keys."""
         while nokv_load_flag(&self.t.settling):
             with nogil:                     # another thread is sorting, without the GIL
                 gil_away()
@@ -571,7 +610,7 @@ cdef class MemTable:
         cdef Table* t = &self.t
         cdef Node* latest
         cdef uint64_t count, linked
-        cdef SortItem few[2 * 16]
+        cdef SortItem few[2 * SORT_ON_STACK]
         cdef SortItem* items = few
         self.wait_settled()
         linked = t.nodes
@@ -580,16 +619,19 @@ cdef class MemTable:
             return 0
         latest = t.pending
         count = t.pending_count
-        if count > 16:
+        if count > SORT_ON_STACK:
             items = <SortItem*>malloc(2 * count * sizeof(SortItem))
             if items == NULL:
                 raise MemoryError()
+
+        # Take the pending keys while the GIL is held. Keys that are written from now on start a new list.
         t.pending = NULL
         t.pending_count = 0
         if count <= SETTLE_HELD_MAX:
             settle_nodes(t, latest, count, items)
             renew_order(t, linked)
         else:
+            # While the flag is set, the writer leaves all new keys pending, so only this thread changes the links.
             nokv_store_flag(&t.settling, 1)
             pthread_mutex_lock(&t.settled)
             with nogil:
@@ -611,11 +653,12 @@ cdef class MemTable:
         cdef SortItem* items
         cdef SortItem* sorted_items
         cdef Node** nodes
-        cdef Node** fewer
+        cdef Node** shrunk
         cdef Node* oldest
         cdef Cursor* c
         cdef uint64_t count = t.nodes, i
         self.wait_settled()
+        # With a quarter of the keys linked already, it is better to link the others than to sort them all.
         if t.pending == NULL or t.pending_count < count - count // 4:
             self.settle()
             c = new_cursor(t)
@@ -642,10 +685,10 @@ cdef class MemTable:
                 nodes[i] = sorted_items[i].node
             nokv_store_flag(&t.settling, 0)
             pthread_mutex_unlock(&t.settled)
-            fewer = <Node**>realloc(nodes, count * sizeof(Node*))
+            shrunk = <Node**>realloc(nodes, count * sizeof(Node*))
             gil_back()
-        if fewer != NULL:
-            nodes = fewer
+        if shrunk != NULL:
+            nodes = shrunk
         c = new_flush_cursor(t, nodes, count)
         if c == NULL:
             raise MemoryError()
@@ -663,6 +706,7 @@ cdef class MemTable:
         return OwnedCursor.make(self.cursor(), self)
 
     def insert(self, uint64_t sequence, int kind, bytes prefix not None, bytes value not None, uint64_t newest_snapshot=0):
+        """Add an entry from Python. Raise ValueError unless `sequence` is above all earlier ones."""
         if sequence <= self.t.largest_sequence:
             raise ValueError("sequences must rise")
         if self.add(sequence, kind, prefix, len(prefix), value, len(value), newest_snapshot) != CURSOR_OK:
@@ -682,7 +726,7 @@ cdef class MemTable:
         cdef Cursor* c
         cdef Slice target
         cdef uint64_t packed
-        cdef list found = []
+        cdef list entries = []
         if flush:
             c = self.flush_cursor()
         else:
@@ -704,7 +748,7 @@ cdef class MemTable:
                 c.ops.seek_first(c)
             while c.valid:
                 packed = read_trailer(c.key.data + c.key.size - TRAILER_SIZE)
-                found.append((c.key.data[:c.key.size - TRAILER_SIZE], packed >> 8, <int>(packed & 255),
+                entries.append((c.key.data[:c.key.size - TRAILER_SIZE], sequence_of(packed), kind_of(packed),
                               c.value.data[:c.value.size]))
                 if reverse:
                     c.ops.prev(c)
@@ -714,7 +758,7 @@ cdef class MemTable:
                 raise MemoryError()
         finally:
             c.ops.destroy(c)
-        return found
+        return entries
 
     def check(self):
         """Raise InvariantError unless the skiplist, the hash index and the counts agree. This links no key, and is for tests."""
@@ -730,11 +774,13 @@ cdef class MemTable:
 
     @property
     def used_bytes(self):
+        """The size that is compared with the write buffer's limit."""
         return self.t.used
 
     @property
     def allocated_bytes(self):
-        cdef uint64_t total = self.t.allocated + self.t.slot_count * 8
+        """The memory of the arena, the hash index, the Orders and the range deletes."""
+        cdef uint64_t total = self.t.allocated + self.t.slot_count * SLOT_BYTES
         cdef const Order* order = self.t.order
         cdef int i
         while order != NULL:

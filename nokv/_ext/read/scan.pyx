@@ -1,8 +1,17 @@
 # cython: embedsignature.format=clinic
-"""Scans: lazy iterators over the pairs, keys or values of one consistent view. C loops produce the items in chunks.
+"""Scans: lazy iterators over the pairs, keys or values of one consistent view.
 
-A scan with a limit of at most CHUNK_MAX is a single chunk. `list` asks for the length first, and that call produces the chunk.
-iterator.pyx has the cursor that the user moves step by step.
+A scan fixes its view, its sequence and its time when it is created. Of each key it shows the newest version up to that
+sequence, unless that version is a delete or has expired. This is the job of LevelDB's DBIter. iterator.pyx has the cursor that
+the user moves step by step.
+
+A C loop produces the items in chunks, and `__next__` only hands them out. The first chunk is small, because many callers read
+only a few items, and later ones grow up to CHUNK_MAX. A scan with a limit of at most CHUNK_MAX is a single chunk, unless its
+values are large. `list` asks for the length first, and that call produces the chunk.
+
+Short scans are frequent, so they avoid work. The merge cursor is borrowed from the view and given back at the end (`Walker` in
+view.pxd). A value is unpacked only if the scan returns it. Long runs of deleted keys are recorded for later readers, which jump
+over them (base/skipcache.pyx).
 """
 
 from itertools import islice
@@ -26,10 +35,12 @@ from nokv._ext.base.cursor cimport (
     Cursor,
     Slice,
     compare_bytes,
+    kind_of,
     live_value,
     load_value,
     nokv_load_big_endian,
     read_trailer,
+    sequence_of,
 )
 from nokv._ext.base.skipcache cimport (
     VERSIONS_MAX,
@@ -68,7 +79,7 @@ cdef extern from "Python.h":
     void PyTuple_SET_ITEM(object pair, Py_ssize_t at, object item)
 
 cdef enum:
-    BOUNDS_INLINE = 88
+    BOUNDS_INLINE = 88              # bounds that fit into this many bytes need no allocation
 
 cdef Py_ssize_t CHUNK_FIRST = 32
 cdef Py_ssize_t CHUNK_MAX = 256
@@ -85,15 +96,15 @@ _KNOBS = {
 cdef object new_scan(Store core, uint8_t family, int64_t sequence, uint64_t now_ms, start, end, prefix, bint reverse,
                      limit, bint keys, bint values):
     cdef bytes lower, upper
-    cdef int64_t most = -1
+    cdef int64_t items_max = -1
     cdef Scan scan
     if core._state != STATE_OPEN:
         core.check_open()
     if not keys and not values:
         raise UsageError("a scan of neither keys nor values", hint="leave one of keys=, values= true")
     if limit is not None:
-        most = PyNumber_AsSsize_t(limit, NULL)        # clamps a number that does not fit
-        if most < 0:
+        items_max = PyNumber_AsSsize_t(limit, NULL)   # clamps a number that does not fit
+        if items_max < 0:
             raise UsageError(f"limit {limit} is negative", hint="None: no limit")
     lower = b"" if start is None else as_bytes(start, "start")
     upper = None if end is None else as_bytes(end, "end")
@@ -112,10 +123,10 @@ cdef object new_scan(Store core, uint8_t family, int64_t sequence, uint64_t now_
     scan.put_bounds(family, lower, upper)
     scan.now_ms = now_ms
     scan.reverse = reverse
-    scan.remaining = most
+    scan.remaining = items_max
     scan.keys = keys
     scan.values = values
-    scan.chunk_size = most if 0 <= most <= CHUNK_MAX else CHUNK_FIRST
+    scan.chunk_size = items_max if 0 <= items_max <= CHUNK_MAX else CHUNK_FIRST
     # No other thread can run from here on, so the view and the sequence belong together.
     scan.sequence = core.sequence if sequence < 0 else <uint64_t>sequence
     scan.view = core._view
@@ -123,7 +134,7 @@ cdef object new_scan(Store core, uint8_t family, int64_t sequence, uint64_t now_
     scan.held = True
     if now_ms:
         core.pin_read_time(now_ms)
-        scan.moment_held = True
+        scan.time_pinned = True
     core._scans += 1
     return scan
 
@@ -141,7 +152,7 @@ cdef list next_chunk(object scan):
     return list(islice(scan, CHUNK_MAX)) or None
 
 
-cdef inline bint same(const uint8_t* a, const uint8_t* b, size_t size) noexcept nogil:
+cdef inline bint keys_equal(const uint8_t* a, const uint8_t* b, size_t size) noexcept nogil:
     """Return True if two keys are equal. Adjacent keys differ in their last bytes, so those are compared first."""
     if size >= 8 and nokv_load_big_endian(a + size - 8) != nokv_load_big_endian(b + size - 8):
         return False
@@ -159,17 +170,23 @@ cdef class Scan:
     cdef Walker* walker
     cdef Cursor* c                  # the walker's cursor, or the only child of it that has entries left
     cdef uint64_t sequence, now_ms  # expiry is judged at `now_ms` for the whole scan
-    cdef int64_t remaining
+    cdef int64_t remaining          # the items that the limit still allows, or -1 without a limit
     cdef PyObject** items           # the chunk; the scan owns the items from `position` to `count`
-    cdef Py_ssize_t position, count, room, chunk_size
+    cdef Py_ssize_t position, count
+    cdef Py_ssize_t room            # the capacity of `items`
+    cdef Py_ssize_t chunk_size      # the number of items to produce next
     cdef size_t chunk_bytes         # of the values in it
     cdef size_t trimmed             # a scan without values leaves out this many bytes at the start of each key
-    cdef bint reverse, keys, values, held, moment_held, done, busy, ended
+    cdef bint reverse, keys, values     # the user's arguments
+    cdef bint held, time_pinned     # the store holds `sequence`, and `now_ms`, for this scan
+    cdef bint busy                  # a chunk is being produced, which may release the GIL
+    cdef bint ended                 # the cursor has passed the last key
+    cdef bint done                  # the view is released; only the items in the chunk are left
     cdef str failed                 # the error that ended the scan, or None
-    cdef bint looked                # this chunk has skipped, or may skip, entries that are not values
+    cdef bint is_skipping           # this chunk has skipped, or may skip, entries that are not values
     cdef SkipCache* watched         # the skip cache in which puts are being watched, or NULL
     cdef Watch watch
-    cdef bint due                   # the cursor is still on the last entry of the previous chunk
+    cdef bint must_advance          # the cursor is still on the last entry of the previous chunk
     # Each bound is family || key with room for a trailer. Without an end key, `upper` is the next family, or empty for the last one.
     cdef uint8_t* lower
     cdef uint8_t* upper
@@ -191,6 +208,7 @@ cdef class Scan:
             free(self.lower)
 
     cdef int put_bounds(self, uint8_t family, bytes lower, bytes upper) except -1:
+        """Store both bounds as internal keys that sort before all versions of their keys, so that a seek needs no copy."""
         cdef size_t need
         self.lower_size = <size_t>PyBytes_GET_SIZE(lower) + 1
         if upper is not None:
@@ -229,16 +247,17 @@ cdef class Scan:
         self.position = self.count = 0
 
     cdef _release(self):
+        """End the scan, and give back its cursor, its sequence, its time and its view. This may be called again."""
         self.done = True
         self.c = NULL
-        self._stop_looking()
+        self._end_watch()
         if self.walker != NULL:
             self.view.give_back(self.walker)
             self.walker = NULL
         if self.held:
             self.held = False
             self.core.let_go(self.sequence)
-            if self.moment_held:
+            if self.time_pinned:
                 self.core.unpin_read_time(self.now_ms)
         self.view = None
 
@@ -303,6 +322,7 @@ cdef class Scan:
         return self._take()
 
     cdef inline object _take(self):
+        """Return the next item of the chunk, and pass the scan's reference to the caller."""
         self.position += 1
         return own(self.items[self.position - 1])
 
@@ -313,7 +333,8 @@ cdef class Scan:
         if not begin_reading(&reading):
             return NULL
         if self.reader == reader_number() and self.core is not None and self.core._state == STATE_OPEN and not self.busy:
-            if self.position == self.count and self.due and not self.done and self.walker.kept and self.keys and self.values:
+            # Only a forward scan of pairs that is under way and has no range deletes can be refilled here.
+            if self.position == self.count and self.must_advance and not self.done and self.walker.kept and self.keys and self.values:
                 self.avoids_cache = self.avoids_cache or has_only_records(self.view)
                 if self.avoids_cache and self.chunk_size <= self.room:
                     self._fill_unlocked()
@@ -326,6 +347,7 @@ cdef class Scan:
     cdef void _fill_unlocked(self) noexcept:
         """Fill a chunk forwards while all entries are visible plain values. `_fill` handles any other, and the end."""
         cdef Cursor* c = self.c
+        # The last item of a limit is left to `_fill`, which then releases the scan.
         cdef Py_ssize_t count = 0, want = self.chunk_size if self.remaining < 0 else min(self.chunk_size, self.remaining - 1)
         cdef const uint8_t* last = self.last
         cdef size_t size, chunk_bytes = 0
@@ -335,15 +357,17 @@ cdef class Scan:
         read_clock()
         while count < want and chunk_bytes < CHUNK_BYTES_MAX:
             c.ops.next(c)
-            self.due = False
+            self.must_advance = False
             if count == 0:
                 self.c = c = merge_alone(c)
             if not c.valid:
                 break
             size = c.key.size - TRAILER_SIZE
             packed = read_trailer(c.key.data + size)
-            if (packed & 255) != KIND_PUT or (packed >> 8) > self.sequence or size > self.walker.key_room \
-                    or (size == self.last_size and same(c.key.data + 1, last, size - 1)) \
+            # Stop at anything but a new, visible put within the bounds. The cursor stays on that entry, and `_fill` begins with
+            # it.
+            if kind_of(packed) != KIND_PUT or sequence_of(packed) > self.sequence or size > self.walker.key_room \
+                    or (size == self.last_size and keys_equal(c.key.data + 1, last, size - 1)) \
                     or (self.upper_size and compare_bytes(c.key.data, size, self.upper, self.upper_size) >= 0) \
                     or not load_value(c):
                 break
@@ -353,7 +377,7 @@ cdef class Scan:
                 break
             last = <const uint8_t*>PyBytes_AS_STRING(<object>PyTuple_GET_ITEM(<object>self.items[count], 0))
             self.last_size = size
-            self.due = True
+            self.must_advance = True
             chunk_bytes += c.value.size
             count += 1
         if count:
@@ -384,16 +408,16 @@ cdef class Scan:
         """Raise an error on every call after a failure, so that a failed scan does not look complete."""
         raise UsageError(f"the scan ended with an error before ({self.failed})", hint="begin a new scan")
 
-    cdef void _look_out(self) noexcept:
+    cdef void _begin_skipping(self) noexcept:
         """Start watching puts if the scan sees all writes so far. The tombstones that it skips can then be cached for later readers."""
-        self.looked = True
+        self.is_skipping = True
         if self.watched == NULL and self.sequence == self.core.sequence:
             self.watched = self.view.runs
             watch_begin(self.watched, &self.watch, self.lower, self.lower_size)
         if self.walker != NULL:
             self.walker.passage.watch = &self.watch if self.watched != NULL else NULL
 
-    cdef void _stop_looking(self) noexcept:
+    cdef void _end_watch(self) noexcept:
         """End the watch after a chunk. Puts between two chunks are not watched, so the walker must not keep a pointer to it."""
         if self.walker != NULL:
             self.walker.passage.watch = NULL
@@ -401,18 +425,20 @@ cdef class Scan:
             watch_end(self.watched, &self.watch)
             self.watched = NULL
 
-    cdef inline bint _pass(self, Cursor* c, bint backward) noexcept:
+    cdef inline bint _note_skipped(self, Cursor* c, bint backward) noexcept:
         """Note an entry that gave no value. Return True if the skip cache has moved `c` to the next entry to read."""
-        if not self.looked:
-            self._look_out()
+        if not self.is_skipping:
+            self._begin_skipping()
         return pass_entry(&self.walker.passage, c, self.count, backward)
 
     cdef int _start(self) except -1:
+        """Take a cursor, and move it to the first entry of the scan."""
         cdef Slice key
         cdef Cursor* c
         cdef Passage* passage
+        # Other threads may put while the memtable is sorted. The watch must begin first, or it would miss those puts.
         if self.view.mem.t.pending_count > OTHERS_RUN:
-            self._look_out()
+            self._begin_skipping()
         self.walker = self.core.take_walker(self.view, self.sequence)
         passage = &self.walker.passage
         passage.runs = self.view.runs
@@ -420,8 +446,8 @@ cdef class Scan:
         passage.now_ms = self.now_ms
         self.c = c = self.walker.c
         merge_defer_values(c)
-        if self.looked or not self.walker.kept:
-            self._look_out()
+        if self.is_skipping or not self.walker.kept:
+            self._begin_skipping()
         if not self.walker.kept:
             use_skip_cache(c, passage)
         if self.reverse:
@@ -430,7 +456,7 @@ cdef class Scan:
         else:
             key.data = self.lower
             key.size = self.lower_size
-        if key.size == 0:
+        if key.size == 0:               # a reverse scan of the last family without an end
             c.ops.seek_last(c)
             return 0
         key.size += TRAILER_SIZE
@@ -451,7 +477,7 @@ cdef class Scan:
         self.position = self.count = 0
         self.chunk_bytes = 0
         self.busy = True
-        self.looked = False
+        self.is_skipping = False
         try:
             self._room_for(want)
             if want > 0:
@@ -459,13 +485,13 @@ cdef class Scan:
                     self._start()
                 else:
                     read_clock()                # pages may have been evicted since the last chunk
-                    if not self.walker.kept:    # its cursor passes hidden entries without calling `_pass`
-                        self._look_out()
+                    if not self.walker.kept:    # its cursor passes hidden entries without calling `_note_skipped`
+                        self._begin_skipping()
                 if self.reverse:
                     self._fill_reverse(want)
                 else:
                     self._fill_forward(want)
-                if self.looked:
+                if self.is_skipping:
                     passage = &self.walker.passage
                     pass_end(passage)
                     self.core.passed += passage.passed
@@ -483,7 +509,7 @@ cdef class Scan:
             raise
         finally:
             self.busy = False
-            self._stop_looking()
+            self._end_watch()
         if self.remaining >= 0:
             self.remaining -= self.count
         if self.ended or self.remaining == 0:
@@ -505,12 +531,12 @@ cdef class Scan:
     cdef int _remember(self, const uint8_t* key, size_t size) except -1:
         """Copy a user key to `last`. `size` includes the family byte, which `key` does not have."""
         cdef Walker* walker = self.walker
-        cdef uint8_t* fresh
+        cdef uint8_t* larger
         if size > walker.key_room:
-            fresh = <uint8_t*>realloc(walker.key, size * 2)
-            if fresh == NULL:
+            larger = <uint8_t*>realloc(walker.key, size * 2)
+            if larger == NULL:
                 raise MemoryError()
-            walker.key = fresh
+            walker.key = larger
             walker.key_room = size * 2
         memcpy(walker.key, key, size - 1)
         self.last = walker.key
@@ -530,7 +556,7 @@ cdef class Scan:
     cdef object _item(self, Cursor* c, size_t size, int kind):
         """Return the item for the cursor's entry, which is visible, or None if it is deleted or has expired."""
         cdef const uint8_t* key = c.key.data
-        cdef object v
+        cdef object user_value
         cdef int live
         cdef size_t start = min(1 + self.trimmed, size)
         if self.values or kind != KIND_PUT:
@@ -544,13 +570,14 @@ cdef class Scan:
                 return None
         if not self.values:
             return PyBytes_FromStringAndSize(<const char*>key + start, <Py_ssize_t>(size - start))
-        v = self.core.user_value(self.view, kind, &value)
-        self.chunk_bytes += <size_t>PyBytes_GET_SIZE(v)
+        user_value = self.core.user_value(self.view, kind, &value)
+        self.chunk_bytes += <size_t>PyBytes_GET_SIZE(user_value)
         if not self.keys:
-            return v
-        return pair_of(key, size, v)
+            return user_value
+        return pair_of(key, size, user_value)
 
     cdef int _fill_forward(self, Py_ssize_t want) except -1:
+        """Fill a chunk forwards. The versions of a key come newest first, so the first visible one counts."""
         cdef Cursor* c = self.c
         cdef const uint8_t* key
         cdef const uint8_t* upper = self.upper
@@ -559,23 +586,24 @@ cdef class Scan:
         cdef uint64_t packed, sequence = self.sequence
         cdef bint pairs = self.keys and self.values
         cdef object item
-        if self.due:
+        if self.must_advance:
             c.ops.next(c)
-            self.due = False
+            self.must_advance = False
         self.c = c = merge_alone(c)
         while c.valid:
             key = c.key.data
             size = c.key.size - TRAILER_SIZE
             packed = read_trailer(key + size)
-            if upper_size == 1:
+            if upper_size == 1:         # the bound is the next family, so one byte decides
                 if key[0] >= upper[0]:
                     break
             elif upper_size and compare_bytes(key, size, upper, upper_size) >= 0:
                 break
-            # older versions of a key are hidden by the newest that is visible
-            if (packed >> 8) <= sequence and not (size == last_size and same(key + 1, last, size - 1)):
+            # Pass versions that are too new, and those of the key that was handled last.
+            if sequence_of(packed) <= sequence and not (size == last_size and keys_equal(key + 1, last, size - 1)):
                 last_size = size
-                if (packed & 255) == KIND_PUT and pairs:
+                if kind_of(packed) == KIND_PUT and pairs:
+                    # The common case. The pair's own key serves as `last`, which saves a copy.
                     self._load_value(c)
                     item = make_pair(self.count, key + 1, size - 1, c.value.data, c.value.size)
                     last = <const uint8_t*>PyBytes_AS_STRING(<object>PyTuple_GET_ITEM(item, 0))
@@ -584,18 +612,19 @@ cdef class Scan:
                 else:
                     self._remember(key + 1, size)
                     last = self.last
-                    item = None if (packed & 255) == KIND_DELETE else self._item(c, size, <int>(packed & 255))
+                    item = None if kind_of(packed) == KIND_DELETE else self._item(c, size, kind_of(packed))
                     if item is None:
-                        if not self._pass(c, False):
+                        if not self._note_skipped(c, False):
                             c.ops.next(c)
                         continue
                     self._keep(item)
                 if self.count == want or self.chunk_bytes >= CHUNK_BYTES_MAX:
-                    self.due = True
+                    self.must_advance = True
+                    # The caller may free the item that `last` points into, so copy the key now.
                     if last != self.last:
                         self._remember(last, last_size)
                     return 0
-            elif self._pass(c, False):
+            elif self._note_skipped(c, False):
                 continue
             c.ops.next(c)
         self.ended = True
@@ -618,7 +647,7 @@ cdef class Scan:
             size = c.key.size - TRAILER_SIZE
             if compare_bytes(key, size, self.lower, self.lower_size) < 0:
                 break
-            # The bytes include older versions of deleted keys, and an empty chunk would end the scan.
+            # `chunk_bytes` also counts values that a newer delete has replaced. An empty chunk would end the scan, so it must go on.
             if self.count == want or (self.count and self.chunk_bytes >= CHUNK_BYTES_MAX):
                 return 0
             family = key[0]
@@ -627,34 +656,34 @@ cdef class Scan:
             versions = 0
             while True:
                 versions += 1
-                if versions == VERSIONS_MAX:
+                if versions == VERSIONS_MAX:    # seek to the visible version instead of passing them all
                     candidate = None
-                    if find_version(passage, c, key, size) and (read_trailer(c.key.data + size) & 255) != KIND_DELETE:
-                        candidate = self._item(c, size, <int>(read_trailer(c.key.data + size) & 255))
+                    if find_version(passage, c, key, size) and kind_of(read_trailer(c.key.data + size)) != KIND_DELETE:
+                        candidate = self._item(c, size, kind_of(read_trailer(c.key.data + size)))
                     leave_versions(passage, c)
                     break
                 packed = read_trailer(key + size)
-                if (packed >> 8) <= self.sequence and not merge_has_newer(c, self.sequence):
+                if sequence_of(packed) <= self.sequence and not merge_has_newer(c, self.sequence):
                     candidate = None            # so that its objects can be filled again
-                    if (packed & 255) == KIND_PUT and pairs:
+                    if kind_of(packed) == KIND_PUT and pairs:
                         self._load_value(c)
                         candidate = make_pair(self.count, key + 1, size - 1, c.value.data, c.value.size)
                         self.chunk_bytes += c.value.size
-                    elif (packed & 255) != KIND_DELETE:
-                        candidate = self._item(c, size, <int>(packed & 255))
+                    elif kind_of(packed) != KIND_DELETE:
+                        candidate = self._item(c, size, kind_of(packed))
                 c.ops.prev(c)
                 if not c.valid:
                     break
                 key = c.key.data
                 size = c.key.size - TRAILER_SIZE
-                if size != self.last_size or key[0] != family or not same(key + 1, self.last, size - 1):
+                if size != self.last_size or key[0] != family or not keys_equal(key + 1, self.last, size - 1):
                     break
             if c.status < 0:
                 return 0
             if candidate is not None:
                 self._keep(candidate)
             elif c.valid:
-                self._pass(c, True)
+                self._note_skipped(c, True)
         self.ended = True
         return 0
 
@@ -670,10 +699,11 @@ cdef bint has_only_records(View view) noexcept nogil:
 
 
 cdef inline object pair_of(const uint8_t* key, size_t size, object value):
+    """Return (user key, value). `key` and `size` include the family byte."""
     cdef object pair = PyTuple_New(2)
-    cdef object k = PyBytes_FromStringAndSize(<const char*>key + 1, <Py_ssize_t>size - 1)
-    Py_INCREF(k)
-    PyTuple_SET_ITEM(pair, 0, k)
+    cdef object user_key = PyBytes_FromStringAndSize(<const char*>key + 1, <Py_ssize_t>size - 1)
+    Py_INCREF(user_key)
+    PyTuple_SET_ITEM(pair, 0, user_key)
     Py_INCREF(value)
     PyTuple_SET_ITEM(pair, 1, value)
     return pair

@@ -1,4 +1,15 @@
-"""Moves through the blocks and groups of a table of format 3 or 4. records.pxd shows the layout."""
+"""Moves through the blocks and groups of a table of format 3 or 4. records.pxd shows the layout, and has the public contracts.
+
+A `Walk` is a position on three levels: a block, a group of that block, and a record of that group. Entering a block copies its
+directory, and entering a group copies the group. Only the copies are checked and read, because a mapped page may be evicted and
+read from the disk again while the walk is paused.
+
+A record stores only the part of its key that differs from the key before, so a group can only be parsed forward. The walk
+parses a record when it first reaches it, and appends it to `items` and its whole internal key to `keys`. A step back within a
+group then just moves a pointer. Entering a group backward parses all of it.
+
+Each new key is compared with the one before it, so a walk that goes forward finds keys that are out of order.
+"""
 
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport free
@@ -7,8 +18,20 @@ from libc.string cimport memcmp, memcpy
 from nokv._ext.base.buffer cimport Buffer, reserve
 from nokv._ext.base.codec cimport get_fixed32
 from nokv._ext.base.crc32c cimport crc32c, crc32c_copy
-from nokv._ext.base.cursor cimport CURSOR_NO_MEMORY, CURSOR_OK, TRAILER_SIZE, Slice, compare_bytes, put_trailer
+from nokv._ext.base.cursor cimport (
+    CACHE_LINE,
+    CURSOR_NO_MEMORY,
+    CURSOR_OK,
+    TRAILER_SIZE,
+    Slice,
+    compare_bytes,
+    kind_of,
+    put_trailer,
+    sequence_of,
+)
 from nokv._ext.sst.block cimport (
+    BLOCK_CHECKSUM_AT,
+    BLOCK_SIZE_AT,
     BLOCK_TRAILER_SIZE,
     CODEC_RECORDS,
     EXPANDED_KEYS_MAX,
@@ -19,6 +42,7 @@ from nokv._ext.sst.block cimport (
 )
 from nokv._ext.sst.blockcache cimport nokv_ask_for
 from nokv._ext.sst.groups cimport (
+    GROUP_CHECKSUM_SIZE,
     GROUP_DELTAS,
     GROUP_ZSTD,
     copy_short,
@@ -38,6 +62,9 @@ cdef enum:
     GROUP_LINES = 6                     # cache lines between a walk and what it prefetches
     SEEK_LINES = 10                     # cache lines to prefetch for a seek
     AHEAD_BYTES = 2048                  # a walk prefetches no more for one group
+    DIRECTORY_LINES = 4                 # most directories fit into this many cache lines
+    OFFSET_BYTES = 2                    # a directory has an offset for each group,
+    HEAD_BYTES = 4                      # and in format 3 also a head
 
 
 cdef inline void trim(Buffer* buffer, size_t room_max) noexcept nogil:
@@ -57,20 +84,22 @@ cdef void walk_trim(Walk* w, size_t room_max) noexcept nogil:
 
 
 cdef inline int stop(Walk* w, int status) noexcept nogil:
+    """Leave the position, and return `status`."""
     w.valid = False
     return status
 
 
 # -- blocks -----------------------------------------------------------------------------------------------------------
 cdef void prefetch_directory(const TableData* t, uint32_t block) noexcept nogil:
-    cdef const uint8_t* end = t.base + t.index[block].offset + t.index[block].stored_size + 8
-    cdef size_t more = min(<size_t>4, <size_t>t.index[block].stored_size // 64)
-    prefetch_lines(end - 64 * more, more + 1)
+    cdef const uint8_t* end = t.base + t.index[block].offset + t.index[block].stored_size + (BLOCK_TRAILER_SIZE - 1)
+    cdef size_t more = min(<size_t>DIRECTORY_LINES, <size_t>t.index[block].stored_size // CACHE_LINE)
+    prefetch_lines(end - CACHE_LINE * more, more + 1)
     nokv_ask_for(t.base + t.index[block].offset)        # these two load the addresses of the block's other pages into the TLB
     nokv_ask_for(end - t.index[block].stored_size // 2)
 
 
 cdef inline int enter_block(Walk* w, uint32_t block) noexcept nogil:
+    """Make `block` the current one, waiting for the disk if necessary. Return a CursorStatus, like all moves in this file."""
     cdef int status = CURSOR_OK
     if w.holds_gil:
         begin_read(w.table)
@@ -91,21 +120,26 @@ cdef int read_directory(Walk* w, uint32_t block) noexcept nogil:
     if w.in_block and w.block == block:
         return CURSOR_OK
     w.in_block = False
-    size = get_fixed32(end + 1)
+
+    # The size comes from the file before the checksum can be verified, so bound it by the block.
+    size = get_fixed32(end + BLOCK_SIZE_AT)
     if size == 0 or size > entry.stored_size:
         return damage(t, entry.offset, "the directory of a data block is malformed")
     if not reserve(&w.directory, size + BLOCK_TRAILER_SIZE):
         return CURSOR_NO_MEMORY
     end = <const uint8_t*>memcpy(w.directory.data, end - size, size + BLOCK_TRAILER_SIZE) + size
-    if crc32c(<uint32_t>entry.offset, end - size, size + 5) != get_fixed32(end + 5):
+    if crc32c(<uint32_t>entry.offset, end - size, size + BLOCK_CHECKSUM_AT) != get_fixed32(end + BLOCK_CHECKSUM_AT):
         return damage(t, entry.offset, "the checksum of a data block's directory does not match")
     count = (end - 1)[0]
-    if end[0] != CODEC_RECORDS or count == 0 or count > GROUPS_MAX or size <= (2 if t.has_format_4 else 6) * count:
+    cdef size_t bytes_per_group = OFFSET_BYTES if t.has_format_4 else OFFSET_BYTES + HEAD_BYTES
+    if end[0] != CODEC_RECORDS or count == 0 or count > GROUPS_MAX or size <= bytes_per_group * count:
         return damage(t, entry.offset, "the directory of a data block is malformed")
-    offsets = end - 1 - 2 * count
-    w.group_keys = Slice(end - size, size - 1 - 2 * count)
+
+    # The groups must fill the block from its start to the directory. Rising offsets keep each of them inside it.
+    offsets = end - 1 - OFFSET_BYTES * count
+    w.group_keys = Slice(end - size, size - 1 - OFFSET_BYTES * count)
     for i in range(count):
-        w.offsets[i] = entry.offset + (offsets[2 * i] | <uint64_t>offsets[2 * i + 1] << 8)
+        w.offsets[i] = entry.offset + (offsets[OFFSET_BYTES * i] | <uint64_t>offsets[OFFSET_BYTES * i + 1] << 8)
     w.offsets[count] = entry.offset + entry.stored_size - size
     for i in range(count):
         rising &= w.offsets[i] < w.offsets[i + 1]
@@ -125,16 +159,20 @@ cdef int bad_group(Walk* w, const char* reason) noexcept nogil:
 cdef inline bint copy_group(const TableData* t, uint64_t offset, size_t size, uint8_t* out) noexcept nogil:
     """Copy a group without its checksum, and return True if that matches the copy. See `checksum_matches` in groups.pxd."""
     cdef const uint8_t* group = t.base + offset
-    return size > 4 and crc32c_copy(<uint32_t>offset, out + 4, group + 4, size - 4) == get_fixed32(group)
+    cdef size_t start = GROUP_CHECKSUM_SIZE
+    return size > start and crc32c_copy(<uint32_t>offset, out + start, group + start, size - start) == get_fixed32(group)
 
 
 cdef int enter_group(Walk* w, uint32_t number) noexcept nogil:
-    """Stand on the first record of a group of the current block. If the walk is valid, that must follow its record."""
+    """Move to the first record of a group of the current block. If the walk is valid, that record must follow the current
+    one."""
     cdef TableData* t = w.table
     cdef Group* g = &w.group
     cdef size_t size = w.offsets[number + 1] - w.offsets[number]
     cdef int status = CURSOR_OK
     cdef Item before
+
+    # 1. Keep only the current key, at the start of `keys`, so that the group's first key can be compared with it.
     before.key_at = before.key_size = before.version = 0
     if w.valid:
         before.key_size, before.version = w.item.key_size, w.item.version
@@ -142,6 +180,8 @@ cdef int enter_group(Walk* w, uint32_t number) noexcept nogil:
     w.keys.size = before.key_size
     w.items.size = 0
     w.group_number = number
+
+    # 2. Copy and check the group, and decompress it if necessary.
     if not reserve(&w.copy, size + GROUP_SLACK) or not reserve(&w.items, sizeof(Item)):
         return stop(w, CURSOR_NO_MEMORY)
     if not copy_group(t, w.offsets[number], size, w.copy.data) or read_header(t, w.copy.data, size, w.offsets[number], g) != size:
@@ -153,6 +193,8 @@ cdef int enter_group(Walk* w, uint32_t number) noexcept nogil:
                 else CURSOR_NO_MEMORY
         if status != CURSOR_OK:
             return stop(w, status)
+
+    # 3. Parse its first record. All deltas refer to that record's value, so it is unpacked once.
     if not read_first(g):
         return bad_group(w, "the start of a group of records is malformed")
     if g.flags & GROUP_DELTAS:
@@ -165,7 +207,7 @@ cdef int enter_group(Walk* w, uint32_t number) noexcept nogil:
 
 
 cdef inline int parse_next(Walk* w) noexcept nogil:
-    """Stand on the group's next record. The walk stands on the last one that has been parsed."""
+    """Parse the group's next record and move to it. The walk must be on the last one that has been parsed."""
     if not reserve(&w.items, sizeof(Item)):
         return stop(w, CURSOR_NO_MEMORY)
     w.item = <Item*>(w.items.data + w.items.size)
@@ -188,16 +230,18 @@ cdef inline int add_key(Walk* w, const Item* before) noexcept nogil:
         return stop(w, CURSOR_NO_MEMORY)
     cdef const uint8_t* last = w.keys.data + before.key_at
     cdef uint8_t* key = w.keys.data + w.keys.size
+    # The key has up to three parts: the start of the key before, its own suffix, and the end of the group's first key.
     if shared:
         copy_short(key, last, shared)
     copy_short(key + shared, record.suffix.data, record.suffix.size)
     if record.key_tail:
         copy_short(key + size - record.key_tail, key_tail(&w.group, record).data, record.key_tail)
+    # Usually the first byte of the suffix already shows that the key is greater.
     if not (record.suffix.size and shared < before.key_size and record.suffix.data[0] > last[shared]):
         order = compare_bytes(key + shared, size - shared, last + shared, before.key_size - shared)
         if order < 0 or (order == 0 and version >= before.version):
             return bad_group(w, "the keys of a data block are not in order")
-    put_trailer(key + size, w.table.global_sequence if w.table.has_global_sequence else version >> 8, <int>(version & 255))
+    put_trailer(key + size, w.table.global_sequence if w.table.has_global_sequence else sequence_of(version), kind_of(version))
     item.version = version
     item.key_at = <uint32_t>w.keys.size
     item.key_size = <uint32_t>size
@@ -208,7 +252,8 @@ cdef inline int add_key(Walk* w, const Item* before) noexcept nogil:
 
 
 cdef int last_of_group(Walk* w, uint32_t number) noexcept nogil:
-    w.valid = False
+    """Move to the last record of a group of the current block."""
+    w.valid = False                     # the group does not follow the current record
     cdef int status = enter_group(w, number)
     while status == CURSOR_OK and has_more(&w.group):
         status = parse_next(w)
@@ -217,7 +262,7 @@ cdef int last_of_group(Walk* w, uint32_t number) noexcept nogil:
 
 cdef int walk_one_group(Walk* w, uint64_t offset, uint64_t size) noexcept nogil:
     w.valid = w.in_block = False
-    w.block = w.table.blocks
+    w.block = w.table.blocks            # so that no block follows
     w.groups = 1
     w.offsets[0], w.offsets[1] = offset, offset + size
     return enter_group(w, 0)
@@ -254,9 +299,9 @@ cdef int walk_last(Walk* w) noexcept nogil:
 
 cdef inline void prefetch_beyond(const Walk* w, uint32_t group, bint backward) noexcept nogil:
     """Prefetch as many bytes as a group has, so far beyond it that they arrive while it is read."""
-    cdef size_t size = w.offsets[group + 1] - w.offsets[group], distance = max(size, <size_t>(64 * GROUP_LINES))
+    cdef size_t size = w.offsets[group + 1] - w.offsets[group], distance = max(size, <size_t>(CACHE_LINE * GROUP_LINES))
     cdef uint64_t start = w.offsets[group] - min(distance, w.offsets[group]) if backward else w.offsets[group] + distance
-    prefetch_lines(w.table.base + start, min(size, <size_t>AHEAD_BYTES) // 64 + 1)
+    prefetch_lines(w.table.base + start, min(size, <size_t>AHEAD_BYTES) // CACHE_LINE + 1)
 
 
 cdef inline int fetch_group(Walk* w, uint32_t group) noexcept nogil:
@@ -268,6 +313,8 @@ cdef inline int fetch_group(Walk* w, uint32_t group) noexcept nogil:
 
 
 cdef int walk_next(Walk* w) noexcept nogil:
+    # Try each level in turn: a record that is parsed already, the group's next record, the next group and the next block.
+    # CURSOR_OK is 0, so `or` returns the first failure.
     if <uint8_t*>(w.item + 1) < w.items.data + w.items.size:
         w.item += 1
         return CURSOR_OK
@@ -301,7 +348,8 @@ cdef inline void find_groups(const Walk* w, Slice key, uint32_t* below, uint32_t
     if w.table.has_format_4:
         below[0] = not_above[0] = find_group(w.group_keys, w.groups, key) + 1
         return
-    cdef size_t common = w.group_keys.size - 4 * w.groups
+    # Format 3 has a prefix that all first keys share, and the next four bytes of each. An equal head decides nothing.
+    cdef size_t common = w.group_keys.size - HEAD_BYTES * w.groups
     cdef const uint8_t* heads = w.group_keys.data + common
     cdef int order = memcmp(key.data, w.group_keys.data, min(key.size, common))
     cdef uint32_t head, i, low = 0
@@ -310,9 +358,9 @@ cdef inline void find_groups(const Walk* w, Slice key, uint32_t* below, uint32_t
         return
     head = group_head(key.data + common, key.size - common)
     for i in range(w.groups):
-        low += get_fixed32(heads + 4 * i) < head
+        low += get_fixed32(heads + HEAD_BYTES * i) < head
     below[0] = low
-    while low < w.groups and get_fixed32(heads + 4 * low) == head:
+    while low < w.groups and get_fixed32(heads + HEAD_BYTES * low) == head:
         low += 1
     not_above[0] = low
 
@@ -344,6 +392,8 @@ cdef int walk_seek(Walk* w, uint32_t block, Slice key, const uint8_t* trailer) n
     cdef int status = enter_block(w, block)
     if status != CURSOR_OK:
         return status
+
+    # 1. Find the last group that begins below the target. In format 4 the directory alone decides that.
     find_groups(w, key, &low, &high)
     while low < high:                           # these groups have the same head as the key
         middle = low + (high - low) // 2
@@ -355,6 +405,8 @@ cdef int walk_seek(Walk* w, uint32_t block, Slice key, const uint8_t* trailer) n
         else:
             high = middle
         w.valid = False
+
+    # 2. Walk on to the first record that is not below the target, which may be in a later group or block.
     status = enter_group(w, low - 1 if low else 0)
     while w.valid:
         # A key that shares more with the one before it than `key` does is below `key` as well.

@@ -1,23 +1,35 @@
-"""Builds sorted string tables (docs/internals/formats/sst.md) in one C loop per table, without the GIL.
+"""Builds sorted string tables (docs/internals/formats/sst.md). table.pyx shows the parts of the file.
 
-recordwriter.pyx lays out the data of formats 3 and 4. For formats 1 and 2, finished blocks are collected here and then
-compressed and written together. The loop makes a Python call, about once per megabyte, only for zstd in these formats and for
-a file without a descriptor.
+Flushes and compactions run on background threads of the user's process, so they must not compete for the GIL. A table is
+therefore built in one C loop, `_fill`. It takes each entry from a cursor, asks a `VersionFilter` whether to keep it
+(versionfilter.pyx), passes a large value to a `ValueSink` (valuefile.pyx), and appends the rest. The loop makes a Python call,
+once in a megabyte or two, only for zstd in format 2, for a file without a descriptor, and for a sync.
 
-A table ends when it is large enough, but never between two versions of one key, so the tables of a level are disjoint
-by user key. versionfilter.pyx decides which versions are left out.
+As in LevelDB, the file is written once from front to back. Data blocks go out as they fill. Whatever describes the whole table
+is collected in memory, and `finish` writes it after the data: the hash of each key for the filter and the hash index, an index
+entry for each block, and the counts for the properties. A block's key in the index is a short separator between its last key
+and the first key of the next block, so it can be made only when that key arrives.
 
-The caller passes the range deletes to `set_ranges`, cut to the table's range. A table with nothing else gets a delete
-of the first key that they cover.
+There are two layouts of data. recordwriter.pyx has that of formats 3 and 4. That of formats 1 and 2 is here. An entry goes into
+`block`, a finished block waits in `raw`, and the waiting blocks are compressed and written together, so that zstd needs only
+one Python call for all of them.
+
+Readers rely on two invariants. Entries rise strictly: by key, and within a key from the newest version to the oldest. And a
+table never ends between two versions of one key, so the tables of a level are disjoint by user key.
+
+The caller passes the range deletes to `set_ranges`, cut to the table's range. Every table has at least one entry, so a table
+with nothing else gets a delete of the first key that they cover.
 """
 
 cimport cython
 from cpython.bytes cimport PyBytes_FromStringAndSize
-from libc.stdint cimport uint8_t, uint32_t, uint64_t
+from libc.stdint cimport UINT32_MAX, UINT64_MAX, uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport free, malloc, qsort
 from libc.string cimport memcmp, memcpy, memset
 
 from nokv._ext.sst.block cimport (
+    BLOCK_CHECKSUM_AT,
+    BLOCK_SIZE_AT,
     BLOCK_TRAILER_SIZE,
     CODEC_LZ4,
     CODEC_NONE,
@@ -35,19 +47,21 @@ from nokv._ext.base.cursor cimport (
     CURSOR_IO,
     CURSOR_NO_MEMORY,
     CURSOR_OK,
-    Cursor,
-    KIND_DELETE,
     EXPIRY_SIZE,
+    KIND_DELETE,
     KIND_PUT,
-    Slice,
     TRAILER_SIZE,
+    Cursor,
+    Slice,
     compare_bytes,
     kind_expires,
     kind_is_reference,
     kind_is_value,
+    kind_of,
     put_trailer,
     read_expiry,
     read_trailer,
+    sequence_of,
 )
 from nokv._ext.base.filter cimport LINE, filter_enter, filter_hash, filter_lines
 from nokv._ext.base.guard cimport check_read, is_lost
@@ -57,6 +71,7 @@ from nokv._ext.base.ranges cimport Ranges
 from nokv._ext.sst.dictionary cimport Dictionary
 from nokv._ext.sst.groupwriter cimport GROUP_IS_FULL, GroupWriter, ValuePacker
 from nokv._ext.sst.packqueue cimport PackQueue
+from nokv._ext.sst.records cimport SLOT_BYTES
 from nokv._ext.sst.recordwriter cimport RecordWriter
 from nokv._ext.sst.tablefile cimport TableFile
 from nokv._ext.sst.tableproperties cimport varint
@@ -80,7 +95,8 @@ cdef enum:
     PLAIN_RUN_MAX = 32                  # after this many consecutive blocks that lz4 did not shrink,
     SAMPLE_BLOCKS = 31                  # only one block in this many is tried, until one shrinks
     FILL_MORE = 1                       # the table is full, and the source has more
-    FILL_DONE = 2
+    FILL_DONE = 2                       # the source has ended
+    RESTART_SIZE = 4                    # of a restart point's offset, and of their count
     EXPIRY_PARTS = 8                    # a table records when each eighth of its expiring values has expired
 
 cdef size_t CHUNK = 2 << 20             # bytes that are collected before a write that needs the GIL
@@ -88,10 +104,10 @@ cdef size_t CHUNK_WRITTEN = 1 << 20     # the same for a write without the GIL, 
 cdef size_t BLOCK_KEYS_MAX = 1 << 20    # a block ends when its full keys take this much, because readers expand them
 _KNOBS = {"CHUNK": <size_t>&CHUNK, "CHUNK_WRITTEN": <size_t>&CHUNK_WRITTEN, "BLOCK_KEYS_MAX": <size_t>&BLOCK_KEYS_MAX}
 
-cdef uint64_t NO_SEQUENCE = <uint64_t>-1
+cdef uint64_t NO_SEQUENCE = UINT64_MAX
 cdef dict CODECS = {"none": CODEC_NONE, "zstd": CODEC_ZSTD, "lz4": CODEC_LZ4, "symbols": CODEC_RECORDS}
 
-cdef struct PendingBlock:
+cdef struct PendingBlock:               # a finished block of format 1 or 2 that waits to be written
     size_t end                          # in `raw`
     size_t separator_end                # in `separators`
 
@@ -118,9 +134,9 @@ cdef class TableBuilder:
     cdef Dictionary dictionary
     cdef bytes zstd_dictionary
     cdef PackQueue queue                # may be None
-    cdef object compressor
+    cdef object compressor              # of the package `zstandard`, if `zstd` is set
     cdef readonly str compression
-    cdef bint lz4, zstd
+    cdef bint lz4, zstd                 # how the blocks of format 2 are compressed
     cdef uint64_t plain_run             # blocks in a row that lz4 could not shrink
     cdef size_t block_bytes
     cdef int restart_interval
@@ -129,15 +145,15 @@ cdef class TableBuilder:
     cdef bint external
     cdef bytes families
     cdef Buffer block                   # entries of the block under construction
-    cdef Buffer restarts
-    cdef int since_restart
+    cdef Buffer restarts                # the offsets of its restart points, at which a key is stored in full
+    cdef int since_restart              # entries since the last of those
     cdef Buffer last_key                # internal key
-    cdef Buffer smallest
+    cdef Buffer smallest                # family || user key of the first entry
     cdef Buffer raw                     # finished blocks that are not compressed yet
     cdef Buffer separators              # their index keys
     cdef Buffer pending                 # PendingBlock each
-    cdef Buffer index
-    cdef Buffer hashes
+    cdef Buffer index                   # the payload of the index block so far
+    cdef Buffer hashes                  # a uint64_t for each distinct key
     cdef Ranges ranges
     cdef bint block_closed              # its index key waits for the next block's first key
     cdef readonly uint64_t entries
@@ -151,7 +167,7 @@ cdef class TableBuilder:
     cdef uint64_t raw_bytes
     cdef uint64_t block_keys            # bytes of the keys of the block under construction, written out
     cdef uint64_t blocks
-    cdef object error
+    cdef object error                   # a Python exception that waits for the C loop to stop
     cdef Slice lost                     # a value that could not be read while it was copied
 
     def __cinit__(self):
@@ -166,6 +182,7 @@ cdef class TableBuilder:
             raise UsageError(f"unknown table format {version}")
         if compression not in ("none", "lz4", "zstd"):
             raise UsageError(f"unknown compression {compression!r}", hint="use 'none', 'lz4' or 'zstd'")
+        # Formats 3 and 4 have no compressed blocks. They pack values instead, unless format 4 is asked for zstd.
         if version >= FORMAT_VERSION_RECORDS and compression != "none" and (compression, version) != ("zstd", FORMAT_VERSION):
             compression = "symbols"
         self.lz4 = compression == "lz4"
@@ -181,7 +198,7 @@ cdef class TableBuilder:
         self.queue = queue
         self.file = TableFile(file, sync_bytes)
         if version >= FORMAT_VERSION_RECORDS:
-            has_format_4 = version >= 4
+            has_format_4 = version >= FORMAT_VERSION
             packer = ValuePacker(dictionary, has_format_4) if compression == "symbols" else None
             compressor = ZstdCompressor(level, zstd_dictionary) if compression == "zstd" else None
             group = GroupWriter(packer, block_bytes, restart_interval, deltas and has_format_4, compressor is not None)
@@ -218,10 +235,10 @@ cdef class TableBuilder:
     cdef int close_block(self) noexcept nogil:
         """Move the open block to `raw`. Its index key is made when the next key is known."""
         cdef PendingBlock done
-        if not append(&self.block, self.restarts.data, self.restarts.size) or not reserve(&self.block, 4):
+        if not append(&self.block, self.restarts.data, self.restarts.size) or not reserve(&self.block, RESTART_SIZE):
             return CURSOR_NO_MEMORY
-        put_fixed32(self.block.data + self.block.size, <uint32_t>(self.restarts.size // 4))
-        self.block.size += 4
+        put_fixed32(self.block.data + self.block.size, <uint32_t>(self.restarts.size // RESTART_SIZE))
+        self.block.size += RESTART_SIZE
         if not append(&self.raw, self.block.data, self.block.size):
             return CURSOR_NO_MEMORY
         self.raw_bytes += self.block.size
@@ -252,6 +269,7 @@ cdef class TableBuilder:
 
     @cython.final
     cdef inline size_t shared_with_last(self, const uint8_t* prefix, size_t size) noexcept nogil:
+        """Return the number of bytes that family || user key has in common with that of the last entry."""
         cdef size_t shared = 0, limit = min(size, self.last_key.size - TRAILER_SIZE) if self.entries else 0
         while shared < limit and self.last_key.data[shared] == prefix[shared]:
             shared += 1
@@ -279,10 +297,10 @@ cdef class TableBuilder:
             if status != CURSOR_OK:
                 return status
         if self.since_restart == 0 or self.since_restart >= self.restart_interval:
-            if not reserve(&self.restarts, 4):
+            if not reserve(&self.restarts, RESTART_SIZE):
                 return CURSOR_NO_MEMORY
             put_fixed32(self.restarts.data + self.restarts.size, <uint32_t>self.block.size)
-            self.restarts.size += 4
+            self.restarts.size += RESTART_SIZE
             self.since_restart = shared = 0
         if not (append_varint(&self.block, shared) and append_varint(&self.block, key.size - shared + TRAILER_SIZE)
                 and append_varint(&self.block, value.size)
@@ -291,13 +309,13 @@ cdef class TableBuilder:
             return CURSOR_NO_MEMORY
         self.since_restart += 1
         self.block_keys += key.size
-        if self.block.size + self.restarts.size + 4 >= self.block_bytes or self.block_keys >= BLOCK_KEYS_MAX:
+        if self.block.size + self.restarts.size + RESTART_SIZE >= self.block_bytes or self.block_keys >= BLOCK_KEYS_MAX:
             return self.close_block()
         return CURSOR_OK
 
     cdef int add_record(self, Slice key, size_t shared, bint is_new_key, uint64_t version, Slice value,
                         bint is_packed) noexcept nogil:
-        """Append an entry to a table of format 3 or 4."""
+        """Append an entry to a table of format 3 or 4. If its group is full, close that, and the block too if that is full."""
         cdef int status = self.records.offer(key, shared, is_new_key, version, value, is_packed)
         if status == GROUP_IS_FULL:
             if not self.records.close_group():
@@ -309,6 +327,7 @@ cdef class TableBuilder:
         return status
 
     cdef int close_record_block(self, const uint8_t* next_prefix, size_t next_size) noexcept nogil:
+        """End a block of format 3 or 4, and enter it in the index. `next_prefix` is as for `append_separator`."""
         cdef uint64_t size = 0
         if not (self.records.close_block(&size) and self.append_separator(next_prefix, next_size)
                 and append_varint(&self.index, self.separators.size)
@@ -331,6 +350,8 @@ cdef class TableBuilder:
         cdef int status
         if prefix_size + TRAILER_SIZE > INTERNAL_KEY_SIZE_MAX:
             return CURSOR_IO
+
+        # 1. Write the entry.
         if self.records is None:
             status = self.add_to_block(Slice(prefix, prefix_size), shared, trailer, Slice(value, value_size))
         else:
@@ -342,6 +363,8 @@ cdef class TableBuilder:
             self.lost.data = value
             self.lost.size = value_size
             return CURSOR_CORRUPT
+
+        # 2. Remember its key, for the filter and for the next entry.
         if self.entries == 0 and not append(&self.smallest, prefix, prefix_size):
             return CURSOR_NO_MEMORY
         if is_new_key:
@@ -351,21 +374,23 @@ cdef class TableBuilder:
         self.last_key.size = 0
         if not append(&self.last_key, prefix, prefix_size) or not append(&self.last_key, trailer, TRAILER_SIZE):
             return CURSOR_NO_MEMORY
+
+        # 3. Count it for the properties.
         packed = read_trailer(trailer)
         self.entries += 1
-        if packed & 255 == KIND_DELETE:
+        if kind_of(packed) == KIND_DELETE:
             self.deletes += 1
-        elif packed & 255 != KIND_PUT:
-            if kind_expires(<int>(packed & 255)) and value_size >= EXPIRY_SIZE:
+        elif kind_of(packed) != KIND_PUT:
+            if kind_expires(kind_of(packed)) and value_size >= EXPIRY_SIZE:
                 expiry = read_expiry(value)
                 if not append(&self.expiries, <uint8_t*>&expiry, sizeof(expiry)):
                     return CURSOR_NO_MEMORY
-            if <int>(packed & 255) > self.last_kind:
-                self.last_kind = <int>(packed & 255)
-        if packed >> 8 < self.min_sequence:
-            self.min_sequence = packed >> 8
-        if packed >> 8 > self.max_sequence:
-            self.max_sequence = packed >> 8
+            if kind_of(packed) > self.last_kind:
+                self.last_kind = kind_of(packed)
+        if sequence_of(packed) < self.min_sequence:
+            self.min_sequence = sequence_of(packed)
+        if sequence_of(packed) > self.max_sequence:
+            self.max_sequence = sequence_of(packed)
         return CURSOR_OK
 
     cdef int write_pending(self) noexcept nogil:
@@ -383,6 +408,8 @@ cdef class TableBuilder:
         return status
 
     cdef int hand_over(self) noexcept with gil:
+        """Take the GIL, and write what has been collected through Python. Store an exception in `error`, and return
+        CURSOR_IO."""
         try:
             self._gather_pending()
             self.file.write_out()
@@ -392,6 +419,7 @@ cdef class TableBuilder:
             return CURSOR_IO
 
     cdef _gather_pending(self):
+        """Compress the waiting blocks of format 1 or 2, and move them to the file's buffer. The caller holds the GIL."""
         cdef size_t n = self.pending.size // sizeof(PendingBlock)
         cdef size_t i
         cdef Slice* frames
@@ -403,15 +431,15 @@ cdef class TableBuilder:
                 status = self.assemble(NULL)
                 gil_back()
         elif n:
-            made = self._compress(n)
+            compressed = self._compress(n)
             frames = <Slice*>malloc(n * sizeof(Slice))
             if frames == NULL:
                 raise MemoryError
             try:
                 for i in range(n):
                     frames[i].data = NULL
-                    if made[i] is not None:
-                        frame = made[i]     # `made` keeps it alive
+                    if compressed[i] is not None:
+                        frame = compressed[i]  # `compressed` keeps it alive
                         frames[i].data = &frame[0]
                         frames[i].size = <size_t>frame.shape[0]
                 with nogil:
@@ -431,7 +459,7 @@ cdef class TableBuilder:
         `frames` has their zstd frames, or is NULL."""
         cdef size_t n = self.pending.size // sizeof(PendingBlock)
         cdef PendingBlock* blocks = <PendingBlock*>self.pending.data
-        cdef size_t i, raw_size, stored_size, worth, key_size
+        cdef size_t i, raw_size, stored_size, size_limit, key_size
         cdef size_t start = 0
         cdef size_t key_start = 0
         cdef uint8_t[BLOCK_TRAILER_SIZE] trailer
@@ -445,29 +473,30 @@ cdef class TableBuilder:
             stored = self.raw.data + start
             raw_size = blocks[i].end - start
             stored_size = raw_size
-            worth = raw_size - raw_size // 8            # a smaller gain is not worth the time to decode
-            if raw_size > <size_t>0xFFFFFFFF:
+            size_limit = raw_size - raw_size // 8       # a smaller gain is not worth the time to decode
+            if raw_size > <size_t>UINT32_MAX:
                 return CURSOR_IO
             if not reserve(&self.file.gathered, raw_size + BLOCK_TRAILER_SIZE):
                 return CURSOR_NO_MEMORY
-            if frames != NULL and frames[i].data != NULL and frames[i].size < worth:
+            if frames != NULL and frames[i].data != NULL and frames[i].size < size_limit:
                 codec = CODEC_ZSTD
                 stored = frames[i].data
                 stored_size = frames[i].size
             elif self.lz4 and raw_size <= ZSTD_RAW_SIZE_MAX and (self.plain_run < PLAIN_RUN_MAX or self.blocks % SAMPLE_BLOCKS == 0):
-                stored_size = lz4_compress(stored, raw_size, self.file.gathered.data + self.file.gathered.size, worth)
+                stored_size = lz4_compress(stored, raw_size, self.file.gathered.data + self.file.gathered.size, size_limit)
                 if stored_size:
                     codec = CODEC_LZ4
                     stored = self.file.gathered.data + self.file.gathered.size
                 else:
                     stored_size = raw_size
                 self.plain_run = 0 if codec == CODEC_LZ4 else self.plain_run + 1
+            # LZ4 has already written its output in place.
             if codec != CODEC_LZ4:
                 memcpy(self.file.gathered.data + self.file.gathered.size, stored, stored_size)
             trailer[0] = codec
-            put_fixed32(trailer + 1, <uint32_t>raw_size)
+            put_fixed32(trailer + BLOCK_SIZE_AT, <uint32_t>raw_size)
             crc = crc32c(0, stored, stored_size)
-            put_fixed32(trailer + 5, crc32c(crc, trailer, 5))
+            put_fixed32(trailer + BLOCK_CHECKSUM_AT, crc32c(crc, trailer, BLOCK_CHECKSUM_AT))
             memcpy(self.file.gathered.data + self.file.gathered.size + stored_size, trailer, BLOCK_TRAILER_SIZE)
             self.file.gathered.size += stored_size + BLOCK_TRAILER_SIZE
             key_size = blocks[i].separator_end - key_start
@@ -488,40 +517,38 @@ cdef class TableBuilder:
         cdef PendingBlock* blocks = <PendingBlock*>self.pending.data
         cdef size_t i
         cdef size_t start = 0
-        if self.compressor is None:
-            return None
-        parts = []
-        places = []
+        payloads = []
+        block_numbers = []
         for i in range(n):
             if blocks[i].end - start <= ZSTD_RAW_SIZE_MAX:
-                parts.append((<const char*>self.raw.data)[start:blocks[i].end])
-                places.append(i)
+                payloads.append((<const char*>self.raw.data)[start:blocks[i].end])
+                block_numbers.append(i)
             start = blocks[i].end
         frames = [None] * n
-        if not parts:
+        if not payloads:
             return frames
         gil_away()
         try:
             if hasattr(self.compressor, "multi_compress_to_buffer"):    # one call, one release of the GIL
-                made = self.compressor.multi_compress_to_buffer(parts, threads=0)
+                compressed = self.compressor.multi_compress_to_buffer(payloads, threads=0)
             else:
-                made = [self.compressor.compress(part) for part in parts]
+                compressed = [self.compressor.compress(payload) for payload in payloads]
         finally:
             gil_back()
-        for place, frame in zip(places, made, strict=True):
-            frames[place] = memoryview(frame)
+        for number, frame in zip(block_numbers, compressed, strict=True):
+            frames[number] = memoryview(frame)
         return frames
 
     cdef tuple _hash_index_and_filter(self):
         """Return the slots of the hash index and the lines of the filter. Either may be empty.
 
         Both are made in one go, because beside a busy thread it takes 5 ms to get the GIL back."""
-        cdef size_t left = self.hashes.size // sizeof(uint64_t)
+        cdef size_t keys_left = self.hashes.size // sizeof(uint64_t)
         cdef const uint64_t* hashes = <const uint64_t*>self.hashes.data
         cdef uint64_t slot_count = 0 if self.records is None else self.records.hash_slots()
-        cdef uint64_t line_count = filter_lines(left, self.bloom_bits) if left and self.bloom_bits else 0
-        cdef size_t part
-        slots = PyBytes_FromStringAndSize(NULL, <Py_ssize_t>(4 * slot_count))
+        cdef uint64_t line_count = filter_lines(keys_left, self.bloom_bits) if keys_left and self.bloom_bits else 0
+        cdef size_t batch
+        slots = PyBytes_FromStringAndSize(NULL, <Py_ssize_t>(SLOT_BYTES * slot_count))
         lines = PyBytes_FromStringAndSize(NULL, <Py_ssize_t>(LINE * line_count))
         cdef uint8_t* slot_data = <uint8_t*><char*>slots
         cdef uint8_t* line_data = <uint8_t*><char*>lines
@@ -530,12 +557,12 @@ cdef class TableBuilder:
             if slot_count:
                 self.records.fill_hash_index(slot_data, hashes)
             memset(line_data, 0, LINE * line_count)
-            while line_count and left:
+            while line_count and keys_left:
                 nokv_pass()
-                part = min(left, <size_t>PASS_HASHES)
-                filter_enter(line_data, line_count, hashes, part)
-                hashes += part
-                left -= part
+                batch = min(keys_left, <size_t>PASS_HASHES)
+                filter_enter(line_data, line_count, hashes, batch)
+                hashes += batch
+                keys_left -= batch
             gil_back()
         return slots, lines
 
@@ -551,6 +578,7 @@ cdef class TableBuilder:
         return tuple([times[(part * n - 1) // EXPIRY_PARTS] for part in range(1, EXPIRY_PARTS + 1)])
 
     cdef _raise(self, int status):
+        """Raise the error behind a negative status of the C side. A stored exception comes first, because it is the cause."""
         if self.error is not None:
             error, self.error = self.error, None
             raise error
@@ -590,14 +618,15 @@ cdef class TableBuilder:
 
     cdef int _fill(self, Cursor* c, VersionFilter versions, ValueSink sink, uint64_t table_bytes, const uint8_t* end,
                    size_t end_size) noexcept nogil:
+        """The loop of `fill`. Return FILL_MORE, FILL_DONE or a negative CursorStatus."""
         cdef size_t prefix_size
-        cdef uint64_t packed, rewritten
+        cdef uint64_t version, rewritten_before
         cdef int status
-        cdef uint8_t[TRAILER_SIZE] made
+        cdef uint8_t[TRAILER_SIZE] new_trailer
         cdef bint as_delete, is_packed
         cdef const uint8_t* trailer
         cdef int kind
-        cdef Slice value, ready = Slice(NULL, 0)
+        cdef Slice value, prepacked = Slice(NULL, 0)
         cdef int verdict
         cdef uint32_t steps = 0
         while c.valid:
@@ -606,51 +635,61 @@ cdef class TableBuilder:
                 nokv_pass()
             as_delete = False
             prefix_size = c.key.size - TRAILER_SIZE
+
+            # 1. Stop at the end of the range, or at the first new key once the table is full.
             if end != NULL and compare_bytes(c.key.data, prefix_size, end, end_size) >= 0:
                 return FILL_DONE
             if self.is_full(versions, table_bytes) and versions.has_last and (
                     versions.last.size != prefix_size or memcmp(versions.last.data, c.key.data, prefix_size) != 0):
                 versions.has_last = False           # so the next table reads at least one key
                 return FILL_MORE
+
+            # 2. Ask the filter. The queue is asked for every entry, even one that is left out, so that it keeps in step.
             trailer = c.key.data + prefix_size
-            packed = read_trailer(trailer)
-            is_packed = packed & KIND_PACKED and self.records is not None
+            version = read_trailer(trailer)
+            is_packed = version & KIND_PACKED and self.records is not None
             if is_packed:
-                packed ^= KIND_PACKED
-            kind = <int>(packed & 255)
+                version ^= KIND_PACKED
+            kind = kind_of(version)
             value = c.value
             if self.queue is not None:
-                ready = self.queue.take(value)
-            verdict = versions.keep(c.key.data, prefix_size, packed >> 8, kind, value)
+                prepacked = self.queue.take(value)
+            verdict = versions.keep(c.key.data, prefix_size, sequence_of(version), kind, value)
             if verdict < 0:
                 return verdict
-            if verdict:
+            if verdict != LEAVE_OUT:
+                # 3. Choose the stored value: none, a reference to a value file, what a writer has packed, or the value as it is.
                 as_delete = verdict == KEEP_AS_DELETE or versions.tombstones
                 if as_delete:
                     value.size = 0
                     is_packed = False
                 elif sink is not None and not is_packed and sink.wants(kind, c.key.data, &value):
-                    rewritten = sink.rewritten_bytes
-                    if ready.size and self.queue.version < 4:
-                        ready.size = 0
-                    status = sink.convert(&kind, c.key.data, prefix_size, packed >> 8, &value, ready, &self.referenced)
+                    rewritten_before = sink.rewritten_bytes
+                    if prepacked.size and self.queue.version < 4:
+                        prepacked.size = 0  # only format 4 packs a long value as a value file stores it
+                    status = sink.convert(&kind, c.key.data, prefix_size, sequence_of(version), &value, prepacked, &self.referenced)
                     if status != CURSOR_OK:
                         return status
-                    versions.read_bytes += sink.rewritten_bytes - rewritten
-                elif ready.size and not self.records.group.writes_deltas:
-                    value = ready
+                    versions.read_bytes += sink.rewritten_bytes - rewritten_before
+                elif prepacked.size and not self.records.group.writes_deltas:
+                    value = prepacked
                     is_packed = True
-                if as_delete or is_packed or versions.export or versions.settled or kind != <int>(packed & 255):
-                    put_trailer(made, 0 if versions.export or versions.settled else packed >> 8,
+
+                # 4. Append the entry, with a new trailer if its kind or its sequence changes.
+                if as_delete or is_packed or versions.export or versions.settled or kind != kind_of(version):
+                    put_trailer(new_trailer, 0 if versions.export or versions.settled else sequence_of(version),
                                 KIND_DELETE if as_delete else kind)
-                    trailer = made
+                    trailer = new_trailer
                 status = self.add_entry(c.key.data, prefix_size, trailer, value.data, value.size, is_packed)
                 if status != CURSOR_OK:
                     return status
-                if versions.newest > self.max_sequence and (versions.settled or packed >> 8 == 0):
+                # An entry with sequence 0 has lost its real one, so the properties must state an upper bound for that.
+                if versions.newest > self.max_sequence and (versions.settled or sequence_of(version) == 0):
                     self.max_sequence = versions.newest
+
+            # 5. If a reference was not copied, its value has become garbage.
             if sink is not None and (verdict == LEAVE_OUT or as_delete):
-                status = sink.drop(<int>(packed & 255), c.value)
+                status = sink.drop(kind_of(version), c.value)
                 if status != CURSOR_OK:
                     return status
             c.ops.next(c)
@@ -658,6 +697,7 @@ cdef class TableBuilder:
 
     @cython.final
     cdef inline bint is_full(self, VersionFilter versions, uint64_t table_bytes) noexcept nogil:
+        """Return True if the table should end: it is large enough, or the filter has been stopped or has read its limit."""
         return versions.stopped or versions.read_bytes >= versions.read_bytes_max or (
             self.entries and self.data_bytes() >= table_bytes)
 
@@ -672,14 +712,14 @@ cdef class TableBuilder:
 
         Keys must rise, and the versions of a key go from newest to oldest."""
         cdef uint8_t[TRAILER_SIZE] trailer
-        cdef const uint8_t* p = <const uint8_t*><const char*>prefix
-        cdef size_t n = len(prefix)
+        cdef const uint8_t* key = <const uint8_t*><const char*>prefix
+        cdef size_t key_size = len(prefix)
         cdef bytes data = b"" if value is None else value
         cdef Slice stored
         cdef Reference ref
         cdef int order
         cdef int status
-        if n == 0 or sequence >> 56:
+        if key_size == 0 or sequence >> 56:
             raise UsageError("an entry needs a family byte, and a sequence below 2**56")
         if not kind_is_value(kind) or (kind_expires(kind) and value is not None and len(data) < EXPIRY_SIZE):
             raise UsageError(f"kind {kind} with a stored value of {len(data)} bytes is no entry")
@@ -693,10 +733,10 @@ cdef class TableBuilder:
             if not read_reference(&stored, &ref) or tally(&self.referenced, ref.number, ref.size) != CURSOR_OK:
                 raise UsageError("the stored value is no reference")
         if self.entries:
-            order = compare_bytes(self.last_key.data, self.last_key.size - TRAILER_SIZE, p, n)
-            if order > 0 or (order == 0 and memcmp(self.last_key.data + n, trailer, TRAILER_SIZE) >= 0):
+            order = compare_bytes(self.last_key.data, self.last_key.size - TRAILER_SIZE, key, key_size)
+            if order > 0 or (order == 0 and memcmp(self.last_key.data + key_size, trailer, TRAILER_SIZE) >= 0):
                 raise UsageError("the entries of a table must rise")
-        status = self.add_entry(p, n, trailer, <const uint8_t*><const char*>data, len(data), False)
+        status = self.add_entry(key, key_size, trailer, <const uint8_t*><const char*>data, len(data), False)
         if status != CURSOR_OK:
             self._raise(status)
 
@@ -739,6 +779,8 @@ cdef class TableBuilder:
         cdef bytes range_block = b""
         if self.entries == 0:
             raise InvariantError("a table without entries")
+
+        # 1. Close the last data block.
         if self.records is not None:
             status = self.close_record_block(NULL, 0) if self.records.close_group() else CURSOR_NO_MEMORY
         elif self.block.size:
@@ -748,8 +790,10 @@ cdef class TableBuilder:
         if status != CURSOR_OK:
             self._raise(status)
         self._gather_pending()
+
+        # 2. Add the optional blocks: the dictionary, the hash index and the range deletes.
         slots, filter_payload = self._hash_index_and_filter()
-        of_records = {} if self.records is None else self._finish_records(slots)
+        record_properties = {} if self.records is None else self._finish_records(slots)
         smallest = as_bytes(&self.smallest)
         largest = as_bytes(&self.last_key)[:self.last_key.size - TRAILER_SIZE]
         if self.ranges is not None:
@@ -759,6 +803,8 @@ cdef class TableBuilder:
             largest = max(largest, self.ranges.largest)
             self.min_sequence = min(self.min_sequence, self.ranges.list.smallest_sequence)
             self.max_sequence = max(self.max_sequence, self.ranges.list.largest_sequence)
+
+        # 3. Add the filter, the properties, the index, and the footer that names these three.
         expiries = self._expiries()
         properties = {
             "entries": self.entries,
@@ -778,10 +824,11 @@ cdef class TableBuilder:
             "value_files": encode_tallies(&self.referenced),
             "range_deletes": 0 if self.ranges is None else len(self.ranges),
             "range_block_bytes": len(range_block),
-            **of_records,
+            **record_properties,
         }
-        plain = self.last_kind <= KIND_PUT and self.ranges is None and not self.lz4
-        version = self.version if of_records else FORMAT_VERSION_PLAIN if plain else FORMAT_VERSION_BLOCKS
+        version = self.version
+        if version == FORMAT_VERSION_BLOCKS and self.last_kind <= KIND_PUT and self.ranges is None and not self.lz4:
+            version = FORMAT_VERSION_PLAIN  # the table uses nothing that format 2 has added
         footer = []
         if filter_payload:                  # its lines are aligned with cache lines
             offset = self.file.written + self.file.gathered.size
@@ -790,10 +837,12 @@ cdef class TableBuilder:
             offset = self.file.written + self.file.gathered.size
             self.file.gather_block(payload)
             footer += [offset, len(payload)]
-        head = struct.pack("<6QI", *footer, version)
-        checksum = crc32c(0, <const uint8_t*><const char*>(<bytes>head), len(head))
-        self.file.gather(head + struct.pack("<I", checksum) + MAGIC)
+        footer_fields = struct.pack("<6QI", *footer, version)
+        checksum = crc32c(0, <const uint8_t*><const char*>(<bytes>footer_fields), len(footer_fields))
+        self.file.gather(footer_fields + struct.pack("<I", checksum) + MAGIC)
         self.file.write_out()
+
+        # 4. Return the properties in the form in which a reader decodes them.
         properties["codec"] = self.compression
         properties["external"] = bool(self.external)
         properties["expiries"] = expiries
@@ -805,6 +854,7 @@ cdef class TableBuilder:
 
 
 cdef bytes encode_tallies(Tallies* t):
+    """Encode the property "value_files": for each file, its number and the bytes that the table refers to."""
     cdef size_t i
     out = b""
     for i in range(t.count):

@@ -58,25 +58,26 @@ cdef class ValueFile:
     cdef object __weakref__
     cdef _damaged(self, uint64_t offset, str reason, expected=*, found=*)
 
-cdef struct Source:
+cdef struct Source:                     # a value file that a sink's input may refer to
     uint64_t number
     const uint8_t* base
     uint64_t size
     uint8_t form
-    bint rewrite
+    bint rewrite                        # its values move to a new file
 
 cdef class ValueSink:
     cdef readonly uint64_t threshold
     cdef bint inlines                   # external tables: references become the values themselves
     cdef uint64_t file_bytes_max, sync_bytes
     cdef dict values
-    cdef Source* sources
-    cdef size_t source_count, source_last
+    cdef Source* sources                # sorted by number
+    cdef size_t source_count
+    cdef size_t source_last             # the index of the one that was found last
     cdef object create                  # () -> (number, path, WritableFile)
     cdef object remove                  # path -> None
-    cdef object file
-    cdef str path
-    cdef uint64_t number
+    cdef object file                    # the file being written,
+    cdef str path                       # its path,
+    cdef uint64_t number                # and its number, or 0 if there is none
     cdef uint64_t written               # bytes written to the file, not counting `pending`
     cdef uint64_t started               # writeback has been started for this many of them
     cdef uint64_t records, value_bytes
@@ -85,11 +86,12 @@ cdef class ValueSink:
     cdef ZstdCompressor compressor      # for FORM_ZSTD
     cdef Buffer expanded                # an expiry, if there is one, and a value
     cdef Buffer compressed
-    cdef uint8_t room[REFERENCE_ROOM]
-    cdef list finished
+    cdef uint8_t room[REFERENCE_ROOM]   # the result of `convert`
+    cdef list finished                  # the result of `finish` so far
     cdef Tallies dead                   # what the old tables referred to and the new ones do not
     cdef readonly uint64_t rewritten_bytes
-    cdef object error
+    cdef object error                   # a Python exception that waits for the C loop to stop
+    # The value that `resolve` could not read, and its two checksums. `bad_number` is 0 if there is none.
     cdef uint64_t bad_number, bad_offset
     cdef uint32_t bad_expected, bad_found
     cdef Slice lost                     # a value that could not be read while it was copied

@@ -8,13 +8,19 @@ before the manifest names either. Afterwards it never changes. A reader checks t
 the tools that walk the file need a record's own header: `verify`, `nokv blob show` and repair. In version 2 a stored value may
 be compressed, which its reference states. All sizes and checksums are those of stored values.
 
-Threads: any thread may read a ValueFile. A ValueSink belongs to one step; its C methods run without the GIL and take it to write.
+This is the separation of keys and values of WiscKey and of RocksDB's BlobDB. A table holds only a small reference in place of the
+value, so a compaction does not copy large values from level to level. The price is garbage: a value stays in its file after its
+last reference has gone. So the sink counts such bytes for each file, and the engine has files with much garbage rewritten.
+
+Any thread may read a ValueFile. A ValueSink belongs to one flush, compaction or export. Its C methods run without the GIL, and take
+it to write.
 """
 
 cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 from cpython.buffer cimport PyBUF_READ
 from cpython.memoryview cimport PyMemoryView_FromMemory
+from libc.errno cimport EIO
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport calloc, free, malloc, realloc
 from libc.string cimport memcmp, memcpy
@@ -40,6 +46,7 @@ from nokv._ext.base.cursor cimport (
     kind_expires,
     kind_is_reference,
     kind_is_value,
+    kind_of,
     read_trailer,
 )
 from nokv._ext.base.guard cimport check_read, is_lost
@@ -66,11 +73,26 @@ cdef enum:
     STRIDES_MAX = 8                     # for one value; the kernel's read-ahead does the rest
     FILE_HEADER = 32
     RECORD_HEADER = 24
-    PREFIX_MAX = 65537
+    PREFIX_MAX = 65537                  # the largest family || user key
+    SIZE_BYTES = 4                      # a compressed value begins with its uncompressed size
     LZ77_RATIO_MAX = 9400               # a token of 7 bytes copies at most 65,535
     # Values of the transaction layer's families and of local state stay in the tables.
     FAMILY_LOCK = 2
     FAMILY_LOCAL = 4
+
+cdef enum:                              # the offsets of fields; a value's CRC begins a record, and its form a reference
+    FILE_VERSION = 8
+    FILE_NUMBER = 12
+    FILE_FORM = 20
+    FILE_CRC = 28
+    RECORD_VALUE_SIZE = 4
+    RECORD_KEY_SIZE = 8
+    RECORD_SEQUENCE = 12
+    RECORD_HEADER_CRC = 20
+    REFERENCE_CRC = 1
+    REFERENCE_VALUE_SIZE = 5
+    REFERENCE_NUMBER = 9
+    REFERENCE_OFFSET = 17
 
 cdef size_t CHUNK = 1 << 20             # a file is written in aligned pieces of this size, for the reasons in tablefile.pyx
 _KNOBS = {"CHUNK": <size_t>&CHUNK}
@@ -87,7 +109,8 @@ cdef dict FORMS = {"none": FORM_PLAIN, "lz4": FORM_LZ77, "zstd": FORM_ZSTD}
 
 cdef int tally(Tallies* t, uint64_t number, uint64_t bytes) noexcept nogil:
     cdef size_t i
-    cdef Tally* fresh
+    cdef Tally* larger
+    # Consecutive entries mostly refer to the same file.
     if t.last < t.count and t.items[t.last].number == number:
         t.items[t.last].bytes += bytes
         return CURSOR_OK
@@ -97,10 +120,10 @@ cdef int tally(Tallies* t, uint64_t number, uint64_t bytes) noexcept nogil:
             t.items[i].bytes += bytes
             return CURSOR_OK
     if t.count == t.room:
-        fresh = <Tally*>realloc(t.items, (t.room * 2 + 8) * sizeof(Tally))
-        if fresh == NULL:
+        larger = <Tally*>realloc(t.items, (t.room * 2 + 8) * sizeof(Tally))
+        if larger == NULL:
             return CURSOR_NO_MEMORY
-        t.items = fresh
+        t.items = larger
         t.room = t.room * 2 + 8
     t.items[t.count].number = number
     t.items[t.count].bytes = bytes
@@ -114,26 +137,28 @@ cdef bint read_reference(const Slice* stored, Reference* out) noexcept nogil:
     if stored.size != REFERENCE_SIZE or not FORM_PLAIN <= stored.data[0] <= FORM_ZSTD:
         return False
     out.form = stored.data[0]
-    out.crc = get_fixed32(stored.data + 1)
-    out.size = get_fixed32(stored.data + 5)
-    out.number = get_fixed64(stored.data + 9)
-    out.offset = get_fixed64(stored.data + 17)
+    out.crc = get_fixed32(stored.data + REFERENCE_CRC)
+    out.size = get_fixed32(stored.data + REFERENCE_VALUE_SIZE)
+    out.number = get_fixed64(stored.data + REFERENCE_NUMBER)
+    out.offset = get_fixed64(stored.data + REFERENCE_OFFSET)
     return out.size <= VALUE_BYTES_MAX
 
 
 cdef inline void put_reference(uint8_t* out, const Reference* ref) noexcept nogil:
     out[0] = ref.form
-    put_fixed32(out + 1, ref.crc)
-    put_fixed32(out + 5, ref.size)
-    put_fixed64(out + 9, ref.number)
-    put_fixed64(out + 17, ref.offset)
+    put_fixed32(out + REFERENCE_CRC, ref.crc)
+    put_fixed32(out + REFERENCE_VALUE_SIZE, ref.size)
+    put_fixed64(out + REFERENCE_NUMBER, ref.number)
+    put_fixed64(out + REFERENCE_OFFSET, ref.offset)
 
 
 cdef inline bint inside(const Reference* ref, uint64_t size) noexcept nogil:
+    """Return True if the referenced bytes are within the records of a file of this size."""
     return ref.offset >= FILE_HEADER and ref.offset <= size and ref.size <= size - ref.offset
 
 
 cdef ValueFile file_of(dict values, const Reference* ref):
+    """Return the file that a reference names. Raise Corruption if it is unknown, or too short for the value."""
     cdef ValueFile file = None if values is None else values.get(ref.number)
     if file is None:
         raise Corruption(f"a table refers to value file {ref.number}, which the manifest does not name")
@@ -145,21 +170,21 @@ cdef ValueFile file_of(dict values, const Reference* ref):
 
 cdef inline size_t expanded_size(const Reference* ref, const uint8_t* stored, uint8_t form_of_file) noexcept nogil:
     """Return the size that a compressed value states, or 0 if it is impossible."""
-    cdef size_t size = get_fixed32(stored) if ref.size > 4 and ref.form == form_of_file else 0
+    cdef size_t size = get_fixed32(stored) if ref.size > SIZE_BYTES and ref.form == form_of_file else 0
     if size == 0 or size > VALUE_BYTES_MAX:
         return 0
     if ref.form == FORM_LZ77:
         return size if size // LZ77_RATIO_MAX <= ref.size else 0
-    return size if zstd_raw_size(stored + 4, ref.size - 4) == size else 0
+    return size if zstd_raw_size(stored + SIZE_BYTES, ref.size - SIZE_BYTES) == size else 0
 
 
 cdef inline int decompress(const Reference* ref, const uint8_t* stored, uint8_t* out, size_t size) noexcept nogil:
     """Decompress a value. Any bytes are safe. Return a CursorStatus."""
     cdef int status
     if ref.form == FORM_LZ77:
-        status = CURSOR_OK if lz77_decompress(stored + 4, ref.size - 4, out, size) else CURSOR_CORRUPT
+        status = CURSOR_OK if lz77_decompress(stored + SIZE_BYTES, ref.size - SIZE_BYTES, out, size) else CURSOR_CORRUPT
     else:
-        status = zstd_decompress(NULL, stored + 4, ref.size - 4, out, size)
+        status = zstd_decompress(NULL, stored + SIZE_BYTES, ref.size - SIZE_BYTES, out, size)
     return CURSOR_CORRUPT if is_lost(stored, ref.size) else status
 
 
@@ -198,11 +223,11 @@ def request_values(dict values not None, list entries not None):
 
 
 cdef bytes read_value(dict values, const Slice* stored):
-    """This releases the GIL, because the value may be on the disk."""
+    """Read, check and decompress the value that a reference names. This releases the GIL, because it may be on the disk."""
     cdef Reference ref
     cdef bytes value
     cdef uint8_t* out
-    cdef uint32_t found = 0
+    cdef uint32_t crc = 0
     cdef size_t size
     cdef int status
     if not read_reference(stored, &ref):
@@ -217,19 +242,21 @@ cdef bytes read_value(dict values, const Slice* stored):
         request(file, &ref)
         if ref.form != FORM_PLAIN:
             with nogil:                 # this waits for all pages, before the first is read with the GIL
-                found = crc32c(0, data, ref.size)
+                crc = crc32c(0, data, ref.size)
     size = ref.size if ref.form == FORM_PLAIN else expanded_size(&ref, data, file.form)
     value = PyBytes_FromStringAndSize(NULL, size)
     out = <uint8_t*>PyBytes_AS_STRING(value)
     with nogil:
         if ref.form == FORM_PLAIN:
-            found, status = crc32c_copy(0, out, data, size), CURSOR_OK
+            crc = crc32c_copy(0, out, data, size)
+            status = CURSOR_OK
         else:                           # decoding hides the cache misses for which the checksum would only wait
             status = decompress(&ref, data, out, size) if size else CURSOR_CORRUPT
             if in_memory:
-                found = crc32c(0, data, ref.size)
-    if found != ref.crc:
-        raise file._damaged(ref.offset, "the checksum of a value does not match", ref.crc, found)
+                crc = crc32c(0, data, ref.size)
+    # Report a wrong checksum first, because it is the cause of any failure to decode.
+    if crc != ref.crc:
+        raise file._damaged(ref.offset, "the checksum of a value does not match", ref.crc, crc)
     if not in_memory:
         forget_faults()
         mark_known(file.runs, file.base, ref.offset, ref.size)
@@ -241,6 +268,7 @@ cdef bytes read_value(dict values, const Slice* stored):
 
 
 cdef bytes get_value(dict values, const Slice* stored):
+    """Like `read_value`, but keep values of zstd in the block cache, because decoding them is slow."""
     cdef Reference ref
     cdef Slice cached
     cdef uint8_t* room
@@ -280,11 +308,12 @@ def resolve_reference(dict values not None, bytes stored not None):
 
 # -- reading ----------------------------------------------------------------------------------------------------------
 cdef uint32_t header_crc(uint64_t number, uint64_t offset, const uint8_t* header, const uint8_t* key, size_t key_size) noexcept nogil:
-    cdef uint8_t place[36]
-    put_fixed64(place, number)
-    put_fixed64(place + 8, offset)
-    memcpy(place + 16, header, 20)
-    return crc32c(crc32c(0, place, 36), key, key_size)
+    """Return the checksum of a record's header and key. It covers the file's number and the offset, so a misplaced record fails."""
+    cdef uint8_t covered[16 + RECORD_HEADER_CRC]
+    put_fixed64(covered, number)
+    put_fixed64(covered + 8, offset)
+    memcpy(covered + 16, header, RECORD_HEADER_CRC)
+    return crc32c(crc32c(0, covered, sizeof(covered)), key, key_size)
 
 
 @cython.no_gc_clear          # what a view points into must outlive it, even when a cycle is collected
@@ -307,23 +336,23 @@ cdef class ValueFile:
         if type(getattr(buffer, "obj", None)) is FileMap:
             self.mapping, self.runs = buffer.obj, new_runs(total, buffer.obj.owned)
         with nogil:                     # the disk may have to read the header
-            found = crc32c(0, self.base, 28)
-        if bytes(self.data[:8]) != MAGIC or found != get_fixed32(self.base + 28):
+            found = crc32c(0, self.base, FILE_CRC)
+        if bytes(self.data[:FILE_VERSION]) != MAGIC or found != get_fixed32(self.base + FILE_CRC):
             raise self._damaged(0, "the header of the value file is damaged")
-        version = get_fixed32(self.base + 8)
+        version = get_fixed32(self.base + FILE_VERSION)
         if version not in (FORMAT_VERSION_PLAIN, FORMAT_VERSION):
             raise NotSupported(
                 f"{path}: value file format version {version}, this program reads up to {FORMAT_VERSION}",
                 hint="open the directory with the release that wrote it, or a newer one",
             )
-        self.form = FORM_PLAIN if version == FORMAT_VERSION_PLAIN else self.base[20]
+        self.form = FORM_PLAIN if version == FORMAT_VERSION_PLAIN else self.base[FILE_FORM]
         if self.form not in FORMS.values():
-            raise self._damaged(20, "the value file states an unknown compression", None, self.form)
+            raise self._damaged(FILE_FORM, "the value file states an unknown compression", None, self.form)
         if self.form == FORM_ZSTD:
             load_zstd()
-        self.number = get_fixed64(self.base + 12)
+        self.number = get_fixed64(self.base + FILE_NUMBER)
         if number is not None and self.number != number:
-            raise self._damaged(12, "the value file has another number", number, self.number)
+            raise self._damaged(FILE_NUMBER, "the value file has another number", number, self.number)
         if size is not None and total != size:
             raise self._damaged(min(total, size), "the value file has another size", size, total)
 
@@ -347,29 +376,29 @@ cdef class ValueFile:
         """Yield (offset, family || user key, sequence, value size, value crc) for every record, in order.
 
         With `check`, verify the values as well. Raise Corruption at the first damaged record."""
-        cdef uint64_t at = start
+        cdef uint64_t offset = start
         cdef uint32_t size, key_size
-        while at < self.size:
-            if self.size - at < RECORD_HEADER:
-                raise self._damaged(at, "the value file ends inside a record's header")
-            size = get_fixed32(self.base + at + 4)
-            key_size = get_fixed32(self.base + at + 8)
+        while offset < self.size:
+            if self.size - offset < RECORD_HEADER:
+                raise self._damaged(offset, "the value file ends inside a record's header")
+            size = get_fixed32(self.base + offset + RECORD_VALUE_SIZE)
+            key_size = get_fixed32(self.base + offset + RECORD_KEY_SIZE)
             if key_size == 0 or key_size > PREFIX_MAX or size > VALUE_BYTES_MAX or \
-                    <uint64_t>key_size + size > self.size - at - RECORD_HEADER:
-                raise self._damaged(at, "a record runs past the end of the value file, or is too large")
-            if header_crc(self.number, at, self.base + at, self.base + at + RECORD_HEADER, key_size) != \
-                    get_fixed32(self.base + at + 20):
-                raise self._damaged(at, "the header of a record in a value file is damaged")
+                    <uint64_t>key_size + size > self.size - offset - RECORD_HEADER:
+                raise self._damaged(offset, "a record runs past the end of the value file, or is too large")
+            if header_crc(self.number, offset, self.base + offset, self.base + offset + RECORD_HEADER, key_size) != \
+                    get_fixed32(self.base + offset + RECORD_HEADER_CRC):
+                raise self._damaged(offset, "the header of a record in a value file is damaged")
             if check:
-                self._check_value(at + RECORD_HEADER + key_size, size, get_fixed32(self.base + at))
+                self._check_value(offset + RECORD_HEADER + key_size, size, get_fixed32(self.base + offset))
             yield (
-                at,
-                PyBytes_FromStringAndSize(<const char*>self.base + at + RECORD_HEADER, key_size),
-                get_fixed64(self.base + at + 12),
+                offset,
+                PyBytes_FromStringAndSize(<const char*>self.base + offset + RECORD_HEADER, key_size),
+                get_fixed64(self.base + offset + RECORD_SEQUENCE),
                 size,
-                get_fixed32(self.base + at),
+                get_fixed32(self.base + offset),
             )
-            at += RECORD_HEADER + <uint64_t>key_size + size
+            offset += RECORD_HEADER + <uint64_t>key_size + size
 
     def _check_value(self, uint64_t offset, uint32_t size, uint32_t expected):
         cdef uint32_t found
@@ -395,13 +424,13 @@ def check_references(OwnedCursor source not None, dict values not None, bint che
     cdef Reference ref
     cdef ValueFile file
     cdef uint64_t packed, count = 0, start
-    cdef size_t prefix
+    cdef size_t key_size
     cdef int kind
     source.seek_first()
     while c.valid:
-        prefix = c.key.size - TRAILER_SIZE
-        packed = read_trailer(c.key.data + prefix)
-        kind = <int>(packed & 255)
+        key_size = c.key.size - TRAILER_SIZE
+        packed = read_trailer(c.key.data + key_size)
+        kind = kind_of(packed)
         if kind_is_reference(kind):
             stored = c.value
             if kind == KIND_EXPIRING_REFERENCE:
@@ -412,10 +441,12 @@ def check_references(OwnedCursor source not None, dict values not None, bint che
             if not read_reference(&stored, &ref):
                 raise Corruption("a reference to a value file is malformed")
             file = file_of(values, &ref)
-            start = ref.offset - prefix - RECORD_HEADER
-            if ref.offset < FILE_HEADER + RECORD_HEADER + prefix or get_fixed32(file.base + start) != ref.crc or \
-                    get_fixed32(file.base + start + 4) != ref.size or get_fixed32(file.base + start + 8) != prefix or \
-                    memcmp(file.base + start + RECORD_HEADER, c.key.data, prefix) != 0:
+            start = ref.offset - key_size - RECORD_HEADER
+            if (ref.offset < FILE_HEADER + RECORD_HEADER + key_size
+                    or get_fixed32(file.base + start) != ref.crc
+                    or get_fixed32(file.base + start + RECORD_VALUE_SIZE) != ref.size
+                    or get_fixed32(file.base + start + RECORD_KEY_SIZE) != key_size
+                    or memcmp(file.base + start + RECORD_HEADER, c.key.data, key_size) != 0):
                 raise file._damaged(ref.offset, "a reference does not lead to its record")
             if check:
                 file._check_value(ref.offset, ref.size, ref.crc)
@@ -431,7 +462,7 @@ cdef class ValueSink:
 
     threshold   values of this size or more go to a file; 0 disables that
     compression "none", "lz4" or "zstd", with `level`; only "none" writes files of version 1
-    values      the files that the step's input may refer to
+    values      the files that the input may refer to
     rewrite     numbers of those whose values move to a new file
     inlines     references become the values themselves (external tables)
     sync_bytes  a file is synced each time it has grown by this much; 0 syncs it only at its end
@@ -478,6 +509,7 @@ cdef class ValueSink:
         free(self.dead.items)
 
     cdef Source* source(self, uint64_t number) noexcept nogil:
+        """Return the input file with this number, or NULL."""
         cdef size_t low = 0, high = self.source_count, middle
         if self.source_last < high and self.sources[self.source_last].number == number:
             return &self.sources[self.source_last]
@@ -496,8 +528,9 @@ cdef class ValueSink:
         """Return True if the entry must go through `convert`."""
         if kind_is_reference(kind):
             return True
-        return (self.threshold != 0 and kind_is_value(kind) and value.size >= self.threshold
-                + (EXPIRY_SIZE if kind_expires(kind) else 0) and (prefix[0] < FAMILY_LOCK or prefix[0] > FAMILY_LOCAL))
+        if self.threshold == 0 or not kind_is_value(kind) or FAMILY_LOCK <= prefix[0] <= FAMILY_LOCAL:
+            return False
+        return value.size >= self.threshold + (EXPIRY_SIZE if kind_expires(kind) else 0)
 
     cdef int drop(self, int kind, Slice value) noexcept nogil:
         """Count the value of an entry that is left out of the output as garbage."""
@@ -519,13 +552,15 @@ cdef class ValueSink:
         cdef Reference ref
         cdef Slice body = value[0]
         cdef Source* from_file
-        cdef size_t head = EXPIRY_SIZE if kind_expires(kind[0]) else 0
+        cdef size_t expiry_size = EXPIRY_SIZE if kind_expires(kind[0]) else 0
         cdef int status
         cdef int form = FORM_PLAIN
-        if body.size < head:
+        if body.size < expiry_size:
             return CURSOR_CORRUPT
-        body.data += head
-        body.size -= head
+        body.data += expiry_size
+        body.size -= expiry_size
+
+        # 1. A reference is copied as it is, unless its value has to go into the table or into a new file.
         if kind_is_reference(kind[0]):
             if not read_reference(&body, &ref):
                 return CURSOR_CORRUPT
@@ -536,41 +571,49 @@ cdef class ValueSink:
             if status != CURSOR_OK:
                 return status
             if self.inlines:
-                kind[0] = KIND_EXPIRING_PUT if head else KIND_PUT
-                if head or ref.form != FORM_PLAIN:
-                    status = self.expand(&ref, Slice(value.data, head), &body)
+                kind[0] = KIND_EXPIRING_PUT if expiry_size else KIND_PUT
+                if expiry_size or ref.form != FORM_PLAIN:
+                    status = self.expand(&ref, Slice(value.data, expiry_size), &body)
                 value[0] = body
                 return status
             status = tally(&self.dead, ref.number, ref.size)
             if status != CURSOR_OK:
                 return status
             self.rewritten_bytes += ref.size
+            # The stored bytes can be copied if they have the new file's form. Any other compression is undone first.
             if ref.form == self.form:
                 form = ref.form
             elif ref.form != FORM_PLAIN:
                 status = self.expand(&ref, Slice(value.data, 0), &body)
                 if status != CURSOR_OK:
                     return status
+
+        # 2. Compress the value, or take over what a writer has compressed already.
         if form != self.form:
             if packed.size and self.form == FORM_LZ77 and body.size >= LZ77_SIZE_MIN:
-                form = self.adopt(packed, head, &body)
+                form = self.adopt(packed, expiry_size, &body)
             else:
                 form = self.compress(&body)
             if form < 0:
                 return form
+
+        # 3. Store it, and give the table a reference. An expiry stays in the table, where a reader can judge it.
         ref.form = <uint8_t>form
         status = self.store(prefix, prefix_size, sequence, &body, &ref)
         if status != CURSOR_OK:
             return status
-        if head:
-            memcpy(self.room, value.data, head)
-        put_reference(&self.room[0] + head, &ref)
-        kind[0] = KIND_EXPIRING_REFERENCE if head else KIND_REFERENCE
+        if expiry_size:
+            memcpy(self.room, value.data, expiry_size)
+        put_reference(&self.room[0] + expiry_size, &ref)
+        kind[0] = KIND_EXPIRING_REFERENCE if expiry_size else KIND_REFERENCE
         value.data = &self.room[0]
-        value.size = head + REFERENCE_SIZE
+        value.size = expiry_size + REFERENCE_SIZE
         return tally(referenced, ref.number, ref.size)
 
     cdef int resolve(self, Reference* ref, Slice* out) noexcept nogil:
+        """Find and check the stored bytes of a reference. Return a CursorStatus.
+
+        This cannot raise, so it leaves the details of a failure in the `bad_` fields for `raise_error`."""
         cdef Source* file = self.source(ref.number)
         self.bad_number = ref.number
         self.bad_offset = ref.offset
@@ -606,18 +649,18 @@ cdef class ValueSink:
     cdef int compress(self, Slice* value) noexcept nogil:
         """Replace a value by its compressed form if that saves an eighth. Return its form, or a negative CursorStatus."""
         cdef size_t size, room = value.size - value.size // 8
-        if room <= 4:
+        if room <= SIZE_BYTES:
             return FORM_PLAIN
         if not reserve(&self.compressed, room):
             return CURSOR_NO_MEMORY
         if self.form == FORM_LZ77:
-            size = lz77_compress(value.data, value.size, self.compressed.data + 4, room - 4)
+            size = lz77_compress(value.data, value.size, self.compressed.data + SIZE_BYTES, room - SIZE_BYTES)
         else:
-            size = self.compressor.compress(value.data, value.size, self.compressed.data + 4, room - 4)
+            size = self.compressor.compress(value.data, value.size, self.compressed.data + SIZE_BYTES, room - SIZE_BYTES)
         if size == 0 or is_lost(value.data, value.size):        # `store` reports the loss
             return FORM_PLAIN
         put_fixed32(self.compressed.data, <uint32_t>value.size)
-        value[0] = Slice(self.compressed.data, 4 + size)
+        value[0] = Slice(self.compressed.data, SIZE_BYTES + size)
         return self.form
 
     cdef int adopt(self, Slice packed, size_t expiry_size, Slice* value) noexcept nogil:
@@ -626,15 +669,17 @@ cdef class ValueSink:
         cdef uint64_t stated = 0
         if not read_varint(&r, &stated) or stated != value.size:
             return CURSOR_CORRUPT
-        if not reserve(&self.compressed, 4 + left(&r)):
+        if not reserve(&self.compressed, SIZE_BYTES + left(&r)):
             return CURSOR_NO_MEMORY
         put_fixed32(self.compressed.data, <uint32_t>stated)
-        memcpy(self.compressed.data + 4, r.pos, left(&r))
-        value[0] = Slice(self.compressed.data, 4 + left(&r))
+        memcpy(self.compressed.data + SIZE_BYTES, r.pos, left(&r))
+        value[0] = Slice(self.compressed.data, SIZE_BYTES + left(&r))
         return FORM_LZ77
 
     cdef int store(self, const uint8_t* prefix, size_t prefix_size, uint64_t sequence, const Slice* value,
                    Reference* out) noexcept nogil:
+        """Append a record, in a new file if the current one is full, and fill in `out` except its form. Return a
+        CursorStatus."""
         cdef uint8_t[RECORD_HEADER] header
         cdef int status = CURSOR_OK
         if self.number == 0 or self.written + self.pending.size >= self.file_bytes_max:
@@ -647,10 +692,10 @@ cdef class ValueSink:
         out.number = self.number
         out.offset = start + RECORD_HEADER + prefix_size
         put_fixed32(header, out.crc)
-        put_fixed32(header + 4, out.size)
-        put_fixed32(header + 8, <uint32_t>prefix_size)
-        put_fixed64(header + 12, sequence)
-        put_fixed32(header + 20, header_crc(self.number, start, header, prefix, prefix_size))
+        put_fixed32(header + RECORD_VALUE_SIZE, out.size)
+        put_fixed32(header + RECORD_KEY_SIZE, <uint32_t>prefix_size)
+        put_fixed64(header + RECORD_SEQUENCE, sequence)
+        put_fixed32(header + RECORD_HEADER_CRC, header_crc(self.number, start, header, prefix, prefix_size))
         self.records += 1
         self.value_bytes += value.size
         status = self.put(header, RECORD_HEADER) or self.put(prefix, prefix_size) or self.put(value.data, value.size)
@@ -673,23 +718,25 @@ cdef class ValueSink:
         return CURSOR_OK
 
     cdef int begin_file(self) noexcept with gil:
+        """End the current file, if there is one, and begin the next. Return a CursorStatus."""
         cdef uint8_t[FILE_HEADER] head
         try:
             if self.number:
                 self._end_file()
             self.number, self.path, self.file = self.create()
             self.written = self.started = self.records = self.value_bytes = 0
-            memcpy(head, <const uint8_t*><const char*>(<bytes>MAGIC), 8)
-            put_fixed32(head + 8, FORMAT_VERSION_PLAIN if self.form == FORM_PLAIN else FORMAT_VERSION)
-            put_fixed64(head + 12, self.number)
-            put_fixed64(head + 20, 0 if self.form == FORM_PLAIN else self.form)
-            put_fixed32(head + 28, crc32c(0, head, 28))
+            memcpy(head, <const uint8_t*><const char*>(<bytes>MAGIC), len(MAGIC))
+            put_fixed32(head + FILE_VERSION, FORMAT_VERSION_PLAIN if self.form == FORM_PLAIN else FORMAT_VERSION)
+            put_fixed64(head + FILE_NUMBER, self.number)
+            put_fixed64(head + FILE_FORM, 0 if self.form == FORM_PLAIN else self.form)
+            put_fixed32(head + FILE_CRC, crc32c(0, head, FILE_CRC))
             return self.put(head, FILE_HEADER)
         except BaseException as error:  # raised again as soon as the C loop has stopped
             self.error = error
             return CURSOR_IO
 
     cdef int write_pending(self) noexcept with gil:
+        """Write the buffer, and then sync the file or at least start its writeback. Return a CursorStatus."""
         cdef int descriptor
         try:
             self._write()
@@ -706,6 +753,7 @@ cdef class ValueSink:
             return CURSOR_IO
 
     cdef _write(self):
+        """Write and empty the buffer."""
         cdef const uint8_t* data = self.pending.data
         cdef size_t size = self.pending.size
         cdef Py_ssize_t done
@@ -713,7 +761,7 @@ cdef class ValueSink:
         while size:
             done = self.file.write(PyMemoryView_FromMemory(<char*>data, <Py_ssize_t>size, PyBUF_READ))
             if done <= 0:
-                raise OSError(5, "nothing was written")
+                raise OSError(EIO, "nothing was written")
             data += done
             size -= done
             self.written += done
