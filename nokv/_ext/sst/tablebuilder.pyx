@@ -703,9 +703,11 @@ cdef class TableBuilder:
 
     @cython.final
     cdef inline uint64_t data_bytes(self) noexcept nogil:
+        """Return the size of the data so far. What is not yet compressed counts in full."""
+        cdef uint64_t laid_out = self.file.written + self.file.gathered.size
         if self.records is not None:
-            return self.file.written + self.file.gathered.size + self.records.group.payload.size + self.records.group.delta_data.size
-        return self.file.written + self.raw.size + self.block.size
+            return laid_out + self.records.group.payload.size + self.records.group.delta_data.size
+        return laid_out + self.raw.size + self.block.size
 
     def add(self, bytes prefix not None, value, uint64_t sequence=0, int kind=KIND_PUT):
         """Append one entry, or a delete if `value` is None.

@@ -690,6 +690,21 @@ def test_the_last_data_and_the_blocks_after_it_take_one_write(version: int) -> N
     assert len(forward(opened(b"".join(writes)).cursor())) == 100
 
 
+def test_a_table_of_compressed_blocks_ends_at_its_size(tmp_path: Path) -> None:
+    """Writes end at multiples of a megabyte. The blocks that wait for the next write count towards the size too."""
+    rng = random.Random(1)
+    entries = [(b"\0%08d" % i, i, 1, rng.randbytes(420) + bytes(580)) for i in range(5000)]
+    cursor = opened(build(entries, block_bytes=4096)).cursor()
+    cursor.seek_first()
+    table_bytes = 1100 << 10
+    file = OsFiles().create(str(tmp_path / "t.sst"))
+    builder = TableBuilder(file, compression="lz4")
+    assert builder.fill(cursor, VersionFilter(), table_bytes) is True
+    size = builder.finish()["size"]
+    file.close()
+    assert table_bytes // 2 < size < table_bytes
+
+
 def test_a_failing_file_stops_the_build() -> None:
     class Full(MemoryFile):
         def write(self, data: Buffer, /) -> int:
