@@ -31,7 +31,7 @@ from nokv.env.executor import DaemonThread, Undisturbed
 from nokv.env.locks import collector_paused, interrupt_safe
 from nokv.errors import Closed, Forked, ReadOnly, UsageError
 
-__all__ = ["Access", "is_held", "lacks_space", "may_pass", "without_tracebacks"]
+__all__ = ["Access", "is_held", "is_transient", "lacks_space", "without_tracebacks"]
 
 T = TypeVar("T")
 
@@ -91,6 +91,10 @@ class Access:
                 f"{self.path} is read-only: {store._wal.failure}", cause=store._wal.failure, hint="close and reopen"
             )
 
+    def allows_background_work(self, store: WritableStore) -> bool:
+        """Return False once the database is being closed, or has become read-only."""
+        return store._state == 0 and not self.refusal
+
     def check_not_inside(self, *others: threading.RLock) -> None:
         """Raise UsageError if this thread holds a lock for writes or flushes, or one of `others`.
 
@@ -98,9 +102,9 @@ class Access:
         it forever. A lock that is just being acquired or released does not count, because it protects nothing at that
         point."""
         if self._is_inside() or any(map(is_held, others)):
-            raise self._inside()
+            raise self._reentry_error()
 
-    def _inside(self) -> UsageError:
+    def _reentry_error(self) -> UsageError:
         return UsageError(
             f"{self.path}: this call has interrupted another one that it would have to wait for",
             hint="in a signal handler or finalizer, leave flush, compact, checkpoint and close to the main program",
@@ -117,10 +121,10 @@ class Access:
         log."""
         self.check_writable(store)
         if log_is_held or (store._exclusive and is_held(self.write)):
-            raise self._inside()
-        if store._exclusive:
+            raise self._reentry_error()
+        if store._exclusive:  # another thread is in `alone`, so wait until it has released the write lock
             if not self.write.acquire(timeout=ALONE_WAIT_S):
-                raise self._inside()
+                raise self._reentry_error()
             self.write.release()
 
     def _is_inside(self) -> bool:
@@ -151,6 +155,7 @@ class Access:
                 self.let_writers_in(store)
 
     def let_writers_in(self, store: WritableStore) -> None:
+        """Reopen the compiled write path after a commit or `alone`, unless writes are refused by now."""
         store._ready = store._state == 0 and not self.refusal and not self.exiting_thread
         if store._state or self.refusal:  # without the GIL, a refusal may come between the test and the assignment
             store._ready = False
@@ -167,7 +172,7 @@ class Access:
         """Return the error to raise for an operation that failed with `error`. Refuse further writes unless the error
         is transient."""
         hint = "reads go on; free some space, then retry"
-        if not may_pass(error):
+        if not is_transient(error):
             self.refuse_writes(store, f"{what} failed: {error}")
             self.has_refused = True
             hint = "close and reopen"
@@ -177,7 +182,7 @@ class Access:
         """Record that a background task failed without changing anything. After a transient error the next task tries
         again."""
         self.last_error = without_tracebacks(error)
-        if may_pass(error):
+        if is_transient(error):
             self.warnings.warn(f"{what} failed, and will be tried again", error)
         else:
             self.refuse_writes(store, f"{what} failed: {error}")
@@ -199,7 +204,7 @@ def lacks_space(error: BaseException | None) -> bool:
     return isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT)
 
 
-def may_pass(error: BaseException) -> bool:
+def is_transient(error: BaseException) -> bool:
     """Return True if an error of a flush or a compaction is transient: no space, no descriptors or no memory.
 
     A failed sync, write or read is not. The state of the disk is unknown then, and a retry would only hide that."""

@@ -16,7 +16,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable, Hashable
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from nokv.env.locks import interrupt_safe
 
@@ -38,9 +38,16 @@ KEPT_MAX = 16
 H = TypeVar("H")
 Ticket = tuple[bytes, bytes]  # of the sending process, and of its handle
 
+
+class _Kept(NamedTuple):
+    ticket: Ticket
+    identity: object  # of the place, when the handle was opened
+    handle: Any
+
+
 _process = os.urandom(8)
 _mutex = interrupt_safe(threading.RLock())
-_kept: dict[Hashable, tuple[Ticket, object, Any]] = {}  # by place: the ticket, the place's identity and the handle
+_kept: dict[Hashable, _Kept] = {}  # by place, the least recently used first
 _open_tickets: set[Ticket] = set()  # of this process's handles
 
 
@@ -59,14 +66,14 @@ def withdraw(ticket: Ticket) -> None:
     """Stop keeping the handle that was opened for this ticket. Copies that the program still has stay open."""
     with _mutex:
         _open_tickets.discard(ticket)
-        dropped = [_kept.pop(place, None) for place, entry in _kept.copy().items() if entry[0] == ticket]
+        dropped = [_kept.pop(place, None) for place, entry in _kept.copy().items() if entry.ticket == ticket]
     _release(dropped)
 
 
 def forget(handle: weakref.ref[Any]) -> None:
     """Stop keeping this handle. It stays open if the program still has it."""
     with _mutex:
-        dropped = [_kept.pop(place, None) for place, entry in _kept.copy().items() if entry[2] is handle()]
+        dropped = [_kept.pop(place, None) for place, entry in _kept.copy().items() if entry.handle is handle()]
     _release(dropped)
 
 
@@ -82,20 +89,21 @@ def _release(dropped: list[Any]) -> None:
 
 def is_foreign(ticket: Ticket) -> bool:
     """Return True if another process has made this ticket."""
-    return ticket[0] != _process
+    sender, _ = ticket
+    return sender != _process
 
 
 def kept(place: Hashable, ticket: Ticket, identity: object, open_handle: Callable[[], H]) -> H:
     """Return the kept handle of `place` if it has this ticket and identity, or else open and keep one."""
     with _mutex:
         entry = _kept.pop(place, None)
-        if entry is None or entry[:2] != (ticket, identity):
-            entry = ticket, identity, open_handle()
+        if entry is None or (entry.ticket, entry.identity) != (ticket, identity):
+            entry = _Kept(ticket, identity, open_handle())
         if is_foreign(ticket) or ticket in _open_tickets:
             _kept[place] = entry
         if len(_kept) > KEPT_MAX:
             del _kept[next(iter(_kept))]
-        handle: H = entry[2]
+        handle: H = entry.handle
         return handle
 
 
@@ -114,7 +122,7 @@ def is_last_copy(handle: Any) -> bool:
         if handle._copies:
             return False
         for place, entry in _kept.copy().items():
-            if entry[2] is handle:
+            if entry.handle is handle:
                 _kept.pop(place, None)
         return True
 

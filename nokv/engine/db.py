@@ -1,12 +1,30 @@
-"""The public methods of a database, which consists of one directory with one LSM tree and one log.
+"""`DB`, the public face of one directory with one LSM tree and one log.
+
+The engine is a log-structured merge tree, like LevelDB and RocksDB. A write gets the next sequence number, is appended
+to the log, and enters the memtable. A full memtable is flushed to a sorted table, and compactions merge the tables in
+the background. A read searches the memtables and then the tables, newest first, and ignores sequences above its own.
+
+The problem that is peculiar to Python is that a call of a Python function costs a good part of a whole put. The class
+is therefore divided by how often its code runs:
 
 - `put`, `get` and `scan` are compiled (_ext/db/db.pyx), and take one call into C. A write that the compiled code cannot
   finish goes to `Writer` (write/writer.py).
-- All other methods are here, and use the parts of `Background` (parts.py).
-- A read-only database has the same methods, with a `Reader` (reader.py) instead of the `Background`.
+- All other methods are here. They check their arguments and call the *parts*: a `Background` (parts.py), which owns the
+  log, the tables and the threads, or a `Reader` (reader.py) if the database is read-only.
 
-An open database becomes read-only if a sync fails, or if memory runs out in the middle of a write. Reads then continue,
-and writes raise ReadOnly until it is closed. `access.py` has the locks and their order.
+These invariants hold:
+
+1. A write is in the log before a reader can see it, unless its caller has asked for no log. A log segment is freed only
+   when its writes are in tables, so a crash loses at most what was not synced.
+2. A reader takes no lock. It reads `_view`, which names the memtables and the tables, and is replaced as a whole.
+3. If a sync fails, or memory runs out in the middle of a write, the log may disagree with the memory. The database then
+   becomes read-only: reads continue, and writes raise ReadOnly until it is closed.
+4. No part refers to the database. One that the program drops is therefore freed at once, and releases its directory.
+
+Unlike a library in C++, this code can be interrupted anywhere: by Ctrl-C, a signal handler or a finalizer. So a method
+with several steps on disk comes as a pair. The public one checks that it has not interrupted other work of the engine
+(`check_not_inside`), and runs the private one where Ctrl-C cannot reach it (`undisturbed`). access.py explains both,
+and has the locks and their order. The end of this file handles forks and the exit of the interpreter.
 """
 
 from __future__ import annotations
@@ -39,7 +57,7 @@ from nokv.engine.keyversions import VERSIONS_FAMILY
 from nokv.engine.manifest.edit import VersionEdit
 from nokv.engine.options import DURABILITIES, EngineOptions
 from nokv.engine.sst.options import LsmOptions
-from nokv.engine.tree.versions import FIRST_FREE_FAMILY, VersionSet
+from nokv.engine.tree.versions import FAMILY_NAME_BYTES_MAX, FIRST_FREE_FAMILY, VersionSet
 from nokv.engine.wal import Wal
 from nokv.env.executor import Undisturbed
 from nokv.env.exit import after_atexit
@@ -57,6 +75,7 @@ if TYPE_CHECKING:
     from nokv.engine.parts import Background
     from nokv.engine.sst.external import CheckedTable, ExportedFile
     from nokv.engine.transaction import Transaction
+    from nokv.engine.tree.ingest import FamilyRanges
     from nokv.engine.tree.size_estimates import Piece
     from nokv.engine.tree.verify import VerifyReport
     from nokv.engine.watch import Source, Watcher
@@ -65,10 +84,12 @@ __all__ = ["DB"]
 
 T = TypeVar("T")
 
-FAMILY_NAME_BYTES_MAX = 255
+_OPEN, _CLOSED = 0, 1  # values of the compiled store's `_state`; see _ext/read/view.pxd
+_PATH_TYPES = (str, bytes, os.PathLike)
 
 
 def _deletion_of(family: int) -> WriteBatch:
+    """Return a batch that deletes every key of a family."""
     batch = WriteBatch()
     batch.delete_range(None, None, family)
     return batch
@@ -151,24 +172,27 @@ class DB(Core, DirectoryMapping):
         read_only: bool,
         lender: DB | None = None,
     ) -> None:
-        """A read-only database with a `lender` uses the open tables and the copy of the log that the lender has."""
+        """Recover the directory, or read it if `read_only`. opening.py has checked it and taken its `lock`.
+
+        A read-only database with a `lender` uses the open tables and the copy of the log that the lender has."""
         self.path = path
         self._absolute_path = path if os.path.isabs(path) else absolute(files, path)
         self._files = files
         self._clock = clock
         self._lock = lock
         self._claimed_mode = mode
-        threads = executor is None and not read_only
-        self._access = Access(path, read_only=read_only, calls=Undisturbed() if threads else None)
-        self._closer = Undisturbed("nokv-close") if threads else None  # the thread that waits for all others
-        self._closed_synced = False
+        has_threads = executor is None and not read_only
+        self._access = Access(path, read_only=read_only, calls=Undisturbed() if has_threads else None)
+        self._closer = Undisturbed("nokv-close") if has_threads else None  # the thread that waits for all others
+        self._closed_synced = False  # a close has made all writes durable
         self._family_handles: weakref.WeakValueDictionary[str, Family] = weakref.WeakValueDictionary()
         self._on_flush: list[Callable[[], None]] = []
         self._let_go_mutex = interrupt_safe(threading.RLock())
-        self._has_let_go = False
+        self._has_let_go = False  # a close has finished, and the directory's lock is released
         self.durability = durability
         self._room_bytes = options.write_buffer_bytes
         self._now_ms = clock.time_ms
+
         if read_only:
             from nokv.engine.reader import Borrower, Reader, Refusal
 
@@ -192,8 +216,10 @@ class DB(Core, DirectoryMapping):
                 log_type=self._log_type,
             )
             self._parts, self._port = background, background.writer
+
+        # The store can be used from here on, which the work that `begin` starts relies on.
         self._family_id = self._parts.family_id
-        self._state = 0
+        self._state = _OPEN
         self._ready = not read_only
         _open_databases.add(self)
         if not read_only:
@@ -246,7 +272,8 @@ class DB(Core, DirectoryMapping):
             return {meta.number: meta.size for level in self._versions.current.files() for meta in level}
 
         def report() -> None:
-            progress(sum(before[number] for number in before.keys() - sizes().keys()), sum(before.values()))
+            replaced = before.keys() - sizes().keys()
+            progress(sum(before[number] for number in replaced), sum(before.values()))
 
         def merge(snapshots: Iterable[int], expired_ms: int, after_step: Callable[[], None]) -> bool:
             def after() -> None:
@@ -266,6 +293,7 @@ class DB(Core, DirectoryMapping):
         self._compact_with(partial(self._versions.compact_range, lower, upper))
 
     def _compact_with(self, merge: Merge) -> None:
+        """Flush, and run a manual compaction. After an interrupt (Ctrl-C) it continues in the background."""
         self._access.check_not_inside(self._access.compaction)
         self._access.undisturbed(partial(self._compact_now, merge), finish=False)
 
@@ -292,7 +320,7 @@ class DB(Core, DirectoryMapping):
 
     def _nears_stall(self) -> bool:
         """Return True if writes are about to wait for a flush or a compaction. An event loop should hold them back."""
-        return self._background is not None and not self._state and self._background.writer.nears_stall(self)
+        return self._background is not None and self._state == _OPEN and self._background.writer.nears_stall(self)
 
     def _set_table_format(self, version: int | None) -> None:
         """Write tables of this version from now on, or with None those of the configured one."""
@@ -324,7 +352,7 @@ class DB(Core, DirectoryMapping):
         also raises ReadOnly, Closed, and NotFound for a family that does not exist.
         """
         writer = self._writable().writer
-        if writer.is_nested():  # it cannot keep other writers out, so `check` may be called again
+        if writer.is_nested():  # a nested write cannot keep other writers out, so `check` may be called again
             writer.commit(self, batch, check)
         else:
             with self._access.alone(self):
@@ -357,10 +385,14 @@ class DB(Core, DirectoryMapping):
         handle = self._find_family(family if isinstance(family, str) else number)
         if handle is None:
             raise NotFound(f"family {number} does not exist")
-        check, log = partial(self._family_number, handle), f"{self.path}/{WAL_DIRECTORY}"
-        watcher = Watcher(self._watch_source(), self._files, log, number, prefix, check, after)
-        watcher._cursor.emptied = self._dropping == number  # it may have begun after the deletion of the keys
-        if (self._family_number(family), check()) != (number, number):  # it has begun after a drop
+        check_family = partial(self._family_number, handle)  # raises NotFound after a drop
+        log = f"{self.path}/{WAL_DIRECTORY}"
+        watcher = Watcher(self._watch_source(), self._files, log, number, prefix, check_family, after)
+
+        # A watcher learns of a drop from the logged deletion of the family's keys. Another thread may have logged that
+        # before the watcher's position. If its drop is still running, tell the watcher. If it has ended, raise.
+        watcher._cursor.emptied = self._dropping == number
+        if self._family_number(family) != number or check_family() != number:
             raise NotFound(f"the family {handle.name!r} was dropped")
         return watcher
 
@@ -415,22 +447,24 @@ class DB(Core, DirectoryMapping):
         _check_family_name(name)
         if create and name not in self._versions.families:
             self._make_families((name,))
+        # A drop marks only the listed handle of its family. So there must not be two, and one that is listed during a
+        # drop must be checked afterwards. After such a race the loop ends with NotFound, or with the name's new family.
         while True:
             number = self._family_id(name)
-            found = self._family_handles.get(name)
-            if found is None:
+            handle = self._family_handles.get(name)
+            if handle is None:
                 fresh = self._family_type(self, name, number)
-                with self._access.handles:  # a drop looks for one handle of a family, so there must not be two
-                    found = self._family_handles.setdefault(name, fresh)
-                number = self._family_id(name)  # a drop may have come before the handle was listed
-            if not found._dropped and found.id == number:
-                return found
+                with self._access.handles:
+                    handle = self._family_handles.setdefault(name, fresh)
+                number = self._family_id(name)
+            if not handle._dropped and handle.id == number:
+                return handle
             mark_dropped(self._family_handles, self._versions.families)
 
     def _find_family(self, family: str | int) -> Family | None:
         """Return the handle for a name or an id. Raises NotFound for an unknown name; an unknown id has none."""
         if isinstance(family, str):
-            self._family_id(family)
+            self._family_id(family)  # so that even a malformed name raises NotFound
             return self.family(family)
         name = next((name for name, number in self.families().items() if number == family), None)
         return None if name is None else self.family(name)
@@ -445,6 +479,7 @@ class DB(Core, DirectoryMapping):
             self._access.undisturbed(partial(self._name_families, names))
 
     def _name_families(self, names: list[str]) -> None:
+        """Give ids to the new names among these, and record them in the manifest."""
         with self._access.write:
             background = self._writable()
             versions = background.versions
@@ -452,11 +487,13 @@ class DB(Core, DirectoryMapping):
             if not numbers:  # another thread has just created them
                 return
             self._family_count = max(self._family_count, *(number + 1 for number in numbers.values()))
-            # A watcher may resume from before a drop. It reads only the new id, and must learn there of the deletion.
+            # While the log reaches back to a drop, a watcher may resume from before it, with a name that has a new id.
+            # It reads only the records of that id, so the deletion of the old keys is logged there too.
             follows_drop = self.mode == STANDALONE and background.wal.segments()[0] <= versions.drop_log_number
             try:
                 for number in numbers.values():
-                    if any(Family(self, "", number).scan(limit=1)):  # written by a batch that is older than the drop
+                    # A batch that had the bare id of a dropped family may have written to it after the drop.
+                    if any(Family(self, "", number).scan(limit=1)):
                         self._empty_family(background, number)
                     elif follows_drop:
                         background.writer.append(self, _deletion_of(number))
@@ -483,6 +520,7 @@ class DB(Core, DirectoryMapping):
         self._access.undisturbed(partial(self._drop_family, name))
 
     def _drop_family(self, name: str) -> None:
+        """Delete the keys first and the name second, so that a crash cannot leave keys under a free id."""
         with self._access.alone(self):
             background = self._writable()
             self._dropping = self._family_id(name)
@@ -509,9 +547,7 @@ class DB(Core, DirectoryMapping):
         """Return the size on disk of the tables and value files."""
         return self._versions.current.stored_bytes()
 
-    def _outline(
-        self, ranges: Sequence[tuple[str, bytes | None, bytes | None]], pieces: int = 1, *, quick: bool = False
-    ) -> list[Piece]:
+    def _outline(self, ranges: FamilyRanges, pieces: int = 1, *, quick: bool = False) -> list[Piece]:
         """Estimate the size and key distribution of the tables in each (family, start, end).
 
         Only tables that refer to value files may be read, and with `quick` only small ones.
@@ -545,35 +581,32 @@ class DB(Core, DirectoryMapping):
         self._check_open()
         directory = directory_name(directory)
         if ranges is None:
-            names = self.families().items()
-            ranges = [(name, None, None) for name, n in names if snapshot is None or snapshot.family(name).id == n]
+            families = self.families()
+            if snapshot is not None:  # leave out those that were created after it
+                families = {name: number for name, number in families.items() if snapshot.family(name).id == number}
+            ranges = [(name, None, None) for name in families]
         if any(not isinstance(item, (tuple, list)) or len(item) != 3 for item in ranges):
             raise UsageError("a range to export is (family, start, end)", hint='[("plain", b"a", None)]')
         with typed_os_errors(directory, "exported to"):
             return self._export(directory, ranges, snapshot, tombstones)
 
     def _export(
-        self,
-        directory: str,
-        ranges: Sequence[tuple[str, bytes | None, bytes | None]],
-        snapshot: Snapshot | None,
-        tombstones: bool,
+        self, directory: str, ranges: FamilyRanges, snapshot: Snapshot | None, tombstones: bool
     ) -> list[ExportedFile]:
         from nokv.engine.tree.ingest import export_tables
 
         with contextlib.ExitStack() as stack:
-            view = stack.enter_context(self.snapshot()) if snapshot is None else snapshot
+            if snapshot is None:
+                snapshot = stack.enter_context(self.snapshot())
             for name, *_ in ranges:
-                if view.family(name).id != self._family_id(name):
+                if snapshot.family(name).id != self._family_id(name):
                     raise NotFound(f"the family {name!r} was made after the snapshot", hint="leave it out of `ranges`")
             self.flush()
             return export_tables(
-                self._versions, directory, ranges, view.sequence, version=self._view.version, tombstones=tombstones
+                self._versions, directory, ranges, snapshot.sequence, version=self._view.version, tombstones=tombstones
             )
 
-    def _export_linked(
-        self, directory: str, ranges: Sequence[tuple[str, bytes | None, bytes | None]], snapshot: Snapshot
-    ) -> list[ExportedFile]:
+    def _export_linked(self, directory: str, ranges: FamilyRanges, snapshot: Snapshot) -> list[ExportedFile]:
         """Like `export_sst`, but hard-link the tables that can travel as they are, and write only the rest.
 
         The receiver opens those with `open_linked`, and ingests them in a group before the rest."""
@@ -585,7 +618,7 @@ class DB(Core, DirectoryMapping):
             version = self._view.version
             return export_tables(self._versions, directory, ranges, snapshot.sequence, version=version, link=True)
 
-    def _has_entries(self, ranges: Sequence[tuple[str, bytes | None, bytes | None]]) -> bool:
+    def _has_entries(self, ranges: FamilyRanges) -> bool:
         """Return True if these ranges have a value, a range delete, or a delete in a table.
 
         Linked tables are refused there."""
@@ -596,7 +629,7 @@ class DB(Core, DirectoryMapping):
             return True
         return any(list(self.family(name).scan(start, end, values=False, limit=1)) for name, start, end in ranges)
 
-    def _clear_ranges(self, ranges: Sequence[tuple[str, bytes | None, bytes | None]]) -> None:
+    def _clear_ranges(self, ranges: FamilyRanges) -> None:
         """Delete the contents of these ranges without logging that, and start the flush that frees their tables."""
         batch = self._new_batch()
         for name, start, end in ranges:
@@ -611,9 +644,7 @@ class DB(Core, DirectoryMapping):
         self._writable().writer.room_for_tables(self, tables)
         self.flush()
 
-    def _replace_ranges(
-        self, ranges: Sequence[tuple[str, bytes | None, bytes | None]], groups: Sequence[Sequence[str | CheckedTable]]
-    ) -> None:
+    def _replace_ranges(self, ranges: FamilyRanges, groups: Sequence[Sequence[str | CheckedTable]]) -> None:
         """Like `ingest_sst`, and delete the older contents of `ranges` in the same atomic step."""
         self._access.undisturbed(partial(self._ingest_clearing, [[], *groups], ranges))
 
@@ -645,47 +676,45 @@ class DB(Core, DirectoryMapping):
         """
         from nokv.engine.sst.external import CheckedTable
 
-        one_path = (str, bytes, os.PathLike)
+        def as_group(item: Any) -> list[str | CheckedTable]:
+            group = [item] if isinstance(item, _PATH_TYPES) else item
+            return [table if isinstance(table, CheckedTable) else expand_home(os.fsdecode(table)) for table in group]
+
         try:
-            if isinstance(tables, one_path):
+            if isinstance(tables, _PATH_TYPES):
                 raise TypeError(f"one path, {tables!r}")
-            groups = [
-                [
-                    one if isinstance(one, CheckedTable) else expand_home(os.fsdecode(one))
-                    for one in ([table] if isinstance(table, one_path) else table)
-                ]
-                for table in tables
-            ]
+            groups = [as_group(item) for item in tables]
         except TypeError as error:
             raise UsageError(f"ingest_sst takes a list of paths, not {error}", hint='["tables/000001.sst"]') from error
         self._access.check_not_inside()
         self._access.undisturbed(partial(self._ingest, groups))
 
     def _ingest(self, groups: list[list[str | CheckedTable]]) -> None:
+        """Do the work of `ingest_sst`. A shared directory overrides this."""
         self._ingest_clearing(groups, ())
 
-    def _ingest_clearing(
-        self, groups: Sequence[Sequence[str | CheckedTable]], cleared: Sequence[tuple[str, bytes | None, bytes | None]]
-    ) -> None:
+    def _ingest_clearing(self, groups: Sequence[Sequence[str | CheckedTable]], cleared: FamilyRanges) -> None:
+        """Ingest the groups, each at a sequence of its own, and delete the older contents of `cleared`."""
         from nokv.engine.tree.ingest import check_groups, first_sequence, ingest_tables
 
         checked = check_groups(self._writable().versions, groups)  # before the flush, which changes the directory
         with self._access.alone(self):
             background = self._writable()
-            step = "flush"
+            stage = "flush"  # for the message of an error
             try:
+                # Reads search the memtable first, so its older writes would hide the new tables.
                 background.writer.flush(self)
                 first = first_sequence(checked, self.sequence)
                 sequences = list(range(first, first + len(groups)))
-                step = "ingest"
+                stage = "ingest"
                 ingest_tables(background.versions, checked, sequences, cleared)
                 self._expiring = self._expiring or background.versions.expiring
                 self._family_count = max(self._family_count, max(background.versions.families.values()) + 1)
                 background.compactor.show(self)
-                if sequences:
+                if sequences:  # last, so that no snapshot has these sequences without the tables
                     self.sequence = sequences[-1]
             except OSError as error:
-                raise self._access.failed(self, step, error) from error
+                raise self._access.failed(self, stage, error) from error
         background.compactor.submit(self)
 
     def refresh(self) -> bool:
@@ -763,6 +792,7 @@ class DB(Core, DirectoryMapping):
         return _unpickled, (ticket_of(self), self._absolute_path, options)
 
     def _withdraw_ticket(self) -> None:
+        """Stop keeping the directory open for this process's unpickled copies of the handle (copies.py)."""
         if self._ticket is not None:
             from nokv.engine.copies import withdraw
 
@@ -780,7 +810,7 @@ class DB(Core, DirectoryMapping):
     @property
     def closed(self) -> bool:
         """True after `close`."""
-        return self._state != 0
+        return self._state != _OPEN
 
     @property
     def durability(self) -> str:
@@ -817,17 +847,19 @@ class DB(Core, DirectoryMapping):
         write to it, and another `close` resumes the wait."""
         self._withdraw_ticket()
         if self._access.in_child:
-            self._state = 1  # do nothing else, because the directory belongs to the parent
+            self._state = _CLOSED  # do nothing else, because the directory belongs to the parent
             self._parts.end_snapshots(self)
             return
-        if self._has_let_go or is_held(self._let_go_mutex):
+        if self._has_let_go or is_held(self._let_go_mutex):  # the latter is a handler that has interrupted a close
             return
         self._wal.check_outside_sync()  # check this before anything is released
         self._access.check_not_inside(self._access.compaction)
         with self._access.write:
-            self._state = 1
+            self._state = _CLOSED
             self._ready = False
-        if self._closer is None:
+
+        # No write can begin any more. Do the remaining work where Ctrl-C cannot interrupt it.
+        if self._closer is None:  # there are no threads
             self._let_go()
         elif self._nothing_to_do():
             finish_first(self._let_go)
@@ -850,10 +882,10 @@ class DB(Core, DirectoryMapping):
                     self._on_flush.clear()
                     self._parts.close(self)
                     self._closed_synced = not self._access.refusal
-            except Exception:
-                self._give_back()
+            except Exception:  # not after an interrupt, when a thread may still write to the directory
+                self._unlock_directory()
                 raise
-            self._give_back()
+            self._unlock_directory()
 
     def _stop_threads(self) -> None:
         """Stop the background threads. When this returns, only the calling thread can still write."""
@@ -861,7 +893,7 @@ class DB(Core, DirectoryMapping):
         if self._access.calls is not None:
             self._access.calls.close()
 
-    def _give_back(self) -> None:
+    def _unlock_directory(self) -> None:
         self._on_flush.clear()
         _open_databases.discard(self)
         self._lock.release()
@@ -869,11 +901,11 @@ class DB(Core, DirectoryMapping):
 
     def __del__(self) -> None:
         """Release the threads, memory and lock of a database that was not closed. This performs no further I/O."""
-        if self._state != 0 or self._access.in_child:
+        if self._state != _OPEN or self._access.in_child:
             return  # a close in progress would still hold a reference
         if self._access.exiting_thread or sys.is_finalizing():
             return  # the finalizers of other objects may run later, and write
-        self._state = 1
+        self._state = _CLOSED
         self._ready = False
         with contextlib.suppress(NoKVError, OSError):  # there is no caller to report to
             self._stop_threads()
@@ -904,6 +936,7 @@ class DB(Core, DirectoryMapping):
         self._parts.forked()
         self._ready = False
         self._closer = None
+        # The child must not keep the directory locked after the parent's close. Not every kind of lock needs this.
         abandon = getattr(self._lock, "abandon", None)
         if abandon is not None:
             abandon()

@@ -45,7 +45,8 @@ def write_expecting(
         batch.delete(key, family)
     else:
         batch.put(key, value, family, ttl_ms=ttl_ms)
-    (base, origin), sequence = _marker(db), 0
+    base, origin = _marker(db)
+    sequence = 0  # of the write; `check` learns it while other writers are held back
 
     def check() -> None:
         nonlocal sequence

@@ -33,7 +33,8 @@ SHARE_MIN = 0.05
 """A range gets at least this share of both, so that a small family is also estimated well."""
 SEARCHED_ENTRIES_MAX = 50_000
 """In a larger table that lies within one group, the first sixteenth of the large values stands for all of them."""
-_FAN_OUT = 16
+SEARCHED_PART = 16
+_FAN_OUT = 16  # `_choose_block` narrows its range by this factor at a time
 
 
 class Sample(NamedTuple):
@@ -82,14 +83,20 @@ def sample_live(
         view = db._view
         bounds = [engine_bounds(db.families()[name], start, end) for name, start, end in ranges]
         tables = [_tables_between(view, low, high) for low, high in bounds]
+
+        # 1. Share out the blocks by the guessed sizes of the ranges, and measure them.
         shares = _shares([sum(sizes.values()) for sizes in tables])
-        sources = [_sources(view, tables[at], *bounds[at], BLOCKS * share, rng) for at, share in enumerate(shares)]
+        sources = [
+            _sources(view, tables[index], *bounds[index], BLOCKS * share, rng) for index, share in enumerate(shares)
+        ]
+
+        # 2. Share out the entries by the measured sizes, draw them, and keep those that are alive.
         sizes = [sum(source.size for source in listed) for listed in sources]
-        for at, share in enumerate(_shares(sizes)):
-            name = ranges[at][0]
-            step = max(sizes[at] / (ENTRIES * share), 1)
-            drawn = [entry for source in sources[at] for entry in source.draw(step, snapshot.sequence, rng)]
-            references = {table: _references(table, *bounds[at], partial(group_of, name)) for table in tables[at]}
+        for index, share in enumerate(_shares(sizes)):
+            name = ranges[index][0]
+            step = max(sizes[index] / (ENTRIES * share), 1)
+            drawn = [entry for source in sources[index] for entry in source.draw(step, snapshot.sequence, rng)]
+            references = {table: _references(table, *bounds[index], partial(group_of, name)) for table in tables[index]}
             drawn += _draw_references(view, references)
             live = _live(view, drawn, snapshot.sequence, db._now_ms())
             found += (Sample(name, entry.key[1:], entry.value_bytes, entry.copies) for entry in live)
@@ -97,6 +104,7 @@ def sample_live(
 
 
 def _shares(sizes: list[float]) -> list[float]:
+    """Return each size's share of the total, but at least SHARE_MIN, or less if there are very many."""
     total = max(sum(sizes), 1)
     return [max(size / total, min(SHARE_MIN, 2 / len(sizes))) for size in sizes]
 
@@ -114,6 +122,7 @@ def _tables_between(view: View, low: bytes, high: bytes) -> dict[Table, float]:
 def _sources(
     view: View, tables: dict[Table, float], low: bytes, high: bytes, blocks: float, rng: Random
 ) -> list[_Source]:
+    """Return the memtables, and about `blocks` random blocks of the tables, for one range."""
     sources = [_Source(mem.owned_cursor, [(low, high, 1)]) for mem in (view.mem, *view.immutables)]
     total = sum(tables.values())
     for table, size in tables.items():
@@ -146,17 +155,18 @@ def _choose_block(table: Table, low: bytes, high: bytes, rng: Random) -> tuple[b
 
 
 def _references(table: Table, low: bytes, high: bytes, group_of: Callable[[bytes], Hashable]) -> list[Reference]:
+    """Return the table's large values in [low, high), or a part that stands for them (SEARCHED_ENTRIES_MAX)."""
     first, last, total = table.meta.smallest, table.meta.largest, referenced_bytes(table)
     is_slow = total and table.meta.entries > SEARCHED_ENTRIES_MAX
     if is_slow and low <= first and last < high and group_of(first[1:]) == group_of(last[1:]):
-        entries = list_references(table.cursor(), total // 16 + 1)
+        entries = list_references(table.cursor(), total // SEARCHED_PART + 1)
         listed = sum(size for _, _, size in entries)
         return [Reference(*entry, total / listed) for entry in entries]
     return references_between(table, low, high)
 
 
 def _draw_references(view: View, references: dict[Table, list[Reference]]) -> Iterator[_Drawn]:
-    tables = {(one.key, one.sequence): table for table, listed in references.items() for one in listed}
+    tables = {(ref.key, ref.sequence): table for table, listed in references.items() for ref in listed}
     for key, sequence, _, copies in thinned(sorted(chain(*references.values())), BLOCKS):
         entry = tables[key, sequence].get(key, sequence)
         assert entry is not None, "the reference was read from this table"
@@ -170,7 +180,8 @@ def _live(view: View, drawn: Iterable[_Drawn], sequence: int, now_ms: int) -> It
     deletes = [*view.version.ranges(), *(ranges for mem in mems for ranges in mem.ranges())]
     cursor = merge([*(mem.owned_cursor() for mem in mems), view.version.cursor()])
     for entry, newest in zip(ordered, seek_each(cursor, [entry.key for entry in ordered], sequence), strict=True):
-        if newest is None or newest[:2] != (entry.key, entry.sequence) or 0 < newest[2] <= now_ms:
-            continue
+        newest_key, newest_sequence, expires_at_ms = newest or (None, 0, 0)
+        if (newest_key, newest_sequence) != (entry.key, entry.sequence) or 0 < expires_at_ms <= now_ms:
+            continue  # overwritten, deleted or expired
         if all(ranges.cover(entry.key, sequence) <= entry.sequence for ranges in deletes):
             yield entry

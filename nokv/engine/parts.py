@@ -73,6 +73,8 @@ class Background:
         self.versions = VersionSet(access.path, files, lsm_options, clock=clock, lock=access.manifest)
         self.versions.avoids_damage = not options.wal_retainers  # a replica must stop, so that it is replaced
         self.wal = recover(store, self.versions, files, options, self.arena, self.prefaulter, log_type)
+
+        # The parts, each after those that it calls. An autonomous directory cleans up and detects bulk loads by itself.
         self.timers = Timers(store, clock, executor)
         sync_timer = self.timers.add(sync_action(self.wal, self.arena, options.sync_interval_ms / 1000))
         autonomous = self.timers.can_wait and not options.wal_retainers
@@ -92,7 +94,7 @@ class Background:
             options,
             lsm_options,
             self.prefaulter,
-            beside=executor is None,
+            has_threads=executor is None,
         )
         self.writer = Writer(
             access,
@@ -106,6 +108,8 @@ class Background:
             log_steps,
             options,
         )
+
+        # The calls that lead back to a later part.
         self.compactor.flush_soon = partial(_flush_soon, weakref.ref(self.writer))
         # A directory with other users of its log is also opened by tools, which must leave its tables as they are.
         self.reclaimer = reclaimer = Reclaimer(self.timers, self.versions, self.compactor, enabled=autonomous)
@@ -134,11 +138,12 @@ class Background:
         if not self.cleaner.may_have_waste():
             return False
         version = self.versions.current
+        # A single sorted run, without newer writes, has waste only if it has deletes or values that expire.
         runs = len(version.levels[0]) + sum(map(bool, version.levels[1:]))
         if runs > 1 or len(store._view.mem) or self.versions.values.dead_bytes():
             return True
-        tables = (table.properties for level in version.levels for table in level)
-        return any(each["deletes"] or each["range_deletes"] or each["expiring"] for each in tables)
+        properties = (table.properties for level in version.levels for table in level)
+        return any(each["deletes"] or each["range_deletes"] or each["expiring"] for each in properties)
 
     def shorten_log(self, store: WritableStore) -> None:
         """Free the segments that earlier processes have left, if the memtable has been read from many."""
@@ -192,6 +197,7 @@ class Background:
             thread.close()
 
     def close(self, store: WritableStore) -> None:
+        """Flush, sync and release everything. Raise ReadOnly for a failed sync of which no caller has learned yet."""
         has_refused = self.access.has_refused or (self.wal.has_refused and self.wal.failure is not None)
         self._finish(store)
         try:
@@ -221,6 +227,7 @@ class Background:
             self.wal.record_end()
 
     def _finish(self, store: WritableStore) -> None:
+        """Do the last flush, and the last clean-up if one is due."""
         if self._cleans_at_close:
             self.cleaner.prepare_close(store, flushes=not self.writer.keeps_log(store))
         self.writer.finish(store)

@@ -51,6 +51,7 @@ ATTEMPTS_SURE = 3  # an error that occurs this often in an unchanged directory i
 LAYER_BYTES = 8 << 20  # a new layer begins when the newest one reaches this size
 
 Signature = tuple[object, ...]
+"""A summary of some files, which is only compared: it differs after the writer has changed them."""
 
 
 class NoLock:
@@ -65,9 +66,11 @@ class NoLock:
 
 
 class _Layer:
+    """A memtable with a consecutive part of the log."""
+
     def __init__(self, mem: MemTable) -> None:
         self.mem = mem
-        self.first = 0
+        self.first = 0  # its oldest sequence, or 0 while it is empty
         self.gap = False  # sequences are missing between its first and its last
 
 
@@ -96,8 +99,8 @@ class LiveManifest:
         self._files = files
         self._clock = clock
         self._lsm_options = lsm_options
-        self._opened: dict[int, Table] = {}
-        self._seen: Signature = ()
+        self._opened: dict[int, Table] = {}  # the tables of `versions` by number, which the next read reuses
+        self._seen: Signature = ()  # the manifest from which `versions` was read
         self._decoded = DecodedPrefix()
         self.versions = VersionSet(path, files, lsm_options, clock=clock, read_only=True)
 
@@ -119,7 +122,7 @@ class LiveManifest:
             try:
                 fresh.recover(create=False, opened=self._opened, decoded=self._decoded)
             except (NoKVError, FileNotFoundError):
-                if self.signature() == seen:
+                if self.signature() == seen:  # the writer has changed nothing, so this was not a race
                     raise
                 continue
             self.versions, self._seen = fresh, seen
@@ -144,6 +147,8 @@ class Reader:
     """The counterpart of `Background` for a read-only database. It is thread-safe, and `refresh` may run during
     reads."""
 
+    idle = True  # a reader has no threads
+
     def __init__(
         self, store: WritableStore, access: Access, *, files: Files, clock: Clock, lsm_options: LsmOptions
     ) -> None:
@@ -152,13 +157,14 @@ class Reader:
         self._files = files
         self._snapshots: set[weakref.ref[_SnapshotStore]] = set()  # each operation on it is an atomic C call
         self._layers: list[_Layer] = []  # newest first
-        self._follower: Follower | None = None
+        self._follower: Follower | None = None  # None makes the next attempt read the log from its beginning
         self._flushed = 0  # batches up to this sequence were skipped, because tables hold them
         self._last = 0  # newest sequence in the layers
         self._refreshes = 0
         self._restarts = 0
         self._manifest = LiveManifest(self._path, files, clock, lsm_options)
         self.versions = self._manifest.versions
+        # Makes an empty set, which a closed `Borrower` has in the place of ours.
         self.no_versions = partial(VersionSet, self._path, files, lsm_options, clock=clock, read_only=True)
         self._catch_up(store)
 
@@ -186,12 +192,15 @@ class Reader:
         return snapshot
 
     def _live_snapshots(self) -> list[_SnapshotStore]:
+        """Return the stores of the snapshots that the program still has."""
         snapshots = [snapshot() for snapshot in tuple(self._snapshots)]
         return [snapshot for snapshot in snapshots if snapshot is not None]
 
     def _catch_up(self, store: WritableStore) -> None:
-        for attempt in range(ATTEMPTS_MAX):
-            before = self._signature() if attempt + 1 >= ATTEMPTS_SURE else None
+        """Read what the writer has added, and publish it in `store`. Try again after losing a race."""
+        for attempt in range(1, ATTEMPTS_MAX + 1):
+            # 1. Read the log, and then the manifest. An error is real if it recurs although no file has changed.
+            before = self._signature() if attempt >= ATTEMPTS_SURE else None
             try:
                 if self._follower is None:
                     self._start_over(store)
@@ -203,14 +212,19 @@ class Reader:
                     raise
                 continue
             except BaseException:
-                self._follower = None
+                self._follower = None  # an interrupt may have left the layers and the position out of step
                 raise
+
+            # 2. Drop the layers that tables hold by now. In a layer with a gap, an old write could hide a newer one
+            # that is only in a table, so start again and skip what has been flushed.
             flushed = versions.last_sequence
             self._layers = [layer for layer in self._layers if layer.mem.largest_sequence > flushed]
             if any(layer.gap and layer.first <= flushed for layer in self._layers):
                 self._follower = None
                 continue
-            if versions is not self.versions:  # this looks at every table
+
+            # 3. Publish the layers and the tables as one view.
+            if versions is not self.versions:  # `expiring` visits every table, so it is asked only after a change
                 store._expiring = store._expiring or versions.expiring
             self.versions = versions
             store._family_count = max(store._family_count, *(number + 1 for number in versions.families.values()))
@@ -233,8 +247,10 @@ class Reader:
         self._follower = Follower(self._files, path)
 
     def _read_log(self, store: WritableStore) -> None:
+        """Add the log's new batches to the newest layer, and begin a new layer whenever that one is full."""
         assert self._follower is not None
-        held = [snapshot.sequence for snapshot in self._live_snapshots()]  # later snapshots will be at our own sequence
+        # The versions that these see must stay. A later snapshot is at the store's own sequence, which is kept anyway.
+        snapshots = [snapshot.sequence for snapshot in self._live_snapshots()]
         for reader, end, path in self._follower.segments():
             while True:
                 if not self._layers or self._layers[0].mem.used_bytes >= LAYER_BYTES:
@@ -242,16 +258,17 @@ class Reader:
                 layer = self._layers[0]
                 known = layer.mem.largest_sequence
                 first, last, gap = store._follow_segment(
-                    reader, layer.mem, end, self._flushed, known, LAYER_BYTES, held, path
+                    reader, layer.mem, end, self._flushed, known, LAYER_BYTES, snapshots, path
                 )
                 layer.first = layer.first or first
                 layer.gap = layer.gap or gap
                 if last:
                     self._last = last
-                if layer.mem.used_bytes < LAYER_BYTES:
+                if layer.mem.used_bytes < LAYER_BYTES:  # so it was the end of the segment that stopped the read
                     break
 
     def _signature(self) -> Signature:
+        """Return a value that changes with the manifest, and whenever a segment is added or removed."""
         try:
             log = tuple(self._files.listdir(f"{self._path}/{WAL_DIRECTORY}"))
         except OSError as error:
@@ -259,27 +276,22 @@ class Reader:
         return (*self._manifest.signature(), *log)
 
     def stats(self, db: WritableStore) -> Stats:
-        found = engine_stats(db, self.versions, Work())
+        stats = engine_stats(db, self.versions, Work())
         follower = self._follower
-        found["entries"]["snapshots"] += sum(len(m._snapshot_sequences()) for m in self._live_snapshots())
-        found["reader"] = {
+        stats["entries"]["snapshots"] += sum(len(each._snapshot_sequences()) for each in self._live_snapshots())
+        stats["reader"] = {
             "refreshes": self._refreshes,
             "restarts": self._restarts,
             "segment": follower.number if follower is not None else 0,
             "offset": follower.offset if follower is not None else 0,
             "layers": len(self._layers),
         }
-        return found
+        return stats
 
     def forked(self) -> None:
         self.versions.lock = self.access.manifest
 
     # -- closing ------------------------------------------------------------------------------------------------------
-    @property
-    def idle(self) -> bool:
-        """Always True, because a reader has no threads."""
-        return True
-
     def stop_threads(self) -> None:
         """Do nothing, because a reader has no threads."""
 
@@ -318,16 +330,20 @@ class Borrower:
         self._catch_up(store)
 
     def _lent(self) -> tuple[WritableStore, Reader]:
+        """Return the lender's store and its parts. Raise Closed after this database has been closed."""
         lent = self._lender
         if lent is None:
             raise Closed("the database is closed")
         return lent
 
     def _catch_up(self, store: WritableStore) -> None:
+        """Refresh the lender, and show its present state."""
         lender, reader = self._lent()
         reader.refresh(lender)
-        with reader.access.manifest:
-            state, self.versions, store._wal = reader.snapshot_store(lender), reader.versions, lender._wal
+        with reader.access.manifest:  # all three must be of the same refresh
+            state = reader.snapshot_store(lender)
+            self.versions = reader.versions
+            store._wal = lender._wal
         store._family_count, store._expiring = state._family_count, state._expiring
         store._publish(state._view, state.sequence)
         self._state: Store | None = state  # while it exists, the lender keeps the values that it shows
@@ -344,15 +360,17 @@ class Borrower:
 
     def snapshot_store(self, store: Store) -> Store:
         with self._access.manifest:  # a refresh would let the lender drop what the snapshot is about to show
-            snapshot = self._lent()[1].snapshot_store(store)
+            _, reader = self._lent()
+            snapshot = reader.snapshot_store(store)
             self._snapshots.add(snapshot)
         return snapshot
 
     def stats(self, db: WritableStore) -> Stats:
-        found = engine_stats(db, self.versions, Work())
-        found["entries"]["snapshots"] += sum(len(each._snapshot_sequences()) for each in list(self._snapshots))
-        found["reader"] = self._lent()[1].stats(db)["reader"]
-        return found
+        stats = engine_stats(db, self.versions, Work())
+        stats["entries"]["snapshots"] += sum(len(each._snapshot_sequences()) for each in list(self._snapshots))
+        _, reader = self._lent()
+        stats["reader"] = reader.stats(db)["reader"]
+        return stats
 
     def forked(self) -> None:
         """Do nothing, because the lender replaces its own locks."""

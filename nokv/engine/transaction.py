@@ -34,6 +34,7 @@ from nokv.api.ttl import milliseconds
 from nokv.api.typed_method import blocking_typed
 from nokv.api.types import BytesLike, FamilyLike, Ttl
 from nokv.engine.handles import Snapshot, refuse_copy
+from nokv.engine.manifest.edit import FAMILIES_MAX
 from nokv.engine.tree.versions import FIRST_FREE_FAMILY
 from nokv.env.ports import Buffer
 from nokv.errors import Closed, Conflict, UsageError
@@ -42,8 +43,19 @@ __all__ = ["Range", "Transaction", "split_range"]
 
 D = TypeVar("D")
 Range = tuple[bytes, bytes | None]
-Bound = list[Any]  # [family id, first, end or None], which grows as a scan advances
+"""A range lower <= key < upper of stored keys, which begin with the id of their family. None means no bound."""
 _RUN_AGAIN = "run it again: db.run(function) does"
+
+
+class _Scanned:
+    """The part first <= key < end of a family that a scan has read so far. An `end` of None means no bound."""
+
+    __slots__ = ("end", "family", "first")
+
+    def __init__(self, family: int, start: bytes | None) -> None:
+        """Begin as the empty range at `start`. That is None for a reverse scan from the end of the family."""
+        self.family = family
+        self.first = self.end = start
 
 
 class Database(Protocol):
@@ -68,12 +80,12 @@ class Transaction(TransactionMethods):
         self._db = db
         self._sync = sync
         self._snapshot = db.snapshot()
-        self._keys: set[tuple[int, bytes]] = set()
-        self._ranges: list[Bound] = []
-        self._writes: dict[int, PendingWrites] = {}
+        self._keys: set[tuple[int, bytes]] = set()  # the (family id, key) pairs that were read from the snapshot
+        self._ranges: list[_Scanned] = []
+        self._writes: dict[int, PendingWrites] = {}  # by family id
         self._named: dict[str | int, FamilyRef] = {}  # the families that the caller has given by a name or an id
         self._families: dict[int, FamilyRef] = {}  # every family that was used and could be dropped, by id
-        self._readers: dict[int, Any] = {}
+        self._readers: dict[int, Any] = {}  # the snapshot's view of each named family that was read, by id
         self._open = True
 
     # -- reads --------------------------------------------------------------------------------------------------------
@@ -145,10 +157,11 @@ class Transaction(TransactionMethods):
     def _walk(
         self, number: int, first: bytes, last: bytes | None, reverse: bool, limit: int | None, own: Walk | None
     ) -> Generator[tuple[bytes, bytes], None, None]:
+        """Yield the snapshot's pairs merged with the transaction's `own` writes, and record how far the caller gets."""
         self._check()
-        bound: Bound = [number, last, last] if reverse else [number, first, first]
-        left = -1 if limit is None else limit
-        self._ranges.append(bound)
+        scanned = _Scanned(number, last if reverse else first)
+        left = -1 if limit is None else limit  # a negative count never reaches 0
+        self._ranges.append(scanned)
         reader = self._reader(number)
         pairs: Iterator[tuple[bytes, bytes | None]]
         if own is None:
@@ -157,17 +170,17 @@ class Transaction(TransactionMethods):
             pairs = merge(_not_erased(reader, first, last, reverse, own), iter(own), reverse)
         for key, value in pairs:
             if reverse:
-                bound[1] = key
+                scanned.first = key
             else:
-                bound[2] = key + b"\0"
-            if value is None:
+                scanned.end = key + b"\0"
+            if value is None:  # this transaction has deleted the key
                 continue
             yield key, value
             self._check()
             left -= 1
             if left == 0:
                 return
-        bound[1], bound[2] = first, last
+        scanned.first, scanned.end = first, last  # the caller has also learned that no further key follows
 
     # -- writes -------------------------------------------------------------------------------------------------------
     def put(
@@ -185,7 +198,9 @@ class Transaction(TransactionMethods):
         `ttl` (a `timedelta`) or `ttl_ms` counts from this call. `expires_at_ms` gives a Unix time instead."""
         self._check()
         if expires_at_ms is not None:
-            WriteBatch().put(b"", b"", ttl=ttl, ttl_ms=ttl_ms, expires_at_ms=expires_at_ms)  # checks both
+            WriteBatch().put(
+                b"", b"", ttl=ttl, ttl_ms=ttl_ms, expires_at_ms=expires_at_ms
+            )  # raises if the arguments are invalid
         elif ttl is not None or ttl_ms is not None:
             expires_at_ms = self._expiry(milliseconds(ttl, ttl_ms))
         self._write(key, as_bytes(value, "value"), family, expires_at_ms)
@@ -278,8 +293,10 @@ class Transaction(TransactionMethods):
             self.rollback()
 
     def _batch(self) -> WriteBatch:
+        """Return the pending writes as one batch."""
         batch = WriteBatch()
         for number, pending in self._writes.items():
+            # A batch that has a family's handle is refused if that family has been dropped. None is the plain family.
             family = self._families.get(number, number) if number else None
             for first, last in pending.erased:  # range deletes go first, so that later puts in them stay
                 batch.delete_range(first, last, family)
@@ -296,31 +313,35 @@ class Transaction(TransactionMethods):
         sequence = self._snapshot.sequence
         if self._db.sequence == sequence:
             return
-        looked: list[Range] = [(_head(f, key), _head(f, key + b"\0")) for f, key in self._keys]
-        for family, first, end in self._ranges:
-            if first is None or first == end:
+        reads: list[Range] = [(_stored(family, key), _stored(family, key + b"\0")) for family, key in self._keys]
+        for scanned in self._ranges:
+            if scanned.first is None or scanned.first == scanned.end:
                 continue  # no part of this range was read
-            looked.append((_head(family, first), _after(family) if end is None else _head(family, end)))
-        looked.sort()
-        found = self._changed(self._db, sequence, looked, self._db._stored_sequence > sequence)
-        if found is not None:
-            raise Conflict(
-                "something that this transaction read was written meanwhile",
-                first=found[0][1:],
-                end=None if found[1] is None else found[1][1:],
-                hint=_RUN_AGAIN,
-            )
+            upper = _family_end(scanned.family) if scanned.end is None else _stored(scanned.family, scanned.end)
+            reads.append((_stored(scanned.family, scanned.first), upper))
+        reads.sort()
+        # Newer writes are in tables only if there has been a flush or an ingest since the snapshot.
+        conflict = self._changed(self._db, sequence, reads, self._db._stored_sequence > sequence)
+        if conflict is not None:
+            lower, upper = conflict
+            message = "something that this transaction read was written meanwhile"
+            raise Conflict(message, first=lower[1:], end=None if upper is None else upper[1:], hint=_RUN_AGAIN)
 
     def _changed(self, store: Any, sequence: int, ranges: list[Range], tables: bool) -> Range | None:
         """Return the first of the ranges that was written after `sequence`, or None.
 
-        Creating a family may log a deletion for watchers. So in a new family, an empty range does not count."""
-        while (found := changed(store, sequence, ranges, tables)) and self._is_new(family := found[0][0]):
-            for each in ranges:
-                if each[0][0] == family and self._has_keys(store, each):
-                    return each
-            ranges = [each for each in ranges if each[0][0] != family]
-        return found
+        `tables` says whether the tables must be searched too, or only the memtables."""
+        while (written := changed(store, sequence, ranges, tables)) is not None:
+            family = _family_of(written)
+            if not self._is_new(family):
+                return written
+            # Creating a family may log a deletion of all its keys for watchers, which changes nothing that was read. So
+            # in a new family, only a range with keys counts.
+            for read in ranges:
+                if _family_of(read) == family and self._has_keys(store, read):
+                    return read
+            ranges = [read for read in ranges if _family_of(read) != family]
+        return None
 
     def _is_new(self, family: int) -> bool:
         """Return True if the family was created after the snapshot."""
@@ -374,20 +395,23 @@ class Transaction(TransactionMethods):
             handle = family if isinstance(family, FamilyRef) else self._find(self._db._family_number(family))
         elif (handle := self._named.get(family)) is None:
             handle = self._find(family)
-        if handle is None:
+        if handle is None:  # an id without a name, which the database accepts or refuses
             return self._db._family_number(family)
         number = handle.id
+        # The reserved families below that id cannot be dropped, so they need no record.
         if number >= FIRST_FREE_FAMILY and (known := self._families.setdefault(number, handle)) is not handle:
             return known.id  # this raises if `known` is the dropped family that had the id before
         return number
 
     def _find(self, family: str | int) -> FamilyRef | None:
+        """Look up the handle for a name or an id, and remember it for the rest of the transaction."""
         handle = self._db._find_family(family)
         if handle is not None:
             self._named[family] = handle
         return handle
 
     def _reader(self, number: int) -> Any:
+        """Return the snapshot's view of a family."""
         if number == 0:
             return self._snapshot
         reader = self._readers.get(number)
@@ -424,12 +448,18 @@ def split_range(stored: Range) -> tuple[int, bytes, bytes | None]:
     return lower[0], lower[1:], upper[1:] if upper is not None and upper[0] == lower[0] else None
 
 
-def _head(family: int, key: bytes) -> bytes:
+def _family_of(stored: Range) -> int:
+    lower, _ = stored
+    return lower[0]
+
+
+def _stored(family: int, key: bytes) -> bytes:
     return bytes((family,)) + key
 
 
-def _after(family: int) -> bytes | None:
-    return bytes((family + 1,)) if family < 255 else None
+def _family_end(family: int) -> bytes | None:
+    """Return the first stored key after those of the family, or None for the last family."""
+    return bytes((family + 1,)) if family < FAMILIES_MAX else None
 
 
 def _not_erased(
@@ -443,9 +473,11 @@ def _not_erased(
             yield key, value
         else:
             return
+        # Continue beyond the deleted range, without reading its keys.
+        erased_first, erased_end = erased
         if reverse:
-            last = erased[0]
-        elif erased[1] is None:
+            last = erased_first
+        elif erased_end is None:
             return
         else:
-            first = erased[1]
+            first = erased_end

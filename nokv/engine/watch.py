@@ -11,6 +11,7 @@ import weakref
 from collections import deque
 from collections.abc import Callable
 from functools import partial
+from operator import itemgetter
 from typing import Any, Protocol, Self
 
 from nokv._ext.db.apply import WritableStore
@@ -37,6 +38,7 @@ _RESUME_HINT = "watch again, then scan for the current state"
 
 LogRecord = tuple[int, bytes, bytes | None, bytes | None]
 """The sequence, the key after its family's id, the value of a put, and the end of a deleted range."""
+_sequence_of = itemgetter(0)  # the compiled reader makes plain tuples
 
 
 class Source(Protocol):
@@ -70,7 +72,7 @@ class LogCursor:
         self.emptied = False  # the last record has deleted the whole family, as the first step of a drop does
         self._files, self._log = files, log
         self._check_family = check_family
-        self._reader: tuple[LiveSegmentReader, int] | None = None
+        self._reader: tuple[LiveSegmentReader, int] | None = None  # the mapped current segment, and its end
 
     def at_the_end(self, source: Source) -> LogCursor:
         """Return a cursor for all families at the end of the same log."""
@@ -80,6 +82,7 @@ class LogCursor:
         """Advance by about a megabyte, and at most to the sequence `target`. Raises FellBehind and NotFound."""
         if (reader := self._reader) is not None and self._advance(*reader, target):
             return
+        # The current segment has no more, so list the log again. If no segment has the next sequence, it is lost.
         for _ in range(ATTEMPTS):
             follower = Follower(self._files, self._log)
             follower.number = self.segment
@@ -97,13 +100,14 @@ class LogCursor:
         )
 
     def _advance(self, segment: LiveSegmentReader, end: int, target: int) -> bool:
+        """Read one piece of a segment into `pending`. Return False if that has not moved the position."""
         before = self.sequence
         self.sequence = read_changes(segment, end, before, target, self.wanted, self.pending)
         return self.sequence > before
 
     def feed(self, records: list[LogRecord]) -> None:
         """Add records that another cursor has read, except those before this position."""
-        self.pending.extend(record for record in records if record[0] > self.sequence)
+        self.pending.extend(record for record in records if _sequence_of(record) > self.sequence)
 
     def skip_to(self, segment: int, sequence: int) -> None:
         """Move forward to this position without reading."""
@@ -135,9 +139,12 @@ class LogCursor:
         return False
 
     def _change(self, sequence: int, key: bytes, value: bytes | None, end: bytes | None) -> Change | None:
-        self.emptied = end is not None and key == self.prefix[:1] and end > key + b"\xff"
+        """Return a record as a change, without the family's id. Return None if it deletes nothing of the prefix."""
+        family = self.prefix[:1]
+        self.emptied = end is not None and key == family and end > family + b"\xff"
         if end is None:
             return Change("delete" if value is None else "put", key[1:], value, sequence)
+        # Cut a deleted range to the prefix. An end that is only the next family's id means no bound.
         key, end = max(key, self.prefix), min(end, successor(self.prefix) or end)
         return Change("delete_range", key[1:], None, sequence, end[1:] or None) if key < end else None
 
@@ -161,7 +168,7 @@ class Watcher:
             if after > sequence:  # a crash may have lost writes that were not synced
                 source.close()
                 raise FellBehind(f"the database has no sequence {after}", hint=_RESUME_HINT)
-            segment, sequence = 0, after
+            segment, sequence = 0, after  # search from the oldest segment
         self._source = source
         self._cursor = LogCursor(files, log, bytes([family]) + prefix, check_family, segment, sequence)
         self.closed = False
@@ -170,7 +177,7 @@ class Watcher:
     def sequence(self) -> int:
         """Every change up to this sequence has been returned. `watch(after=sequence)` continues from here."""
         cursor = self._cursor
-        return cursor.pending[0][0] - 1 if cursor.pending else cursor.sequence
+        return int(_sequence_of(cursor.pending[0])) - 1 if cursor.pending else cursor.sequence
 
     def poll(self, timeout_s: Timeout = 0) -> Change | None:
         """Return the next change, or None after `timeout_s` seconds or a `close`.
@@ -182,21 +189,26 @@ class Watcher:
             while not self.closed:
                 if (change := cursor.take()) is not None:
                     return change
-                if (target := self._source.position()[1]) > cursor.sequence:
-                    cursor.read(target)
+                _, newest = self._source.position()
+                if newest > cursor.sequence:
+                    cursor.read(newest)
                     if deadline is not None and not cursor.pending and time.monotonic() > deadline + WAIT_S:
                         break  # other keys are written faster than we read
-                elif (left_s := WAIT_S if deadline is None else deadline - time.monotonic()) > 0:
-                    self._source.wait(self._is_ready, min(left_s, WAIT_S))
-                else:
+                    continue
+                left_s = WAIT_S if deadline is None else deadline - time.monotonic()
+                if left_s <= 0:
                     break
+                self._source.wait(self._is_ready, min(left_s, WAIT_S))
         except (FellBehind, NotFound):
             self._source.close()
             raise
         return None
 
     def _is_ready(self) -> bool:
-        return self.closed or self._cursor.is_over() or self._source.position()[1] > self._cursor.sequence
+        if self.closed or self._cursor.is_over():
+            return True
+        _, newest = self._source.position()
+        return newest > self._cursor.sequence
 
     def __iter__(self) -> Self:
         return self
@@ -224,7 +236,10 @@ class OwnLog:
     """The `Source` of a directory that this process alone writes."""
 
     def __init__(self, store: WritableStore, wal: Wal, writer: Writer, check: Callable[[], object]) -> None:
-        self._store, self._wal, self._watchers, self._check = store, wal, writer.watchers, check
+        self._store = store
+        self._wal = wal
+        self._watchers = writer.watchers
+        self._check = check  # raises if the database cannot be written any more
         self._signal = Signal()
         self._reference = weakref.ref(self._signal, self._watchers.discard)
         self._watchers.add(self._reference)

@@ -41,14 +41,16 @@ class Subscription:
         self.cursor = cursor
         self.is_attached = False
         self._reader = reader
-        self._delivered = cursor.sequence
+        self._delivered = cursor.sequence  # every change up to here has been put into `changes`
         self._unread_bytes = 0
 
     # -- for the owner ------------------------------------------------------------------------------------------------
     @property
     def sequence(self) -> int:
         """Every change up to this sequence has been taken."""
-        shared = self._reader.delivered  # The thread writes these fields in the opposite order.
+        # An attached subscription also advances with the reader while only other keys are written. The thread writes
+        # these fields in the opposite order, so a race makes the result too low, and never too high.
+        shared = self._reader.delivered
         delivered = max(shared if self.is_attached else 0, self._delivered)
         return self.changes[0].sequence - 1 if self.changes else delivered
 
@@ -66,6 +68,7 @@ class Subscription:
 
     # -- for the thread -----------------------------------------------------------------------------------------------
     def is_full(self) -> bool:
+        """Return True if the owner has left too many changes unread."""
         return bool(self.changes) and self._unread_bytes >= UNREAD_BYTES_MAX
 
     def deliver(self) -> None:
@@ -79,6 +82,7 @@ class Subscription:
         self._delivered = max(self._delivered, self.cursor.sequence)
 
     def detach(self, segment: int, sequence: int) -> None:
+        """Become a position in the log, from which the thread will read for this subscription alone."""
         self.cursor.skip_to(segment, sequence)
         self._delivered = max(self._delivered, sequence)
         self.is_attached = False
@@ -100,7 +104,7 @@ class WatchHub:
                 threading.Thread(target=self._run, args=(reader,), name="nokv-watch", daemon=True).start()
                 self._reader = reader
             else:
-                source.close()
+                source.close()  # the reader's own source keeps the log already
             subscription = Subscription(self._reader, cursor)
             self._reader.subscriptions.add(subscription)
             self._reader.attend_to(subscription)
@@ -145,6 +149,7 @@ class _Reader:
         self.source.wake()
 
     def step(self) -> None:
+        """Do one pass of the thread's loop, or sleep if there is no work."""
         segment, target = self.source.position()
         while self._asking:
             self._attend(self._asking.popleft())
@@ -152,12 +157,13 @@ class _Reader:
             self._follow(segment, target)
         for subscription in self._dropped():
             self._deliver(subscription)
-        if self._behind:
+        if self._behind:  # Only one piece for one of them, so that the attached ones do not have to wait long.
             self._catch_up(next(iter(self._behind)))
         elif self.subscriptions:
             self.source.wait(self._has_work, WAIT_S)
 
     def end(self, subscription: Subscription, error: Exception | None) -> None:
+        """End a subscription, because it was closed or with an error that its owner will raise."""
         self._detach(subscription)
         self._behind.pop(subscription, None)
         self.subscriptions.discard(subscription)
@@ -170,20 +176,25 @@ class _Reader:
         self.source.close()
 
     def _has_work(self) -> bool:
-        return bool(self._asking or self._dropped()) or self.source.position()[1] > self.delivered
+        if self._asking or self._dropped():
+            return True
+        _, newest = self.source.position()
+        return newest > self.delivered
 
     def _dropped(self) -> list[Subscription]:
-        """Return the subscriptions of the families that have been dropped. The oldest one of each family tells."""
-        return [one for family in self._emptied.values() if next(iter(family)).cursor.is_over() for one in family]
+        """Return the subscriptions of the families that have been dropped. Only each family's oldest one is asked."""
+        dropped = (family for family in self._emptied.values() if next(iter(family)).cursor.is_over())
+        return [subscription for family in dropped for subscription in family]
 
     def _attend(self, subscription: Subscription) -> None:
+        """Give a subscription its next state: ended, attached, or waiting for its next piece of the log."""
         if subscription.closed:
             self.end(subscription, None)
         elif subscription.is_attached or subscription.error is not None:
             return
         elif subscription.cursor.sequence >= self.delivered:
             self._attach(subscription)
-        elif not subscription.changes:
+        elif not subscription.changes:  # otherwise its owner asks again after taking them
             self._behind[subscription] = None
 
     def _follow(self, segment: int, target: int) -> None:
@@ -205,6 +216,7 @@ class _Reader:
         self._segment, self.delivered = cursor.segment, cursor.sequence
 
     def _catch_up(self, subscription: Subscription) -> None:
+        """Read the next piece of the log for one detached subscription."""
         del self._behind[subscription]
         try:
             subscription.cursor.read(self.delivered)
@@ -237,6 +249,10 @@ class _Reader:
             subscription.notify()
 
     def _note_emptied(self, subscription: Subscription) -> None:
+        """Keep `_emptied` up to date for this subscription.
+
+        A drop logs only the deletion of the family's keys. So after such a record, the thread must ask whether the
+        family still exists."""
         family = subscription.cursor.prefix[0]
         if subscription.is_attached and subscription.cursor.emptied:
             self._emptied.setdefault(family, {})[subscription] = None
@@ -271,18 +287,18 @@ class _PrefixIndex:
         if not self._by_prefix[prefix]:
             del self._by_prefix[prefix]
             del self.prefixes[bisect_left(self.prefixes, prefix)]
-        self._lengths -= Counter([len(prefix)])
+        self._lengths -= Counter([len(prefix)])  # unlike a decrement, this removes a length whose count reaches 0
 
     def divide(self, records: Iterable[LogRecord]) -> dict[Subscription, list[LogRecord]]:
         """Return the records that concern each subscription."""
-        found: defaultdict[Subscription, list[LogRecord]] = defaultdict(list)
+        by_subscription: defaultdict[Subscription, list[LogRecord]] = defaultdict(list)
         for record in records:
             _, key, _, end = record
             if end is None:
                 prefixes = [key[:length] for length in self._lengths if length <= len(key)]
-            else:
+            else:  # a range delete concerns every prefix that has a key in [key, end)
                 prefixes = [prefix for prefix in self._by_prefix if key[: len(prefix)] <= prefix < end]
             for prefix in prefixes:
                 for subscription in self._by_prefix.get(prefix, ()):
-                    found[subscription].append(record)
-        return found
+                    by_subscription[subscription].append(record)
+        return by_subscription

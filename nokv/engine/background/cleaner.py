@@ -30,8 +30,10 @@ BUSY_SURVEY_S = 5.0  # the time between two surveys of garbage that cannot have 
 
 
 class _Round(NamedTuple):
+    """A round of cleaning up, and the state of the directory when it began."""
+
     sequence: int  # the newest write whose garbage it removes
-    expired_ms: int
+    expired_ms: int  # it removes the values that had expired by this time
     first_new: int  # the first file number after its beginning
     garbage: Waste  # at its beginning
     stored_bytes: int  # at its beginning
@@ -43,36 +45,44 @@ class _Round(NamedTuple):
         return self.value_files is None and not is_due(garbage, self.stored_bytes, percent)
 
 
+class _Measurement(NamedTuple):
+    time_s: float
+    sizes: Mapping[int, int]  # the bytes of waste, by file number
+
+
 class _History:
     """Recent measurements of waste by file, which give it an age."""
 
     def __init__(self) -> None:
-        self._past: deque[tuple[float, Mapping[int, int]]] = deque()
+        self._past: deque[_Measurement] = deque()  # oldest first; only the first may be older than PATIENCE_S
 
     def add(self, now_s: float, sizes: Mapping[int, int]) -> dict[int, Waste]:
         """Record a measurement, and return the waste of each file. That of a new file counts as growth."""
         past = self._past
-        while len(past) > 1 and now_s - past[1][0] >= cleanup.PATIENCE_S:
+        while len(past) > 1 and now_s - past[1].time_s >= cleanup.PATIENCE_S:
             past.popleft()
-        last_s, last = past[-1] if past else (now_s - MEASURE_S, {})
-        first = past[0][1] if past and now_s - past[0][0] >= cleanup.PATIENCE_S else {}
-        past.append((now_s, sizes))
-        found = {}
+        previous = past[-1] if past else _Measurement(now_s - MEASURE_S, {})
+        old_sizes = past[0].sizes if past and now_s - past[0].time_s >= cleanup.PATIENCE_S else {}
+        past.append(_Measurement(now_s, sizes))
+        wastes = {}
         for number, size in sizes.items():
-            lasting = min(size, last.get(number, 0))
-            found[number] = Waste(size, lasting, min(size, first.get(number, 0)), (size - lasting) / (now_s - last_s))
-        return found
+            lasting = min(size, previous.sizes.get(number, 0))
+            old = min(size, old_sizes.get(number, 0))
+            wastes[number] = Waste(size, lasting, old, growth=(size - lasting) / (now_s - previous.time_s))
+        return wastes
 
     def least_total(self) -> int:
         """Return the amount of waste that there has always been during the last PATIENCE_S, in whichever files."""
         past = self._past
-        if not past or past[-1][0] - past[0][0] < cleanup.PATIENCE_S:
+        if not past or past[-1].time_s - past[0].time_s < cleanup.PATIENCE_S:
             return 0
-        return min(sum(sizes.values()) for _, sizes in past)
+        return min(sum(measurement.sizes.values()) for measurement in past)
 
 
 class Cleaner:
-    """The timer calls `advance`. The other methods read tables, and their caller holds the compaction lock.
+    """Chooses the steps that remove waste from one directory. The compactor runs them.
+
+    The timer calls `advance`. The other methods read tables, and their caller holds the compaction lock.
 
     Time is the sum of what `advance` was told, so it passes the same way for a timer and in a test."""
 
@@ -82,15 +92,17 @@ class Cleaner:
         self._garbage, self._entries = _History(), _History()
         self._dead: dict[int, Waste] = {}  # the dead entries at the last measurement
         self._round: _Round | None = None
-        self._now_s = 0.0
-        self._measured_s = 0.0
-        self._surveyed_s = 0.0
+
+        # The schedule. A measurement counts dead entries, and most also survey the garbage, which costs more.
+        self._now_s = self._measured_s = self._surveyed_s = 0.0
         self._logged_bytes = 0  # at the last measurement
         self._paused_until_s = 0.0  # after a failure, only the steps that free disk space are tried
         self._settled: object = None  # the state at the last measurement, if no waste had grown
         self._counted = self._excess_writes(store)  # at the last `advance`
         self._writes_per_s: float | None = None  # those that exceed the scans; None until they have been measured
         self.hurried = False  # all waste counts as old, until none is due
+
+        # What a close needs for deciding whether to clean up.
         self._opened_bytes = versions.current.stored_bytes()
         self._opened_sequence = store.sequence
         self._examined_sequence = versions.last_sequence  # A flush of later writes makes the close measure.
@@ -124,7 +136,7 @@ class Cleaner:
         if step is None and self._now_s >= self._paused_until_s:
             percent = self._versions.options.table_garbage_percent
             step = cleanup.pick_for_dead_entries(self._versions.current.files(), self._dead, percent)
-        if step is FLUSH:
+        if step is FLUSH:  # ask only once for each measurement
             self._dead.pop(MEMTABLES, None)
         self.hurried = self.hurried and step is not None
         return step
@@ -134,7 +146,7 @@ class Cleaner:
         memtable."""
         versions, mem = self._versions, store._view.mem
         if self.measures_at_close or (store.sequence == self._opened_sequence and not flushes):
-            return
+            return  # it is decided already, or this run changes nothing
         if versions.last_sequence > self._examined_sequence or mem.used_bytes >= cleanup.WASTE_BYTES_MIN:
             self.measures_at_close = True
         elif self.may_have_waste():
@@ -158,7 +170,7 @@ class Cleaner:
         has_grown = stored // cleanup.WASTE_BYTES_MIN != self._opened_bytes // cleanup.WASTE_BYTES_MIN
         if not self.may_have_waste() or not (self.measures_at_close or has_grown):
             return False
-        size = self._find(store, versions.current).homes.total() + sum(versions.values.dead_bytes().values())
+        size = self._find_garbage(store, versions.current).homes.total() + sum(versions.values.dead_bytes().values())
         if not cleanup.is_due_at_close(size, stored, versions.options.table_garbage_percent):
             return False
         self._round = _Round(store.sequence, store._expired_ms(), versions.next_file_number, Waste(size), stored)
@@ -175,7 +187,7 @@ class Cleaner:
         """Return the tables that hold garbage, beginning with those whose purge needs the least room."""
         self._survey.redraw()
         version = self._versions.current
-        homes = self._find(store, version).homes
+        homes = self._find_garbage(store, version).homes
         if homes.total() < cleanup.WASTE_BYTES_MIN:
             return []
         sizes = {meta.number: meta.size for level in version.files() for meta in level}
@@ -183,11 +195,12 @@ class Cleaner:
 
     def cheapest_value_files(self, room: int) -> list[int]:
         """Return the value files that are most worth collecting and whose live values fit into `room`, or else one."""
-        values, chosen = self._versions.values, list[int]()
+        values = self._versions.values
+        chosen: list[int] = []
         if values.stats()["dead_bytes"] < cleanup.WASTE_BYTES_MIN:
             return []
         for number in values.worth_collecting(self._versions.current, self._share_left):
-            room -= values.metas[number].value_bytes - values.metas[number].dead_bytes
+            room -= values.metas[number].live_bytes
             if room < 0 and chosen:
                 break
             chosen.append(number)
@@ -199,16 +212,22 @@ class Cleaner:
         return tolerated(1, self._versions.options.table_garbage_percent) / 2
 
     def _measure(self, store: WritableStore) -> None:
-        state, previous_s, self._measured_s = self._state(store), self._measured_s, self._now_s
+        """Measure the waste, and begin a round if the garbage is due."""
+        state = self._state(store)
+        previous_s, self._measured_s = self._measured_s, self._now_s
         logged, self._logged_bytes = self._logged_bytes, store._wal.appended_bytes
         if not self.may_have_waste():
             self._dead, self._round = {}, None
             return
+
+        # 1. Count the dead entries, which reads only the tables' properties.
         version, expired_ms = self._versions.current, store._expired_ms()
         oldest = min(store._snapshot_sequences(), default=None)
         dead = dead_entries(version, unflushed(store, self._versions), oldest, expired_ms)
         self._dead = self._aged(self._entries, dead)
-        # Any write may make garbage, and leads to a compaction that removes some, or moves it to another file.
+
+        # 2. Stop here while a round is running, or a survey would disturb heavy writing. The rate of writes counts as
+        # growth of the garbage, because compactions keep removing garbage or moving it, which hides its real growth.
         logged_per_s = 0 if self.hurried else (self._logged_bytes - logged) / (self._measured_s - previous_s)
         percent = self._versions.options.table_garbage_percent
         if self._round is not None:
@@ -218,9 +237,12 @@ class Cleaner:
         if self._survey_can_wait(version, logged_per_s):
             self._settled = None
             return
+
+        # 3. Survey the garbage in tables and value files, and judge it as a whole.
         self._surveyed_s = self._now_s
-        sequence, garbage = store.sequence, Waste()
-        sizes = self._find(store, version).homes + Counter(self._versions.values.dead_bytes())
+        sequence = store.sequence
+        garbage = Waste()
+        sizes = self._find_garbage(store, version).homes + Counter(self._versions.values.dead_bytes())
         for waste in self._aged(self._garbage, sizes).values():
             garbage = garbage.plus(waste)
         if not self.hurried:
@@ -228,6 +250,8 @@ class Cleaner:
         stored = version.stored_bytes()
         if is_due(garbage, stored, percent):
             self._round = _Round(sequence, expired_ms, self._versions.next_file_number, garbage, stored)
+
+        # If nothing has grown, measuring again is pointless until the state changes (see `has_work`).
         grown = garbage.growth or any(waste.growth for waste in self._dead.values())
         self._settled = None if grown or previous_s < self._paused_until_s else state
 
@@ -241,6 +265,7 @@ class Cleaner:
         return not cleanup.has_settled(Waste(version.stored_bytes(), growth=logged_per_s))
 
     def _aged(self, history: _History, sizes: Mapping[int, int]) -> dict[int, Waste]:
+        """Give each file's waste its age. In a hurry, all of it counts as old."""
         if self.hurried:
             return {number: Waste(size, size, size) for number, size in sizes.items()}
         return history.add(self._measured_s, sizes)
@@ -252,13 +277,13 @@ class Cleaner:
             return None
         version = versions.current
         step: Compaction | None = None
-        if current.value_files is None:
-            hidden = self._find(store, version, current).hidden
+        if current.value_files is None:  # the round is still merging
+            hidden = self._find_garbage(store, version, current).hidden
             live = version.stored_bytes() - hidden.total() - versions.values.stats()["dead_bytes"]
-            left = max(live, 0) * self._share_left
-            if hidden[MEMTABLES, False] > left / 2:
+            allowed = max(live, 0) * self._share_left
+            if hidden[MEMTABLES, False] > allowed / 2:  # no merge can drop what only a memtable hides
                 return FLUSH
-            if hidden.total() > left:
+            if hidden.total() > allowed:
                 step = cleanup.pick_for_garbage(version.files(), hidden, current.first_new)
             if step is None:  # only now, because a collection would have copied the hidden values
                 files = versions.values.worth_collecting(version, self._share_left)
@@ -270,6 +295,7 @@ class Cleaner:
         return step
 
     def _end_round(self) -> None:
+        """End the round. If files have been written since it began, the earlier measurements no longer apply."""
         if self._round is not None and self._round.first_new < self._versions.next_file_number:
             self._garbage = _History()
             self._survey.redraw()
@@ -277,6 +303,7 @@ class Cleaner:
         self._round = None
 
     def _pick_for_seeks(self, store: WritableStore) -> Compaction | None:
+        """Return an early merge of level 0, if the writes are slow enough for it to pay."""
         if self.hurried:
             return cleanup.pick_for_seeks(self._versions.current.files(), 0)
         if self._writes_per_s is None or self._now_s < self._paused_until_s:
@@ -286,9 +313,11 @@ class Cleaner:
 
     @staticmethod
     def _excess_writes(store: WritableStore) -> int:
+        """Return a counter that each write raises and each scan lowers."""
         return store.sequence - store._scans
 
-    def _find(self, store: WritableStore, version: Version, within: _Round | None = None) -> Garbage:
+    def _find_garbage(self, store: WritableStore, version: Version, within: _Round | None = None) -> Garbage:
+        """Survey all garbage, or only that which existed when the round `within` began."""
         mems, snapshots = unflushed(store, self._versions), store._snapshot_sequences()
         if within is None:
             return self._survey.measure(version, mems, snapshots, store._expired_ms())
@@ -296,6 +325,7 @@ class Cleaner:
         return self._survey.measure(version, mems, snapshots, expired_ms, within.sequence)
 
     def _state(self, store: WritableStore) -> object:
+        """Return a value that changes whenever waste may have appeared or gone, except by expiry."""
         versions = self._versions
         return store.sequence, versions.compactions, versions.last_sequence, sorted(store._snapshot_sequences())
 

@@ -24,6 +24,7 @@ from nokv._ext.read.version import Version
 from nokv._ext.sst.sample import referenced_size
 from nokv._ext.wal.segment import TYPE_BATCH, SegmentReader
 from nokv.engine.compaction.cleanup import is_due_at_close
+from nokv.engine.sst.table import LOWEST_TRAILER
 from nokv.engine.tree.versions import VersionSet
 from nokv.errors import Corruption
 
@@ -36,8 +37,7 @@ FEW_ENTRIES_MAX = 1024  # reading more entries than this one by one costs as muc
 FEW_KEYS_MAX = 8192  # and so does looking for more keys than this
 INLINE_BYTES = 64 << 10  # by default, no larger value is stored in a table
 KIND_RANGE_DELETE = 3
-KINDS_OF_REFERENCES = (4, 5)
-FIRST_TRAILER = bytes(8)
+KINDS_OF_REFERENCES = (4, 5)  # the entries whose value is in a value file
 GOLDEN_64 = 0x9E3779B97F4A7C15  # 2**64 divided by the golden ratio
 
 
@@ -82,7 +82,8 @@ def earns_survey(versions: VersionSet, written: Written | None, sequence: int, e
     certain, likely = _expired_bytes(versions, expired_ms)
     if written is None or is_due_at_close(certain, stored, percent):
         return True
-    # The squares of any arithmetic sequence are spread evenly in this way, whatever the number of writes in a run is.
+    # Draw the fraction of a survey that this run needs to have earned, in (0, 1], by Fibonacci hashing. The sequence is
+    # squared so that the draws are spread evenly even if all runs make the same number of writes.
     needed = (sequence**2 * GOLDEN_64 % 2**64 + 1) / 2**64
     if is_due_at_close(likely, stored, percent):
         needed -= written.writes / EXPIRY_WRITES
@@ -100,8 +101,10 @@ def _expired_bytes(versions: VersionSet, expired_ms: int) -> tuple[int, int]:
     for table in chain.from_iterable(versions.current.levels):
         meta, properties = table.meta, table.properties
         if times := properties["expiries"]:  # by each of these times, another equal part of the values has expired
-            share, referenced = bisect_right(times, expired_ms) / len(times), sum(properties["value_files"].values())
-            expired, lasting = properties["expiring"] * share, meta.entries - properties["expiring"]
+            share = bisect_right(times, expired_ms) / len(times)
+            referenced = sum(properties["value_files"].values())
+            expired = properties["expiring"] * share
+            lasting = meta.entries - properties["expiring"]  # the entries that never expire
             certain += int(share * max(meta.size + referenced - lasting * max(value_bytes, INLINE_BYTES), 0))
             likely += int(meta.size * expired / meta.entries + min(referenced * share, expired * value_bytes))
     return certain, likely
@@ -114,7 +117,7 @@ def _hides(version: Version, written: Written, enough: float) -> bool:
     found = ((key, version.lookup(key)) for key in written.keys)
     entries = chain(((key, *entry) for key, entry in found if entry), _entries_in(version, written.ranges))
     size = 0
-    with contextlib.suppress(Corruption):  # A survey passes over the damage.
+    with contextlib.suppress(Corruption):  # After damage the answer is True, because a survey can pass over it.
         for count, (key, kind, value) in enumerate(entries):
             is_reference = kind in KINDS_OF_REFERENCES
             size += len(key) + (referenced_size(version.values, kind, value) if is_reference else len(value))
@@ -141,7 +144,7 @@ def _entries_in(version: Version, ranges: list[tuple[bytes, bytes]]) -> Iterator
         return
     cursor = version.cursor()
     for start, end in ranges:
-        cursor.seek(start + FIRST_TRAILER)
+        cursor.seek(start + LOWEST_TRAILER)
         while cursor.valid:
             key, _, kind, value = cursor.entry
             if key >= end:

@@ -1,7 +1,13 @@
 """Schedules the compactions of an open directory: in the background when a level has grown, and on demand.
 
 This module decides when a step runs and shows its result to readers. compaction/picker.py and cleaner.py choose the
-tables of a step, and tree/versions.py runs it.
+tables of a step, and tree/versions.py runs it. A *step* is one compaction with one manifest edit.
+
+Only one step runs at a time, under the compaction lock. The background thread takes that lock for each step. A manual
+compaction keeps it throughout, but lets the background thread in between two steps if writers need that.
+
+On a full disk a merge has no room for its output. `free_space` then removes garbage in steps that need little or no
+room, and borrows that from the log's reserve.
 """
 
 from __future__ import annotations
@@ -50,6 +56,8 @@ class LiveSequences:
 
 
 class Compactor:
+    """Runs the compactions of one directory. Any thread may call `submit`, and the steps then run on `executor`."""
+
     def __init__(
         self,
         access: Access,
@@ -65,7 +73,7 @@ class Compactor:
         self._versions = versions
         self._steps = StepQueue(executor)
         self._cleanups = StepQueue(executor)
-        self._awaited_l0_files = 0  # a writer waits until level 0 has fewer tables
+        self._awaited_l0_files = 0  # a writer waits until level 0 has fewer tables than this; 0 if none waits
         self._clock = clock
         self._next_in_line = threading.Lock()  # held while waiting for the compaction lock, which makes that lock fair
         self._cleaned_last = False  # the last step was one of the cleaner's
@@ -88,6 +96,10 @@ class Compactor:
     def leave_disk_to_log(self) -> None:
         """Make the background compactions pause beside writes from now on (cooldown.py)."""
         self._versions.runner.pacing = Cooldown(self._clock, lambda: self._wal.appended_bytes, self._is_awaited)
+
+    def _is_replicated(self) -> bool:
+        """Return True if another component, which is the Raft log, shares the log with the engine."""
+        return len(self._wal.retainers) > 1
 
     def _is_awaited(self) -> bool:
         """Return True if other work waits for the running compaction to end, or if writers are about to."""
@@ -130,10 +142,10 @@ class Compactor:
             merge = merge_into(levels, levels[0], 1, "tables are about to be ingested")
             return versions.maybe_compact(snapshots, expired_ms, cleanup=merge, first=True)
 
-        before = None
+        before = None  # the count of compactions, which stays the same if a step can do nothing
         while len(versions.current.levels[0]) > files and versions.compactions != before:
             before = versions.compactions
-            with self._turn():
+            with self._fair_lock():
                 self.merge(store, step)
 
     def clean_for_close(self, store: WritableStore, flush: Callable[[], None]) -> None:
@@ -159,6 +171,7 @@ class Compactor:
             self._access.warnings.warn("cleaning up at the close failed", error)
 
     def _moved_bytes(self) -> int:
+        """Return the bytes that all compactions have read and written. A moved value counts for both."""
         versions = self._versions
         return versions.compacted_bytes_read + versions.compacted_bytes_written + 2 * versions.values.rewritten_bytes
 
@@ -166,29 +179,31 @@ class Compactor:
         """Return the size of a step's tables, and of the live values in the files that it may collect."""
         values = self._versions.values
         files = [values.metas[number] for number in {*step.rewrite, *values.garbage()} if number in values.metas]
-        return sum(table.size for table in step.inputs) + sum(file.value_bytes - file.dead_bytes for file in files)
+        return sum(table.size for table in step.inputs) + sum(file.live_bytes for file in files)
 
     def _clean(self, store: WritableStore) -> None:
         """Like `_run`, but only if the cleaner has work, so that the timer does not repeat a compaction that fails."""
         self._run(store, only_if_due=True)
 
     def _run(self, store: WritableStore, *, only_if_due: bool = False) -> None:
+        """Run steps on the background thread until none is due, or until the database is closed or has failed."""
         try:
             more = True
-            if only_if_due and store._state == 0 and not self._access.refusal:
-                with self._turn():
+            if only_if_due and self._access.allows_background_work(store):
+                with self._fair_lock():
                     more = self._pick_cleanup(store) is not None
-            while more and store._state == 0 and not self._access.refusal:
+            while more and self._access.allows_background_work(store):
                 if self.load.tables_for_writers < self._awaited_l0_files:
-                    return
-                with self._turn():
+                    return  # the stalled writer waits for the end of this task, and level 0 has room for it now
+                with self._fair_lock():
                     more = self._with_space(store, partial(self._step, store))
         except (OSError, NoKVError, MemoryError) as error:
             self.cleaner.failed()
             self._access.step_failed(store, "compaction", error)
 
     @contextlib.contextmanager
-    def _turn(self) -> Iterator[None]:
+    def _fair_lock(self) -> Iterator[None]:
+        """Hold the compaction lock. A thread that releases it and asks again gets behind one that is waiting."""
         with self._next_in_line:
             self._access.compaction.acquire()
         try:
@@ -197,10 +212,12 @@ class Compactor:
             self._access.compaction.release()
 
     def _step(self, store: WritableStore) -> bool:
+        """Run the most urgent step, and return False if there was none. The caller holds the compaction lock."""
         if self._drop_deleted(store):
             return True
         versions = self._versions
-        began, before = self._clock.monotonic_ns(), versions.compacted_bytes_read
+        began_ns = self._clock.monotonic_ns()
+        read_before = versions.compacted_bytes_read
         loaded = self.load.tables_for_compaction
         cleanup = None if self._awaited_l0_files else self._pick_cleanup(store)
         # The two kinds of steps take turns, so that neither waits forever under heavy writing.
@@ -209,25 +226,28 @@ class Compactor:
         snapshots = LiveSequences(store)
         more = versions.maybe_compact(snapshots, store._expired_ms(), cleanup=cleanup, first=first, loaded=loaded)
         self.show(store)
-        if (read := versions.compacted_bytes_read - before) >= MEASURED_BYTES_MIN:
-            self.rate = (self.rate + read * 1e9 / max(self._clock.monotonic_ns() - began, 1)) / 2
+
+        read_bytes = versions.compacted_bytes_read - read_before
+        if read_bytes >= MEASURED_BYTES_MIN:
+            took_s = max(self._clock.monotonic_ns() - began_ns, 1) / 1e9
+            self.rate = (self.rate + read_bytes / took_s) / 2
         if more:
             versions.remove_inputs()  # otherwise the next flush removes them, which delays writers
         return more
 
     def _drop_deleted(self, store: WritableStore) -> bool:
-        """Remove the tables that flushed range deletes cover wholly, unread, or else the rest of what an ingest has
-        replaced. Return True if there was any.
+        """Remove data that flushed range deletes hide, without a merge. Return True if there was any.
 
+        The tables that they cover wholly go first, unread. Then follows the remainder of what an ingest has replaced.
         Only a replicated store looks for them before each step, because its range deletes are few and large."""
-        if len(self._wal.retainers) == 1 or not self._versions.current.ranges():
+        if not self._is_replicated() or not self._versions.current.ranges():
             return False
         snapshots = sorted({store.sequence, *store._snapshot_sequences()})
         if covered := covered_tables(self._versions.current, (), snapshots[0]):
             self._versions.drop_tables(covered)
         elif not self._remove_replaced(store, snapshots):
             return False
-        del covered
+        del covered  # this frame would count as a reader, and keep the files
         self._free_inputs(store)
         return True
 
@@ -241,6 +261,7 @@ class Compactor:
             return False
 
     def _pick_cleanup(self, store: WritableStore) -> Compaction | None:
+        """Return the cleaner's next compaction. If it needs a flush first, start that and return None."""
         step = self.cleaner.pick(store)
         if step is FLUSH:
             self.flush_soon(store)  # the flush ends by asking for a compaction
@@ -260,6 +281,7 @@ class Compactor:
 
     @contextlib.contextmanager
     def _merging(self) -> Iterator[None]:
+        """Record that this thread runs a manual compaction, so that a background one does not pause."""
         self._merging_threads.add(threading.get_ident())
         try:
             yield
@@ -271,10 +293,11 @@ class Compactor:
         self._free_inputs(store)
         crowded = len(self._versions.current.levels[0]) >= self._versions.options.l0_files_trigger
         if (crowded or self._awaited_l0_files) and self._next_in_line.locked():
+            # The waiting thread holds `_next_in_line` until it has the compaction lock, so it goes before us.
             self._access.compaction.release()
             with self._next_in_line:
                 self._access.compaction.acquire()
-            self._access.check_writable(store)
+            self._access.check_writable(store)  # the database may have been closed meanwhile
 
     def _with_space(self, store: WritableStore, step: Callable[[], bool]) -> bool:
         """Run a compaction. If the disk is full and `free_space` frees something, run it once more."""
@@ -291,32 +314,41 @@ class Compactor:
 
     def free_space(self, store: WritableStore) -> bool:
         """Remove garbage from a full disk, in the small steps of compaction/purge.py. Return True if there was any."""
-        if len(self._wal.retainers) > 1:  # the deletes of a replicated store are not in the log that is synced here
+        if self._is_replicated():  # the deletes of a replicated store are not in the log that is synced here
             return False
         with self._access.compaction, contextlib.ExitStack() as loans:
             versions, reserve = self._versions, self._wal.reserve
             before = versions.compactions
+
+            # 1. Drop whole tables, which needs room only for the manifest's edit.
             self._drop_covered(store, loans)
+
+            # 2. Rewrite single tables without their garbage. Each one frees room for the next.
             for number in self.cleaner.cheapest_tables(store):
                 if not self._if_it_fits(store, partial(self._purge, store, number, loans)):
                     break
+
+            # 3. Collect value files, as many at a time as surely fit.
+            after_step = partial(self._free_inputs, store)
             while files := self.cleaner.cheapest_value_files(reserve.room_bytes() // 2):
                 collect = partial(versions.collect_values, files, LiveSequences(store), store._expired_ms())
                 loans.enter_context(reserve.lend())
-                if not self._if_it_fits(store, partial(collect, partial(self._free_inputs, store))):
+                if not self._if_it_fits(store, partial(collect, after_step)):
                     break
             return versions.compactions > before
 
     def _drop_covered(self, store: WritableStore, loans: contextlib.ExitStack) -> None:
+        """Drop the tables that range deletes cover wholly, including those that are still in memory."""
         ranges = [part for mem in (store._view.mem, *store._view.immutables) for part in mem.ranges()]
         covered = covered_tables(self._versions.current, ranges, min(store._snapshot_sequences(), default=None))
         if covered:
             self._prepare_removal(loans)
             self._versions.drop_tables(covered)
-            del covered
+            del covered  # this frame would count as a reader, and keep the files
             self._free_inputs(store)
 
     def _purge(self, store: WritableStore, number: int, loans: contextlib.ExitStack) -> None:
+        """Rewrite the table with this number without its hidden and expired entries, if it may have any."""
         version = self._versions.current
         visible = min([store.sequence, *store._snapshot_sequences()])
         table = next(table for level in version.levels for table in level if table.meta.number == number)
@@ -329,6 +361,7 @@ class Compactor:
             self._access.warnings.warn("the garbage of a table cannot be removed", error)
 
     def _prepare_removal(self, loans: contextlib.ExitStack) -> None:
+        """Borrow the reserve until `loans` closes, and make the deletes durable whose data is about to be removed."""
         loans.enter_context(self._wal.reserve.lend())
         self._wal.sync()  # otherwise a power loss could keep a part of the deleted keys, or older values
 
@@ -345,6 +378,7 @@ class Compactor:
         return True
 
     def _free_inputs(self, store: WritableStore) -> None:
+        """Show a step's result, and remove its inputs, which the previous view has kept alive."""
         self.show(store)
         self._versions.remove_inputs()
 
@@ -357,6 +391,6 @@ class Compactor:
 
     def size_reserve(self) -> None:
         """Tell the log how much room a purge may need."""
-        if len(self._wal.retainers) == 1:
+        if not self._is_replicated():
             stored = self._versions.current.stored_bytes()
             self._wal.reserve.step_bytes = step_bytes(stored, self._versions.options.table_bytes)

@@ -27,6 +27,8 @@ __all__ = ["Flusher"]
 
 
 class Flusher:
+    """Runs the flushes of one directory, one at a time and oldest first, on `executor` or on a caller's thread."""
+
     def __init__(
         self,
         access: Access,
@@ -70,11 +72,12 @@ class Flusher:
         return 0.0 if queue is None else queue.work(seconds)
 
     def _share(self, queue: PackQueue) -> None:
+        """Let pausing writers pack these values for the running flush."""
         self._queue = queue
 
     def _run(self, store: WritableStore) -> None:
         try:
-            while store._state == 0 and not self._access.refusal and self.flush_oldest(store):
+            while self._access.allows_background_work(store) and self.flush_oldest(store):
                 pass
         except (OSError, NoKVError, MemoryError) as error:
             # After a transient error, writers continue until too many memtables wait. Then they retry and report it.
@@ -132,10 +135,14 @@ class Flusher:
     def _write(self, store: WritableStore, count: int) -> None:
         """Write the `count` oldest memtables to one table. The caller holds the flush lock."""
         view = store._view
-        following = (view.mem, *view.immutables)[-count - 1]
-        mems = view.immutables[-count:]
-        last_sequence = max(mem.largest_sequence for mem in mems)
-        edit = VersionEdit(log_number=following.first_segment, last_sequence=last_sequence)
+        mems = view.immutables[-count:]  # they are listed newest first
+        used = sum(mem.used_bytes for mem in mems)
+        entries = sum(map(len, mems))
+        # Afterwards the log is needed only from where the oldest remaining memtable begins.
+        log_number = (view.mem, *view.immutables)[-count - 1].first_segment
+        edit = VersionEdit(log_number=log_number, last_sequence=max(mem.largest_sequence for mem in mems))
+
+        # 1. Write the table, and record it in the manifest.
         self.began_ns = self._clock.monotonic_ns()
         source = store._memtable_cursor(mems[0]) if count == 1 else merge([*map(store._memtable_cursor, mems)])
         del view  # it would keep tables alive that a compaction replaces meanwhile
@@ -146,19 +153,20 @@ class Flusher:
                 snapshots=store._snapshot_sequences(),
                 expired_ms=store._expired_ms(),
                 edit=edit,
-                encoding=self._encoding(source, sum(mem.used_bytes for mem in mems) / max(sum(map(len, mems)), 1)),
+                encoding=self._encoding(source, used / max(entries, 1)),
             )
         finally:
             self._queue = None
         if meta is not None:
             edit.added = [meta]
         self._versions.apply(edit)
-        used, log_number = sum(mem.used_bytes for mem in mems), following.first_segment
         self._compactor.load.observe(store, source, meta, full=used > self._buffer_bytes // 2)
+
+        # 2. Replace the memtables by the table in one step for readers, and free their memory and their log.
         with self._access.view:
             view = store._view
             store._view = View(view.mem, view.immutables[:-count], self._versions.current)
-        del mems, source, following, view  # the pool has its memory before a writer asks for more
+        del mems, source, view  # the pool has its memory before a writer asks for more
         self._count(store, used)
         self._wal.retain(ENGINE, log_number)
 
@@ -174,13 +182,15 @@ class Flusher:
         helped, self._help_offered = self._help_offered, False
         if not helped or encoding is None or not encoding.needs_packing(self._versions.options, entry_bytes):
             return encoding
-        self._share(queue := PackQueue(source, encoding.dictionary, encoding.table_format))
+        queue = PackQueue(source, encoding.dictionary, encoding.table_format)
+        self._share(queue)
         return encoding._replace(queue=queue)
 
     def _begin_training(self) -> None:
         self.training = True
 
     def _count(self, store: WritableStore, used: int) -> None:
+        """Record the end of a flush of `used` bytes, and update the rate by which the pacer plans."""
         began_ns, self.began_ns = self.began_ns, None
         if not store._view.immutables:
             self.idle.set()

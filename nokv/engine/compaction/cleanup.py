@@ -136,10 +136,12 @@ def pick_for_seeks(levels: Levels, writes_per_s: float) -> Compaction | None:
     if len(inputs) < 2:
         return None
     step = merge_into(levels, inputs, 1, "level 0 slows down seeks")
+    # Stay in level 0 if level 1 would be more than half of the input. The oldest table is then left out as long as it
+    # is more than twice as large as the newer ones together.
     if sum(f.size for f in step.inputs) > 2 * sum(f.size for f in inputs):
         while inputs and inputs[-1].size > 2 * sum(f.size for f in inputs[:-1]):
             inputs.pop()
-        step = Compaction(tuple(inputs), 0, False, False, False, step.reason)
+        step = Compaction(tuple(inputs), 0, bottom=False, move=False, compress=False, reason=step.reason)
     if (weight := read_weight(inputs)) < LEVEL0_BYTES_MIN:
         return None
     growth = max(writes_per_s, 0) * weight / max(sum(f.entries for f in inputs), 1)

@@ -22,8 +22,8 @@ from nokv.engine.manifest.edit import FileMeta
 
 __all__ = ["covered_tables", "frees_space", "hidden_ranges", "step_bytes"]
 
-DELETES_PART = 4
-KEYS_AT_ONCE = 4096
+DELETES_PART = 4  # a memtable frees space if more than one in this many of its entries is a delete
+KEYS_AT_ONCE = 4096  # this many keys of a table are compared with the other tables at a time
 STEP_PART = 16  # about this part of the stored bytes is kept free for a purge
 RESERVED_FROM_BYTES = 4 << 20  # a smaller database keeps no room, because the whole reserve would exceed its data
 
@@ -33,7 +33,7 @@ def step_bytes(stored: int, table_bytes: int) -> int:
     if stored < RESERVED_FROM_BYTES:
         return 0
     wanted = max(stored // STEP_PART, cleanup.WASTE_BYTES_MIN)
-    return min(1 << wanted.bit_length() - 1, table_bytes)
+    return min(1 << (wanted.bit_length() - 1), table_bytes)
 
 
 def frees_space(mem: MemTable) -> bool:
@@ -75,8 +75,9 @@ def hidden_ranges(table: Table, version: Version, mems: Sequence[MemTable], visi
         hidden = {index for other in others for index in hidden_by(other, entries, visible)}
         for index, (key, _) in enumerate(entries):
             is_hidden = index in hidden or deleted_in(mems, key, visible)
-            if is_hidden:
-                runs.append((runs.pop()[0] if in_run else key, key + b"\0", visible))
+            if is_hidden:  # consecutive hidden keys share one range
+                first, *_ = runs.pop() if in_run else (key,)
+                runs.append((first, key + b"\0", visible))
             in_run = is_hidden
     return Ranges.of(runs)
 

@@ -26,7 +26,7 @@ from nokv.engine.manifest.edit import VersionEdit
 from nokv.engine.manifest.leftovers import PROGRESS
 from nokv.engine.sst.encoding import Encoding, FlushEncodings, merge_encoding
 from nokv.engine.sst.options import LsmOptions
-from nokv.engine.sst.table import join
+from nokv.engine.sst.table import LOWEST_TRAILER, join
 from nokv.engine.sst.writing import EVERYTHING, WrittenTable, write_tables
 from nokv.env.ports import Files
 
@@ -86,11 +86,11 @@ class CompactionRunner:
     ) -> tuple[list[WrittenTable], VersionFilter]:
         """Write all of `source` and the range deletes to at most one table. Return it, and the filter."""
         source.seek_first()
-        versions = VersionFilter(snapshots, now_ms=expired_ms, ranges=ranges)
+        version_filter = VersionFilter(snapshots, now_ms=expired_ms, ranges=ranges)
         written = write_tables(
             self._files,
             source,
-            versions,
+            version_filter,
             self._options,
             next_file=next_file,
             compression=self._options.upper_compression,
@@ -101,7 +101,7 @@ class CompactionRunner:
         )
         if written and encoding is not None:
             self.flush_encodings.observe(written[0].properties)
-        return written, versions
+        return written, version_filter
 
     def run(
         self,
@@ -124,6 +124,8 @@ class CompactionRunner:
         start = self._start(compaction)
         if compaction.move:
             return start.edit.with_added([f._replace(level=compaction.output_level) for f in compaction.inputs]), None
+
+        # 1. Open a cursor over the inputs, at the key where an earlier process has stopped if there is one.
         snapshots = list(snapshots)
         wanted = set(start.edit.removed)
         inputs = Version([[t for t in tables if t.meta.number in wanted] for tables in version.levels])
@@ -133,37 +135,44 @@ class CompactionRunner:
         if start.lower is None:
             source.seek_first()
         else:
-            source.seek(start.lower + bytes(8))  # no trailer is smaller
-        parts = inputs.ranges()
-        hiding = [*parts, hidden] if hidden else parts
+            source.seek(start.lower + LOWEST_TRAILER)
+
+        # 2. Decide which versions are dropped. At the bottom, sequences become 0 unless a snapshot needs them. Key
+        # versions (keyversions.py) need them too, so a snapshot that sees everything stands in for those.
+        range_deletes = inputs.ranges()
+        hiding = [*range_deletes, hidden] if hidden else range_deletes
         keeps_sequences = VERSIONS_FAMILY in (version.families or ())
-        versions = VersionFilter(
-            [*snapshots, SEQUENCE_MAX] if keeps_sequences else snapshots,  # any snapshot has that effect
+        version_filter = VersionFilter(
+            [*snapshots, SEQUENCE_MAX] if keeps_sequences else snapshots,
             bottom=compaction.bottom,
             now_ms=expired_ms,
             ranges=Ranges.merged(hiding, snapshots) if hiding else None,
             newest=max(meta.max_sequence for meta in compaction.inputs),
         )
-        whole, saved = True, 0
+
+        # 3. Write the tables. A resumable compaction saves its progress between them.
+        whole = True  # it has not been stopped
+        saved = 0  # the number of tables in the progress file
 
         def save(written: list[WrittenTable], lower: bytes) -> bool:
             nonlocal whole, saved
             if self.pacing is not None and written:
                 self.pacing.end_table(written[-1].meta(compaction.output_level).size)
-            whole = not versions.stopped
+            whole = not version_filter.stopped
             if not whole or len(written) - saved >= len(written) // SAVE_TABLES:
-                edit, saved = self._edit(start, written, sink), len(written)
+                edit = self._edit(start, written, sink)
+                saved = len(written)
                 self._file.save(Progress(compaction, lower, edit), version.files(), self._values.metas)
-            self._limit_next_table(versions)
+            self._limit_next_table(version_filter)
             return whole
 
         try:
             if resumable:
-                self._begin(versions)
+                self._begin(version_filter)
             written = write_tables(
                 self._files,
                 source,
-                versions,
+                version_filter,
                 self._options,
                 next_file=next_file,
                 compression=compression,
@@ -171,7 +180,7 @@ class CompactionRunner:
                 created_ms=created_ms,
                 table_bytes=self._options.table_bytes if compaction.output_level else EVERYTHING,
                 sink=sink,
-                ranges=Ranges.merged(parts, snapshots, bottom=compaction.bottom) if parts else None,
+                ranges=Ranges.merged(range_deletes, snapshots, bottom=compaction.bottom) if range_deletes else None,
                 lower=start.lower,
                 go_on=save if resumable else None,
             )
@@ -181,8 +190,8 @@ class CompactionRunner:
             raise
         finally:
             self._running = None
-        self._read_bytes += versions.read_bytes
-        return self._edit(start, written, sink) if whole else None, versions
+        self._read_bytes += version_filter.read_bytes
+        return self._edit(start, written, sink) if whole else None, version_filter
 
     def finish(self) -> None:
         """Remove the progress file after a compaction has ended."""
@@ -196,37 +205,41 @@ class CompactionRunner:
             self._discard(left)
 
     def _start(self, compaction: Compaction) -> Progress:
+        """Return the progress from which `compaction` begins: that of an earlier process, or none."""
         if (left := self.unfinished) is not None and left.compaction == compaction:
             self.unfinished = None
             return left
         self.abandon()
         return Progress(compaction, None, VersionEdit(removed=[meta.number for meta in compaction.inputs]))
 
-    def _begin(self, versions: VersionFilter) -> None:
+    def _begin(self, version_filter: VersionFilter) -> None:
+        """Register a resumable compaction, so that `stop` reaches it and the next open knows of it."""
         self._file.begin()
         if self.pacing is not None:
             self.pacing.begin_table()
-        self._limit_next_table(versions)
-        self._running = versions
-        if self.stopped:
-            versions.stopped = True
+        self._limit_next_table(version_filter)
+        self._running = version_filter
+        if self.stopped:  # `stop` came before it could see the filter
+            version_filter.stopped = True
 
-    def _limit_next_table(self, versions: VersionFilter) -> None:
+    def _limit_next_table(self, version_filter: VersionFilter) -> None:
         """After an interrupted compaction, also end each table after a limited amount of input.
 
         One table can take any amount of input, and this process may not live longer than the last one. The limit grows
         with the work done, so a crash loses about a fifth of it."""
         if self.interrupted:
-            done = self._read_bytes + versions.read_bytes
-            versions.read_bytes_max = versions.read_bytes + (self._options.table_bytes + done) // READ_PART
+            done = self._read_bytes + version_filter.read_bytes
+            version_filter.read_bytes_max = version_filter.read_bytes + (self._options.table_bytes + done) // READ_PART
 
     def _edit(self, start: Progress, written: list[WrittenTable], sink: ValueSink | None) -> VersionEdit:
+        """Return the edit for all files so far, including those of an earlier process."""
         tables = [table.meta(start.compaction.output_level) for table in written]
         edit = start.edit.with_added(tables)
         self._values.describe(sink, edit)
         return edit
 
     def _discard(self, progress: Progress) -> None:
+        """Remove the progress file, and the outputs that `progress` names."""
         self.finish()
         for name in progress.names():
             with contextlib.suppress(OSError):  # a leftover, which the next open removes

@@ -11,10 +11,11 @@ import contextlib
 import math
 from bisect import bisect_left, bisect_right
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import accumulate
 from typing import NamedTuple
 
+from nokv._ext.base.merge import OwnedCursor
 from nokv._ext.memtable.memtable import MemTable
 from nokv._ext.read.version import Version
 from nokv._ext.read.view import SEQUENCE_MAX
@@ -23,7 +24,7 @@ from nokv._ext.sst.table import Table
 from nokv.engine.compaction.cleanup import ENTRY_BYTES, MEMTABLES
 from nokv.errors import Corruption
 
-__all__ = ["Garbage", "Survey", "dead_entries", "deleted_in", "hidden_by"]
+__all__ = ["Garbage", "Survey", "dead_entries", "deleted_in", "entries_at", "hidden_by"]
 
 SAMPLES = 256  # a share of 15 % is then measured with a standard error of about 2 %
 BLOCKS_MAX = 4096  # a table with more blocks is sampled in pieces of several
@@ -82,34 +83,38 @@ class Survey:
         `mems` are the memtables that `version` does not hold yet."""
         weights = self._draw(version)
         readers = sorted({newest, *(sequence for sequence in snapshots if sequence < newest)})
-        found = Garbage(Counter(), Counter())
+        garbage = Garbage(Counter(), Counter())
         overwritten: Counter[int] = Counter()
         for sample, hider in self._compare(version, weights, readers).items():
             if 0 < sample.expiry <= expired_ms:
                 hider = sample.home
             elif hider is None and sample.sequence <= newest:
+                # The oldest reader that could see the entry decides. If it sees a newer write, so do all later ones.
                 visible = readers[bisect_left(readers, sample.sequence)]
                 if deleted_in(mems, sample.key, visible):
                     hider = MEMTABLES
                 elif any(mem.find(sample.key, visible) for mem in mems):
                     overwritten[sample.home] += weights[sample]
             if hider is not None:
-                found.homes[sample.home] += weights[sample]
-                found.hidden[hider, hider == sample.home] += weights[sample]
+                garbage.homes[sample.home] += weights[sample]
+                garbage.hidden[hider, hider == sample.home] += weights[sample]
         # Overwrites in memory are garbage only as far as they hide more than their flush would add.
         if (gain := overwritten.total() - sum(mem.used_bytes for mem in mems)) > 0:
-            found.homes.update({home: size * gain // overwritten.total() for home, size in overwritten.items()})
-            found.hidden[MEMTABLES, False] += gain
-        return found
+            garbage.homes.update({home: size * gain // overwritten.total() for home, size in overwritten.items()})
+            garbage.hidden[MEMTABLES, False] += gain
+        return garbage
 
     def _compare(self, version: Version, samples: Iterable[_Sample], readers: list[int]) -> dict[_Sample, int | None]:
         """Return the table that hides each sample, or None. The oldest of several is the nearest one, and counts."""
         tables = [table for level in version.levels for table in level]
         numbers = {table.meta.number for table in tables}
         last = max((table.meta.max_sequence for table in tables), default=0)
+        # All readers that are newer than every table see the same, so new writes do not invalidate the last result.
         readers = sorted({sequence if sequence < last else SEQUENCE_MAX for sequence in readers})
         known = self._hiders if readers == self._readers else {}
         hiders: dict[_Sample, int | None] = {}
+        # The samples that need a search, by their reader and by whether the last survey found them alive. Those that it
+        # did are compared only with the new tables.
         groups: dict[tuple[int, bool], list[_Sample]] = defaultdict(list)
         for sample in sorted(samples):
             hider = known.get(sample)
@@ -134,6 +139,7 @@ class Survey:
         drawn: dict[tuple[int, bool, int], list[_Sample]] = {}
         for table in (table for level in version.levels for table in level):
             meta, referenced = table.meta, sum(table.properties["value_files"].values())
+            # A fraction that varies by table and draw. It rounds the count without bias, and places the samples.
             offset = (meta.number + self._draws * GOLDEN_RATIO) * GOLDEN_RATIO % 1
             for in_files, size in ((False, meta.size), (True, referenced)):
                 count = int(size / stride + offset)
@@ -142,6 +148,7 @@ class Survey:
                 key = meta.number, in_files, count
                 samples = drawn[key] = self._drawn.get(key) or _sample(table, count, offset, in_files=in_files)
                 for sample in samples:
+                    # A table below the stride was drawn only by chance, so it also stands for those that were not.
                     weights[sample] += stride if size < stride else size // count
         self._drawn = drawn
         return weights
@@ -165,12 +172,14 @@ def hidden_by(table: Table, entries: Sequence[tuple[bytes, int]], visible: int) 
     """Return the indexes of the sorted (key, sequence) pairs that `table` hides from a reader at `visible`."""
     meta, ranges = table.meta, table.ranges()
     first, end = bisect_left(entries, (meta.smallest,)), bisect_left(entries, (meta.largest + b"\0",))
-    near = [index for index in range(first, end) if entries[index][1] < meta.max_sequence]
-    found = seek_each(table.cursor(), [entries[index][0] for index in near], visible) if near else []
+    in_range = enumerate(entries[first:end], first)
+    near = [(index, key, sequence) for index, (key, sequence) in in_range if sequence < meta.max_sequence]
+    # For each key, the first entry at or after it that the reader sees.
+    nearest = seek_each(table.cursor(), [key for _, key, _ in near], visible) if near else []
     hidden = []
-    for index, newer in zip(near, found, strict=True):
-        key, sequence = entries[index]
-        has_version = newer is not None and newer[0] == key and newer[1] > sequence
+    for (index, key, sequence), entry in zip(near, nearest, strict=True):
+        entry_key, entry_sequence, _ = entry or (None, 0, 0)
+        has_version = entry_key == key and entry_sequence > sequence
         if has_version or (ranges is not None and ranges.cover(key, visible) > sequence):
             hidden.append(index)
     return hidden
@@ -205,13 +214,18 @@ def _spread(size: int, count: int, offset: float) -> Iterator[int]:
 
 
 def _stored_entries(table: Table, count: int, offset: float) -> list[Entry]:
+    return entries_at(table, table.cursor(), lambda size: _spread(size, count, offset))
+
+
+def entries_at(table: Table, cursor: OwnedCursor, choose: Callable[[int], Iterable[int]]) -> list[Entry]:
+    """Return the entries that own some bytes of a table's blocks. `choose(size)` yields their ascending offsets."""
     blocks = table.outline(b"", b"", min(table.meta.entries, BLOCKS_MAX))
     if not blocks:
         return []
     bounds = [b"", *(key + b"\0" for key, _ in blocks)]
     starts = [0, *accumulate(size for _, size in blocks)]
-    places = []
-    for byte in _spread(starts[-1], count, offset):
+    places = []  # the key range of a block, and the fraction of it that precedes the byte
+    for byte in choose(starts[-1]):
         block = bisect_right(starts, byte) - 1
-        places.append((bounds[block], bounds[block + 1], (byte - starts[block]) / blocks[block][1]))
-    return [entry for entry in sample_ranges(table.cursor(), places) if entry is not None]
+        places.append((bounds[block], bounds[block + 1], (byte - starts[block]) / (starts[block + 1] - starts[block])))
+    return [entry for entry in sample_ranges(cursor, places) if entry is not None]

@@ -27,12 +27,12 @@ from nokv._ext.sst.blockcache import BlockCache
 from nokv._ext.sst.table import Table
 from nokv._ext.sst.valuefile import ValueFile, ValueSink, check_references
 from nokv.engine.compaction.picker import Compaction
-from nokv.engine.manifest.edit import ValueFileMeta, VersionEdit
+from nokv.engine.manifest.edit import FileMeta, ValueFileMeta, VersionEdit
 from nokv.engine.sst.options import LsmOptions, codec_for
 from nokv.env.ports import Files, WritableFile
 from nokv.errors import Corruption
 
-__all__ = ["ValueFiles", "open_value_file", "value_name", "value_number"]
+__all__ = ["ValueFiles", "open_value_file", "rewrite_of", "value_name", "value_number"]
 
 SUFFIX = ".val"
 SMALL_PART = 256  # a file that is smaller than 1/SMALL_PART of value_file_bytes is not worth keeping separate
@@ -58,16 +58,28 @@ def open_value_file(files: Files, path: str, meta: ValueFileMeta, cache: BlockCa
     return ValueFile(data, path, meta.number, meta.size, cache)
 
 
+def rewrite_of(table: FileMeta, reason: str, value_files: tuple[int, ...] = ()) -> Compaction:
+    """Return the rewrite of one table within its level, which keeps its deletes and moves the values of these files."""
+    compress = table.level >= 2  # see `LsmOptions`
+    return Compaction(
+        (table,), table.level, bottom=False, move=False, compress=compress, reason=reason, rewrite=value_files
+    )
+
+
 def _referring(version: Version, files: set[int]) -> Iterator[Table]:
+    """Yield the tables that refer to one of these value files."""
     tables = (table for level in version.levels for table in level) if files else ()
     return (table for table in tables if not files.isdisjoint(table.properties["value_files"]))
 
 
 def _table_bytes(version: Version, files: Iterable[int]) -> int:
+    """Return the size of the tables that a collection of these value files has to rewrite."""
     return sum(int(table.meta.size) for table in _referring(version, set(files)))
 
 
 class ValueFiles:
+    """The value files that the manifest names. `metas` describes them, and `opened` has them mapped, by number."""
+
     def __init__(self, path: str, files: Files, options: LsmOptions, cache: BlockCache) -> None:
         self.path = path
         self.files = files
@@ -197,6 +209,7 @@ class ValueFiles:
         return [n for n, file in self.opened.items() if file.compression != self._compression(table_format)]
 
     def small(self) -> list[int]:
+        """Return the files that are too small to be worth keeping separate."""
         bound = self.options.value_file_bytes // SMALL_PART
         return [number for number, meta in self.metas.items() if meta.size < bound]
 
@@ -232,10 +245,8 @@ class ValueFiles:
     def pick(self, version: Version, files: Iterable[int]) -> Compaction | None:
         """Return the next step of collecting `files`, or None if no table refers to them any more."""
         wanted = set(files)
-        for table in _referring(version, wanted):
-            level, rewrite = table.meta.level, tuple(sorted(wanted))
-            return Compaction((table.meta,), level, False, False, level >= 2, "garbage in a value file", rewrite)
-        return None
+        table = next(_referring(version, wanted), None)
+        return None if table is None else rewrite_of(table.meta, "garbage in a value file", tuple(sorted(wanted)))
 
     # -- inspection ---------------------------------------------------------------------------------------------------
     def verify(self, version: Version) -> tuple[int, int, list[Corruption]]:
@@ -245,38 +256,36 @@ class ValueFiles:
         for number, file in version.values.items():
             size += file.size
             try:
-                found = file.verify()
+                counted = file.verify()
                 meta = self.metas.get(number)
-                if meta is not None and found != meta.records:
+                if meta is not None and counted != meta.records:
                     raise Corruption(
                         "the value file holds another number of values",
                         path=file.path,
                         offset=file.size,
                         expected=meta.records,
-                        found=found,
+                        found=counted,
                     )
-                records += found
+                records += counted
             except Corruption as error:
                 damaged.append(error)
-        bad = {error.path for error in damaged}
-        for tables in version.levels:
-            for table in tables:
-                if table.properties["value_files"]:
-                    try:
-                        check_references(table.cursor(), version.values)
-                    except Corruption as error:
-                        if error.path not in bad:
-                            damaged.append(error)
+
+        reported = {error.path for error in damaged}  # a damaged file also breaks the references to it
+        for table in (table for level in version.levels for table in level if table.properties["value_files"]):
+            try:
+                check_references(table.cursor(), version.values)
+            except Corruption as error:
+                if error.path not in reported:
+                    damaged.append(error)
         return records, size, damaged
 
     def stats(self) -> dict[str, int]:
-        total = sum(meta.value_bytes for meta in self.metas.values())
-        dead = sum(meta.dead_bytes for meta in self.metas.values())
+        metas = self.metas.values()
         return {
-            "files": len(self.metas),
-            "file_bytes": sum(meta.size for meta in self.metas.values()),
-            "live_bytes": total - dead,
-            "dead_bytes": dead,
+            "files": len(metas),
+            "file_bytes": sum(meta.size for meta in metas),
+            "live_bytes": sum(meta.live_bytes for meta in metas),
+            "dead_bytes": sum(meta.dead_bytes for meta in metas),
             "written_bytes": self.written_bytes,
             "rewritten_bytes": self.rewritten_bytes,
             "removed_files": self.removed,

@@ -19,6 +19,8 @@ DROPS_VERSION = 2  # the version of an edit that drops a family
 END = 0xA5  # never zero: tells a record that ends in zeros from one whose end was not written
 FAMILIES_MAX = 255
 LEVELS_MAX = 16
+SEQUENCE_BITS = 56  # a key's trailer has 64 bits, of which the kind of the entry takes 8
+# The tags of the fields.
 LOG_NUMBER, NEXT_FILE_NUMBER, LAST_SEQUENCE, ADD_FILE, REMOVE_FILE, FAMILY = 1, 2, 3, 4, 5, 6
 ADD_VALUES, REMOVE_VALUES, DEAD_VALUES, DROP_FAMILY = 7, 8, 9, 10
 
@@ -45,13 +47,19 @@ def touching(files: Sequence[FileMeta], lower: bytes, upper: bytes | None) -> li
 
 
 class ValueFileMeta(NamedTuple):
-    """One value file. `dead_bytes` of its `value_bytes` belong to values that no table refers to."""
+    """One value file. `dead_bytes` of its `value_bytes` belong to values that no table refers to.
+
+    The manifest stores the fields in this order."""
 
     number: int
     size: int
     records: int
     value_bytes: int
     dead_bytes: int = 0
+
+    @property
+    def live_bytes(self) -> int:
+        return self.value_bytes - self.dead_bytes
 
 
 class VersionEdit:
@@ -94,6 +102,7 @@ class VersionEdit:
 
 
 def counted(data: bytes) -> bytes:
+    """Return `data` with its length in front."""
     return varint(len(data)) + data
 
 
@@ -115,8 +124,7 @@ def encode_edit(edit: VersionEdit) -> bytes:
     for meta in edit.added:
         out += varint(ADD_FILE) + counted(encode_file(meta))
     for value in edit.values_added:
-        numbers = (value.number, value.size, value.records, value.value_bytes, value.dead_bytes)
-        out += varint(ADD_VALUES) + counted(b"".join(map(varint, numbers)))
+        out += varint(ADD_VALUES) + counted(b"".join(map(varint, value)))
     for number in edit.values_removed:
         out += varint(REMOVE_VALUES) + counted(varint(number))
     for number, dead in edit.values_dead.items():
@@ -127,7 +135,7 @@ def encode_edit(edit: VersionEdit) -> bytes:
 
 def encode_file(meta: FileMeta) -> bytes:
     numbers = (meta.number, meta.level, meta.size, meta.crc32c, meta.entries, meta.min_sequence, meta.max_sequence)
-    global_sequence = 0 if meta.global_sequence is None else meta.global_sequence + 1
+    global_sequence = 0 if meta.global_sequence is None else meta.global_sequence + 1  # 0 stands for None
     return b"".join(map(varint, (*numbers, global_sequence))) + counted(meta.smallest) + counted(meta.largest)
 
 
@@ -141,55 +149,54 @@ def decode_edit(payload: bytes, *, path: str = "", offset: int = 0) -> VersionEd
             f"{path}: manifest edit version {payload[0]}, this program reads up to {DROPS_VERSION}",
             hint="open the directory with the release that wrote it, or a newer one",
         )
-    r = FieldReader(payload, path, offset, 1, len(payload) - 1)
+    fields = FieldReader(payload, path, offset, 1, len(payload) - 1)
     edit = VersionEdit()
-    while r.left():
-        tag = r.varint()
-        f = r.inner()
+    while fields.left():
+        tag = fields.varint()
+        field = fields.inner()
         if tag == LOG_NUMBER:
-            edit.log_number = f.varint()
+            edit.log_number = field.varint()
         elif tag == NEXT_FILE_NUMBER:
-            edit.next_file_number = f.varint()
+            edit.next_file_number = field.varint()
         elif tag == LAST_SEQUENCE:
-            edit.last_sequence = f.varint()
+            edit.last_sequence = field.varint()
         elif tag == REMOVE_FILE:
-            edit.removed.append(f.varint())
+            edit.removed.append(field.varint())
         elif tag == ADD_FILE:
-            edit.added.append(decode_file(f))
+            edit.added.append(decode_file(field))
         elif tag == ADD_VALUES:
-            number, size, records, value_bytes, dead = f.varints(5)
-            if value_bytes > size or dead > value_bytes or not records:
-                raise f.damaged("a version edit describes an impossible value file")
-            edit.values_added.append(
-                ValueFileMeta(number=number, size=size, records=records, value_bytes=value_bytes, dead_bytes=dead)
-            )
+            meta = ValueFileMeta(*field.varints(len(ValueFileMeta._fields)))
+            if not meta.dead_bytes <= meta.value_bytes <= meta.size or not meta.records:
+                raise field.damaged("a version edit describes an impossible value file")
+            edit.values_added.append(meta)
         elif tag == REMOVE_VALUES:
-            edit.values_removed.append(f.varint())
+            edit.values_removed.append(field.varint())
         elif tag == DEAD_VALUES:
-            number = f.varint()
-            edit.values_dead[number] = f.varint()
+            number = field.varint()
+            edit.values_dead[number] = field.varint()
         elif tag == DROP_FAMILY and payload[0] == DROPS_VERSION:
-            edit.families_dropped.append(f.varint())
+            edit.families_dropped.append(field.varint())
         elif tag == FAMILY:
-            family = f.varint()
+            family = field.varint()
             try:
-                name = f.take(f.left()).decode()
+                name = field.take(field.left()).decode()
             except UnicodeDecodeError:
-                raise f.damaged("a family's name is not UTF-8") from None
+                raise field.damaged("a family's name is not UTF-8") from None
             if family > FAMILIES_MAX or not name:
-                raise f.damaged("a family has an impossible id or no name")
+                raise field.damaged("a family has an impossible id or no name")
             edit.families[name] = family
         else:
-            raise f.damaged(f"a version edit has an unknown field {tag}")
-        f.finish()
+            raise field.damaged(f"a version edit has an unknown field {tag}")
+        field.finish()
     return edit
 
 
-def decode_file(r: FieldReader) -> FileMeta:
-    number, level, size, crc, entries, low, high, global_sequence = r.varints(8)
-    smallest, largest = r.counted(), r.counted()
-    if level >= LEVELS_MAX or crc >> 32 or not smallest or smallest > largest or low > high or high >> 56:
-        raise r.damaged("a version edit describes an impossible table")
+def decode_file(field: FieldReader) -> FileMeta:
+    number, level, size, crc, entries, low, high, global_sequence = field.varints(8)
+    smallest, largest = field.counted(), field.counted()
+    has_valid_bounds = b"" < smallest <= largest and low <= high < 1 << SEQUENCE_BITS
+    if level >= LEVELS_MAX or crc >= 1 << 32 or not has_valid_bounds:
+        raise field.damaged("a version edit describes an impossible table")
     return FileMeta(
         number=number,
         level=level,

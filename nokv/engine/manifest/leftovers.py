@@ -13,7 +13,8 @@ __all__ = ["PROGRESS", "PROGRESS_FILES", "PROGRESS_MAGIC", "file_numbers", "find
 PROGRESS = "COMPACTION"  # see compaction/progress.py
 PROGRESS_MAGIC = b"NOKVCMP\x01"
 PROGRESS_FILES = (PROGRESS, PROGRESS + ".tmp")
-NUMBERED = re.compile(r"(\d{6,})\.(sst|val)|MANIFEST-(\d{6,})", re.ASCII)  # as table_name and so on write them
+# The names that table_name, value_name and manifest_name make.
+NUMBERED = re.compile(r"(?P<file>\d{6,})\.(?P<suffix>sst|val)|MANIFEST-(?P<manifest>\d{6,})", re.ASCII)
 
 
 def find_leftovers(names: Iterable[str], manifest: str, tables: Container[int], values: Container[int]) -> list[str]:
@@ -21,13 +22,13 @@ def find_leftovers(names: Iterable[str], manifest: str, tables: Container[int], 
     so that no file is removed on a guess."""
     leftovers = []
     for name in names:
-        found = NUMBERED.fullmatch(name)
-        if found is None:
+        match = NUMBERED.fullmatch(name)
+        if match is None:
             orphan = name in (CURRENT + ".tmp", *PROGRESS_FILES) or name.startswith(PARTIAL)
-        elif found[1] is None:
+        elif match["file"] is None:
             orphan = name != manifest
         else:
-            orphan = int(found[1]) not in (tables if found[2] == "sst" else values)
+            orphan = int(match["file"]) not in (tables if match["suffix"] == "sst" else values)
         if orphan:
             leftovers.append(name)
     return leftovers
@@ -35,4 +36,4 @@ def find_leftovers(names: Iterable[str], manifest: str, tables: Container[int], 
 
 def file_numbers(names: Iterable[str]) -> list[int]:
     """Return the numbers in the names of tables, value files and manifests."""
-    return [int(found[1] or found[3]) for found in map(NUMBERED.fullmatch, names) if found is not None]
+    return [int(match["file"] or match["manifest"]) for match in map(NUMBERED.fullmatch, names) if match is not None]

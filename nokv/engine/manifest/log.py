@@ -33,7 +33,8 @@ __all__ = [
 MAGIC = b"NOKVMAN\x01"
 FORMAT_VERSION = 1
 HEADER = struct.Struct("<8sIQQI")  # magic, version, number, reserved, crc
-RECORD = struct.Struct("<BIII")
+RECORD = struct.Struct("<BIII")  # mark, length, CRC of the header, CRC of the payload
+CRC_BYTES = 4
 WITNESS = struct.Struct("<QQQQQQ")
 WITNESS_VERSION = 1
 MARK = 0xED  # as the first byte of a record it keeps a zero length from looking like a hole
@@ -42,7 +43,9 @@ RECORD_BYTES_MAX = 256 << 20
 REPAIR = "restore the whole directory from a backup, or keep what can be read: nokv repair"
 CURRENT = "CURRENT"
 # The line ending is optional, because an editor may have changed it.
-CURRENT_LINE = re.compile(rb"nokv (\d{1,9}) (MANIFEST-\d{6,20}) crc32c ([0-9a-f]{8})(?:\r?\n)?")
+CURRENT_LINE = re.compile(
+    rb"(?P<text>nokv (?P<version>\d{1,9}) (?P<name>MANIFEST-\d{6,20})) crc32c (?P<crc>[0-9a-f]{8})(?:\r?\n)?"
+)
 
 assert HEADER.size == 32
 assert RECORD.size == 13
@@ -76,7 +79,7 @@ class ManifestWriter:
         self.number = number
         self.size = 0
         self.torn = False  # a write has failed, so the file may end in a part of a record
-        head = HEADER.pack(MAGIC, FORMAT_VERSION, number, 0, 0)[:-4]
+        head = HEADER.pack(MAGIC, FORMAT_VERSION, number, 0, 0)[:-CRC_BYTES]
         self._write(head + struct.pack("<I", crc32c(head)))
 
     def append(self, edit: VersionEdit) -> None:
@@ -122,13 +125,14 @@ def _has_hole(data: bytes, start: int) -> bool:
 def _record_follows(data: bytes, start: int, number: int) -> bool:
     """Return True if a complete record follows `start`. The record at `start` was then synced before that one was
     written."""
-    at = data.find(MARK, start + 1)
-    while at >= 0 and len(data) - at >= RECORD.size:
-        _, length, head_crc, payload_crc = RECORD.unpack_from(data, at)
-        payload = data[at + RECORD.size : at + RECORD.size + length]
-        if head_crc == _header_crc(length, at, number) and len(payload) == length and payload_crc == crc32c(payload):
+    offset = data.find(MARK, start + 1)
+    while offset >= 0 and len(data) - offset >= RECORD.size:
+        _, length, head_crc, payload_crc = RECORD.unpack_from(data, offset)
+        payload = data[offset + RECORD.size : offset + RECORD.size + length]
+        is_complete = head_crc == _header_crc(length, offset, number) and len(payload) == length
+        if is_complete and payload_crc == crc32c(payload):
             return True
-        at = data.find(MARK, at + 1)
+        offset = data.find(MARK, offset + 1)
     return False
 
 
@@ -141,7 +145,7 @@ def read_manifest(
     if len(data) < HEADER.size:
         raise Corruption("the manifest is shorter than its header", path=path, offset=0, hint=REPAIR)
     magic, version, stated, _, crc = HEADER.unpack_from(data)
-    if magic != MAGIC or crc != crc32c(data[: HEADER.size - 4]):
+    if magic != MAGIC or crc != crc32c(data[: HEADER.size - CRC_BYTES]):
         raise Corruption("the header of the manifest is damaged", path=path, offset=0, hint=REPAIR)
     if version != FORMAT_VERSION:
         raise NotSupported(
@@ -151,48 +155,49 @@ def read_manifest(
     if stated != number:
         raise Corruption("the manifest has another number", path=path, offset=0, expected=number, found=stated)
     edits: list[VersionEdit] = []
-    at = HEADER.size
+    offset = HEADER.size
     if decoded is not None and decoded.edits and data.startswith(decoded.data):
-        edits, at = list(decoded.edits), len(decoded.data)
-    torn: int | None = None
-    while at < len(data):
-        if len(data) - at < RECORD.size:
-            torn = at
-            break
-        mark, length, head_crc, payload_crc = RECORD.unpack_from(data, at)
-        if mark != MARK or head_crc != _header_crc(length, at, number) or length > RECORD_BYTES_MAX:
-            if not _has_hole(data, at) or _record_follows(data, at, number):
-                raise Corruption("the header of a manifest record is damaged", path=path, offset=at, hint=REPAIR)
-            torn = at
-            break
-        start = at + RECORD.size
-        if length > len(data) - start:
-            torn = at
-            break
-        payload = data[start : start + length]
-        if crc32c(payload) != payload_crc:
-            if start + length < len(data) or not _has_hole(data, at):
-                raise Corruption("the checksum of a manifest record does not match", path=path, offset=at, hint=REPAIR)
-            torn = at
-            break
-        edits.append(decode_edit(payload, path=path, offset=at))
-        at = start + length
+        edits, offset = list(decoded.edits), len(decoded.data)
+    while (payload := _read_record(data, offset, path, number)) is not None:
+        edits.append(decode_edit(payload, path=path, offset=offset))
+        offset += RECORD.size + len(payload)
     if not edits:  # the first record is synced before CURRENT names the file
         raise Corruption("the manifest has no complete record", path=path, offset=HEADER.size, hint=REPAIR)
     if decoded is not None:
-        decoded.data, decoded.edits = data[:at], tuple(edits)
-    return edits, torn
+        decoded.data, decoded.edits = data[:offset], tuple(edits)
+    return edits, offset if offset < len(data) else None
+
+
+def _read_record(data: bytes, offset: int, path: str, number: int) -> bytes | None:
+    """Return the payload of the record at `offset`, or None if the file ends there or the record is torn."""
+    start = offset + RECORD.size
+    if start > len(data):
+        return None
+    mark, length, head_crc, payload_crc = RECORD.unpack_from(data, offset)
+    if mark != MARK or head_crc != _header_crc(length, offset, number) or length > RECORD_BYTES_MAX:
+        # The length cannot be trusted, so only a search shows whether this is the last record.
+        if not _has_hole(data, offset) or _record_follows(data, offset, number):
+            raise Corruption("the header of a manifest record is damaged", path=path, offset=offset, hint=REPAIR)
+        return None
+    if start + length > len(data):
+        return None
+    payload = data[start : start + length]
+    if crc32c(payload) == payload_crc:
+        return payload
+    if start + length < len(data) or not _has_hole(data, offset):
+        raise Corruption("the checksum of a manifest record does not match", path=path, offset=offset, hint=REPAIR)
+    return None
 
 
 def read_current(files: Files, path: str) -> str:
     """Return the name of the current manifest. Raises FileNotFoundError if there is no CURRENT."""
     data = files.read_file(path)
     match = CURRENT_LINE.fullmatch(data)
-    if match is None or int(match[3], 16) != crc32c(b"nokv " + match[1] + b" " + match[2]):
+    if match is None or int(match["crc"], 16) != crc32c(match["text"]):
         raise Corruption("CURRENT is damaged", path=path, offset=0, hint=REPAIR)
-    if int(match[1]) != FORMAT_VERSION:
+    if int(match["version"]) != FORMAT_VERSION:
         raise NotSupported(f"{path}: written by a newer release", hint="open the directory with that release")
-    return match[2].decode()
+    return match["name"].decode()
 
 
 def write_current(files: Files, path: str, name: str) -> None:

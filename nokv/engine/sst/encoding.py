@@ -22,6 +22,7 @@ from nokv.engine.sst.options import LsmOptions
 
 __all__ = ["Encoding", "FlushEncodings", "merge_encoding"]
 
+NO_LIMIT = 1 << 31  # larger than any value
 SAMPLE_BYTES_MIN = 2 << 10
 SAMPLE_BYTES_MAX = 896 << 10
 SAMPLE_DIVISOR = 8  # a sample has at most one in this many bytes of the values
@@ -73,15 +74,16 @@ def _is_zstd(compression: str, table_format: int) -> bool:
 
 def _table_value_bytes_max(options: LsmOptions) -> int:
     """Return the size of the largest value that stays in a table."""
-    return (options.value_file_threshold or 1 << 31) - 1
+    return (options.value_file_threshold or NO_LIMIT) - 1
 
 
 def _symbols_bytes_max(options: LsmOptions, table_format: int) -> int:
     """Return the size of the largest value that is packed with a dictionary."""
-    return min(_table_value_bytes_max(options), SYMBOLS_BYTES_MAX if table_format >= 4 else 1 << 31)
+    return min(_table_value_bytes_max(options), SYMBOLS_BYTES_MAX if table_format >= 4 else NO_LIMIT)
 
 
 def _with_deltas(table_format: int, stored_bytes: float, values: int) -> bool:
+    """Return True if this many `values`, with this total size after packing, are small enough for deltas."""
     return table_format >= 4 and stored_bytes <= DELTAS_STORED_BYTES_MAX * values
 
 
@@ -93,7 +95,9 @@ class FlushEncodings:
         self._encoding = Encoding()
         self._flushed_bytes = 0  # of values
         self._train_at_bytes = 0
-        self._expected: tuple[float, float] | None = None  # the statistics of the first table after the last training
+        self._expected: tuple[float, float] | None = (
+            None  # the mean value size and packed share after the last training
+        )
 
     def choose(self, source: OwnedCursor, table_format: int, on_training: Callable[[], None]) -> Encoding:
         """Return the encoding for the entries of `source`. This may move the cursor.
@@ -110,6 +114,8 @@ class FlushEncodings:
         size = _sample_bytes(total)
         if not size:
             return Encoding(table_format, deltas=_with_deltas(table_format, total + others, values))
+
+        # Train on a sample, and keep the present dictionary unless the new one is clearly better.
         on_training()
         sample = Sample(bytes_max)
         sample.take_evenly(source, total // size, size)
@@ -117,6 +123,8 @@ class FlushEncodings:
         dictionary = _best(sample, kept, total, tables=1, train=True)
         stored = total * sample.packed_share(dictionary) + others
         self._encoding = Encoding(table_format, dictionary, _with_deltas(table_format, stored, values))
+
+        # Schedule the next training. It comes sooner after a small sample, which may not have been typical.
         done = self._flushed_bytes + total
         self._train_at_bytes = done + RETRAIN_BYTES
         if size < SAMPLE_BYTES_MAX:
@@ -130,10 +138,10 @@ class FlushEncodings:
         self._flushed_bytes += raw
         if not _sample_bytes(raw):
             return
-        found = (raw / (properties["entries"] - properties["deletes"]), properties["stored_value_bytes"] / raw)
+        observed = (raw / (properties["entries"] - properties["deletes"]), properties["stored_value_bytes"] / raw)
         if self._expected is None:
-            self._expected = found
-        elif any(abs(now - before) > DRIFT * before for now, before in zip(found, self._expected, strict=True)):
+            self._expected = observed
+        elif any(abs(now - before) > DRIFT * before for now, before in zip(observed, self._expected, strict=True)):
             self._train_at_bytes = 0
 
 
@@ -151,18 +159,22 @@ def merge_encoding(inputs: Version, options: LsmOptions, compression: str, table
     size = _sample_bytes(total)
     if not size:
         return Encoding(table_format, deltas=_with_deltas(table_format, total, values))
+
+    # The candidates are the dictionaries with which the inputs have packed the most bytes.
     packed = [table for table in tables if table.properties["codec"] == "symbols"]
     weights: Counter[bytes] = Counter()
     for table in packed:
         weights[table.properties["dictionary"]] += _value_bytes(table)
     owners = {table.properties["dictionary"]: table for table in packed}
-    found = (owners[digest].dictionary() for digest, _ in weights.most_common(CANDIDATES_MAX))
-    kept = [dictionary for dictionary in found if dictionary is not None]
+    most_used = (owners[digest].dictionary() for digest, _ in weights.most_common(CANDIDATES_MAX))
+    kept = [dictionary for dictionary in most_used if dictionary is not None]
     # Train if no input had a comparable sample, or if the compaction is so large that the time does not matter.
     train = size >= 2 * _sample_bytes(max(map(_value_bytes, packed), default=0)) or total >= RETRAIN_BYTES // 2
     stored: float = sum(table.properties["stored_value_bytes"] for table in packed)
-    if len(weights) == 1 and len(packed) == len(tables) and not train:
+    if len(weights) == 1 and len(packed) == len(tables) and not train:  # all inputs agree, so no sample is needed
         return Encoding(table_format, kept[0] if kept else None, _with_deltas(table_format, stored, values))
+
+    # Compare the candidates, and perhaps a new dictionary, on a sample of all inputs.
     sample = Sample(_symbols_bytes_max(options, table_format))
     starts = _sample_starts(tables, _value_bytes, max(size // SAMPLE_RUN_BYTES, 1))
     sample.take_at(inputs.cursor(), starts, size // len(starts))
@@ -184,6 +196,7 @@ def _train_zstd(inputs: Version, tables: Sequence[Table], outputs: int, options:
     starts = _sample_starts(tables, lambda table: table.properties["raw_bytes"], size // ZSTD_BYTES_PER_SAMPLE)
     groups = sample_groups(inputs.cursor(), starts, deltas=deltas)
     try:
+        # With its segment and match lengths `k` and `d` given, the trainer skips its slow search for them.
         return zstandard.train_dictionary(size, list(groups), k=200, d=8, level=options.zstd_level).as_bytes()
     except zstandard.ZstdError:  # the sample has too few groups, or nothing that repeats
         return b""
@@ -202,10 +215,13 @@ def _sample_bytes(value_bytes: int) -> int:
 
 def _sample_starts(tables: Sequence[Table], weight: Callable[[Table], int], count: int) -> list[bytes]:
     """Return about `count` sorted keys that are spread over the tables by their weights, whose sum is not 0."""
-    starts, passed, total = [], 0, sum(map(weight, tables))
+    starts = []
+    total = sum(map(weight, tables))
+    passed = 0
     for table in tables:
         before, passed = passed, passed + weight(table)
-        if share := passed * count // total - before * count // total:
+        share = passed * count // total - before * count // total  # rounded so that the shares add up to `count`
+        if share:
             ends = table.outline(b"", b"", share) if share > 1 else []
             starts += [table.meta.smallest, *(key for key, _ in ends[:-1])]
     return sorted(starts)
@@ -220,8 +236,9 @@ def _best(sample: Sample, kept: Iterable[Dictionary], total: int, *, tables: int
     best, size = None, size_with(None)
     worthwhile = size * (1 - GAIN_MIN)
     for dictionary in kept:  # the most used one comes first, and wins unless another is clearly better
-        if (found := size_with(dictionary)) < size * (1 - GAIN_MIN):
-            best, size = dictionary, found
+        if (candidate_size := size_with(dictionary)) < size * (1 - GAIN_MIN):
+            best, size = dictionary, candidate_size
+    # If no known dictionary helps, the values may be incompressible. A quick pilot then saves the full training.
     if train and best is None and sample.size >= PILOT_SAMPLE_BYTES_MIN:
         train = size_with(sample.train(pilot=True)) < worthwhile
     if train and size_with(trained := sample.train()) < size * (1 - GAIN_MIN):

@@ -18,6 +18,7 @@ import itertools
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from operator import itemgetter
 
 from nokv._ext.base.crc32c import crc32c
 from nokv._ext.base.ranges import Ranges
@@ -26,9 +27,9 @@ from nokv._ext.sst.blockcache import BlockCache
 from nokv._ext.sst.table import Table
 from nokv._ext.sst.valuefile import ValueSink
 from nokv._ext.sst.versionfilter import VersionFilter
-from nokv.engine.manifest.edit import FileMeta, touching
+from nokv.engine.manifest.edit import FAMILIES_MAX, FileMeta, touching
 from nokv.engine.sst.options import LsmOptions
-from nokv.engine.sst.table import join, table_name, table_number
+from nokv.engine.sst.table import LOWEST_TRAILER, join, table_name, table_number
 from nokv.engine.sst.writing import WrittenTable, write_table
 from nokv.env.files import file_mode
 from nokv.env.ownership import partial_path
@@ -52,9 +53,8 @@ __all__ = [
     "write_external",
 ]
 
-COPY_BYTES = 1 << 20
-LOWEST_TRAILER = bytes(8)  # below every real trailer of the same key
-LINKED_SEQUENCE_MAX = 1 << 55  # half of all sequences
+COPY_BYTES = 1 << 20  # a table that cannot be linked is copied in pieces of this size
+LINKED_SEQUENCE_MAX = 1 << 55  # half of all sequences, which leaves the receiver enough for its own writes
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,20 +91,22 @@ class CheckedTable:
 
 
 def encode_families(families: Mapping[str, int]) -> bytes:
+    """Return the property `families` of an external table: one line with the id and the name of each."""
     return "".join(f"{family} {name}\n" for name, family in families.items()).encode()
 
 
 def decode_families(table: Table) -> dict[str, int]:
-    found: dict[str, int] = {}
+    """Return the id of each family of an external table, by name."""
+    families: dict[str, int] = {}
     try:
         for line in table.properties["families"].decode().split("\n")[:-1]:
             number, name = line.split(" ", 1)
-            found[name] = int(number)
+            families[name] = int(number)
     except ValueError:
         raise Corruption("the families of an external table cannot be read", path=table.path) from None
-    if any(not name or not 0 <= family <= 255 for name, family in found.items()):
+    if any(not name or not 0 <= family <= FAMILIES_MAX for name, family in families.items()):
         raise Corruption("an external table names an impossible family", path=table.path)
-    return found
+    return families
 
 
 def key_bounds(ranges: Sequence[tuple[int, bytes | None, bytes | None]]) -> list[tuple[bytes, bytes | None]]:
@@ -117,10 +119,10 @@ def key_bounds(ranges: Sequence[tuple[int, bytes | None, bytes | None]]) -> list
         last: bytes | None = None  # no upper bound
         if end is not None:
             last = bytes([family]) + end
-        elif family < 255:
+        elif family < FAMILIES_MAX:
             last = bytes([family + 1])
         bounds.append((first, last))
-    bounds.sort(key=lambda b: b[0])
+    bounds.sort(key=itemgetter(0))
     for (_, end_before), (start_after, _) in itertools.pairwise(bounds):
         if end_before is None or end_before > start_after:
             raise UsageError("the ranges of an export overlap", hint="give each key once")
@@ -131,23 +133,27 @@ def touches(version: Version, first: bytes, last: bytes | None) -> bool:
     """Return True if a table has a value, a delete or a range delete in first <= family || user key < last."""
     cursor = version.cursor()
     cursor.seek(first + LOWEST_TRAILER)
-    if cursor.valid and (last is None or cursor.entry[0] < last):
-        return True
+    if cursor.valid:
+        key, *_ = cursor.entry
+        if last is None or key < last:
+            return True
     return any(ranges.cut(first, last) for ranges in version.ranges())
 
 
 def _linkable(version: Version, bounds: Sequence[tuple[bytes, bytes | None]], sequence: int) -> list[Table]:
     """Return disjoint tables that lie wholly within `bounds`, hold the oldest versions of their keys, and need no other
     file. Whatever else a reader at `sequence` sees of these keys can be written into tables above them."""
-    deleted, chosen = version.ranges(), list[Table]()
+    deleted = version.ranges()
+    chosen: list[Table] = []
 
     def qualifies(table: Table) -> bool:
         meta, end = table.meta, table.meta.largest + b"\0"
         return (
             any(first <= meta.smallest and (last is None or meta.largest < last) for first, last in bounds)
             and (not table.properties["external"] or meta.global_sequence is not None)
-            and meta.max_sequence <= sequence
+            and meta.max_sequence <= sequence  # nothing in it is newer than the snapshot
             and not table.properties["value_files"]
+            # Range deletes are not exported, so the receiver would see what they hide.
             and not any(ranges.cut(meta.smallest, end) for ranges in deleted)
             and not touching([other.meta for other in chosen], meta.smallest, end)
             and not touches(_below(version, table), meta.smallest, end)
@@ -163,7 +169,8 @@ def _linkable(version: Version, bounds: Sequence[tuple[bytes, bytes | None]], se
 def _below(version: Version, table: Table) -> Version:
     """Return the tables that a reader asks after `table`."""
     level0, level = version.levels[0], table.meta.level
-    return Version([() if level else level0[level0.index(table) + 1 :], *version.levels[level + 1 :]])
+    older_in_level0 = level0[level0.index(table) + 1 :] if level == 0 else ()
+    return Version([older_in_level0, *version.levels[level + 1 :]])
 
 
 def export(
@@ -185,15 +192,17 @@ def export(
     The files and their names are synced when this returns. If it raises, no file is left.
     """
     bounds = key_bounds(ranges)
-    named = {name: family for name, family in families.items() if any(family == r[0] for r in ranges)}
+    exported_ids = {family for family, _, _ in ranges}
+    named = {name: family for name, family in families.items() if family in exported_ids}
     files.makedirs(directory)
     if any(table_number(name) is not None for name in files.listdir(directory)):
         raise PreconditionFailed(f"{directory} holds tables already", hint="give a new or an empty directory")
-    linked = {f"linked-{table_name(t.meta.number)}": t for t in (_linkable(version, bounds, sequence) if link else ())}
+
+    # 1. Choose the tables that travel as they are, and read only the others.
+    linkable = _linkable(version, bounds, sequence) if link else []
+    linked = {f"linked-{table_name(table.meta.number)}": table for table in linkable}
     if linked:
-        left_out = {table.meta.number for table in linked.values()}
-        rest = [[table for table in level if table.meta.number not in left_out] for level in version.levels]
-        version = Version(rest, version.values)
+        version = Version([[t for t in level if t not in linkable] for level in version.levels], version.values)
     source = version.cursor()
     parts = version.ranges()
     ranges_below = Ranges.merged(parts, [sequence]) if parts else None
@@ -201,13 +210,15 @@ def export(
     # An exported table holds its large values itself.
     sink = ValueSink(version.values, inlines=True) if version.values else None
     placed: list[str] = []
+
+    # 2. Link the chosen tables, and write what a reader at `sequence` sees of the others, range by range.
     try:
         for name, table in linked.items():
             place(files, table.path, join(directory, name), synced=True)
             placed.append(join(directory, name))
         for first, last in bounds:
             source.seek(first + LOWEST_TRAILER)
-            versions = VersionFilter(
+            version_filter = VersionFilter(
                 [sequence],
                 export=True,
                 tombstones=tombstones,
@@ -230,8 +241,8 @@ def export(
                     families=encode_families(named),
                     sink=sink,
                 ) as (builder, written):
-                    more = builder.fill(source, versions, options.table_bytes, last)
-                if written.properties:
+                    more = builder.fill(source, version_filter, options.table_bytes, last)
+                if written.properties:  # an empty table has left no file
                     made.append(written)
         files.sync_dir(directory)
     except Exception:
@@ -265,10 +276,10 @@ def check_table(files: Files, path: str) -> CheckedTable:
     data = _content(files, path)
     table = Table(data, path, BlockCache(0))
     table.verify()
-    p = table.properties
-    if not p["external"] or p["min_sequence"] or p["max_sequence"]:
+    properties = table.properties
+    if not properties["external"] or properties["min_sequence"] or properties["max_sequence"]:
         raise UsageError(f"{path}: not an external table", hint="make it with export_sst")
-    if p["value_files"]:
+    if properties["value_files"]:
         raise UsageError(f"{path}: its values are stored in separate value files", hint="make it with export_sst")
     # Unmapping the pages that were read takes time. With a new mapping this thread spends it, and not the ingest.
     return CheckedTable(Table(_content(files, path), path, BlockCache(0)), memoryview(data).nbytes, crc32c(data))
@@ -280,10 +291,11 @@ def open_linked(files: Files, path: str, checksum: int, *, renumber: bool = Fals
     With `renumber`, this reads the table, and raises PreconditionFailed if it has several versions of a key."""
     data = _content(files, path)
     table = Table(data, path, BlockCache(0))
-    p = table.properties
-    if p["value_files"] or p["range_deletes"] or p["max_sequence"] > (0 if p["external"] else LINKED_SEQUENCE_MAX):
+    properties = table.properties
+    sequence_max = 0 if properties["external"] else LINKED_SEQUENCE_MAX
+    if properties["value_files"] or properties["range_deletes"] or properties["max_sequence"] > sequence_max:
         raise Corruption("a table that no export would link", path=path)
-    if renumber and not p["external"]:
+    if renumber and not properties["external"]:
         try:  # With one sequence for all entries, two versions of a key are out of order.
             Table(_content(files, path), path, BlockCache(0), global_sequence=1).verify()
         except Corruption as error:
@@ -293,9 +305,9 @@ def open_linked(files: Files, path: str, checksum: int, *, renumber: bool = Fals
 
 def check_group(files: Files, group: Sequence[str | CheckedTable]) -> list[CheckedTable]:
     """Check the tables that are given as paths, and refuse tables that overlap each other."""
-    tables = [check_table(files, one) if isinstance(one, str) else one for one in group]
-    tables.sort(key=lambda one: one.table.properties["smallest"])
-    for before, after in itertools.pairwise(one.table for one in tables):
+    tables = [check_table(files, item) if isinstance(item, str) else item for item in group]
+    tables.sort(key=lambda checked: checked.table.properties["smallest"])
+    for before, after in itertools.pairwise(checked.table for checked in tables):
         if before.properties["largest"] >= after.properties["smallest"]:
             raise UsageError(f"{before.path} and {after.path} overlap", hint="put them into different groups")
     return tables
@@ -322,6 +334,7 @@ def place(files: Files, source: str, target: str, *, link: bool = True, synced: 
         if link:
             files.link(source, target)
     except OSError as error:
+        # These mean another file system, no permission to link, too many links, or no support for links.
         if error.errno not in (errno.EXDEV, errno.EPERM, errno.EMLINK, errno.EOPNOTSUPP):
             raise
         link = False
@@ -333,9 +346,11 @@ def place(files: Files, source: str, target: str, *, link: bool = True, synced: 
 
 
 def _copy(files: Files, source: str, target: str) -> None:
+    """Copy and sync a file under a temporary name, so that `target` is never seen incomplete."""
     if file_mode(files, target):
         raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), target)
-    data, partial = memoryview(files.map_file(source)), partial_path(target)
+    data = memoryview(files.map_file(source))
+    partial = partial_path(target)
     with _removed_after_error(files, partial):
         with contextlib.closing(files.create(partial)) as file:
             for start in range(0, len(data), COPY_BYTES):
@@ -355,17 +370,18 @@ def _removed_after_error(files: Files, path: str) -> Iterator[None]:
 
 
 def ingested_meta(checked: CheckedTable, number: int, sequence: int) -> FileMeta:
-    p = checked.table.properties
-    is_numbered = p["external"] or checked.renumbered
+    """Return the manifest's entry for an ingested table. Only a linked one may keep its own sequences."""
+    properties = checked.table.properties
+    is_numbered = properties["external"] or checked.renumbered
     return FileMeta(
         number=number,
         level=0,
         size=checked.size,
         crc32c=checked.crc32c,
-        entries=p["entries"],
-        smallest=p["smallest"],
-        largest=p["largest"],
-        min_sequence=sequence if is_numbered else p["min_sequence"],
-        max_sequence=sequence if is_numbered else p["max_sequence"],
+        entries=properties["entries"],
+        smallest=properties["smallest"],
+        largest=properties["largest"],
+        min_sequence=sequence if is_numbered else properties["min_sequence"],
+        max_sequence=sequence if is_numbered else properties["max_sequence"],
         global_sequence=sequence if is_numbered else None,
     )

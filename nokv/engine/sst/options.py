@@ -79,4 +79,6 @@ class LsmOptions(NamedTuple):
 
 def codec_for(compression: str, table_format: int) -> str:
     """Return "none", "lz4" or "zstd" for the value of a compression option."""
-    return compression if compression != "auto" else "zstd" if table_format <= 2 else "lz4"
+    if compression != "auto":
+        return compression
+    return "zstd" if table_format <= 2 else "lz4"

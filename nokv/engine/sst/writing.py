@@ -25,7 +25,7 @@ from nokv.env.ports import Files
 
 __all__ = ["EVERYTHING", "WrittenTable", "new_builder", "write_table", "write_tables"]
 
-EVERYTHING = 1 << 62
+EVERYTHING = 1 << 62  # a `table_bytes` that no table reaches
 
 
 class WrittenTable:
@@ -37,18 +37,17 @@ class WrittenTable:
         self.properties = properties
 
     def meta(self, level: int) -> FileMeta:
-        p = self.properties
+        properties = self.properties
         return FileMeta(
             number=self.number,
             level=level,
-            size=p["size"],
-            crc32c=p["crc32c"],
-            entries=p["entries"],
-            smallest=p["smallest"],
-            largest=p["largest"],
-            min_sequence=p["min_sequence"],
-            max_sequence=p["max_sequence"],
-            global_sequence=None,
+            size=properties["size"],
+            crc32c=properties["crc32c"],
+            entries=properties["entries"],
+            smallest=properties["smallest"],
+            largest=properties["largest"],
+            min_sequence=properties["min_sequence"],
+            max_sequence=properties["max_sequence"],
         )
 
 
@@ -63,7 +62,8 @@ def new_builder(
     sink: ValueSink | None = None,
     encoding: Encoding | None = None,
 ) -> TableBuilder:
-    encoding = encoding or Encoding(2)
+    """Return a builder that writes one table to `file`. The caller finishes it, and syncs the file."""
+    encoding = encoding or Encoding(table_format=2)
     compression = codec_for(compression, encoding.table_format)
     small_blocks = encoding.table_format == 2 and compression != "zstd"
     return TableBuilder(
@@ -136,7 +136,7 @@ def write_table(
 def write_tables(
     files: Files,
     source: OwnedCursor,
-    versions: VersionFilter,
+    version_filter: VersionFilter,
     options: LsmOptions,
     *,
     next_file: Callable[[], tuple[int, str]],
@@ -169,9 +169,9 @@ def write_tables(
                 sink=sink,
                 encoding=encoding,
             ) as (builder, written):
-                more = source.valid and builder.fill(source, versions, table_bytes)
-                upper = versions.after if more else None
-                if ranges:
+                more = source.valid and builder.fill(source, version_filter, table_bytes)
+                upper = version_filter.after if more else None
+                if ranges:  # each table gets the part of the range deletes up to where the next one begins
                     builder.set_ranges(ranges.cut(lower, upper))
             if written.properties:
                 made.append(written)

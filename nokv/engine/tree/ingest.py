@@ -21,17 +21,28 @@ from nokv.engine.tree.versions import VersionSet
 from nokv.env.files import may_link
 from nokv.errors import InvariantError, NotFound, PreconditionFailed, UsageError
 
-__all__ = ["check_groups", "export_tables", "first_sequence", "has_entries", "ingest_tables", "link_tables"]
+__all__ = [
+    "FamilyRanges",
+    "check_groups",
+    "export_tables",
+    "first_sequence",
+    "has_entries",
+    "ingest_tables",
+    "link_tables",
+]
 
 SINKING_SHARE = 16
 """A table that comes with linked ones skips the merges of the upper levels if it has this share of `table_bytes`."""
-AFTER_ALL_KEYS = b"\xff" * (KEY_BYTES_LIMIT + 1) + b"\0"
+AFTER_ALL_KEYS = b"\xff" * (KEY_BYTES_LIMIT + 1) + b"\0"  # a stored range delete needs an upper bound
+
+FamilyRanges = Sequence[tuple[str, bytes | None, bytes | None]]
+"""Key ranges as (family name, start, end), where None means no bound."""
 
 
 def export_tables(
     versions: VersionSet,
     directory: str,
-    ranges: Sequence[tuple[str, bytes | None, bytes | None]],
+    ranges: FamilyRanges,
     sequence: int,
     *,
     version: Version | None = None,
@@ -81,9 +92,7 @@ def link_tables(versions: VersionSet, directory: str) -> list[ExportedFile]:
     return linked
 
 
-def has_entries(
-    versions: VersionSet, unflushed: Sequence[Ranges], ranges: Sequence[tuple[str, bytes | None, bytes | None]]
-) -> bool:
+def has_entries(versions: VersionSet, unflushed: Sequence[Ranges], ranges: FamilyRanges) -> bool:
     """Return True if a table or one of the `unflushed` range deletes touches one of the (family, start, end) ranges."""
     return any(
         external.touches(versions.current, first, last) or any(part.cut(first, last) for part in unflushed)
@@ -91,9 +100,7 @@ def has_entries(
     )
 
 
-def _bounds(
-    versions: VersionSet, ranges: Sequence[tuple[str, bytes | None, bytes | None]]
-) -> list[tuple[bytes, bytes | None]]:
+def _bounds(versions: VersionSet, ranges: FamilyRanges) -> list[tuple[bytes, bytes | None]]:
     return external.key_bounds([(_family(versions, name), start, end) for name, start, end in ranges])
 
 
@@ -101,22 +108,22 @@ def check_groups(versions: VersionSet, groups: Sequence[Sequence[str | CheckedTa
     """Open and verify the tables of an ingest, and raise if this directory cannot take them. Nothing is changed."""
     checked = [external.check_group(versions.files, group) for group in groups]
     for group in checked:
-        for one in group:
-            _new_families(versions, one.table.path, external.decode_families(one.table))
+        for incoming in group:
+            _new_families(versions, incoming.table.path, external.decode_families(incoming.table))
     return checked
 
 
-def first_sequence(groups: Sequence[Sequence[str | CheckedTable]], newest: int) -> int:
+def first_sequence(groups: Sequence[Sequence[CheckedTable]], newest: int) -> int:
     """Return the sequence for the first group, which lies above `newest` and above every entry of a linked table."""
-    checked = (one for group in groups for one in group if isinstance(one, CheckedTable))
-    return 1 + max([newest, *(int(one.table.properties["max_sequence"]) for one in checked)])
+    sequences = (int(incoming.table.properties["max_sequence"]) for group in groups for incoming in group)
+    return 1 + max([newest, *sequences])
 
 
 def ingest_tables(
     versions: VersionSet,
     groups: Sequence[Sequence[str | CheckedTable]],
     sequences: Sequence[int],
-    cleared: Sequence[tuple[str, bytes | None, bytes | None]] = (),
+    cleared: FamilyRanges = (),
 ) -> list[FileMeta]:
     """Add groups of external tables, each group at its own sequence. Later groups override earlier ones.
 
@@ -132,11 +139,13 @@ def ingest_tables(
         raise UsageError("ingest needs one rising sequence per group")
     if sequences and sequences[0] <= versions.last_sequence:
         raise InvariantError(f"ingest at sequence {sequences[0]}, but {versions.last_sequence} is already in a table")
+
+    # 1. Check the tables against this directory. Nothing is changed yet.
     families: dict[str, int] = {}
     checked = [
-        (one, sequence)
+        (incoming, sequence)
         for group, sequence in zip(groups, sequences, strict=True)
-        for one in external.check_group(versions.files, group)
+        for incoming in external.check_group(versions.files, group)
     ]
     deletes = Ranges.of(
         [
@@ -146,28 +155,33 @@ def ingest_tables(
         ]
     )
     replacing: set[str] = set()  # the paths of the linked tables that have older entries in their range
-    for one, _ in checked:
-        path, p = one.table.path, one.table.properties
-        span = p["smallest"], p["largest"] + b"\0"
-        families.update(_new_families(versions, path, external.decode_families(one.table)))
-        if one.linked and (external.touches(versions.current, *span) or deletes.cut(*span)):
-            if not one.renumbered:
+    for incoming, _ in checked:
+        path, properties = incoming.table.path, incoming.table.properties
+        span = properties["smallest"], properties["largest"] + b"\0"
+        families.update(_new_families(versions, path, external.decode_families(incoming.table)))
+        if incoming.linked and (external.touches(versions.current, *span) or deletes.cut(*span)):
+            if not incoming.renumbered:
                 raise PreconditionFailed(f"{path} is a linked table, and this directory has entries in its range")
             replacing.add(path)
+
+    # 2. Put the files into the directory, and name them all in one edit.
     placed: list[str] = []
-    any_linked = any(one.linked for one, _ in checked)
+    any_linked = any(incoming.linked for incoming, _ in checked)
     try:
-        added, waiting = [], []
+        added = []
+        waiting = []  # the numbers of the tables that cannot move down until the replaced data is gone
         if deletes:
             added.append(_write_deletes(versions, deletes))
             placed.append(join(versions.path, table_name(added[0].number)))
-        for one, sequence in checked:
-            path, (number, target) = one.table.path, versions.new_file()
-            external.place(versions.files, path, target, link=may_link(versions.files, path, target), synced=one.synced)
+        for incoming, sequence in checked:
+            path = incoming.table.path
+            number, target = versions.new_file()
+            link = may_link(versions.files, path, target)
+            external.place(versions.files, path, target, link=link, synced=incoming.synced)
             placed.append(target)
-            added.append(external.ingested_meta(one, number, sequence))
-            if one.linked or (any_linked and one.size >= versions.options.table_bytes // SINKING_SHARE):
-                versions.sinking[number] = one.linked and path not in replacing
+            added.append(external.ingested_meta(incoming, number, sequence))
+            if incoming.linked or (any_linked and incoming.size >= versions.options.table_bytes // SINKING_SHARE):
+                versions.sinking[number] = incoming.linked and path not in replacing
             if path in replacing:
                 waiting.append(number)
         if added:
@@ -187,16 +201,14 @@ def ingest_tables(
 def _write_deletes(versions: VersionSet, deletes: Ranges) -> FileMeta:
     """Write and sync a table of level 0 that holds only these range deletes."""
     number, path = versions.new_file()
-    files, options = versions.files, versions.options
-    with write_table(files, number, path, options, compression="none", created_ms=versions.now_ms()) as (
-        builder,
-        table,
-    ):
+    files, options, now_ms = versions.files, versions.options, versions.now_ms()
+    with write_table(files, number, path, options, compression="none", created_ms=now_ms) as (builder, table):
         builder.set_ranges(deletes)
     return table.meta(0)
 
 
 def _new_families(versions: VersionSet, path: str, stated: dict[str, int]) -> dict[str, int]:
+    """Return the `stated` families that the directory lacks. Raise if it uses one of their names or ids differently."""
     new = {}
     names = {family: name for name, family in versions.families.items()}
     for name, family in stated.items():

@@ -8,21 +8,20 @@ hidden. Unlike the survey of garbage, this ignores snapshots, and does not count
 from __future__ import annotations
 
 import contextlib
-from bisect import bisect_right
 from collections.abc import Callable, Iterable
-from itertools import accumulate
 from random import Random
 from typing import NamedTuple
 
+from nokv._ext.base.batch import VALUE_BYTES_LIMIT
 from nokv._ext.db.apply import WritableStore
 from nokv._ext.memtable.memtable import MemTable
 from nokv._ext.read.version import Version
 from nokv._ext.read.view import SEQUENCE_MAX
 from nokv._ext.sst.dictionary import DIGEST_SIZE
-from nokv._ext.sst.sample import sample_ranges, sample_references
+from nokv._ext.sst.sample import sample_references
 from nokv._ext.sst.table import Table
 from nokv.engine.compaction.picker import pick_range
-from nokv.engine.compaction.survey import BLOCKS_MAX, KIND_DELETE, Entry, deleted_in, hidden_by
+from nokv.engine.compaction.survey import KIND_DELETE, Entry, deleted_in, entries_at, hidden_by
 from nokv.engine.tree.versions import VersionSet
 from nokv.errors import Corruption
 
@@ -33,6 +32,8 @@ SHARES_MAX = 8192
 
 
 class Share(NamedTuple):
+    """A drawn entry, and the `size` in stored bytes that it stands for."""
+
     key: bytes
     """The family and the user key of the entry. It is empty for a table that cannot be read."""
     sequence: int
@@ -119,18 +120,11 @@ def _is_delete(version: Version, share: Share) -> bool:
 
 def _entries_by_stored_bytes(table: Table, alone: Version, count: int) -> list[Entry]:
     """Return the entry at a random byte of each of `count` equal parts of a table. `alone` holds only that table."""
-    blocks = table.outline(b"", b"", min(table.meta.entries, BLOCKS_MAX))
-    if not blocks:
-        return []
-    bounds = [b"", *(key + b"\0" for key, _ in blocks)]
-    starts = [0, *accumulate(size for _, size in blocks)]
     rng = Random(table.meta.number)
-    places = []
-    for part in range(count):
-        byte = (part * starts[-1] + rng.randrange(starts[-1])) // count
-        block = bisect_right(starts, byte) - 1
-        places.append((bounds[block], bounds[block + 1], (byte - starts[block]) / blocks[block][1]))
     # Values stay packed, or one that compresses well would get the shares of the others in its block.
     dictionary = table.dictionary()
-    cursor = alone.cursor(bytes(DIGEST_SIZE) if dictionary is None else dictionary.digest, 1 << 30, table_format=4)
-    return [entry for entry in sample_ranges(cursor, places) if entry is not None]
+    digest = bytes(DIGEST_SIZE) if dictionary is None else dictionary.digest
+    cursor = alone.cursor(digest, VALUE_BYTES_LIMIT + 1, table_format=4)
+    return entries_at(
+        table, cursor, lambda size: ((part * size + rng.randrange(size)) // count for part in range(count))
+    )

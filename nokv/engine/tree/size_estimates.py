@@ -15,6 +15,7 @@ from weakref import WeakKeyDictionary
 
 from nokv._ext.sst.sample import list_references
 from nokv.engine.compaction.picker import overlapping
+from nokv.engine.sst.table import LOWEST_TRAILER
 from nokv.errors import Corruption
 
 if TYPE_CHECKING:
@@ -29,7 +30,6 @@ for counting its keys."""
 REFERENCES_MAX = 4096
 """The keys of about this many large values are remembered for one table."""
 _WEIGHT_MIN = 64 << 10  # A value that is stored in fewer bytes is compressed, and may be much larger.
-_FIRST_TRAILER = bytes(8)
 
 
 class Reference(NamedTuple):
@@ -89,17 +89,21 @@ def outline(
 
 
 def _table_pieces(table: Table, name: str, low: bytes, high: bytes, pieces: int, *, reads: bool) -> list[Piece]:
-    meta, spread = table.meta, referenced_bytes(table)
+    """Return the pieces of one table in [low, high). `reads` allows reading a large one to locate its large values."""
+    meta = table.meta
+    spread = referenced_bytes(table)  # the bytes in value files that have not been located
     is_small = meta.entries <= READ_ENTRIES_MAX
     found: list[Piece] = []
     if spread and (reads or is_small or table in _references):
         with suppress(Corruption):  # Reads of the damaged block report it. The index still gives an estimate.
             references = references_between(table, low, high)
-            found = [Piece(name, one.key[1:], int(one.size * one.copies), one.copies) for one in references]
+            found = [Piece(name, key[1:], int(size * copies), copies) for key, _, size, copies in references]
             spread = 0
-            if is_small:
+            if is_small:  # list each key, and let the large values add only their sizes
                 own = [Piece(name, key, meta.size // meta.entries, 1) for key in _keys(table, low, high)]
                 return own + [piece._replace(entries=0) for piece in found]
+
+    # The index gives the remaining pieces. Values that were not located are shared out in proportion to the blocks.
     weight = 1 + spread / sum(size for _, size in table.outline(b"", b"", 1)) if spread else 1
     blocks = table.outline(low, high, pieces)
     block_bytes = sum(size for _, size in blocks)
@@ -131,25 +135,27 @@ def thinned(references: list[Reference], count: int) -> list[Reference]:
     """Return about `count` references that stand for all, in their order. Larger values are more likely to be kept."""
     if len(references) <= count:
         return references
-    weights = [max(one.size, _WEIGHT_MIN) * one.copies for one in references]
+    weights = [max(reference.size, _WEIGHT_MIN) * reference.copies for reference in references]
     step = sum(weights) / count
     rng = Random(0)  # Equal distances could meet a period of the data.
-    kept, passed, due = [], 0.0, rng.random()
-    for one, weight in zip(references, weights, strict=True):
+    # The weights are laid end to end and cut into `count` steps. One random point in each step selects a reference.
+    kept = []
+    passed, due = 0.0, rng.random()
+    for reference, weight in zip(references, weights, strict=True):
         passed += weight / step
         times = 0
         while due < passed:
             times += 1
             due = int(due) + 1 + rng.random()
         if times:
-            kept.append(one._replace(copies=one.copies * times * step / weight))
+            kept.append(reference._replace(copies=reference.copies * times * step / weight))
     return kept
 
 
 def _keys(table: Table, low: bytes, high: bytes) -> Iterator[bytes]:
     """Yield the user key of each entry in [low, high). The bounds begin with a family id."""
     cursor = table.cursor()
-    cursor.seek(low + _FIRST_TRAILER)
+    cursor.seek(low + LOWEST_TRAILER)
     while cursor.valid and (prefix := cursor.entry[0]) < high:
         yield prefix[1:]
         cursor.next()

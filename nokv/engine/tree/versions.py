@@ -1,12 +1,27 @@
 """VersionSet: the tables that make up a directory, and the operations that change them.
 
+Flushes, compactions and ingests keep replacing files, while readers use them and the process may crash at any time. The
+design is that of LevelDB's class of the same name. Files never change. A `Version` is one complete set of them, and a
+`VersionEdit` is the difference between two versions. The manifest is the log of those edits, which an open replays.
+
+These invariants hold:
+
+1. A file is durable, with its name, before an edit names it. An edit is durable before readers see its version.
+2. A file is removed only when the edit that dropped it is durable, and no Version, cursor or reader holds it.
+3. After a failed write or sync of the manifest, every change raises ReadOnly, because the state on disk is unknown.
+
+A crash therefore leaves either the old version or the new one, and at most some files that no edit names. The next open
+removes those *leftovers*.
+
 Any thread may read `current` at any time, because it is replaced and never changed. All changes go through `apply`,
 which takes the lock. One flush and one compaction may run at the same time, and any thread may ingest tables or add
 families meanwhile. That is safe because those only add to level 0, and a compaction removes only its own inputs.
 
-A table or value file is removed once the edit that dropped it is durable and no Version, cursor or reader holds it. It
-stays mapped until then, so that its last reader, which may be an event loop, does not pay for unmapping and freeing it.
-After a failed write or sync of the manifest, every change raises ReadOnly, because the state on disk is unknown.
+LevelDB counts the references to each version. Here Python does that, and a weak reference shows when a dropped file has
+lost its last reader. The file stays mapped until it is removed, so that this reader, which may be an event loop, does
+not pay for unmapping and freeing it.
+
+compaction/picker.py chooses compactions, compaction/run.py writes their tables, and background/ decides when they run.
 """
 
 from __future__ import annotations
@@ -34,7 +49,7 @@ from nokv.engine.compaction.picker import (
     pick_range,
     pick_sinking,
 )
-from nokv.engine.compaction.values import ValueFiles
+from nokv.engine.compaction.values import ValueFiles, rewrite_of
 from nokv.engine.directory.contents import is_own, refuse_other_store
 from nokv.engine.directory.mode import MODE_FILE
 from nokv.engine.events import ERROR, report
@@ -55,6 +70,7 @@ from nokv.engine.manifest.log import (
 from nokv.engine.sst.options import LsmOptions
 from nokv.engine.sst.table import join, open_table, table_name, table_number
 from nokv.engine.wal.found import NO_SPACE, store_again
+from nokv.engine.wal.recovery import is_hard_linked
 from nokv.env.locks import interrupt_safe
 from nokv.env.ports import Clock, Files
 from nokv.errors import Corruption, InvariantError, NotFound, ReadOnly, UsageError
@@ -69,11 +85,16 @@ __all__ = ["RESERVED_FAMILIES", "VersionSet"]
 
 RESERVED_FAMILIES = {"plain": 0, "default": 1, "lock": 2, "write": 3, "local": 4}
 """The families that have the same id in every directory, so that tables can be copied between directories."""
-FIRST_FREE_FAMILY = 16
+FIRST_FREE_FAMILY = 16  # the ids below it are kept for reserved families
+FAMILY_NAME_BYTES_MAX = 255
 STEP_LEVELS = 2  # one step of a manual compaction reads about this many times `level_base_bytes`
 
 
 class VersionSet:
+    """The current `Version` of the directory at `path`, with its manifest and its families.
+
+    Call `recover` first. The set is also the log's `Companion`: a sync of the log makes it durable too."""
+
     def __init__(
         self,
         path: str,
@@ -89,43 +110,51 @@ class VersionSet:
         self.files = files
         self.options = options or LsmOptions()
         self.read_only = read_only
+        self._clock = clock
         self.cache = cache if cache is not None else BlockCache(self.options.block_cache_bytes)
         self.set_table_format(None)
         self.values = ValueFiles(path, files, self.options, self.cache)
         self._runner: CompactionRunner | None = None
+
+        # The state that the manifest records.
         self.current = Version([[] for _ in range(self.options.levels_max)])
         self.families: dict[str, int] = {"plain": 0}
         self.current.families = self.families
         self.dropped_families: set[int] = set()  # the ids dropped since the open
         self.drop_log_number = -1  # the last drop that the manifest shows is in this segment of the log, or before it
-        self.log_number = 0
-        self.last_sequence = 0
-        self.compactions = 0
-        self.compacted_bytes_read = 0
-        self.dropped_entries = self.expired_entries = 0
-        self.compacted_bytes_written = 0
-        self.flushed_bytes_written = 0
-        self._clock = clock
+        self.log_number = 0  # the oldest segment of the log that may have writes which are not in tables
+        self.last_sequence = 0  # no table has a higher sequence
         self._next_file_number = 1
+
+        # The manifest itself. This process appends only to one that it has begun, so there is no writer until then.
+        self.lock = lock if lock is not None else interrupt_safe(threading.RLock())
         self._manifest: ManifestWriter | None = None
         self._manifest_name = ""
+        self._is_durable = False  # the manifest and the files that it names are known to be on disk
+        self.failure = ""  # a failed manifest write, or "closed"; no edit is applied afterwards
         self.on_durable: Callable[[bytes], None] | None = None  # see nokv.engine.wal.log.Companion
         self.with_room: Callable[[Callable[[], None]], None] = lambda step: step()  # see `Reserve.spend`
-        self._sure = False  # the manifest that was found is known to be durable
-        # By path: dropped files that may still have readers, their mappings, and the mappings of the files to remove.
+
+        # A dropped file is in `_obsolete` while it may have readers, and then in `_unwanted` until it is removed. The
+        # keys are paths. `_mappings` and `_unwanted` keep the files mapped, so that no reader has to unmap one.
         # The first two are not one dict of tuples: without the GIL, only the thread that made a tuple could free it.
         self._obsolete: dict[str, weakref.ref[Table | ValueFile]] = {}
-        self._mappings: dict[str, object] = {}  # so that no reader has to unmap a file
+        self._mappings: dict[str, object] = {}
         self._unwanted: dict[str, object] = {}
-        self._removing = 0  # the files that `remove_inputs` has taken from `_unwanted`
+        self._removing = 0  # the number of files that `remove_inputs` has taken from `_unwanted`
         self._leftovers: list[str] = []  # files that an earlier process has left
         self.remove_error = ""
+
+        # Hints for choosing compactions, which are lost at a close.
         self.sinking: dict[int, bool] = {}  # see `pick_sinking`
         self.replacements: list[tuple[int, list[int]]] = []  # the deletes and the linked tables; see replaced.py
         self.avoids_damage = False  # background compactions go around a damaged table, instead of failing
         self._damaged: dict[int, str] = {}  # such tables by number, each with its error
-        self.lock = lock if lock is not None else interrupt_safe(threading.RLock())
-        self.failure = ""  # a failed manifest write, or "closed"; no edit is applied afterwards
+
+        # Statistics since the open.
+        self.compactions = 0
+        self.compacted_bytes_read = self.compacted_bytes_written = self.flushed_bytes_written = 0
+        self.dropped_entries = self.expired_entries = 0
 
     def set_table_format(self, version: int | None) -> None:
         """Choose the format that flushes and compactions write from now on. None stands for the configured one."""
@@ -159,6 +188,7 @@ class VersionSet:
         except Corruption:
             refuse_other_store(self.files, self.path)
             raise
+
         number = manifest_number(self._manifest_name)
         manifest_path = join(self.path, self._manifest_name)
         if number is None or self._manifest_name not in names:
@@ -170,14 +200,18 @@ class VersionSet:
         values = self.values.open_all()
         self.current = Version(self._tables(metas.values(), {} if opened is None else opened), values)
         self.current.families = self.families
+
+        # A crash may have left files that the manifest never heard of, and their numbers must not be used again.
         self._next_file_number = max(self._next_file_number, 1 + max([number, *file_numbers(names), *metas, *values]))
+        # A torn record may have named some of the other files, so none is removed on a guess.
         if torn is None and not self.read_only:
             kept = self.runner.recover(self.current.files()) if PROGRESS in names else set()
-            found = find_leftovers(names, self._manifest_name, metas, self.values.metas)
-            self._leftovers = [name for name in found if name not in kept]
+            unnamed = find_leftovers(names, self._manifest_name, metas, self.values.metas)
+            self._leftovers = [name for name in unnamed if name not in kept]
         return False
 
     def _create(self, names: Sequence[str], create: bool) -> bool:
+        """Create a database in a directory without CURRENT, unless its files show that it has lost that file."""
         tables = [name for name in names if table_number(name) is not None]
         manifests = [name for name in names if (manifest_number(name) or 0) > 1]
         if tables or manifests:
@@ -197,7 +231,7 @@ class VersionSet:
             self.files.remove(unfinished)
         with self.lock:
             self._roll()
-            self._say_durable()
+            self._note_durable()
         return True
 
     def _was_used(self, path: str) -> bool:
@@ -225,6 +259,7 @@ class VersionSet:
         self._take_numbers(edit)
 
     def _take_numbers(self, edit: VersionEdit) -> None:
+        """Adopt the families and the counters of an edit. `families` is replaced, because older versions share it."""
         if edit.families or edit.families_dropped:
             kept = {name: family for name, family in self.families.items() if family not in edit.families_dropped}
             self.families = {**kept, **edit.families}
@@ -253,8 +288,8 @@ class VersionSet:
 
     def recognise(self, witness: bytes) -> bool:
         """Return True if `witness` matches the manifest's current state, which proves that this state is on disk."""
-        self._sure = witness == self._witness()
-        return self._sure
+        self._is_durable = witness == self._witness()
+        return self._is_durable
 
     def _witness(self) -> bytes:
         return manifest_witness(self.files, self.path, self._manifest_name) if self._manifest_name else b""
@@ -264,7 +299,7 @@ class VersionSet:
 
         An open can find them although they are not: a sync may have failed, their writer may have been killed, or the
         directory may be an unsynced copy. Call this before removing a file or acknowledging a durable write."""
-        if self._sure:
+        if self._is_durable:
             return
         if self.lock._is_owned():  # type: ignore[attr-defined]  # what threading.Condition asks it, too
             raise UsageError(
@@ -272,7 +307,7 @@ class VersionSet:
                 hint="in a signal handler or finalizer do not sync: leave that to the code that it interrupts",
             )
         with self.lock:
-            if self._sure:
+            if self._is_durable:
                 return
             for path in self._files_in_use():
                 self.files.sync_file(path)
@@ -281,11 +316,12 @@ class VersionSet:
             except OSError as error:
                 if error.errno not in NO_SPACE:
                     raise
+                # There is no room for a new manifest, so make the pages of the old one dirty again (wal/found.py).
                 manifest = join(self.path, self._manifest_name)
                 size = self.files.size(manifest)
                 self.with_room(partial(store_again, self.files, manifest, size, size))
                 self.files.sync_dir(self.path)
-            self._say_durable()
+            self._note_durable()
         self.remove_obsolete()
 
     def _files_in_use(self) -> list[str]:
@@ -294,15 +330,16 @@ class VersionSet:
         mode = join(self.path, MODE_FILE)
         return [*paths, mode] if self.files.exists(mode) else paths
 
-    def _say_durable(self) -> None:
-        self._sure = True
+    def _note_durable(self) -> None:
+        self._is_durable = True
         if self.on_durable is not None:
             self.on_durable(self._witness())
 
     def _tables(self, metas: Iterable[FileMeta], opened: dict[int, Table]) -> list[list[Table]]:
+        """Return the tables by level, in the order of a search: level 0 newest first, and the others by key."""
         levels: list[list[FileMeta]] = [[] for _ in range(self.options.levels_max)]
         for meta in metas:
-            while meta.level >= len(levels):
+            while meta.level >= len(levels):  # an earlier open had a larger `levels_max`
                 levels.append([])
             levels[meta.level].append(meta)
         levels[0].sort(key=lambda f: (f.max_sequence, f.number), reverse=True)
@@ -311,6 +348,7 @@ class VersionSet:
         return [[self._table(meta, opened) for meta in level] if level else [] for level in levels]
 
     def _table(self, meta: FileMeta, opened: dict[int, Table]) -> Table:
+        """Return the open table for `meta`. One that has moved to another level is opened again."""
         table = opened.get(meta.number)
         if table is not None and table.meta == meta:
             return table
@@ -343,6 +381,8 @@ class VersionSet:
                 raise ReadOnly(
                     f"{self.path}: a write of the manifest failed", cause=self.failure, hint="close and reopen"
                 )
+
+            # 1. Build the new version. This opens the new tables, and so finds damage before the edit is written.
             opened = {t.meta.number: t for tables in self.current.levels for t in tables}
             metas = {number: table.meta for number, table in opened.items()}
             for number in edit.removed:
@@ -352,10 +392,11 @@ class VersionSet:
                 if meta.number in metas:
                     raise InvariantError(f"an edit adds table {meta.number} twice")
                 metas[meta.number] = meta
-            # Open new tables first, to find damage before the edit is written.
             tables = self._tables(metas.values(), opened)
             values = self.values.settle(edit, (table for level in tables for table in level))
             version = Version(tables, values)
+
+            # 2. Make the names of the new files durable, and then the edit.
             edit.next_file_number = self._next_file_number
             try:
                 if edit.added or edit.values_added:
@@ -363,16 +404,18 @@ class VersionSet:
                 self.with_room(partial(self._write_edit, edit))
                 assert self._manifest is not None
                 self._manifest.sync()
-                self._say_durable()
+                self._note_durable()
             except BaseException as error:
                 self.failure = f"{type(error).__name__}: {error}"
                 raise
+
+            # 3. Publish it. A table that the edit both removes and adds has only moved, and keeps its file.
             self._take_numbers(edit)
             self._retire({opened[n].path: opened[n] for n in edit.removed if n not in metas})
             self._retire(self.values.install(edit, values))
             version.families = self.families
             self.current = version
-            del opened, tables
+            del opened, tables  # otherwise this frame would count as a reader of the dropped tables
         if removes_files:
             self.remove_obsolete()
 
@@ -384,6 +427,7 @@ class VersionSet:
         self._manifest.write(edit)
 
     def _retire(self, dropped: Mapping[str, Table | ValueFile | None]) -> None:
+        """Schedule the removal of files, by path. None stands for one that was never open, and so has no readers."""
         for path, file in dropped.items():
             if file is None:
                 self._unwanted[path] = None
@@ -397,7 +441,7 @@ class VersionSet:
             self._manifest is not None
             and not self._manifest.torn
             and self._manifest.size <= self.options.manifest_bytes_max
-            and self.files.identity(join(self.path, self._manifest_name))[2] == 1
+            and not is_hard_linked(self.files, join(self.path, self._manifest_name))
         )
 
     def _roll(self) -> None:
@@ -444,6 +488,7 @@ class VersionSet:
             self._removing = 0
 
     def _take_unwanted(self) -> dict[str, object]:
+        """Return the files that may be removed now, with their mappings. The caller must pass them to `_remove`."""
         with self.lock:
             for path in [path for path, file in self._obsolete.items() if file() is None]:
                 del self._obsolete[path]
@@ -469,23 +514,22 @@ class VersionSet:
 
     def free_family_ids(self, names: Iterable[str]) -> dict[str, int]:
         """Return a free id for each new name. Raise UsageError if there are too few, or if a name is invalid."""
-        found: dict[str, int] = {}
         taken = set(self.families.values())
         free = [number for number in range(FIRST_FREE_FAMILY, FAMILIES_MAX + 1) if number not in taken]
-        free.sort(key=self.dropped_families.__contains__)  # a caller may still hold the id of a dropped family
+        # The ids of dropped families are used last, because a caller may still hold one.
+        free.sort(key=self.dropped_families.__contains__)
         wanted = [name for name in dict.fromkeys(names) if name not in self.families]
-        own = [name for name in wanted if name not in RESERVED_FAMILIES]
-        if len(own) > len(free):
+        custom = [name for name in wanted if name not in RESERVED_FAMILIES]
+        if len(custom) > len(free):
             raise UsageError(
-                f"{len(own)} new families, and room for {len(free)}: a database has at most "
+                f"{len(custom)} new families, and room for {len(free)}: a database has at most "
                 f"{FAMILIES_MAX - FIRST_FREE_FAMILY + 1}",
                 hint="keep many small keyspaces in one family, each under a prefix; db.drop_family(name) makes room",
             )
         for name in wanted:
-            if not name or len(name.encode()) > 255 or "\n" in name:
-                raise UsageError("a family's name has 1 to 255 bytes and no line break")
-            found[name] = RESERVED_FAMILIES[name] if name in RESERVED_FAMILIES else free.pop(0)
-        return found
+            if not name or len(name.encode()) > FAMILY_NAME_BYTES_MAX or "\n" in name:
+                raise UsageError(f"a family's name has 1 to {FAMILY_NAME_BYTES_MAX} bytes and no line break")
+        return {name: RESERVED_FAMILIES[name] if name in RESERVED_FAMILIES else free.pop(0) for name in wanted}
 
     def drop_family(self, name: str) -> None:
         """Free the family's name and id durably. The caller has deleted its contents."""
@@ -516,7 +560,7 @@ class VersionSet:
         which are added to it. `encoding` defaults to that of `flush_encoding`."""
         encoding = encoding or self.flush_encoding(source)
         sink = None if edit is None else self.values.sink(self._new_number, self.table_format)
-        written, versions = self.runner.flush(
+        written, version_filter = self.runner.flush(
             source,
             Ranges.merged(ranges, snapshots) if ranges else None,
             snapshots=snapshots,
@@ -526,7 +570,7 @@ class VersionSet:
             sink=sink,
             encoding=encoding,
         )
-        self._count(versions, sink)
+        self._count(version_filter, sink)
         if edit is not None:
             self.values.describe(sink, edit)
         if not written:
@@ -541,6 +585,7 @@ class VersionSet:
         if self.runner.unfinished is not None:
             return self.runner.unfinished.compaction
         levels = self.current.files()
+        # In the order of urgency. Moves come first, because they shrink level 0 without any rewriting.
         compaction = (
             pick_sinking(levels, self.sinking)
             or (cleanup if first else None)
@@ -580,7 +625,8 @@ class VersionSet:
         try:
             self.run(compaction, snapshots, expired_ms, resumable=compaction.output_level > 0)
         except Corruption as error:
-            if not self.avoids_damage or not (damaged := self._damaged_inputs(compaction, error)):
+            damaged = self._damaged_inputs(compaction, error) if self.avoids_damage else []
+            if not damaged:
                 raise
             self._damaged = self._damaged | dict.fromkeys(damaged, str(error))
             report(ERROR, self.path, f"compactions avoid a damaged table until `nokv repair` has run: {error}")
@@ -599,6 +645,7 @@ class VersionSet:
         compaction = pick_everything(self.current.files())
         if compaction is None:
             return False
+        # A single merge of a large database would hold up the compaction of level 0, and so the writers, until its end.
         if sum(f.size for f in compaction.inputs) > STEP_LEVELS * self.options.level_base_bytes:
             self._compact_levels(b"", None, snapshots, expired_ms, after_step)
         else:
@@ -617,8 +664,7 @@ class VersionSet:
 
     def purge(self, table: FileMeta, hidden: Ranges, snapshots: Iterable[int], expired_ms: int) -> None:
         """Rewrite one table without the entries that have expired or that `hidden` hides. No values are moved."""
-        compaction = Compaction((table,), table.level, False, False, table.level >= 2, "it has hidden entries")
-        self.run(compaction, snapshots, expired_ms, frugal=True, hidden=hidden)
+        self.run(rewrite_of(table, "it has hidden entries"), snapshots, expired_ms, frugal=True, hidden=hidden)
 
     def compact_range(
         self,
@@ -641,7 +687,8 @@ class VersionSet:
     def _compact_levels(
         self, lower: bytes, upper: bytes | None, snapshots: Iterable[int], expired_ms: int, after: Callable[[], None]
     ) -> bool:
-        written: set[int] = set()
+        """Push the range down one level at a time, and call `after` after each step. Return False if none has run."""
+        written: set[int] = set()  # the outputs so far, which need not be rewritten in place again
         bytes_max = STEP_LEVELS * self.options.level_base_bytes
         steps = 0
         for level in range(len(self.current.levels)):
@@ -669,14 +716,15 @@ class VersionSet:
     ) -> VersionEdit:
         """Run a compaction and return the edit that was applied. It is empty if a resumable compaction was stopped.
 
-        A `frugal` one moves only the values of `compaction.rewrite`."""
+        A `frugal` one moves only the values of `compaction.rewrite`. Any other also moves those that it meets in files
+        that are small or have much garbage."""
         rewrite = list(compaction.rewrite)
         if not frugal:
             rewrite += self.values.garbage()
             if compaction.inputs[0].level != compaction.output_level:
                 rewrite += self.values.small()
         sink = self.values.sink(self._new_number, self.table_format, rewrite=rewrite)
-        edit, versions = self.runner.run(
+        edit, version_filter = self.runner.run(
             compaction,
             self.current,
             snapshots=snapshots,
@@ -693,8 +741,8 @@ class VersionSet:
         self.apply(edit)
         self.runner.finish()
         self.compactions += 1
-        if versions is not None:
-            self._count(versions, sink)
+        if version_filter is not None:
+            self._count(version_filter, sink)
         if not compaction.move:
             self.compacted_bytes_read += sum(f.size for f in compaction.inputs)
             self.compacted_bytes_written += sum(f.size for f in edit.added)
@@ -703,17 +751,16 @@ class VersionSet:
     def drop_tables(self, tables: Sequence[Table]) -> None:
         """Remove tables of which nothing is visible, without writing any. No compaction may be running."""
         self.runner.abandon()
-        dead: Counter[int] = Counter()
-        for table in tables:
-            dead.update(table.properties["value_files"])
+        dead = _referenced_bytes(tables)
         counted = {number: self.values.metas[number].dead_bytes + size for number, size in dead.items()}
         self.apply(VersionEdit(removed=[table.meta.number for table in tables], values_dead=counted))
         self.compactions += 1
 
-    def _count(self, versions: VersionFilter, sink: ValueSink | None) -> None:
+    def _count(self, version_filter: VersionFilter, sink: ValueSink | None) -> None:
+        """Add the work of a finished flush or compaction to the statistics."""
         self.values.count(sink)
-        self.dropped_entries += versions.dropped
-        self.expired_entries += versions.expired
+        self.dropped_entries += version_filter.dropped
+        self.expired_entries += version_filter.expired
 
     def _new_number(self) -> int:
         return self.new_file()[0]
@@ -753,11 +800,8 @@ class VersionSet:
         assert len(numbers) == len(set(numbers))
         numbers += self.values.metas
         assert all(number < self._next_file_number for number in numbers)
-        referenced: dict[int, int] = {}
-        for table in (table for tables in self.current.levels for table in tables):
-            for number, size in table.properties["value_files"].items():
-                referenced[number] = referenced.get(number, 0) + size
-        assert referenced == {n: m.value_bytes - m.dead_bytes for n, m in self.values.metas.items()}
+        referenced = _referenced_bytes(table for tables in self.current.levels for table in tables)
+        assert referenced == {number: meta.live_bytes for number, meta in self.values.metas.items()}
         assert self.current.values.keys() == self.values.metas.keys()
         assert all(f.max_sequence <= self.last_sequence for level in self.current.files() for f in level)
         newest_first = [f.max_sequence for f in self.current.files()[0]]
@@ -783,3 +827,11 @@ class VersionSet:
             self.current = Version([[] for _ in range(self.options.levels_max)])
             self.values.opened, self._obsolete, self._mappings = {}, {}, {}
             self._unwanted = dict.fromkeys(self._unwanted)  # without their mappings
+
+
+def _referenced_bytes(tables: Iterable[Table]) -> Counter[int]:
+    """Return the size of the values that the tables refer to, by the number of their value file."""
+    sizes: Counter[int] = Counter()
+    for table in tables:
+        sizes.update(table.properties["value_files"])
+    return sizes

@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from nokv._ext.wal.segment import DATA_START, LiveSegmentReader
-from nokv.engine.wal.recovery import SegmentInfo, read_info, read_link, recover, segment_number
+from nokv.engine.wal.recovery import SegmentInfo, follow_chain, read_info, read_link, recover, segment_number
 from nokv.env.ports import Buffer, Files
 from nokv.errors import Corruption
 
@@ -66,14 +66,9 @@ class Follower:
             info = read_info(number, path, data[number])
             if info is not None:
                 infos[number] = info
-        chain: list[SegmentInfo] = []
-        at = max(infos, default=0)
-        while at in infos and at >= self.number:
-            chain.append(infos[at])
-            at = infos[at].previous
+        chain = follow_chain(infos)
         if not chain:
             raise Corruption(
                 "the write-ahead log is missing", path=self._directory, hint="restore wal/ from where it went"
             )
-        chain.reverse()
         return chain, data

@@ -32,6 +32,8 @@ __all__ = [
     "check_beginning",
     "decode_segment_header",
     "encode_segment_header",
+    "follow_chain",
+    "is_hard_linked",
     "is_log_file",
     "missing_log",
     "read_info",
@@ -46,19 +48,26 @@ _LINK = struct.Struct("<QQ")  # previous number, previous end
 LINK_RECORD_BYTES = HEADER_SIZE + _LINK.size
 SEGMENT_SUFFIX = ".wal"
 FREE_SUFFIX = ".free"
-SMALL_BYTES = 512 << 10
+SMALL_BYTES = 512 << 10  # a segment up to this size is scanned whole, see `_data_end`
+NUMBER_DIGITS = 10  # in the name of a segment
 
 assert HEADER_SIZE + _HEADER.size <= DATA_START
 
 
 def segment_name(number: int) -> str:
-    return f"{number:010d}{SEGMENT_SUFFIX}"
+    return f"{number:0{NUMBER_DIGITS}d}{SEGMENT_SUFFIX}"
 
 
 def segment_number(name: str) -> int | None:
     stem = name[: -len(SEGMENT_SUFFIX)]
-    numbered = len(stem) >= 10 and stem.isascii() and stem.isdigit()
+    numbered = len(stem) >= NUMBER_DIGITS and stem.isascii() and stem.isdigit()
     return int(stem) if numbered and name.endswith(SEGMENT_SUFFIX) else None
+
+
+def is_hard_linked(files: Files, path: str) -> bool:
+    """Return True if the file has a second name. It then belongs to a backup too, and nothing may be appended to it."""
+    _device, _inode, links, *_ = files.identity(path)
+    return links != 1
 
 
 def is_log_file(files: Files, path: str) -> bool:
@@ -68,6 +77,7 @@ def is_log_file(files: Files, path: str) -> bool:
     head = read_part(files, path, 0, SECTOR_BYTES)
     if head is None:
         return False
+    # A segment that was never used has only zeros after the place of its header, which may itself be torn.
     unfinished = not any(head[DATA_START:] if len(head) == SECTOR_BYTES else head)
     return unfinished or head.startswith(MAGIC, HEADER_SIZE) or _is_partial_copy(files, path, head)
 
@@ -108,6 +118,8 @@ Walk = Callable[[SegmentReader, int, str], object]
 
 
 class RecoveredLog:
+    """The result of `recover`. A position in the log is a pair (segment, offset)."""
+
     def __init__(self) -> None:
         self.segments: list[SegmentInfo] = []  # the log, oldest first
         self.leftovers: list[tuple[int, str]] = []  # files outside the log, by number
@@ -120,6 +132,14 @@ class RecoveredLog:
         self.witness = b""  # the last witness record; see `Wal.witness`
         self.mark = NO_END  # the position in the last sync mark
         self.closed_at = NO_END  # the end that the last close has recorded
+
+
+class _Evidence(NamedTuple):
+    """The result of a search for valid records in a part of a segment, which may be beyond the end of the log."""
+
+    records: int
+    mark: tuple[int, int] | None  # the position in the last sync mark among them
+    is_blank: bool  # all bytes are zero
 
 
 def decode_segment_header(path: str, payload: bytes) -> tuple[int, int]:
@@ -141,13 +161,14 @@ def decode_segment_header(path: str, payload: bytes) -> tuple[int, int]:
 def read_info(number: int, path: str, data: Buffer) -> SegmentInfo | None:
     """Return the segment's header, or None if a crash or an unfinished creation left no complete one."""
     reader = SegmentReader(data, number)
-    state = reader.state()
-    if state != "record" and reader.evidence(0)[0] == 0:
-        return None
-    if state != "record" and reader.state() != "record":  # else a writer has just written it
-        expected, found = reader.checksums()
-        raise Corruption("segment header is damaged", path=path, offset=0, expected=expected, found=found)
-    records = reader.records(None, 1, 1)
+    if reader.state() != "record":
+        if not _Evidence(*reader.evidence(0)).records:
+            return None
+        # Records follow only a durable header. It is damaged, unless a writer has written it since the first look.
+        if reader.state() != "record":
+            expected, found = reader.checksums()
+            raise Corruption("segment header is damaged", path=path, offset=0, expected=expected, found=found)
+    records = reader.records(None, stop=1, limit=1)
     if not records:  # freed and zeroed by its writer meanwhile
         return None
     ((_, record_type, payload),) = records
@@ -164,6 +185,7 @@ def read_info(number: int, path: str, data: Buffer) -> SegmentInfo | None:
 
 
 def skip(reader: SegmentReader, stop: int, path: str) -> None:
+    """The `Walk` that only checks the records."""
     reader.skip_valid(stop)
 
 
@@ -174,45 +196,47 @@ def recover(
     known to be sound. `to_write` says that the caller wants to append to the log."""
     log = RecoveredLog()
     log.closed_at = read_end(files, directory)  # first, because a writer may extend the log and close meanwhile
+
+    # 1. Find the chain of segments from their headers.
     found = _find_segments(files, directory, log)
-    chain = _follow_names(found)
+    chain = follow_chain(found.infos)
     _check_blank(found, chain)
-    for _, path in found.blank if to_write else ():  # a writer removes them
+    for _, path in found.blank if to_write else ():  # a writer removes them, so they must not be a user's files
         if not is_log_file(files, path):
             raise Corruption("not a WAL segment", path=path, offset=0, hint="move it away, or: nokv repair")
-    in_chain = {info.number for info in chain}
-    outside = [(info.number, info.path) for info in found.infos.values() if info.number not in in_chain]
-    log.leftovers = sorted(found.blank + outside)
 
-    mark = (0, 0)
-    unmarked_end = 0
+    # 2. Read the records, up to the segment in which the log ends.
+    unmarked_end = 0  # the end of the last record that is not a sync mark
     for index, info in enumerate(chain):
-        later = chain[index + 1 :]
-        reader, evidence = _read_segment(files, info, later, found.data, walk)
-        mark = max(mark, reader.mark)
+        reader, evidence = _read_segment(files, info, chain[index + 1 :], found.data, walk)
+        log.segments.append(info)
+        log.mark = max(log.mark, reader.mark)
         unmarked_end = reader.unmarked_end
         log.witness = reader.witness or log.witness
-        if evidence is None:
-            continue  # the log continues in the next segment
-        # A later segment with only a header was prepared and not used. One with a link closes this segment.
-        unused = all(count <= 1 for count, _, _ in evidence[1:])
-        log.may_go_on = info.end > DATA_START and evidence[0][2] and unused and info.number >= first_needed
-        if log.may_go_on and to_write:
-            log.may_go_on = files.identity(info.path)[2] == 1
-        log.leftovers = sorted(log.leftovers + [(s.number, s.path) for s in later])
-        chain = chain[: index + 1]
-        break
-    log.segments = chain
-    log.mark = mark
-    if chain:
-        _check_end(chain[-1], log.closed_at)
-    # A sync mark is not itself synced. That matters everywhere except at the end of the last segment.
-    log.unsynced = [info for info in chain[:-1] if (info.number, info.end) > mark]
-    if chain and (chain[-1].number, unmarked_end) > mark:
-        log.unsynced.append(chain[-1])
-    elif chain and not log.may_go_on:
-        # Link the next segment to the part that is on disk.
-        _, chain[-1].end = max((chain[-1].number, unmarked_end), log.closed_at)
+        if evidence is not None:
+            after_end, *in_later = evidence
+            # A later segment with only a header was prepared and not used. One with a link closes this segment.
+            is_open = after_end.is_blank and all(segment.records <= 1 for segment in in_later)
+            log.may_go_on = is_open and info.end > DATA_START and info.number >= first_needed
+            if log.may_go_on and to_write:
+                log.may_go_on = not is_hard_linked(files, info.path)
+            break
+    in_log = {info.number for info in log.segments}
+    outside = [(info.number, info.path) for info in found.infos.values() if info.number not in in_log]
+    log.leftovers = sorted(found.blank + outside)
+    if not log.segments:
+        return log
+
+    # 3. Find the segments that may not be on disk. A sync mark is not itself synced, which matters everywhere except at
+    # the end of the last segment.
+    *earlier, last = log.segments
+    _check_end(last, log.closed_at)
+    log.unsynced = [info for info in earlier if (info.number, info.end) > log.mark]
+    if (last.number, unmarked_end) > log.mark:
+        log.unsynced.append(last)
+    elif not log.may_go_on:
+        # The link of the next segment must not point past a final mark, which a power loss could still take.
+        _, last.end = max((last.number, unmarked_end), log.closed_at)
     return log
 
 
@@ -239,6 +263,7 @@ class _FoundFiles(NamedTuple):
 
 
 def _find_segments(files: Files, directory: str, log: RecoveredLog) -> _FoundFiles:
+    """Map all segments and read their headers. This also sets `log.free` and `log.highest_number`."""
     found = _FoundFiles({}, {}, [])
     for name in files.listdir(directory):
         number = segment_number(name)
@@ -257,12 +282,12 @@ def _find_segments(files: Files, directory: str, log: RecoveredLog) -> _FoundFil
     return found
 
 
-def _follow_names(found: _FoundFiles) -> list[SegmentInfo]:
+def follow_chain(infos: dict[int, SegmentInfo]) -> list[SegmentInfo]:
     """Return the chain of segments that ends with the newest one, oldest first."""
     chain: list[SegmentInfo] = []
-    number = max(found.infos, default=0)
-    while number in found.infos:
-        info = found.infos[number]
+    number = max(infos, default=0)
+    while number in infos:
+        info = infos[number]
         chain.append(info)
         if info.previous >= number:
             raise Corruption("segment names a later one as its predecessor", path=info.path, offset=HEADER_SIZE)
@@ -286,7 +311,7 @@ def _check_blank(found: _FoundFiles, chain: list[SegmentInfo]) -> None:
 
 def _read_segment(
     files: Files, info: SegmentInfo, later: list[SegmentInfo], data: dict[int, Buffer], walk: Walk
-) -> tuple[SegmentReader, list["Evidence"] | None]:
+) -> tuple[SegmentReader, list[_Evidence] | None]:
     """Walk the segment's records and set its end. Return the reader, and the evidence from beyond the end if the log
     ends in this segment, or None if it continues in the next one."""
     stop = read_link(later[0], data[later[0].number], info.number) if later else None
@@ -306,7 +331,7 @@ def _read_segment(
             return reader, None
         # The log ends here, whether it was meant to (no used segment follows) or not.
         evidence = _may_end(files, info, reader, data, later)
-        if evidence is not None:
+        if evidence is not None:  # otherwise a writer has appended meanwhile, so read on
             return reader, evidence
 
 
@@ -328,7 +353,7 @@ def check_beginning(segments: list[SegmentInfo], highest_number: int, log_number
     first = segments[0]
     directory = first.path.rpartition("/")[0]
     check_age(directory, highest_number, log_number)
-    missing = first.previous
+    missing = first.previous  # 0 if the log still has its very first segment
     if log_number:
         missing = log_number if first.number > log_number else 0
     if missing:
@@ -341,6 +366,7 @@ def check_beginning(segments: list[SegmentInfo], highest_number: int, log_number
 
 
 def missing_log(files: Files, directory: str) -> Corruption:
+    """Return the error for a directory without segments. A log rotation tool may have compressed them."""
     names = files.listdir(directory) if files.exists(directory) else []
     packed = [name for name in names if SEGMENT_SUFFIX + "." in name]
     hint = f"unpack {packed[0]}" if packed else "restore wal/ from where it went"
@@ -352,7 +378,7 @@ def read_link(info: SegmentInfo, data: Buffer, previous: int) -> int | None:
     reader = SegmentReader(data, info.number, DATA_START)
     if reader.state() != "record":
         return None
-    records = reader.records(None, DATA_START + 1, 1)
+    records = reader.records(None, stop=DATA_START + 1, limit=1)
     if not records:  # freed and zeroed by its writer meanwhile
         return None
     ((_, record_type, payload),) = records
@@ -370,9 +396,6 @@ def read_link(info: SegmentInfo, data: Buffer, previous: int) -> int | None:
     return int(end)
 
 
-Evidence = tuple[int, tuple[int, int] | None, bool]  # what SegmentReader.evidence found
-
-
 def _data_end(files: Files, info: SegmentInfo) -> int:
     """Return an offset after which the segment has only zeros. Scanning a small segment is faster than asking the file
     system."""
@@ -381,24 +404,22 @@ def _data_end(files: Files, info: SegmentInfo) -> int:
 
 def _may_end(
     files: Files, info: SegmentInfo, reader: SegmentReader, data: dict[int, Buffer], later: list[SegmentInfo]
-) -> list[Evidence] | None:
+) -> list[_Evidence] | None:
     """Decide whether the log may end at the invalid record at `reader.offset`, and raise Corruption if not.
 
     Return the evidence from after that record, in its segment and in each later one. Return None if the record is valid
     now, which means that a writer is active and wrote the later records after it."""
     cut = reader.offset
-    evidence = [reader.evidence(cut, _data_end(files, info))]
-    evidence += [SegmentReader(data[s.number], s.number).evidence(0, _data_end(files, s)) for s in later]
-    synced = any(mark is not None and mark > (info.number, cut) for _, mark, _ in evidence)
-    follows = evidence[0][0] + sum(max(0, count - 1) for count, _, _ in evidence[1:])  # every segment has its header
-    if not synced and (not follows or reader.looks_unwritten()):
+    after_cut = _Evidence(*reader.evidence(cut, _data_end(files, info)))
+    in_later = [_Evidence(*SegmentReader(data[s.number], s.number).evidence(0, _data_end(files, s))) for s in later]
+    evidence = [after_cut, *in_later]
+    synced = any(part.mark is not None and part.mark > (info.number, cut) for part in evidence)
+    follows = after_cut.records > 0 or any(part.records > 1 for part in in_later)  # every segment has its header
+    if not synced and (not follows or reader.looks_unwritten()):  # cases 4 and 2 of the module's docstring
         return evidence
     if reader.state() == "record" and reader.offset < info.capacity:
         return None
-    expected: object = None
-    found: object = None
-    if reader.state().startswith("bad"):
-        expected, found = reader.checksums()
+    expected, found = reader.checksums() if reader.state().startswith("bad") else (None, None)
     what = "a record that had been synced is damaged" if synced else "a damaged record is followed by valid ones"
     raise Corruption(
         f"{what} ({reader.state()})",

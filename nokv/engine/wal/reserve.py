@@ -48,9 +48,9 @@ class Reserve:
         self._delete_bytes = delete_bytes
         self._held_delete_bytes = min(delete_bytes, segment_bytes // 4)
         self._lock = interrupt_safe(QuietLock())  # no other lock is acquired inside
-        self._borrowers = 0
-        self._was_filled = False
-        self._was_short = False
+        self._borrowers = 0  # the number of running `lend` blocks
+        self._was_filled = False  # `fill` has been called since the open
+        self._was_short = False  # the disk has run out of room since the open
         self._has_hidden_limit = False  # the last allocation failed although the disk showed room
         self.step_bytes = 0  # the room for one step that frees space; 0 for a database that needs no reserve
 
@@ -82,7 +82,8 @@ class Reserve:
         if self.step_bytes:
             is_held, free = self.fill(), self._free_bytes()
             wanted = size + self._delete_bytes + self.step_bytes
-            if not is_held or (0 < free < wanted and free + self._held_bytes() < wanted):
+            is_cramped = free > 0 and free + self._held_bytes() < wanted  # 0 means that the free space is unknown
+            if not is_held or is_cramped:
                 self._was_short = True
                 raise OSError(errno.ENOSPC, "No space left on device or in the quota, except what is kept for deleting")
         try:
@@ -162,10 +163,12 @@ class Reserve:
         return True
 
     def _note_shortage(self, size: int) -> None:
+        """Record that `size` bytes could not be allocated. If the disk shows ample room, a quota is the reason."""
         self._was_short = True
         self._has_hidden_limit = self._free_bytes() > size + self._full_bytes()
 
     def _full_bytes(self) -> int:
+        """Return the size of the complete reserve."""
         return self._held_delete_bytes + self.step_bytes
 
     def _held_bytes(self) -> int:

@@ -51,9 +51,9 @@ class LogTail:
         """True if a segment was freed before it could be read, since the last batch. That explains a hole."""
         self._files = files
         self._directory = directory
-        self._held: dict[int, _Segment] = {}
+        self._held: dict[int, _Segment] = {}  # the mapped segments, by number
         self._number, self._offset = 0, DATA_START
-        self._skip_to = 0
+        self._skip_to = 0  # batches up to this sequence precede the start; 0 once the end has been reached
         self._anchor: tuple[int, bytes] | None = None  # the offset and the header of the current segment's last batch
         self._hold()
 
@@ -63,7 +63,8 @@ class LogTail:
 
     def read(self, size_max: int) -> tuple[bytearray, Stop]:
         """Return the operations of the next whole batches, in about `size_max` bytes. Raises Corruption and OSError."""
-        operations, listed = bytearray(), self._hold()
+        operations = bytearray()
+        listed = self._hold()
         if not listed or not self._is_anchored():
             return operations, Stop.REWRITTEN
         while True:
@@ -74,9 +75,11 @@ class LogTail:
             stop, reached = self._take(operations, size_max, link)
             if stop is not Stop.END:
                 return operations, stop
+            # No link ends the current segment. If its file still exists, the writer may append more to it.
             if following is None or (link is None and self._number in listed):
                 self._skip_to = 0
                 return operations, Stop.END
+            # Records may be missing before the next segment. That is harmless only if the writer has freed them.
             if link is None or reached < link:
                 if self._is_listed():
                     path = self._held[self._number].info.path
@@ -96,7 +99,8 @@ class LogTail:
                 continue
             path = f"{self._directory}/{name}"
             try:
-                inode = self._files.identity(path)[:2]
+                device, file_number, *_ = self._files.identity(path)
+                inode = device, file_number
                 # An open replaces an unsynced segment by a copy, and appends to that (found.py).
                 if number not in self._held or self._held[number].inode != inode:
                     data = self._files.map_file(path)
@@ -109,11 +113,15 @@ class LogTail:
         return listed
 
     def _is_listed(self) -> bool:
+        """Return True if the current segment is mapped, and the writer has not freed it."""
         return self._number in self._held and self._files.exists(self._held[self._number].info.path)
 
     def _is_anchored(self) -> bool:
         """Return False if the last batch has vanished from a segment that the writer has not freed for reuse."""
-        return self._anchor is None or self._anchor == self._header_at(self._anchor[0]) or not self._is_listed()
+        if self._anchor is None:
+            return True
+        offset, _ = self._anchor
+        return self._anchor == self._header_at(offset) or not self._is_listed()
 
     def _header_at(self, offset: int) -> tuple[int, bytes]:
         return offset, bytes(memoryview(self._held[self._number].data)[offset : offset + HEADER_SIZE])
@@ -129,7 +137,8 @@ class LogTail:
         for info, link in reversed(used):  # an older one with the same predecessor is a leftover of a recovery
             if info.previous == self._number:
                 return info.number, link
-        return used[0][0].number if used else None, None
+        # The direct successor has been freed, or there is none yet.
+        return min((info.number for info, _ in used), default=None), None
 
     def _take(self, operations: bytearray, size_max: int, end: int | None) -> tuple[Stop, int]:
         """Read the current segment. Return why that has stopped, and the offset that it has reached."""
@@ -143,6 +152,7 @@ class LogTail:
         self.has_missed = self.has_missed and self.sequence == before
         if last_at:
             self._anchor = self._header_at(last_at)
+        # `unread` is the first sequence of the batch before which the reader has stopped, or 0 if there is none.
         if not unread:
             return Stop.END, reached
         if unread == self.sequence + 1:

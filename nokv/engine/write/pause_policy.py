@@ -31,6 +31,7 @@ __all__ = [
 
 SLICES = 96  # per memtable, unless `slice_bytes` joins them
 RARE_WRITES = 1800  # the single writes between two pauses, if their size allows it
+RARE_FROM_WRITES = 1000  # pauses count as rare, beyond the 99.9th percentile, if this many writes lie between two
 RARE_WRITES_MIN = 600  # at the slowest pace; writes that are not paced at all make up for it
 RARE_PAUSE_S = 0.012  # the longest pause that is accepted for making pauses rare
 PAUSE_S_MAX = 0.002  # the longest pause for a flush after one slice, whatever the estimate says
@@ -65,9 +66,11 @@ def slice_bytes(*, capacity: int, write_bytes: float, pause_s_per_byte: float) -
     least = max(capacity // SLICES, 1)
     wanted = min(RARE_WRITES * write_bytes, SLICES_AT_ONCE * least)
     # If the pauses cannot be rare, they should be short.
-    if wanted < 1000 * write_bytes or RARE_WRITES_MIN * write_bytes * pause_s_per_byte > RARE_PAUSE_S:
+    if wanted < RARE_FROM_WRITES * write_bytes or RARE_WRITES_MIN * write_bytes * pause_s_per_byte > RARE_PAUSE_S:
         return least
-    return int(max(least, min(wanted, RARE_PAUSE_S / pause_s_per_byte if pause_s_per_byte else wanted)))
+    if pause_s_per_byte:
+        wanted = min(wanted, RARE_PAUSE_S / pause_s_per_byte)
+    return int(max(least, wanted))
 
 
 def due_s(owed_s: float, pause_s: float) -> float:
@@ -83,6 +86,7 @@ def pause_s(*, capacity: int, used: int, written: int, took_s: float, flush_left
     left = max(capacity - used, least)
     pause = flush_left_s * min(written / left, 1.0) - took_s
     longest = longest_pause_s(capacity, written)
+    # Short pauses are enough if one for each remaining slice, including those of the overshoot, outlasts the flush.
     if flush_left_s <= (left / least + SLICES / OVERSHOOT) * PAUSE_S_SHORT:
         longest *= PAUSE_S_SHORT / PAUSE_S_MAX
     return min(max(pause, 0.0), longest)
@@ -99,4 +103,5 @@ def level0_pause_s(*, capacity: int, room: int, written: int, took_s: float, com
 
 
 def _slices(capacity: int, written: int) -> float:
+    """Return the number of slices that `written` bytes count as, from 1 to SLICES_AT_ONCE."""
     return min(max(written * SLICES / capacity, 1.0), SLICES_AT_ONCE)

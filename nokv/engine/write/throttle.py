@@ -37,7 +37,7 @@ TRAINING_S = 0.05  # how much longer the training of a dictionary is expected to
 
 
 class Pacer:
-    """Paces the writers of one directory. It pauses only if `beside` says that background steps have own threads."""
+    """Paces the writers of one directory. It pauses them only if the background work `has_threads` of its own."""
 
     def __init__(
         self,
@@ -49,7 +49,7 @@ class Pacer:
         lsm_options: LsmOptions,
         prefaulter: Prefaulter | None,
         *,
-        beside: bool,
+        has_threads: bool,
     ) -> None:
         self._flusher = flusher
         self._compactor = compactor
@@ -58,15 +58,16 @@ class Pacer:
         self._options = options
         self._lsm_options = lsm_options
         self._prefaulter = prefaulter
-        self._beside = beside
+        self._has_threads = has_threads
         self._slice_ns = 0  # when the slice that is being written was handed out
         self._slice_bytes = 0  # the size of the memtable at that time
-        self._slice_counts = (0, 0)  # the store's sequence and number of batches at that time
+        self._slice_sequence = self._slice_batches = 0  # the store's counters at that time
         self._next_bytes = self._least_bytes = max(options.write_buffer_bytes // SLICES, 1)  # the size of a slice
         self._overshoots = 0  # the pauses since the memtable has been full
         self._owed_s = 0.0  # pauses that have not been made yet
         self._timer = Signal()  # never set
-        self._due = (0, 0.0)  # the numbers of flushes and compactions so far, and the result of `due_bytes` then
+        self._due = 0.0  # the last result of `due_bytes`
+        self._due_steps = 0  # the number of flushes and compactions before it
         self.pauses = 0
         self.paused_s = 0.0
 
@@ -79,9 +80,12 @@ class Pacer:
         """Pause if necessary at the end of a slice, and hand out the next one."""
         now = self._clock.monotonic_ns()
         # Keep no view during the pause. It would keep a compaction from removing its inputs, and leave that to a flush.
-        immutables, capacity = [m.used_bytes for m in store._view.immutables], self._options.write_buffer_bytes
-        used, waiting = store._view.mem.used_bytes, sum(immutables)
+        immutables = [mem.used_bytes for mem in store._view.immutables]
+        waiting = sum(immutables)
+        used, capacity = store._view.mem.used_bytes, self._options.write_buffer_bytes
         written, took_s = used - self._slice_bytes, (now - self._slice_ns) / 1e9
+
+        # 1. Find the pauses that the flush and the compaction of level 0 need. The longer one serves both.
         for_flush = for_level0 = 0.0
         if waiting and not self._flusher.idle.is_set():
             rate = self._flusher.rate or FLUSH_RATE_GUESS
@@ -101,31 +105,38 @@ class Pacer:
                 compaction_s=self._due_bytes() / self._compactor.rate,
             )
         pause = max(for_flush, for_level0)
-        writes, batches = store.sequence - self._slice_counts[0], store._batches - self._slice_counts[1]
-        joined = not batches and self._next_bytes > self._least_bytes
+
+        # 2. Size the next slice. Single writes get large ones, so that few of them meet a pause.
+        writes, batches = store.sequence - self._slice_sequence, store._batches - self._slice_batches
+        was_enlarged = not batches and self._next_bytes > self._least_bytes
         self._next_bytes = slice_bytes(
             capacity=capacity,
             write_bytes=0 if batches else written / max(writes, 1),
             pause_s_per_byte=pause / max(written, 1),
         )
-        if joined:  # if more is needed, the next slices are smaller
+        if was_enlarged:  # keep its pause short; if more is needed, the next slices are smaller
             pause = min(pause, RARE_PAUSE_S)
+
+        # 3. Pause, once enough has accumulated. A pause for the flush ends early when that flush does.
         self._owed_s += pause
-        if pause and (pause := due_s(self._owed_s, pause)):
+        pause = due_s(self._owed_s, pause) if pause else 0.0
+        if pause:
             self._owed_s -= pause
             self._pause(pause, self._timer if for_level0 > for_flush else self._flusher.idle)
         self._hand_out(store)
 
     def _level0_is_due(self) -> bool:
-        return self._beside and self._compactor.load.tables_for_writers >= self._lsm_options.l0_files_trigger
+        return self._has_threads and self._compactor.load.tables_for_writers >= self._lsm_options.l0_files_trigger
 
     def _due_bytes(self) -> float:
         steps = self._flusher.count + self._versions.compactions
-        if self._due[0] != steps:  # computing it visits every table
-            self._due = (steps, due_bytes(self._versions.current.files(), self._lsm_options))
-        return self._due[1]
+        if self._due_steps != steps:  # computing it visits every table
+            self._due = due_bytes(self._versions.current.files(), self._lsm_options)
+            self._due_steps = steps
+        return self._due
 
     def _pause(self, pause: float, until: Signal) -> None:
+        """Spend `pause` seconds helping the background work, and sleep for what remains or `until` is set."""
         self.pauses += 1
         self.paused_s += pause
         if self._prefaulter is not None:
@@ -141,7 +152,7 @@ class Pacer:
         This replaces waiting for the flush, as long as the memtable exceeds its size only a little."""
         used, capacity = store._view.mem.used_bytes, self._options.write_buffer_bytes
         most = capacity + capacity // OVERSHOOT
-        if not self._beside or used >= most or not self.backlog_is_full(store):
+        if not self._has_threads or used >= most or not self.backlog_is_full(store):
             return False
         self._pause(overshoot_pause_s(capacity, used - self._slice_bytes, self._overshoots), self._flusher.idle)
         self._overshoots += 1
@@ -154,9 +165,9 @@ class Pacer:
         """Hand out the next slice. `overshoot` is its size if the memtable is full already."""
         capacity = self._options.write_buffer_bytes
         used = store._view.mem.used_bytes
-        if (store._view.immutables and self._beside) or self._level0_is_due():
+        if (store._view.immutables and self._has_threads) or self._level0_is_due():
             store._room_bytes = used + overshoot if overshoot else min(capacity, used + self._next_bytes)
-            self._slice_counts = store.sequence, store._batches
+            self._slice_sequence, self._slice_batches = store.sequence, store._batches
             self._slice_ns = self._clock.monotonic_ns()
             self._slice_bytes = used
         else:

@@ -1,7 +1,27 @@
 """The slow path of a write, for when the memtable or the log segment is full, or the log is not memory-mapped.
 
-`WritePort` lists the calls that the compiled write path (_ext/db/apply.pyx) makes. `Writer` implements it for a
-directory that is open for writing, and `Refusal` in reader.py for a read-only one.
+An ordinary put never comes here. The compiled write path (_ext/db/apply.pyx) stores a record into the mapped log and an
+entry into the memtable without releasing the GIL, so it needs no lock and no queue of writers, as LevelDB has. It can
+do that only while the store is `_ready`, the memtable is below `_room_bytes`, and the active segment has room.
+Otherwise it calls `make_room`, and tries again. That method corresponds to LevelDB's `MakeRoomForWrite`.
+
+Python code steers the compiled path through those same fields. A commit clears `_ready`, so that all other writers come
+here and wait for the write lock. The pacer (throttle.py) lowers `_room_bytes`, so that they come here to pause.
+
+These invariants hold:
+
+1. Only the holder of the write lock replaces the memtable. Memtables are flushed in the order of their writes, and each
+   records the first log segment that it needs.
+2. Memory and the tables of level 0 are bounded. A writer that would exceed a bound is slowed down first, and then
+   stalls until the flush or the compaction has caught up.
+3. A nested write, which a finalizer or a signal handler makes, waits for no background work, because it may have
+   interrupted that work (access.py). It is the exception to the bound on memory.
+
+A full disk is not a permanent failure. Writes raise ReadOnly until there is room, but deletes may use a reserve
+(wal/reserve.py), because they are how a program makes that room.
+
+`WritePort` lists the calls that the compiled path makes. `Writer` implements it for a directory that is open for
+writing, and `Refusal` in reader.py for a read-only one.
 """
 
 from __future__ import annotations
@@ -39,6 +59,7 @@ __all__ = ["RoomPort", "WritePort", "Writer"]
 
 CLOSE_FLUSH_BYTES = 64 << 10  # a close leaves less than this to be replayed by the next open
 CHECKS_MAX = 1000  # maximum number of checks in one commit
+BUFFER_BYTES_PER_SLOT = 32  # a fresh memtable's hash index has at most one slot for this many bytes of the buffer
 LOG_BUFFERS_MAX = 3  # write buffers' worth of log, after which a memtable is flushed however small it is
 
 
@@ -111,13 +132,15 @@ class Writer(WritePort):
             return True
         with self._access.write:
             self._access.check_writable(store)
-            # A thread that held this lock has cleared it, and an interrupt may have kept it from setting it again.
+            # No commit or `alone` of another thread is running, because we hold the lock. An interrupt may have kept
+            # the last one from restoring the store's flags.
             store._exclusive = False
             self._access.let_writers_in(store)
-        (self._room_for_deletes if deletes else self._room_for)(store, size)
+        self._wait_for_room(store, size, deletes=deletes)
         return False
 
     def is_nested(self) -> bool:
+        """Return True if this thread's write has interrupted other work of the engine or the log (see access.py)."""
         return self._access.is_nested() or self._wal.is_interrupted()
 
     def _room_for_nested(self, store: WritableStore, size: int) -> None:
@@ -125,38 +148,44 @@ class Writer(WritePort):
         self._room_in_log(size)
 
     def _room_for(self, store: WritableStore, size: int) -> None:
+        """Make room for an ordinary write. The memtable may be full, or the writer may only have used up its slice."""
         with self._access.write:
             self._access.check_writable(store)
             used = store._view.mem.used_bytes
             full = used >= self._options.write_buffer_bytes
-            if full:
-                full = self._access.last_error is not None or not self._pacer.overshoots(store)
-            elif used >= store._room_bytes:
+            if full and self._access.last_error is None:  # after an error, the writer must retry the flush or report it
+                full = not self._pacer.overshoots(store)
+            elif not full and used >= store._room_bytes:
                 self._pacer.pace(store)
-            segment = self._wal.active
-            fits = not size or (segment is not None and segment.fits(size))
+            fits = not size or self._fits_in_log(size)
         if full or not fits:
             self._access.undisturbed(partial(self._renew, store, full, size))
-        gilhandoff.hold_on()
+        gilhandoff.hold_on()  # this write has been delayed already, so it should not also yield the GIL
 
-    def _room_for_deletes(self, store: WritableStore, size: int) -> None:
-        """Like `_room_for`, but on a full disk use the log's reserve and a memtable that is full already.
+    def _wait_for_room(self, store: WritableStore, size: int, *, deletes: bool) -> None:
+        """Like `_room_for`, but on a full disk let `deletes` use the log's reserve and a memtable that is full already.
 
         The memtable grows only as long as the deletes free more space than their log takes."""
-        segment = self._wal.active
-        failing = store._view.immutables and lacks_space(self._access.last_error)
-        if not (failing and size and segment is not None and segment.fits(size)):  # the flush is tried once a segment
+        logs_deletes = deletes and size > 0
+        is_flush_stuck = store._view.immutables and lacks_space(self._access.last_error)
+        # Trying that flush again for every delete would be slow, so it is tried only when a segment is full.
+        if not (logs_deletes and is_flush_stuck and self._fits_in_log(size)):
             try:
                 return self._room_for(store, size)
             except ReadOnly as error:
-                if not size or not lacks_space(error.__cause__):
+                if not logs_deletes or not lacks_space(error.__cause__):
                     raise
         self._access.undisturbed(partial(self._admit_deletes, store, size))
 
+    def _fits_in_log(self, size: int) -> bool:
+        segment = self._wal.active
+        return segment is not None and segment.fits(size)
+
     def _admit_deletes(self, store: WritableStore, size: int) -> None:
+        """Let one more write of deletes through on a full disk, however large the memtable is."""
         with self._access.write:
             self._access.check_writable(store)
-            if self._wal.active is None or not self._wal.active.fits(size):
+            if not self._fits_in_log(size):
                 self.prepare_for_deletes(store)
             self._room_in_log(size, deletes=True)
             store._room_bytes = max(store._room_bytes, store._view.mem.used_bytes + 1)
@@ -186,6 +215,7 @@ class Writer(WritePort):
             self._room_in_log(size)
 
     def _room_in_log(self, size: int, *, deletes: bool = False) -> None:
+        """Rotate the log if a record of `size` bytes does not fit. A size of 0 stands for an unlogged write."""
         try:
             if size:
                 self._wal.make_room(size, deletes=deletes)
@@ -201,30 +231,34 @@ class Writer(WritePort):
 
         Whole segments count, because large values leave much of each empty. The memtable's first segment was counted
         for the memtable before it."""
-        most = max(LOG_BUFFERS_MAX * self._options.write_buffer_bytes, self._options.wal_segment_bytes)
-        return self._wal.bytes_after(mem.first_segment) >= most
+        bytes_max = max(LOG_BUFFERS_MAX * self._options.write_buffer_bytes, self._options.wal_segment_bytes)
+        return self._wal.bytes_after(mem.first_segment) >= bytes_max
 
     def replace_memtable(self, store: WritableStore) -> None:
         """Start a fresh memtable and queue the old one for its flush. The caller holds the write lock."""
         while self._pacer.backlog_is_full(store):
             self._wait_for_flush(store)
-        if self._compactor.load.tables_for_writers >= self._options.l0_files_slow:
+        if self._level0_is_full():
             self._stall("the compaction of level 0")
             self._compactor.wait_for_level0(store, self._options.l0_files_slow)
-        # The hash index does not grow while a writer waits for it, and does not fill the buffer by itself either.
-        slots = min(store._view.mem.slots, self._options.write_buffer_bytes // 32)
+        # Begin with a hash index of the last one's size, so that no writer has to wait while it grows. The bound keeps
+        # the index alone from filling the buffer.
+        slots = min(store._view.mem.slots, self._options.write_buffer_bytes // BUFFER_BYTES_PER_SLOT)
         self._begin_memtable(store, slots)
         self._flusher.idle.clear()
         self._pacer.begin(store)
         self._flusher.submit(store)
 
+    def _level0_is_full(self) -> bool:
+        return self._compactor.load.tables_for_writers >= self._options.l0_files_slow
+
     def nears_stall(self, store: WritableStore) -> bool:
         """Return True if a few more writes would make `replace_memtable` wait. This takes no lock."""
         used, capacity = store._view.mem.used_bytes, self._options.write_buffer_bytes
-        margin = capacity // (2 * OVERSHOOT)
+        margin = capacity // (2 * OVERSHOOT)  # half of what the pacer lets a full memtable grow by
         if used < capacity - margin or self._access.last_error is not None:  # the writer should get that error
             return False
-        if self._compactor.load.tables_for_writers >= self._options.l0_files_slow:
+        if self._level0_is_full():
             return True
         return used >= capacity + margin and self._pacer.backlog_is_full(store)
 
@@ -234,10 +268,12 @@ class Writer(WritePort):
         self._compactor.shrink_level0(store, max(self._options.l0_files_slow - spare - tables, spare))
 
     def _stall(self, awaited: str) -> None:
+        """Count and report that a writer is about to wait for `awaited`."""
         self.waits += 1
         self._access.warnings.warn("writes are stalled", f"they wait for {awaited}")
 
     def _wait_for_flush(self, store: WritableStore) -> None:
+        """Wait for the flush thread, which tries again if it has failed before. Raise ReadOnly if it fails now."""
         self._stall("a flush")
         self._access.last_error = None
         self._flusher.submit(store)
@@ -248,7 +284,9 @@ class Writer(WritePort):
             raise ReadOnly(f"{self._access.path}: flush failed: {error}", cause=str(error), hint=hint) from error
 
     def _begin_memtable(self, store: WritableStore, slots: int = 0) -> None:
-        fresh = MemTable(self._flusher.count + 2, slots, self._arena)
+        """Make the memtable immutable, and publish an empty one with `slots` slots in its hash index."""
+        seed = self._flusher.count + 2  # for the heights of the skiplist; the memtable of the open has the seed 1
+        fresh = MemTable(seed, slots, self._arena)
         fresh.first_segment = self._wal.active_segment
         with self._access.view:
             view = store._view
@@ -269,8 +307,9 @@ class Writer(WritePort):
         self._flusher.flush_all(store)
 
     def _queue_deletes(self, store: WritableStore) -> bool:
-        """Queue the memtable behind those that the disk has no room for, if it may have deleted their data. Return True
-        if it did."""
+        """On a full disk, queue a memtable of deletes although the backlog is full. Return True if it was queued.
+
+        The flusher can then write it together with the older ones, which leaves out what it has deleted from them."""
         if not (store._view.immutables and lacks_space(self._access.last_error) and frees_space(store._view.mem)):
             return False
         self._access.check_writable(store)
@@ -286,8 +325,7 @@ class Writer(WritePort):
             if store._state != 0 or self._access.exiting_thread:
                 return
             self._access.check_writable(store)
-            crowded = self._compactor.load.tables_for_writers >= self._options.l0_files_slow
-            if len(store._view.mem) and not store._view.immutables and not crowded:
+            if len(store._view.mem) and not store._view.immutables and not self._level0_is_full():
                 self.replace_memtable(store)
             elif self._queue_deletes(store) or store._view.immutables:
                 self._flusher.submit(store)
@@ -315,7 +353,9 @@ class Writer(WritePort):
                 self._wal.sync()
             else:
                 self._wal.shrink()
-            self._begin_memtable(store)  # an empty one moves the log number on
+            # A flush frees the segments before the next memtable's first one. So this is needed even if the present
+            # memtable is empty.
+            self._begin_memtable(store)
             if keeps_log:
                 store._view.mem.first_segment = view.mem.first_segment
             self._flusher.flush_all(store)
@@ -359,10 +399,10 @@ class Writer(WritePort):
                 self._wal.failure = f"append failed: {error}"
                 self._access.has_refused = True
                 raise ReadOnly(f"{self._access.path} is read-only: {self._wal.failure}", cause=str(error)) from error
-            if written is not None:
+            if written is not None:  # None means that the memtable or the segment had no room
                 return written
             if not nested:
-                (self._room_for_deletes if batch._only_deletes else self._room_for)(store, size)
+                self._wait_for_room(store, size, deletes=batch._only_deletes)
 
     def commit(self, store: WritableStore, batch: WriteBatch, check: Callable[[], None]) -> None:
         """Write the batch right after `check` has returned.
@@ -399,6 +439,7 @@ class Writer(WritePort):
                 signal.set()
 
     def log_is_dirty(self, store: WritableStore) -> None:
+        """Wake the watchers, and schedule the next sync if the durability is "interval"."""
         self.wake_watchers()
         self.on_write()
         if store._durability != DURABILITY_INTERVAL:
@@ -418,7 +459,7 @@ class Writer(WritePort):
         sync_interval(store, self._wal)
 
     def prepare_segment(self, store: WritableStore) -> None:
-        self._wal.soft_limit = NEVER  # until the step has been done
+        self._wal.soft_limit = NEVER  # so that no further write asks, until `attend` has set the next limit
         submit(self._log_executor, store, self._attend)
 
     def _attend(self, _store: WritableStore) -> None:
