@@ -136,7 +136,7 @@ def parse_segment(data: memoryview) -> dict[str, Any]:
         "state": state,
         "end": end,
         "mark": counting.mark,
-        "witness": counting.witness,
+        "durability_marker": counting.durability_marker,
         "unmarked_end": counting.unmarked_end,
         "evidence": SegmentReader(data, NUMBER).evidence(0),
         "after": after,

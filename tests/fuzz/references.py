@@ -91,7 +91,7 @@ def segment(data: bytes, number: int) -> dict[str, Any]:
         found.append((at, kind, payload))
         at = align(at + 16 + len(payload))
     marks = [struct.unpack("<QQ", payload) for _, kind, payload in found if kind == 3 and len(payload) == 16]
-    witnesses = [payload for _, kind, payload in found if kind == 6]
+    markers = [payload for _, kind, payload in found if kind == 6]
     unmarked = [align(place + 16 + len(payload)) for place, kind, payload in found if kind not in (3, 6)]
     valid = {place for place in range(0, len(data), 16) if record_at(data, number, place)[0] == "record"}
     seen: list[tuple[int, bytes]] = []
@@ -110,7 +110,7 @@ def segment(data: bytes, number: int) -> dict[str, Any]:
         "state": state,
         "end": at,
         "mark": marks[-1] if marks else (0, 0),
-        "witness": witnesses[-1] if witnesses else b"",
+        "durability_marker": markers[-1] if markers else b"",
         "unmarked_end": unmarked[-1] if unmarked else 0,
         "evidence": (len(seen), late[-1] if late else None, blank),
         "after": sorted(place for place in valid if place > at),

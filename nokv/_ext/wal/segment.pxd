@@ -12,7 +12,7 @@ cdef enum:
     RECORD_SYNCED = 3
     RECORD_LINK = 4
     RECORD_FILLER = 5
-    RECORD_WITNESS = 6
+    RECORD_DURABILITY_MARKER = 6
 
 # A payload of this size is copied into a mapped segment by one system call, which is much cheaper than a fault for each page.
 cdef uint64_t LARGE_PAYLOAD
@@ -57,8 +57,8 @@ cdef class SegmentReader:
     cdef readonly uint64_t unmarked_end     # the end of the last record read that is not a sync mark
     cdef uint64_t mark_segment
     cdef uint64_t mark_offset
-    cdef uint64_t witness_at                # the payload offset of the last witness that was read, or 0
-    cdef uint64_t witness_size
+    cdef uint64_t marker_offset             # the payload offset of the last durability marker that was read, or 0
+    cdef uint64_t marker_size
     cdef int _at(self, uint64_t offset, uint32_t* length, int* record_type) noexcept nogil
     cdef bint next(self, uint64_t stop, int* record_type, const uint8_t** payload, uint32_t* length) noexcept nogil
     cdef bint _zeros(self, uint64_t start, uint64_t end) noexcept nogil

@@ -10,7 +10,7 @@ TYPE_SEGMENT: int
 TYPE_SYNCED: int
 TYPE_LINK: int
 TYPE_FILLER: int
-TYPE_WITNESS: int
+TYPE_DURABILITY_MARKER: int
 PAYLOAD_BYTES_MAX: int
 
 class SegmentWriter:
@@ -49,7 +49,7 @@ class SegmentReader:
     offset: int
     unmarked_end: int
     mark: tuple[int, int]
-    witness: bytes
+    durability_marker: bytes
     def __init__(self, data: Buffer, number: int, offset: int = 0) -> None: ...
     def records(self, wanted: Collection[int] | None, stop: int, limit: int) -> list[tuple[int, int, bytes]]: ...
     def skip_valid(self, stop: int) -> int: ...

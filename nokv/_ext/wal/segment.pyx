@@ -39,7 +39,7 @@ TYPE_SEGMENT = RECORD_SEGMENT
 TYPE_SYNCED = RECORD_SYNCED
 TYPE_LINK = RECORD_LINK
 TYPE_FILLER = RECORD_FILLER
-TYPE_WITNESS = RECORD_WITNESS
+TYPE_DURABILITY_MARKER = RECORD_DURABILITY_MARKER
 PAYLOAD_BYTES_MAX = 0x7FFFFFFF
 
 cdef enum:
@@ -386,9 +386,9 @@ cdef class SegmentReader:
             return False
         payload[0] = &self.data[at] + RECORD_HEADER_SIZE
         self.offset = _align(at + RECORD_HEADER_SIZE + length[0])
-        if record_type[0] == RECORD_WITNESS:
-            self.witness_at = at + RECORD_HEADER_SIZE
-            self.witness_size = length[0]
+        if record_type[0] == RECORD_DURABILITY_MARKER:
+            self.marker_offset = at + RECORD_HEADER_SIZE
+            self.marker_size = length[0]
         elif record_type[0] != RECORD_SYNCED:
             self.unmarked_end = self.offset
         elif length[0] == 16:
@@ -402,9 +402,10 @@ cdef class SegmentReader:
         return self.mark_segment, self.mark_offset
 
     @property
-    def witness(self):
-        """The last witness record that was read, or b"". It describes what else was on disk when it was written."""
-        return bytes(self.data[self.witness_at:self.witness_at + self.witness_size]) if self.witness_at else b""
+    def durability_marker(self):
+        """The last durability marker that was read, or b"". It describes what else was on disk when it was written."""
+        cdef uint64_t start = self.marker_offset
+        return bytes(self.data[start:start + self.marker_size]) if start else b""
 
     def records(self, wanted, uint64_t stop, Py_ssize_t limit):
         """Return up to `limit` valid records before `stop` as (offset, type, payload), with a type in `wanted`, or any type if that

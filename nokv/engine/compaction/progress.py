@@ -1,6 +1,6 @@
 """The file COMPACTION, which records the progress of a compaction so that the next process can resume it.
 
-    file = magic (8) | version (4) | witness (4) | level (1) | flags (1) | counted key | version edit | CRC (4)
+    file = magic (8) | version (4) | fingerprint (4) | level (1) | flags (1) | counted key | version edit | CRC (4)
 
 It holds no data, and is never synced. If it is damaged or does not fit the directory, only the work is lost. See
 docs/internals/formats/compaction.md.
@@ -52,7 +52,7 @@ class Progress(NamedTuple):
 class Record(NamedTuple):
     """The decoded contents of the file."""
 
-    witness: int
+    fingerprint: int
     output_level: int
     bottom: bool
     compress: bool
@@ -62,7 +62,7 @@ class Record(NamedTuple):
 
 def encode_record(record: Record) -> bytes:
     flags = BOTTOM * record.bottom | COMPRESS * record.compress
-    head = HEADER.pack(MAGIC, FORMAT_VERSION, record.witness, record.output_level, flags)
+    head = HEADER.pack(MAGIC, FORMAT_VERSION, record.fingerprint, record.output_level, flags)
     body = head + counted(record.lower) + encode_edit(record.edit)
     return body + CHECKSUM.pack(crc32c(body))
 
@@ -72,7 +72,7 @@ def decode_record(data: bytes, path: str) -> Record:
     body = data[: -CHECKSUM.size]
     if len(body) < HEADER.size or not body.startswith(MAGIC) or not data.endswith(CHECKSUM.pack(crc32c(body))):
         raise Corruption("the progress of a compaction is damaged", path=path, offset=0)
-    _, version, witness, level, flags = HEADER.unpack_from(body)
+    _, version, fingerprint, level, flags = HEADER.unpack_from(body)
     if version != FORMAT_VERSION:
         raise NotSupported(f"{path}: format version {version}, this program reads {FORMAT_VERSION}")
     fields = FieldReader(body, path, 0, HEADER.size)
@@ -80,7 +80,7 @@ def decode_record(data: bytes, path: str) -> Record:
     edit = decode_edit(fields.take(fields.left()), path=path)
     if flags > BOTTOM | COMPRESS or not lower or not edit.removed:
         raise fields.damaged("the progress of a compaction is impossible")
-    return Record(witness, level, bool(flags & BOTTOM), bool(flags & COMPRESS), lower, edit)
+    return Record(fingerprint, level, bool(flags & BOTTOM), bool(flags & COMPRESS), lower, edit)
 
 
 class ProgressFile:
@@ -103,8 +103,8 @@ class ProgressFile:
         assert progress.lower is not None
         if file_mode(self._files, self._path) and not self._is_ours(self._path):
             return
-        step, witness = progress.compaction, self._witness(progress, levels, values)
-        record = Record(witness, step.output_level, step.bottom, step.compress, progress.lower, progress.edit)
+        step, fingerprint = progress.compaction, self._fingerprint(progress, levels, values)
+        record = Record(fingerprint, step.output_level, step.bottom, step.compress, progress.lower, progress.edit)
         replace_file(self._path, encode_record(record), self._files, sync=False)
 
     def load(self, levels: Levels, values: Mapping[int, ValueFileMeta]) -> Progress | None:
@@ -119,7 +119,7 @@ class ProgressFile:
             inputs = tuple(named[number] for number in record.edit.removed)
             step = Compaction(inputs, record.output_level, record.bottom, False, record.compress, "resumed")
             progress = Progress(step, record.lower, record.edit)
-            return progress if self._witness(progress, levels, values) == record.witness else None
+            return progress if self._fingerprint(progress, levels, values) == record.fingerprint else None
         except (OSError, Corruption, NotSupported):  # the inputs are all there, so this must not fail an open
             return None
 
@@ -134,7 +134,7 @@ class ProgressFile:
             return self._files.exists(path)
         return begins_with(self._files, path, MAGIC)
 
-    def _witness(self, progress: Progress, levels: Levels, values: Mapping[int, ValueFileMeta]) -> int:
+    def _fingerprint(self, progress: Progress, levels: Levels, values: Mapping[int, ValueFileMeta]) -> int:
         """Return a checksum that changes if another compaction has run, or if an output was replaced by a copy.
 
         A copy may be incomplete. New tables in level 0 do not change the checksum."""

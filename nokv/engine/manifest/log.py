@@ -22,9 +22,9 @@ from nokv.errors import Corruption, NotSupported
 
 __all__ = [
     "ManifestWriter",
+    "manifest_marker",
     "manifest_name",
     "manifest_number",
-    "manifest_witness",
     "read_current",
     "read_manifest",
     "write_current",
@@ -35,8 +35,8 @@ FORMAT_VERSION = 1
 HEADER = struct.Struct("<8sIQQI")  # magic, version, number, reserved, crc
 RECORD = struct.Struct("<BIII")  # mark, length, CRC of the header, CRC of the payload
 CRC_BYTES = 4
-WITNESS = struct.Struct("<QQQQQQ")
-WITNESS_VERSION = 1
+MARKER = struct.Struct("<QQQQQQ")
+MARKER_VERSION = 1
 MARK = 0xED  # as the first byte of a record it keeps a zero length from looking like a hole
 SECTOR_BYTES = 512
 RECORD_BYTES_MAX = 256 << 20
@@ -60,11 +60,12 @@ def manifest_number(name: str) -> int | None:
     return int(stem) if stem != name and len(stem) >= 6 and stem.isascii() and stem.isdigit() else None
 
 
-def manifest_witness(files: Files, directory: str, name: str) -> bytes:
-    """Return bytes that identify a manifest file and its exact length: the version of this record, the manifest's
-    number and size, and its device, inode and change time."""
+def manifest_marker(files: Files, directory: str, name: str) -> bytes:
+    """Return the durability marker of a manifest: bytes that identify this very file and its exact length.
+
+    They are the version of this record, the manifest's number and size, and its device, inode and change time."""
     device, inode, _, changed_ns, size = files.identity(f"{directory}/{name}")
-    return WITNESS.pack(WITNESS_VERSION, manifest_number(name) or 0, size, device, inode, changed_ns)
+    return MARKER.pack(MARKER_VERSION, manifest_number(name) or 0, size, device, inode, changed_ns)
 
 
 def _header_crc(length: int, offset: int, number: int) -> int:

@@ -167,12 +167,12 @@ class LentWal(Wal):
         page[Word.END] = page[Word.PENDING] = active.end
         page[Word.OPEN] = self.lent and self.failure is None and active.fits(0)
 
-    def witness(self, what: bytes) -> None:
+    def append_durability_marker(self, marker: bytes) -> None:
         """Record the manifest's new state, and tell the members that it has changed."""
         if self._page is not None:
             self._page.count(Word.MANIFEST)
             self._page.wake()
-        super().witness(what)
+        super().append_durability_marker(marker)
 
     # -- the members' records -----------------------------------------------------------------------------------------
     @property

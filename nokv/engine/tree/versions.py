@@ -60,9 +60,9 @@ from nokv.engine.manifest.log import (
     REPAIR,
     DecodedPrefix,
     ManifestWriter,
+    manifest_marker,
     manifest_name,
     manifest_number,
-    manifest_witness,
     read_current,
     read_manifest,
     write_current,
@@ -286,13 +286,13 @@ class VersionSet:
             if is_own(self.files, path):
                 self.files.remove(path)
 
-    def recognise(self, witness: bytes) -> bool:
-        """Return True if `witness` matches the manifest's current state, which proves that this state is on disk."""
-        self._is_durable = witness == self._witness()
+    def recognise(self, marker: bytes) -> bool:
+        """Return True if `marker` matches the manifest's current state, which proves that this state is on disk."""
+        self._is_durable = marker == self._durability_marker()
         return self._is_durable
 
-    def _witness(self) -> bytes:
-        return manifest_witness(self.files, self.path, self._manifest_name) if self._manifest_name else b""
+    def _durability_marker(self) -> bytes:
+        return manifest_marker(self.files, self.path, self._manifest_name) if self._manifest_name else b""
 
     def make_durable(self) -> None:
         """Make CURRENT, the manifest and the files that it names durable.
@@ -333,7 +333,7 @@ class VersionSet:
     def _note_durable(self) -> None:
         self._is_durable = True
         if self.on_durable is not None:
-            self.on_durable(self._witness())
+            self.on_durable(self._durability_marker())
 
     def _tables(self, metas: Iterable[FileMeta], opened: dict[int, Table]) -> list[list[Table]]:
         """Return the tables by level, in the order of a search: level 0 newest first, and the others by key."""

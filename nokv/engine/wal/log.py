@@ -26,10 +26,10 @@ from nokv._ext.wal.segment import (
     DATA_START,
     HEADER_SIZE,
     PAYLOAD_BYTES_MAX,
+    TYPE_DURABILITY_MARKER,
     TYPE_LINK,
     TYPE_SEGMENT,
     TYPE_SYNCED,
-    TYPE_WITNESS,
     SegmentWriter,
     WalCore,
 )
@@ -88,10 +88,10 @@ class Companion(Protocol):
     """The rest of a directory's state. It must be durable too before a sync of the log reports success."""
 
     on_durable: Callable[[bytes], None] | None
-    """Called whenever the state has become durable, with the witness that `recognise` will later receive."""
+    """Called whenever the state has become durable, with the durability marker that `recognise` will later get."""
 
-    def recognise(self, witness: bytes) -> bool:
-        """Return True if `witness` matches the directory's current state, which proves that the state is on disk."""
+    def recognise(self, marker: bytes) -> bool:
+        """Return True if `marker` matches the directory's current state, which proves that the state is on disk."""
         ...
 
     def make_durable(self) -> None: ...
@@ -194,9 +194,9 @@ class Wal(WalCore):
             self._files.remove(f"{self._directory}/{END_NAME}")
         companion = self._companion
         # This directory may be a copy, whose sync marks refer to the original. Then no record is known to be on disk.
-        self._doubtful = companion is not None and not companion.recognise(log.witness)
+        self._doubtful = companion is not None and not companion.recognise(log.durability_marker)
         if companion is not None:
-            companion.on_durable = self.witness
+            companion.on_durable = self.append_durability_marker
         found = list(log.segments) if self._doubtful else log.unsynced
         oldest = log.segments[0] if log.segments else None
         if oldest is not None and oldest.previous and oldest in found:
@@ -641,13 +641,13 @@ class Wal(WalCore):
             self._files.sync_dir(self._directory)
             self._names_synced = max(self._names_synced, gone)
 
-    def witness(self, what: bytes) -> None:
+    def append_durability_marker(self, marker: bytes) -> None:
         """Record that some state outside the log is on disk. The record is not synced, because an open that misses it
         only syncs that state again."""
         with self._lock:
             if self.failure is None:
                 with _unless_full():
-                    self._append_if_room(TYPE_WITNESS, what)
+                    self._append_if_room(TYPE_DURABILITY_MARKER, marker)
 
     def _append_if_room(self, record_type: int, payload: bytes) -> None:
         """Append a record on which nothing depends, unless the segment is full. The caller holds `_lock`."""

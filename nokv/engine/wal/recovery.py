@@ -129,7 +129,7 @@ class RecoveredLog:
         # Whether appends may resume in the last segment: only zeros follow its end, neither a later segment nor the
         # manifest has moved past it, and it has no other hard link, which would be a backup.
         self.may_go_on = False
-        self.witness = b""  # the last witness record; see `Wal.witness`
+        self.durability_marker = b""  # the last one; see `Wal.append_durability_marker`
         self.mark = NO_END  # the position in the last sync mark
         self.closed_at = NO_END  # the end that the last close has recorded
 
@@ -212,7 +212,7 @@ def recover(
         log.segments.append(info)
         log.mark = max(log.mark, reader.mark)
         unmarked_end = reader.unmarked_end
-        log.witness = reader.witness or log.witness
+        log.durability_marker = reader.durability_marker or log.durability_marker
         if evidence is not None:
             after_end, *in_later = evidence
             # A later segment with only a header was prepared and not used. One with a link closes this segment.

@@ -732,7 +732,9 @@ def test_a_kill_while_a_segment_is_zeroed_for_reuse_leaves_its_header(tmp_path):
     assert segment.read_bytes()[:DATA_START] == header
 
 
-@pytest.mark.parametrize("call", [Wal.sync, lambda wal: wal.witness(b"the manifest")], ids=["sync", "witness"])
+@pytest.mark.parametrize(
+    "call", [Wal.sync, lambda wal: wal.append_durability_marker(b"the manifest")], ids=["sync", "marker"]
+)
 def test_a_mark_is_left_out_if_a_writer_takes_its_room(tmp_path, call):
     """Writers append without the log's lock, so one fills the segment before each instruction that holds it."""
 
