@@ -125,6 +125,10 @@ class EngineModel(StoreModel):
         for memtable in (view.mem, *view.immutables):
             memtable.check()
 
+    @invariant()
+    def log_is_sound(self) -> None:
+        self.db._wal.check()
+
     @rule()
     def verify(self) -> None:
         assert self.db.verify().damaged == ()

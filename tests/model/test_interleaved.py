@@ -61,6 +61,7 @@ class Program:
     def run(self, steps):
         for number, step in enumerate(self.rng.choices(self.steps, k=steps)):
             step(*self.spaces[self.rng.random() < 0.2])
+            self.db._wal.check()
             if number % 20 == 0:
                 self.db._view.mem.check()
         for target, _, held in self.spaces:

@@ -243,7 +243,7 @@ class LentWal(Wal):
     def _leave(self) -> None:
         """Make the segment that follows a takeover here, while members append. `Wal` would make a small one under the
         lock, and the members would have no room for the time that the next helper needs to start."""
-        if self.lent and self._found == self._named:
+        if self.lent and self._takeover.resumed_segment == self._named:
             with contextlib.suppress(OSError):  # `Wal` handles a full disk
                 self.prepare()
         super()._leave()
@@ -261,7 +261,7 @@ class LentWal(Wal):
 
         The first new segment after a takeover is exempt. The next sync creates it anyway, so members would wait for the
         replay although they have room."""
-        return self._named not in (self._read_to[0], self._found)
+        return self._named not in (self._read_to[0], self._takeover.resumed_segment)
 
     def is_nearly_full(self) -> bool:
         """Return True if less than a quarter of a segment is left for the members."""

@@ -4,11 +4,27 @@
     sync     all earlier records survive a power loss afterwards; concurrent callers share one fdatasync
     retain   a segment is freed only when no registered retainer needs it
 
-A log is open, failed or closed. After a failed sync, appends and syncs raise ReadOnly.
+A system call for each record would cost more than all the rest of a put. So the log is a chain of files, its
+*segments*, which are allocated at their full size and mapped. A file's size then does not show where its records end,
+and the kernel may write its pages in any order. Recovery finds the end from the records themselves (recovery.py), which
+works because of these invariants:
+
+1. A segment's header names its predecessor, and is durable with the file's name before the segment is used.
+2. The first record after the header, the *link*, says where the predecessor ended. Only the last segment grows.
+3. A sync that succeeds has made everything durable on which the earlier records depend: all older segments, the removal
+   of any that were freed without a sync, and what an earlier process has left (`Takeover`).
+4. A *sync mark* is appended only after such a sync. So damage before a marked position is corruption, and never the
+   torn tail of a crash.
+
+A log is open, failed or closed. After a failed sync, the kernel may have dropped the unwritten pages, and a second sync
+would succeed without them. Appends and syncs therefore raise ReadOnly from then on. PostgreSQL stops for this reason.
+
+As in etcd's log, the next segment is prepared in the background. As in RocksDB's, the files of freed segments may be
+recycled, and a record's checksum covers its segment's number, so that old content is never taken for new.
 
 Any thread may call the methods. `append` to a mapped log needs no lock, because it holds the GIL from the check for
-room until it has moved the end. Rotation, retention and the unmapped path hold `_lock`. The sync leader holds no lock
-while it waits for the disk.
+room until it has moved the end. Rotation, retention and the unmapped path hold `_lock`. Syncs are a group commit: one
+caller becomes the leader and syncs for all, and holds no lock while it waits for the disk.
 """
 
 from __future__ import annotations
@@ -46,6 +62,7 @@ from nokv.engine.wal.recovery import (
     check_beginning,
     encode_link,
     encode_segment_header,
+    is_hard_linked,
     missing_log,
     recover,
     segment_name,
@@ -62,10 +79,10 @@ __all__ = ["LogPosition", "Wal"]
 
 SEGMENT_BYTES_MIN = 1024
 FIRST_SEGMENT_BYTES = 256 << 10  # a log starts small and grows to segment_bytes: an empty directory stays cheap
-GROWTH = 4
+GROWTH = 4  # each segment is this many times as large as the one before
 # Growth after a first segment that filled quickly; small segments are slow to create, as they are zeroed.
 RAPID_GROWTH = 16
-FREE_SEGMENTS_MAX = 1
+FREE_SEGMENTS_MAX = 1  # the files that are kept for recycling; further ones are removed
 RECYCLE_SYNCS = 1000  # minimum number of syncs during a segment's life for its file to be recycled
 PAGE = 4096
 MUCH_BYTES = 256 << 10  # before a background sync of this size, the writer moves to a new page
@@ -74,14 +91,16 @@ OVERHEAD = DATA_START + LINK_RECORD_BYTES + HEADER_SIZE
 READY_BYTES = 256 << 10  # the part of the next segment that is faulted in before its first append
 AHEAD_BYTES = 8 << 20  # the next segment is created when this much room is left
 RAPID_BYTES = 1 << 20  # if this much is appended between syncs, the whole next segment is prepared
-SUSTAINED_SEGMENTS = 2  # RAPID_BYTES applies once this many segments' worth has been appended in total
+SUSTAINED_SEGMENTS = 2  # RAPID_BYTES applies once this many segments' pays has been appended in total
 LINK_SYNCS = 64  # check every this many foreground syncs whether the active segment has been hard-linked
 WATCHED_SEGMENTS = 4  # how many full-size segments a watcher may lag behind
 RESERVE_BYTES = 4 << 20  # the room for the deletes on a full disk, which is kept in addition to `Reserve.step_bytes`
 SCARCE_SEGMENT_BYTES = 64 << 10  # the size of a segment that the reserve has to pay for
-NEVER = (1 << 64) - 1
+NEVER = (1 << 64) - 1  # an offset or a segment number that is never reached
+NO_SEGMENT = 0  # the numbers of segments begin at 1
+NOTHING_SYNCED = -1  # as a count of synced appends: not even the records that the open has found
 
-_SYNCED = struct.Struct("<QQ")
+_SYNCED = struct.Struct("<QQ")  # the segment and the offset up to which a sync has reached
 
 
 class Companion(Protocol):
@@ -95,6 +114,24 @@ class Companion(Protocol):
         ...
 
     def make_durable(self) -> None: ...
+
+
+class Takeover:
+    """The work that an open leaves to the first sync, because what it has found may be only in the page cache.
+
+    The earlier process may have been killed or had a failed sync, or the directory may be a fresh copy. The sync does
+    the two steps in this order, and either may be needless. Older segments are not listed here, but in `_unsynced`."""
+
+    def __init__(self) -> None:
+        self.companion: Companion | None = None
+        """The companion, while it is not known to be durable."""
+        self.resumed_segment = NO_SEGMENT
+        """The segment in which appends have resumed, if its old records may not be on disk. The log must leave it,
+        because only a copy makes them durable (found.py). The first sync that finds it left resets this."""
+
+    @property
+    def is_complete(self) -> bool:
+        return self.companion is None and self.resumed_segment == NO_SEGMENT
 
 
 class Wal(WalCore):
@@ -132,42 +169,43 @@ class Wal(WalCore):
         self._files = files
         self._directory = directory
         self._segment_bytes = segment_bytes
-        self._freeing = interrupt_safe(QuietLock())  # held while segments are removed; taken before the other two
-        # held while a segment is made, taken or dropped; taken before `_lock`
-        self._making = interrupt_safe(QuietLock())
-        self._lock = self._end_lock = interrupt_safe(QuietLock())  # a subclass may wrap `_lock`
-        # Its `covered` is `appended` at the start of the last sync, or negative if the existing records are not synced.
-        self._group_commit = GroupCommit(-1)
-        self._sync_count = 0
         self._recycle_syncs = recycle_syncs
         self._much_bytes = much_bytes
-        self._syncs_at_release = 0
-        self._syncs_at_switch = 0
         self._prefaulter = prefaulter
-        self._companion = companion
-        self._found = 0  # the resumed segment, if some of its old records may not be on disk
-        self._unsynced: list[SegmentWriter | FoundSegment] = []  # rotated away, not synced yet, oldest first
-        self._syncing_from = NEVER  # the oldest segment that a running sync uses
-        self._names_going = 0  # the number of unsynced segments that are being removed
-        self._names_gone = 0  # the number of segments that were removed without a sync
-        self._names_synced = 0  # how many of those removals are durable
-        self._retained: dict[str, int | None] = dict.fromkeys(retainers, 0)  # 0 means unknown, and keeps all
-        self._spare: SegmentWriter | None = None
-        self._free: list[str] = []
         self.reserve = Reserve(files, directory, RESERVE_BYTES, segment_bytes)
         self._closed = False
-        self._rotations = 0
-        self._freed = 0
-        self._recycled = 0
-        log = self._read(create, walk, first_needed)
-        self._segments: list[SegmentInfo] = log.segments
-        self._highest = log.highest_number
-        self._recorded_end = log.closed_at if log.segments else NO_END
-        self._take_over(log, sync_found)
+
+        # The locks, in the order in which they are taken.
+        self._freeing = interrupt_safe(QuietLock())  # held while segments are removed
+        self._making = interrupt_safe(QuietLock())  # held while a segment is made, taken or dropped
+        self._lock = self._end_lock = interrupt_safe(QuietLock())  # a subclass may wrap `_lock`
+
+        # What the next sync has to do.
+        self._group_commit = GroupCommit(NOTHING_SYNCED)  # its `covered` is `appended` at the start of the last sync
+        self._takeover = Takeover()
+        self._unsynced: list[SegmentWriter | FoundSegment] = []  # rotated away, not synced yet, oldest first
+        self._syncing_from = NEVER  # the oldest segment that a running sync uses
+        # These count the removals of segments that were never synced. See `_sync_removals`.
+        self._removals_running = self._removals_done = self._removals_synced = 0
+
+        # Retention, and the files for later appends.
+        self._retained: dict[str, int | None] = dict.fromkeys(retainers, 0)  # 0 means unknown, and keeps all
+        self._spare: SegmentWriter | None = None  # the next segment, if it has been prepared
+        self._free: list[str] = []  # the paths of the files that wait to be recycled
+
+        self._sync_count = self._syncs_at_release = self._syncs_at_switch = 0
+        self._rotations = self._freed = self._recycled = 0
+
+        log = self._read(walk, first_needed, create=create, has_companion=companion is not None)
+        self._segments: list[SegmentInfo] = log.segments  # oldest first; the last one is active
+        self._highest = log.highest_number  # of any segment file, even one outside the log
+        self._recorded_end = log.closed_at if log.segments else NO_END  # see end.py
+        self._take_over(log, companion, sync_found=sync_found)
         self._remove_outside(log)
 
     # -- opening ------------------------------------------------------------------------------------------------------
-    def _read(self, create: bool, walk: Walk, first_needed: int) -> RecoveredLog:
+    def _read(self, walk: Walk, first_needed: int, *, create: bool, has_companion: bool) -> RecoveredLog:
+        """Recover the log, and raise Corruption if it does not fit the rest of the directory."""
         files, directory = self._files, self._directory
         if not files.exists(directory):
             if not create:
@@ -177,7 +215,8 @@ class Wal(WalCore):
         if not create and not log.segments:
             raise missing_log(files, directory)
         check_age(directory, log.highest_number, first_needed)
-        if create and self._companion is not None and log.segments and log.segments[0].previous:
+        # `create` means that there is no manifest. Segments are freed only after a flush, so there has been one.
+        if create and has_companion and log.segments and log.segments[0].previous:
             raise Corruption(
                 f"WAL segment {log.segments[0].previous} is missing, and all that a manifest would name",
                 path=directory,
@@ -185,42 +224,48 @@ class Wal(WalCore):
             )
         return log
 
-    def _take_over(self, log: RecoveredLog, sync_found: bool) -> None:
+    def _take_over(self, log: RecoveredLog, companion: Companion | None, *, sync_found: bool) -> None:
         """Continue where an earlier process stopped. Its records have been read, and later ones will depend on them."""
         for path in log.free:
             if not path.endswith(f"/{RESERVE_NAME}"):
                 self._files.remove(path)
         if log.closed_at != self._recorded_end:  # it belongs to a log that has been removed
             self._files.remove(f"{self._directory}/{END_NAME}")
-        companion = self._companion
-        # This directory may be a copy, whose sync marks refer to the original. Then no record is known to be on disk.
-        self._doubtful = companion is not None and not companion.recognise(log.durability_marker)
+
+        # 1. Find the segments that may not be on disk. If the companion does not recognise its marker, the directory
+        # may be a copy, whose sync marks refer to the original. Then no record is known to be on disk.
+        unsynced = log.unsynced
         if companion is not None:
             companion.on_durable = self.append_durability_marker
-        found = list(log.segments) if self._doubtful else log.unsynced
-        oldest = log.segments[0] if log.segments else None
-        if oldest is not None and oldest.previous and oldest in found:
-            self._names_gone = 1  # a killed process may have removed its predecessor without a sync
+            if not companion.recognise(log.durability_marker):
+                self._takeover.companion = companion
+                unsynced = list(log.segments)
+        if unsynced and unsynced[0] is log.segments[0] and unsynced[0].previous != NO_SEGMENT:
+            self._removals_done = 1  # a killed process may have removed the oldest one's predecessor without a sync
+
+        # 2. Make them durable now, or leave that to the first sync.
         if sync_found:
-            for info in found:
+            for info in unsynced:
                 self._renew(info)
-            self._sync_names()
-            found = []
-        # Whether everything in the log was known to be on disk at the open.
-        self.settled = not found and not self._doubtful
+            self._sync_removals()
+            unsynced = []
+        self.settled = not unsynced and self._takeover.is_complete  # all was known to be on disk at the end of the open
         self._synced_end = log.mark if self.settled else NO_END
         last = log.segments[-1] if log.segments else None
-        self._unsynced = [FoundSegment(self._renew, info) for info in found if info is not last or not log.may_go_on]
-        if log.may_go_on and last is not None:
-            if last in found:
-                self._found = last.number
+        resumed = last if log.may_resume else None
+        self._unsynced = [FoundSegment(self._renew, info) for info in unsynced if info is not resumed]
+
+        # 3. Resume in the last segment, or begin a new one.
+        if resumed is not None:
+            if resumed in unsynced:
+                self._takeover.resumed_segment = resumed.number
             if self.settled:
-                self._group_commit = GroupCommit(0)
-            self._go_on(last)
-            return
-        self._switch(self._create_first(last), last)
-        if last is not None:
-            self._sync_cut()
+                self._group_commit = GroupCommit(0)  # a sync has nothing to do before the first append
+            self._resume(resumed)
+        else:
+            self._switch(self._create_first(last), last)
+            if last is not None:
+                self._sync_cut()
 
     def _create_first(self, last: SegmentInfo | None) -> SegmentWriter:
         """Create the segment with which this process begins. A full disk must not keep the log from opening."""
@@ -232,6 +277,7 @@ class Wal(WalCore):
         return self.reserve.spend(partial(self._create, min(capacity, SCARCE_SEGMENT_BYTES), last))
 
     def _renew(self, info: SegmentInfo) -> None:
+        """Make a segment of an earlier process durable, with the reserve if the disk is full."""
         self.reserve.spend(partial(renew, self._files, info))
 
     def _remove_outside(self, log: RecoveredLog) -> None:
@@ -250,9 +296,10 @@ class Wal(WalCore):
 
     # -- appending ----------------------------------------------------------------------------------------------------
     def append(self, record_type: int, payload: bytes) -> LogPosition:
+        """Append a record, and return its position. It survives a power loss after the next `sync`."""
         if not 0 < record_type < 256:
             raise UsageError(f"record type {record_type} is out of range", hint="1..255; 16 and up are free for others")
-        while True:
+        while True:  # another thread may take the room that `make_room` has made
             writer = self.active
             if self.failure is None and writer is not None and writer.mapped:
                 offset = writer.try_append(record_type, payload)
@@ -279,7 +326,7 @@ class Wal(WalCore):
         if writer is not None and self.failure is None and writer.fits(payload_size):
             return  # without a lock, which the creation of a segment holds while it waits for the disk
         try:
-            self.count_waiting(1)
+            self.count_waiting(1)  # this cuts short the preparation of a segment, which holds `_making`
             with self._making, self._lock:
                 self._check_usable()
                 if payload_size > PAYLOAD_BYTES_MAX:
@@ -287,7 +334,7 @@ class Wal(WalCore):
                         f"a WAL record of {payload_size} bytes is too large", hint=f"at most {PAYLOAD_BYTES_MAX}"
                     )
                 assert self.active is not None
-                if self.active.fits(payload_size):
+                if self.active.fits(payload_size):  # another thread has rotated meanwhile
                     return
                 if self._spare is not None and self._spare.capacity < OVERHEAD + payload_size:
                     self._drop_spare()
@@ -300,15 +347,16 @@ class Wal(WalCore):
             self.count_waiting(-1)
 
     def _rotate(self, writer: SegmentWriter) -> None:
+        """Seal the active segment, leave it to the next sync, and continue in `writer`. The caller holds `_lock`."""
         assert self.active is not None
         current = self._segments[-1]
         self.active.seal()
         current.end = self.active.end
         # It is listed already if an earlier switch failed.
         if all(other.number != current.number for other in self._unsynced):
-            found = current.number == self._found
-            self._unsynced.append(FoundSegment(self._renew, current, self.active) if found else self.active)
-        self._group_commit.unfinished = True
+            needs_copy = current.number == self._takeover.resumed_segment
+            self._unsynced.append(FoundSegment(self._renew, current, self.active) if needs_copy else self.active)
+        self._group_commit.unfinished = True  # the next sync has work even if nothing is appended
         self._switch(writer, current)
         self._rotations += 1
 
@@ -387,12 +435,13 @@ class Wal(WalCore):
             if self._closed or self.failure is not None or self._spare is not None:
                 return
             spare = self._create_next(0, rapid)
-            # The zeros are wasted if the writes stop, so they may only be a part of what has been appended.
+            # Writing zeros over the whole segment speeds up a rapid writer's page faults. That work is wasted if the
+            # writes stop, so it is done only when the log has taken more than that already.
             sustained = self.appended_bytes >= SUSTAINED_SEGMENTS * spare.capacity
-            # Otherwise the writer would need it before it is ready.
+            # A writer in a smaller segment would need the spare before it has been zeroed.
             grown = self._segments[-1].capacity >= spare.capacity
-            much = rapid and sustained and grown and spare.capacity >= RAPID_BYTES
-            spare.make_ready(READY_BYTES, zeros_for=self if much else None)
+            zeroes = rapid and sustained and grown and spare.capacity >= RAPID_BYTES
+            spare.make_ready(READY_BYTES, zeros_for=self if zeroes else None)
             self._spare = spare
 
     def _create_next(self, payload_size: int, rapid: bool = False, *, deletes: bool = False) -> SegmentWriter:
@@ -411,8 +460,8 @@ class Wal(WalCore):
         return self.reserve.allocate_beside(least, partial(self._create, least, last))
 
     def _next_capacity(self, payload_size: int, growth: int) -> int:
-        full = self._segments[-1].capacity * growth if self._segments else FIRST_SEGMENT_BYTES
-        capacity = min(self._segment_bytes, max(full, FIRST_SEGMENT_BYTES))
+        """Return the size of the next segment. Only one for a larger record exceeds `segment_bytes`."""
+        capacity = min(self._segment_bytes, max(self._segments[-1].capacity * growth, FIRST_SEGMENT_BYTES))
         need = OVERHEAD + payload_size
         return capacity if need <= capacity else _whole_pages(need)
 
@@ -429,18 +478,18 @@ class Wal(WalCore):
             self._files.sync_dir(self._directory)
         path = f"{self._directory}/{segment_name(number)}"
         writer = SegmentWriter(self._files.open_log(path, capacity, recycle=recycle), number)
-        header = encode_segment_header(capacity, previous.number if previous is not None else 0)
+        header = encode_segment_header(capacity, previous.number if previous is not None else NO_SEGMENT)
         with self._removed_if_full(writer):
             writer.append(TYPE_SEGMENT, header)
         if writer.end != DATA_START:
             raise InvariantError(f"the header of segment {number} has a wrong size")
-        gone = self._names_gone
+        removals = self._removals_done  # the sync of the directory covers these too
         try:
             writer.file.sync()
             self._files.sync_dir(self._directory)
         except OSError as error:
             raise self._sync_failed(error) from error
-        self._names_synced = max(self._names_synced, gone)
+        self._removals_synced = max(self._removals_synced, removals)
         if writer.mapped:  # after a sync, a copy-on-write file system needs new room for the page that takes the link
             with self._removed_if_full(writer):
                 writer.file.write(DATA_START, bytes(LINK_RECORD_BYTES))
@@ -448,9 +497,10 @@ class Wal(WalCore):
 
     def _switch(self, writer: SegmentWriter, previous: SegmentInfo | None) -> None:
         """Make `writer` the active segment. Its first record says where the segment before it ended."""
-        number, end = (previous.number, previous.end) if previous is not None else (0, 0)
+        number, end = (previous.number, previous.end) if previous is not None else (NO_SEGMENT, 0)
         path = f"{self._directory}/{segment_name(writer.number)}"
-        info, soft_limit = SegmentInfo(writer.number, path, writer.capacity, number), self._soft_limit(writer)
+        info = SegmentInfo(writer.number, path, writer.capacity, previous=number)
+        soft_limit = self._soft_limit(writer)
         with self._removed_if_full(writer):
             writer.append(TYPE_LINK, encode_link(number, end))
         # Nothing can fail after the append, even without memory, so the last of `_segments` is always the active one.
@@ -470,7 +520,7 @@ class Wal(WalCore):
         except OSError as error:
             raise self._sync_failed(error) from error
 
-    def _go_on(self, last: SegmentInfo) -> None:
+    def _resume(self, last: SegmentInfo) -> None:
         """Resume appending to the last segment of an earlier process."""
         writer = SegmentWriter(self._files.reopen_log(last.path, last.capacity), last.number)
         writer.resume(last.end)
@@ -498,13 +548,15 @@ class Wal(WalCore):
             raise
 
     def _sync_with_others(self, background: bool) -> None:
+        """Wait until a leader's sync has covered the appends so far, or become the leader."""
         self._check_usable()
-        if self._is_syncing() and not self._doubtful and not self._found:
+        # A nested sync can only sync files by name, which is not enough during a takeover. It is then refused below.
+        if self._is_syncing() and self._takeover.is_complete:
             self._sync_nested()
             return
         self.check_outside_sync()
         target = self.appended
-        covered = -1
+        covered = NOTHING_SYNCED
         try:
             if self._group_commit.enter(target, not background):
                 self._check_usable()  # the log may have failed or been closed while we waited
@@ -527,6 +579,7 @@ class Wal(WalCore):
             raise self._sync_failed(error) from error
 
     def _is_syncing(self) -> bool:
+        """Return True if this thread is in the middle of a sync."""
         try:
             self._group_commit.check()
         except UsageError:
@@ -559,35 +612,44 @@ class Wal(WalCore):
         A sync writes a file's dirty pages and write-protects them, so the next store into one waits for the file
         system. A foreground sync also writes prepared pages that are still empty, which saves later syncs a journal
         commit. A background sync of a busy log writes only the used pages, and the writer continues after them."""
-        if self._doubtful and self._companion is not None:
-            with collector_paused:
-                self._companion.make_durable()
-                self._doubtful = False
-        if self._found or background or self._sync_count % LINK_SYNCS == LINK_SYNCS - 1:
+        # 1. Complete the takeover, and leave a segment that a backup has linked. That check costs a system call, so
+        # the foreground makes it only now and then.
+        takeover = self._takeover
+        if takeover.companion is not None:
+            with collector_paused:  # a finalizer's sync would be refused here
+                takeover.companion.make_durable()
+                takeover.companion = None
+        checks_links = background or self._sync_count % LINK_SYNCS == LINK_SYNCS - 1
+        if takeover.resumed_segment != NO_SEGMENT or checks_links:
             self._leave()
+
+        # 2. Fix what this sync covers. Appends continue meanwhile, and belong to the next one.
         with self._lock:
             active = self.active
             assert active is not None
-            exact = background and active.end - active.synced >= self._much_bytes
-            if exact:
+            only_used_pages = background and active.end - active.synced >= self._much_bytes
+            if only_used_pages:
                 active.fill_page()
             covered = self.appended
             older = list(self._unsynced)
-            through = (active.number, active.end)
-            self._syncing_from = min([writer.number for writer in older]) if older else active.number
+            end = active.end
+            self._syncing_from = older[0].number if older else active.number
         try:
+            # 3. Wait for the disk, without a lock.
             for writer in older:
                 if background and isinstance(writer, SegmentWriter):
                     writer.file.sync(0, writer.end)
                 else:
                     writer.file.sync()
-            if exact:
-                active.file.sync(active.synced, through[1])
+            if only_used_pages:
+                active.file.sync(active.synced, end)
             else:
                 active.file.sync()
-            self._sync_names()
-            active.synced = through[1]
-            self._synced_end = through
+            self._sync_removals()
+
+            # 4. Record the result.
+            active.synced = end
+            self._synced_end = active.number, end
             active.unprotect()
             if self._prefaulter is not None:
                 self._prefaulter.synced()
@@ -597,7 +659,7 @@ class Wal(WalCore):
                 if older:
                     self._group_commit.unfinished = bool(self._unsynced)
                 # The mark lets recovery tell bit rot from a torn tail. It needs no sync of its own.
-                self._append_if_room(TYPE_SYNCED, _SYNCED.pack(*through))
+                self._append_if_room(TYPE_SYNCED, _SYNCED.pack(active.number, end))
         finally:
             self._syncing_from = NEVER
         for writer in older:
@@ -609,13 +671,13 @@ class Wal(WalCore):
         of a backup. On a full disk, keep the same file."""
         with self._lock:
             last = self._segments[-1]
-            found = last.number == self._found
-            if not found:
-                self._found = 0
-        if not found and self._files.identity(last.path)[2] == 1:
+            needs_copy = last.number == self._takeover.resumed_segment
+            if not needs_copy:  # if there was such a segment, a rotation has passed it to `_unsynced`
+                self._takeover.resumed_segment = NO_SEGMENT
+        if not needs_copy and not is_hard_linked(self._files, last.path):
             return
         with self._making, self._lock:
-            if self._segments[-1] is not last:
+            if self._segments[-1] is not last:  # another thread has rotated meanwhile
                 return
             spare, self._spare = self._spare, None
             try:
@@ -626,20 +688,20 @@ class Wal(WalCore):
                     raise
             assert self.active is not None
             end = self.active.end
-        if found:
+        if needs_copy:  # there is no room for one, so the old records are stored again in place
             self.reserve.spend(partial(store_again, self._files, last.path, last.capacity, end))
-            self._found = 0
+            self._takeover.resumed_segment = NO_SEGMENT
 
-    def _sync_names(self) -> None:
+    def _sync_removals(self) -> None:
         """Make the removal of unsynced segments durable. This must happen before later records are reported as durable:
         if a power loss brought such a segment back, the log would end inside it."""
-        if self._names_going:
+        if self._removals_running:
             with self._freeing:  # wait until the segments that were dropped are really removed
                 pass
-        gone = self._names_gone
-        if self._names_synced < gone:
+        removals = self._removals_done
+        if self._removals_synced < removals:
             self._files.sync_dir(self._directory)
-            self._names_synced = max(self._names_synced, gone)
+            self._removals_synced = max(self._removals_synced, removals)
 
     def append_durability_marker(self, marker: bytes) -> None:
         """Record that some state outside the log is on disk. The record is not synced, because an open that misses it
@@ -666,6 +728,7 @@ class Wal(WalCore):
         return replay_segments(self._files, types, self._plan())
 
     def _plan(self) -> list[tuple[int, str, int]]:
+        """Return the number, the path and the present end of each segment, oldest first."""
         with self._lock:
             if self._closed:
                 raise Closed("the WAL is closed")
@@ -689,35 +752,38 @@ class Wal(WalCore):
 
         Their content is durably stored and recorded elsewhere, so they need not have been synced."""
         with self._freeing:
+            # 1. Take the segments before `floor` out of the log.
             with self._lock:
                 if self._closed:
                     raise Closed("the WAL is closed")
                 assert self.active is not None
-                floor = min([self.active.number] + [needed for needed in self._retained.values() if needed is not None])
-                floor = min(floor, self._syncing_from, self._oldest_watched())
+                needed = [number for number in self._retained.values() if number is not None]
+                floor = min(self.active.number, *needed, self._syncing_from, self._oldest_watched())
                 segments = [info for info in self._segments if info.number < floor]
                 unsynced = [writer for writer in self._unsynced if writer.number < floor]
-                going = len(unsynced)
-                self._names_going += going
+                unsynced_count = len(unsynced)
+                self._removals_running += unsynced_count
                 del self._segments[: len(segments)], self._unsynced[: len(unsynced)]
                 self._group_commit.unfinished = bool(self._unsynced)
-            try:  # outside `_lock`, so that appends and syncs continue
+
+            # 2. Free their files, oldest first. This is outside `_lock`, so that appends and syncs continue.
+            try:
                 while segments:
                     self._release(segments[0])
                     number = segments.pop(0).number
                     if unsynced and unsynced[0].number == number:
-                        self._names_gone += 1
+                        self._removals_done += 1
                         unsynced.pop(0).close()
-                for item in [item for item in self._older if item[0] < floor]:
-                    self._files.remove(item[1])
-                    self._older.remove(item)
+                for number, path in [(number, path) for number, path in self._older if number < floor]:
+                    self._files.remove(path)
+                    self._older.remove((number, path))
             finally:
                 if segments:  # they could not be removed, so they stay in the log
                     with self._lock:
                         self._segments[:0] = segments
                         self._unsynced[:0] = unsynced
                         self._group_commit.unfinished = bool(self._unsynced)
-                self._names_going -= going
+                self._removals_running -= unsynced_count
 
     def _oldest_watched(self) -> int:
         """Return the oldest segment that is kept for watchers, or NEVER if there are none."""
@@ -731,14 +797,16 @@ class Wal(WalCore):
         return 0
 
     def _release(self, info: SegmentInfo) -> None:
-        # The name may come back after a power loss. The segment is then outside the chain, or still a valid part of it.
-        # If it was not synced, the log ends inside it, and `_sync_names` ensures that no synced record follows.
-        # Recycling makes later syncs cheaper, as there is no extent to convert, but zeroing costs as much IO as the
-        # log.
+        """Remove a segment's file, or keep it for recycling.
+
+        Its name may come back after a power loss. The segment is then outside the chain, or still a valid part of it.
+        If it was not synced, the log ends inside it, and `_sync_removals` ensures that no synced record follows."""
+        # A sync of a recycled file is cheaper, because the file system has no new extent to record. But zeroing the
+        # file costs as much IO as the log itself, so it pays only if the log is synced often.
         syncs, self._syncs_at_release = self._sync_count - self._syncs_at_release, self._sync_count
-        worth = syncs >= self._recycle_syncs and info.capacity == self._segment_bytes
+        pays = syncs >= self._recycle_syncs and info.capacity == self._segment_bytes
         target = info.path.removesuffix(".wal") + FREE_SUFFIX
-        if worth and len(self._free) < FREE_SEGMENTS_MAX and not file_mode(self._files, target):
+        if pays and len(self._free) < FREE_SEGMENTS_MAX and not file_mode(self._files, target):
             self._files.rename(info.path, target)
             self._free.append(target)
         else:
@@ -786,6 +854,32 @@ class Wal(WalCore):
                 "recycled": self._recycled,
                 "unsynced_records": self.appended - max(self._group_commit.covered, 0),
             }
+
+    def check(self) -> None:
+        """Assert the invariants. The models and the simulators call this after every step, while no other call runs."""
+        active, group_commit = self.active, self._group_commit
+        assert self._closed == (active is None)
+        if active is None:
+            return
+
+        # The segments form one chain, which ends in the active one.
+        numbers = [info.number for info in self._segments]
+        assert [info.previous for info in self._segments[1:]] == numbers[:-1]
+        assert numbers[-1] == active.number <= self._highest
+        assert self._spare is None or active.number < self._spare.number <= self._highest
+
+        # The segments that wait for a sync are consecutive ones at the end. The active one is among them only after a
+        # rotation has failed.
+        unsynced = [writer.number for writer in self._unsynced if writer.number != active.number]
+        assert unsynced == numbers[len(numbers) - 1 - len(unsynced) : -1]
+        assert self._unsynced or not group_commit.unfinished
+
+        # No sync has claimed more than exists, or has succeeded before the takeover was done.
+        assert group_commit.covered <= self.appended
+        assert self._synced_end <= (active.number, active.end)
+        assert self._removals_synced <= self._removals_done
+        if self._takeover.companion is not None or self._takeover.resumed_segment == active.number:
+            assert group_commit.covered == NOTHING_SYNCED
 
     def forked(self) -> None:
         """Replace the lock in the child of a fork, where the thread that held it does not exist. The log stays

@@ -128,7 +128,7 @@ class RecoveredLog:
         self.unsynced: list[SegmentInfo] = []  # segments that no sync mark covers completely
         # Whether appends may resume in the last segment: only zeros follow its end, neither a later segment nor the
         # manifest has moved past it, and it has no other hard link, which would be a backup.
-        self.may_go_on = False
+        self.may_resume = False
         self.durability_marker = b""  # the last one; see `Wal.append_durability_marker`
         self.mark = NO_END  # the position in the last sync mark
         self.closed_at = NO_END  # the end that the last close has recorded
@@ -217,9 +217,9 @@ def recover(
             after_end, *in_later = evidence
             # A later segment with only a header was prepared and not used. One with a link closes this segment.
             is_open = after_end.is_blank and all(segment.records <= 1 for segment in in_later)
-            log.may_go_on = is_open and info.end > DATA_START and info.number >= first_needed
-            if log.may_go_on and to_write:
-                log.may_go_on = not is_hard_linked(files, info.path)
+            log.may_resume = is_open and info.end > DATA_START and info.number >= first_needed
+            if log.may_resume and to_write:
+                log.may_resume = not is_hard_linked(files, info.path)
             break
     in_log = {info.number for info in log.segments}
     outside = [(info.number, info.path) for info in found.infos.values() if info.number not in in_log]
@@ -234,7 +234,7 @@ def recover(
     log.unsynced = [info for info in earlier if (info.number, info.end) > log.mark]
     if (last.number, unmarked_end) > log.mark:
         log.unsynced.append(last)
-    elif not log.may_go_on:
+    elif not log.may_resume:
         # The link of the next segment must not point past a final mark, which a power loss could still take.
         _, last.end = max((last.number, unmarked_end), log.closed_at)
     return log

@@ -95,7 +95,7 @@ BY_TEST = {
     "engine/wal/log.py:Wal._sync_cut:1": (
         f"{RARE}::test_the_cut_before_a_damaged_record_is_durable_before_records_follow"
     ),
-    "engine/wal/log.py:Wal._sync_names:1": (
+    "engine/wal/log.py:Wal._sync_removals:1": (
         f"{RETENTION}::test_what_was_synced_behind_a_segment_that_went_unsynced_survives"
     ),
     "engine/wal/log.py:Wal._sync_nested:1": f"{RARE}::test_a_sync_inside_a_sync_is_durable",

@@ -211,6 +211,7 @@ class ClusterSim:
             self.faults.down(process)
         elif isinstance(process, StoreProcess) and process.serves:
             process.node.store.check()
+            process.node.store.storage.db._wal.check()
 
     def new_client(self) -> None:
         self.next_client += 1

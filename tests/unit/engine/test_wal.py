@@ -554,6 +554,19 @@ def test_a_clean_log_is_opened_without_a_change() -> None:
     assert contents(wal) == [(16, b"kept"), (16, b"more")]
 
 
+def test_a_sync_that_skips_the_takeover_breaks_an_invariant(monkeypatch: pytest.MonkeyPatch) -> None:
+    files = CrashFiles()
+    Wal(files, "wal", 4096).append(16, b"never synced")
+    sound, broken = (Wal(files.crash_clone("process"), "wal", 4096, sync_found=False) for _ in range(2))
+    monkeypatch.setattr(broken, "_leave", lambda: None)
+    for wal in (sound, broken):
+        wal.check()
+        wal.sync()
+    sound.check()
+    with pytest.raises(AssertionError):
+        broken.check()
+
+
 def test_a_log_does_not_go_on_before_something_that_is_not_zero() -> None:
     """A record after a hole that a power loss left must not reappear when the hole is filled."""
     files = CrashFiles()
