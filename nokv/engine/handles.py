@@ -1,4 +1,15 @@
-"""Databases, families and snapshots as mappings of bytes to bytes, built on their compiled methods."""
+"""Databases, families and snapshots as mappings of bytes to bytes, built on their compiled methods.
+
+Each handle has two base classes. The compiled one (_ext/db) has `get`, `put`, `scan` and the other frequent calls. The
+one from this file derives everything else from those:
+
+    ReadMapping        the reads of a dict; for snapshots
+    StoredMapping      and its writes; the blocking client of a cluster uses this too
+    DirectoryMapping   and counters, expiry and key versions; for `DB` and `Family`
+
+These classes cannot declare the compiled methods without hiding them from type checkers, so they call them through
+`cast(Any, self)`. Methods that read and then write are small transactions.
+"""
 
 from __future__ import annotations
 
@@ -42,9 +53,11 @@ class ReadMapping(Mapping[bytes, bytes]):
     __slots__ = ()
 
     def __getitem__(self, key: Buffer) -> bytes:
+        # `dict(db)` lists the keys and then asks for each. It gets the values of that same scan (api/merging.py).
         pair = pair_for_copy(self, key)
         if pair is not None:
-            return cast(bytes, pair[1])
+            _, listed_value = pair
+            return cast(bytes, listed_value)
         value = self.get(cast(bytes, key))
         if value is None:
             raise NotFound(f"no key {key!r}")
@@ -130,7 +143,8 @@ INTERNALS = frozenset(
         "snapshot_sequences",
     )
 )
-"""Attributes of handles that work but are not part of the public API."""
+"""Attributes that earlier releases had without an underscore. They still work (see `_alias` in db.py), but are not part
+of the public API, and `dir` does not list them."""
 
 
 def public_names(handle: object) -> list[str]:
@@ -158,7 +172,7 @@ class StoredMapping(ReadMapping, MutableMapping[bytes, bytes]):
         raise NotImplementedError
 
     def __setitem__(self, key: bytes, value: bytes) -> None:
-        if copies:
+        if copies:  # a scan that `__getitem__` answers from would not show this write
             drop_copy()
         handle: Any = self
         handle.put(key, value)
@@ -193,12 +207,10 @@ class StoredMapping(ReadMapping, MutableMapping[bytes, bytes]):
         sync: bool | None = None,
     ) -> bytes:
         """Return the value of `key`. If it is missing, store `default` with this time to live and return that."""
-        return cast(
-            bytes,
-            self._atomically(
-                lambda txn, family: txn.setdefault(key, default, ttl=ttl, ttl_ms=ttl_ms, family=family), sync
-            ),
+        value: bytes = self._atomically(
+            lambda txn, family: txn.setdefault(key, default, ttl=ttl, ttl_ms=ttl_ms, family=family), sync
         )
+        return value
 
     def update(self, other: Any = (), /, **more: Any) -> None:
         """Store the items of a mapping or an iterable of pairs, in batches. Only `put_many` is atomic as a whole."""
@@ -227,7 +239,9 @@ class DirectoryMapping(StoredMapping):
 
     def ttl(self, key: Buffer) -> int | None:
         """Return the milliseconds until `key` expires, or None if it does not. Raise NotFound if it is missing."""
-        key, now_ms = as_bytes(key), self._place()[0]._now_ms()
+        db, _ = self._place()
+        key = as_bytes(key)
+        now_ms = db._now_ms()
         with cast(Any, self).iterator(key, key + b"\0") as entry:
             if not entry.seek_first():
                 raise missing_key(key)
@@ -257,7 +271,8 @@ class DirectoryMapping(StoredMapping):
         """Return the value of `key` and its version, which `expect` takes. A missing key gives (None, 0).
 
         Every write gives the key a higher version, which it has never had before."""
-        return get_versioned(self._place()[0], self, as_bytes(key))
+        db, _ = self._place()
+        return get_versioned(db, self, as_bytes(key))
 
     def _write_expecting(
         self, key: Buffer, value: bytes | None, ttl_ms: int | None, expect: int, sync: bool | None
@@ -319,7 +334,7 @@ class Family(compiled.Family, DirectoryMapping):
 
     def __reduce__(self) -> Any:
         """Pickle the family by its name, if its database can be pickled."""
-        self._db.__reduce__()
+        self._db.__reduce__()  # raises if it cannot
         return methodcaller("family", self.name), (self._db,)
 
 

@@ -18,6 +18,7 @@ from nokv._ext.base.merge import OwnedCursor
 from nokv._ext.read.view import Store
 from nokv._ext.sst.table import Table
 from nokv.engine.manifest.edit import FileMeta
+from nokv.engine.sst.table import LOWEST_TRAILER
 from nokv.engine.tree.versions import VersionSet
 from nokv.env.ports import Clock
 from nokv.errors import Corruption
@@ -134,7 +135,7 @@ def _sample_keys(table: Table, source: OwnedCursor) -> Iterator[bytes]:
     may have only one block, so several keys in a row are taken if there are few."""
     starts = [b"", *(key for key, _ in table.outline(b"", b"", SAMPLE_KEYS))][:-1]
     for start in starts:
-        source.seek(start + bytes(8))  # no trailer is smaller
+        source.seek(start + LOWEST_TRAILER)
         for _ in range(max(SAMPLE_KEYS // len(starts), 1)):
             if source.valid:
                 yield source.entry[0]

@@ -13,7 +13,7 @@ urgent, `pick_oversized` therefore sizes them from the bottom, each at a `level_
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Container, Mapping, Sequence
-from itertools import pairwise
+from itertools import pairwise, takewhile
 from typing import NamedTuple
 
 from nokv.engine.manifest.edit import FileMeta, touching
@@ -83,17 +83,19 @@ def merge_into(levels: Levels, upper: Sequence[FileMeta], output_level: int, rea
     lower = overlapping(levels[output_level], *_range(upper)) if output_level < len(levels) else ()
     inputs = (*upper, *lower)
     bottom = is_bottom(levels, output_level, inputs)
+    # A single table that overlaps nothing can move as it is. One of level 0 or of an ingest is rewritten all the same.
     move = len(upper) == 1 and not lower and upper[0].level > 0 and upper[0].global_sequence is None
-    return Compaction(inputs, output_level, bottom, move, output_level >= 2, reason)
+    return Compaction(inputs, output_level, bottom, move, compress=output_level >= 2, reason=reason)
 
 
 def in_place(levels: Levels, table: FileMeta, reason: str) -> Compaction:
     """Return the rewrite of one table within its level."""
     bottom = table.level > 0 and is_bottom(levels, table.level, [table])
-    return Compaction((table,), table.level, bottom, False, table.level >= 2, reason)
+    return Compaction((table,), table.level, bottom, move=False, compress=table.level >= 2, reason=reason)
 
 
 def _overlap_ratio(table: FileMeta, below: Sequence[FileMeta]) -> float:
+    """Return the bytes of the level below that a merge rewrites for each byte of `table`."""
     return sum(f.size for f in overlapping(below, table.smallest, table.largest)) / table.size
 
 
@@ -143,7 +145,8 @@ def pick_sinking(levels: Levels, arrived: Mapping[int, bool]) -> Compaction | No
     level = max(depths.values(), default=0)
     if level < 2:
         return None
-    return Compaction(tuple(table for table in depths if depths[table] == level), level, False, True, True, "ingested")
+    inputs = tuple(table for table in depths if depths[table] == level)
+    return Compaction(inputs, level, bottom=False, move=True, compress=True, reason="ingested")
 
 
 def _depth(levels: Levels, table: FileMeta, *, linked: bool) -> int:
@@ -151,14 +154,18 @@ def _depth(levels: Levels, table: FileMeta, *, linked: bool) -> int:
 
     A linked table may pass any table, because the directory had none of its keys when it was ingested. Any other
     table stays above all older ones that it overlaps."""
+    # For each level from 1 on, whether it has no table in this one's range.
     gaps = [not overlapping(files, table.smallest, table.largest) for files in levels[1:]]
     if linked:
         return max((level for level, free in enumerate(gaps, 1) if free), default=0)
     beside = touching(levels[0], table.smallest, table.largest + b"\0")
-    return 0 if any(other.min_sequence < table.min_sequence for other in beside) else [*gaps, False].index(False)
+    if any(other.min_sequence < table.min_sequence for other in beside):
+        return 0
+    return len(list(takewhile(bool, gaps)))  # the last level before the first one without a gap
 
 
 def _relieve(levels: Levels, level: int, reason: str) -> Compaction:
+    """Return the merge of one table into the next level: the cheapest for its size, and of those the oldest."""
     below = levels[level + 1] if level + 1 < len(levels) else ()
     chosen = min(levels[level], key=lambda f: (_overlap_ratio(f, below), f.max_sequence))
     return merge_into(levels, [chosen], level + 1, reason)
@@ -189,7 +196,11 @@ def pick_around(levels: Levels, options: LsmOptions, damaged: Container[int]) ->
         if table.number in damaged or (len(inputs) >= 2 and table.size > sum(f.size for f in inputs)):
             break
         inputs.append(table)
-    return Compaction(tuple(inputs), 0, False, False, False, "a damaged table is in the way") if inputs[1:] else None
+    if len(inputs) < 2:
+        return None
+    return Compaction(
+        tuple(inputs), 0, bottom=False, move=False, compress=False, reason="a damaged table is in the way"
+    )
 
 
 def deepen(levels: Levels, step: Compaction, options: LsmOptions) -> Compaction:
@@ -198,11 +209,11 @@ def deepen(levels: Levels, step: Compaction, options: LsmOptions) -> Compaction:
     That saves rewriting the output for each level on the way. It stops above a level that would add too much input."""
     if step.move or step.inputs[0].level > 0 or step.output_level != 1:
         return step
-    most = (1 + DEEP_REWRITE_MAX) * sum(f.size for f in levels[0])
+    input_bytes_max = (1 + DEEP_REWRITE_MAX) * sum(f.size for f in levels[0])
     for level in range(1, options.levels_max - 1):
         deeper = merge_into(levels, step.inputs, level + 1, step.reason)
         fits = sum(f.size for f in step.inputs) <= level_bytes_max(level, options)
-        if fits or sum(f.size for f in deeper.inputs) > most:
+        if fits or sum(f.size for f in deeper.inputs) > input_bytes_max:
             break
         step = deeper
     return step
@@ -224,7 +235,7 @@ def pick_everything(levels: Levels) -> Compaction | None:
     if not inputs:
         return None
     deepest = max(1, *(f.level for f in inputs))
-    return Compaction(inputs, deepest, True, False, True, "asked for")
+    return Compaction(inputs, deepest, bottom=True, move=False, compress=True, reason="asked for")
 
 
 def pick_range(
@@ -242,20 +253,21 @@ def pick_range(
     They go to the next level, or stay in place if no deeper level has keys of the range. Below level 0, a step begins
     at the key `start` and takes no further table once it has `bytes_max` of input. The tables with numbers in `done`
     are not rewritten in place."""
-    found = touching(levels[level], max(lower, start), upper)
+    in_range = touching(levels[level], max(lower, start), upper)
     if level == 0:  # its tables overlap, and none may sink below an older one
-        return merge_into(levels, levels[0], 1, "asked for")._replace(compress=True) if found else None
+        return merge_into(levels, levels[0], 1, "asked for")._replace(compress=True) if in_range else None
     stays = not any(touching(deeper, lower, upper) for deeper in levels[level + 1 :])
     taken: list[FileMeta] = []
     step = None
-    for table in found:
+    for table in in_range:
         if stays and table.number in done:
-            if taken:
+            if taken:  # the inputs of a step must be adjacent, or its outputs would overlap this table
                 break
             continue
         taken.append(table)
         if stays:
-            step = Compaction(tuple(taken), level, is_bottom(levels, level, taken), False, True, "asked for")
+            bottom = is_bottom(levels, level, taken)
+            step = Compaction(tuple(taken), level, bottom, move=False, compress=True, reason="asked for")
         else:
             step = merge_into(levels, taken, level + 1, "asked for")._replace(move=False, compress=True)
         if sum(f.size for f in step.inputs) >= bytes_max:
