@@ -631,7 +631,8 @@ class Wal(WalCore):
             if only_used_pages:
                 active.fill_page()
             covered = self.appended
-            older = list(self._unsynced)
+            # After a failed rotation the active segment is listed too. It must stay listed, and must not be closed.
+            older = [writer for writer in self._unsynced if writer.number != active.number]
             end = active.end
             self._syncing_from = older[0].number if older else active.number
         try:

@@ -567,6 +567,22 @@ def test_a_sync_that_skips_the_takeover_breaks_an_invariant(monkeypatch: pytest.
         broken.check()
 
 
+def test_a_log_continues_after_a_full_disk_has_refused_the_link_of_a_segment(place: tuple[Files, str]) -> None:
+    """The sync in between must not close the active segment, which the failed rotation has sealed."""
+    files, directory = FaultFiles(place[0]), place[1]
+    wal = Wal(files, directory, 1024)
+    wal.append(16, b"a" * 600)
+    wal.prepare()
+    files.fail("write", error=errno.ENOSPC, path=segment_name(2))
+    with pytest.raises(OSError, match="space"):
+        wal.append(16, b"b" * 600)
+    wal.sync()
+    wal.append(16, b"c" * 600)
+    wal.sync()
+    assert contents(wal) == [(16, b"a" * 600), (16, b"c" * 600)]
+    wal.close()
+
+
 def test_a_log_does_not_go_on_before_something_that_is_not_zero() -> None:
     """A record after a hole that a power loss left must not reappear when the hole is filled."""
     files = CrashFiles()
