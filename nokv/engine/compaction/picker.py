@@ -17,7 +17,7 @@ from itertools import pairwise, takewhile
 from typing import NamedTuple
 
 from nokv.engine.manifest.edit import FileMeta, touching
-from nokv.engine.sst.options import LsmOptions
+from nokv.engine.sst.options import NEWEST_TABLE_FORMAT, LsmOptions, codec_for
 
 __all__ = [
     "Compaction",
@@ -126,7 +126,11 @@ def pick_compaction(levels: Levels, options: LsmOptions, l0_tables: float | None
 def _are_a_run(tables: Sequence[FileMeta], options: LsmOptions) -> bool:
     """Return True if a merge would only copy these tables, because they were flushed from keys that came in order.
 
-    Small tables are merged all the same, so that their number stays low, and so are those above `table_bytes`."""
+    Small tables are merged all the same, so that their number stays low, and so are those above `table_bytes`. If the
+    deeper levels have another compression, all tables are merged: a run would keep moving down, and never get it."""
+    table_format = options.table_format or NEWEST_TABLE_FORMAT
+    if codec_for(options.compression, table_format) != codec_for(options.upper_compression, table_format):
+        return False
     ordered = sorted(tables, key=lambda f: f.smallest)
     return (
         all(f.level == 0 and f.global_sequence is None and f.size <= options.table_bytes for f in tables)

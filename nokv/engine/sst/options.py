@@ -5,11 +5,12 @@ from typing import Any, NamedTuple
 
 from nokv.errors import UsageError
 
-__all__ = ["LsmOptions", "codec_for"]
+__all__ = ["NEWEST_TABLE_FORMAT", "LsmOptions", "codec_for"]
 
+NEWEST_TABLE_FORMAT = 4
 COMPRESSIONS = ("auto", "none", "lz4", "zstd")
 BOUNDS = {
-    "table_format": (0, 4),
+    "table_format": (0, NEWEST_TABLE_FORMAT),
     "block_bytes": (64, 4 << 20),
     "compressed_block_bytes": (64, 4 << 20),
     "restart_interval": (1, 1024),

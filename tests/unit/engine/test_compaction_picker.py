@@ -170,3 +170,10 @@ def test_the_merge_for_seeks(rows, numbers, output_level):
     assert pick_for_seeks(levels(*rows), 10_000) is None
     assert (step and [f.number for f in step.inputs], step and step.output_level) == (numbers, output_level)
     assert step is None or step.output_level or not step.bottom
+
+
+@pytest.mark.parametrize("choice", [{"compression": "zstd"}, {"upper_compression": "none"}, {"table_format": 2}])
+def test_a_load_in_key_order_gets_the_compression_of_the_deeper_levels(choice: dict[str, object]) -> None:
+    loaded, options = levels("4:g-h*8 3:e-f*8 2:c-d*8 1:a-b*8"), OPTIONS._replace(**choice)
+    step = deepen(loaded, pick_compaction(loaded, options), options)
+    assert (step.output_level, step.move, step.compress) == (2, False, True)
