@@ -9,6 +9,7 @@ The processes of a shared directory learn of all writes from the log, so there t
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Iterator
 from typing import Any
 
@@ -23,7 +24,10 @@ SLICE_BYTES = 256 << 10  # a batch of this size is still in the CPU's cache when
 
 
 class BulkWrite:
-    """One call of `put_many`. The caller passes each of the `slices` to `write`, and calls `finish` in any case."""
+    """One call of `put_many`. The caller passes each of the `slices` to `write`, and calls `finish` in any case.
+
+    The asyncio handles make these calls on a pool of threads. After a cancellation, `finish` may therefore come while
+    the last `write` is still running or about to begin. That slice must be either flushed too, or not written."""
 
     def __init__(self, db: Any, family: FamilyLike, ttl_ms: int | None, *, atomic: bool) -> None:
         check_bulk(bulk=True, atomic=atomic)
@@ -35,7 +39,8 @@ class BulkWrite:
         self._family = family
         self._ttl_ms = ttl_ms
         self._batch = db._new_batch()
-        self._has_written = False
+        self._lock = threading.Lock()
+        self._has_written = self._has_finished = False
 
     @staticmethod
     def slices(pairs: Pairs) -> Iterator[list[tuple[bytes, bytes]]]:
@@ -49,10 +54,14 @@ class BulkWrite:
         else:
             for key, value in pairs:
                 self._batch.put(key, value, self._family, ttl_ms=self._ttl_ms)
-        self._has_written = True  # first, because an interrupt may come just after the write
-        self._db.write(self._batch, sync=False, log=False)
+        with self._lock:
+            if not self._has_finished:
+                self._has_written = True  # first, because an interrupt may come just after the write
+                self._db.write(self._batch, sync=False, log=False)
 
     def finish(self) -> None:
         """Make the written pairs durable. After an error too, because even a close could otherwise lose them."""
+        with self._lock:
+            self._has_finished = True
         if self._has_written:
             self._db.flush()

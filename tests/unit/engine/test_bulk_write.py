@@ -1,15 +1,18 @@
 """`put_many(atomic=False, bulk=True)`: it bypasses the log, is durable at its end, and leaves a prefix if it fails."""
 
+import asyncio
 import contextlib
 import random
 import subprocess
 import sys
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
 import pytest
 
 import nokv
+import nokv.aio
 from nokv.engine.write import bulk
 from nokv.testing.executor import StepExecutor
 from nokv.testing.files import CRASH_MODES, CrashFiles, CrashPoint
@@ -212,3 +215,33 @@ def test_refusals_write_nothing(db):
     db.close()
     with pytest.raises(nokv.Closed):
         db.put_many([], **BULK)
+
+
+def test_a_cancelled_call_leaves_no_pair_that_a_close_would_lose(memory_path, monkeypatch):
+    """The cancellation does not stop the thread that has the next slice, so that one runs after the final flush."""
+    begun, cancelled, ended = threading.Event(), threading.Event(), threading.Event()
+    write = bulk.BulkWrite.write
+
+    def delay_second_slice(self, pairs):
+        if pairs == PAIRS[:5]:
+            return write(self, pairs)
+        begun.set()
+        assert cancelled.wait(30)
+        write(self, pairs)
+        ended.set()
+
+    async def load_and_cancel():
+        async with nokv.aio.open(memory_path) as db:
+            task = asyncio.create_task(db.put_many(PAIRS, **BULK))
+            assert await asyncio.to_thread(begun.wait, 30)
+            task.cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await task
+            cancelled.set()
+            assert await asyncio.to_thread(ended.wait, 30)
+            return [pair async for pair in db.scan()]
+
+    monkeypatch.setattr(bulk.BulkWrite, "write", delay_second_slice)
+    seen = asyncio.run(load_and_cancel())
+    with nokv.open(memory_path) as db:
+        assert list(db.scan()) == seen == PAIRS[:5]
