@@ -103,6 +103,8 @@ class MemberProcess(Process):
         await self.server.stop()
 
     def look(self) -> None:
+        if self.running and not self.files.crashed:
+            self.server.node.directory.db._wal.check()
         if self.files.crashed:
             self.kill()
         elif self.running and self.server.refusal is not None:
