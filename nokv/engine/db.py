@@ -11,6 +11,7 @@ is therefore divided by how often its code runs:
   finish goes to `Writer` (write/writer.py).
 - All other methods are here. They check their arguments and call the *parts*: a `Background` (parts.py), which owns the
   log, the tables and the threads, or a `Reader` (reader.py) if the database is read-only.
+- The operations that only servers need are functions in server_api.py.
 
 These invariants hold:
 
@@ -309,22 +310,9 @@ class DB(Core, DirectoryMapping):
         background.compactor.submit(self)
         background.versions.remove_obsolete()
 
-    def _clean_up_by_itself(self) -> None:
-        """Let a directory with `wal_retainers` flush and compact for its waste, as all others do. Servers call this.
-
-        Their writes wait for syncs, so their compactions also leave the disk free at intervals."""
-        background = self._writable()
-        background.reclaimer.enabled = background.timers.can_wait
-        background.reclaimer.start()
-        background.compactor.leave_disk_to_log()
-
     def _nears_stall(self) -> bool:
         """Return True if writes are about to wait for a flush or a compaction. An event loop should hold them back."""
         return self._background is not None and self._state == _OPEN and self._background.writer.nears_stall(self)
-
-    def _set_table_format(self, version: int | None) -> None:
-        """Write tables of this version from now on, or with None those of the configured one."""
-        self._writable().versions.set_table_format(version)
 
     def _enable_table_format(self) -> None:
         """Do nothing, because the newest table format is the default. This name was released."""
@@ -605,48 +593,6 @@ class DB(Core, DirectoryMapping):
             return export_tables(
                 self._versions, directory, ranges, snapshot.sequence, version=self._view.version, tombstones=tombstones
             )
-
-    def _export_linked(self, directory: str, ranges: FamilyRanges, snapshot: Snapshot) -> list[ExportedFile]:
-        """Like `export_sst`, but hard-link the tables that can travel as they are, and write only the rest.
-
-        The receiver opens those with `open_linked`, and ingests them in a group before the rest."""
-        from nokv.engine.directory.checks import typed_os_errors
-        from nokv.engine.tree.ingest import export_tables
-
-        self.flush()
-        with typed_os_errors(directory, "exported to"):
-            version = self._view.version
-            return export_tables(self._versions, directory, ranges, snapshot.sequence, version=version, link=True)
-
-    def _has_entries(self, ranges: FamilyRanges) -> bool:
-        """Return True if these ranges have a value, a range delete, or a delete in a table.
-
-        Linked tables are refused there."""
-        from nokv.engine.tree.ingest import has_entries
-
-        view = self._view
-        if has_entries(self._versions, [part for mem in (view.mem, *view.immutables) for part in mem.ranges()], ranges):
-            return True
-        return any(list(self.family(name).scan(start, end, values=False, limit=1)) for name, start, end in ranges)
-
-    def _clear_ranges(self, ranges: FamilyRanges) -> None:
-        """Delete the contents of these ranges without logging that, and start the flush that frees their tables."""
-        batch = self._new_batch()
-        for name, start, end in ranges:
-            if self._has_entries([(name, start, end)]):
-                batch.delete_range(start, end, self.family(name))
-        if len(batch):
-            self.write(batch, log=False)
-            self._writable().writer.flush_soon(self)
-
-    def _prepare_ingest(self, tables: int) -> None:
-        """Compact and flush on this thread, so that an ingest of this many tables is quick and stalls no writer."""
-        self._writable().writer.room_for_tables(self, tables)
-        self.flush()
-
-    def _replace_ranges(self, ranges: FamilyRanges, groups: Sequence[Sequence[str | CheckedTable]]) -> None:
-        """Like `ingest_sst`, and delete the older contents of `ranges` in the same atomic step."""
-        self._access.undisturbed(partial(self._ingest_clearing, [[], *groups], ranges))
 
     def _link_tables(self, directory: str) -> list[ExportedFile]:
         """Flush, and hard-link every live table into `directory`. The errors are those of `export_sst`."""

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from prometheus_client import PROCESS_COLLECTOR, Metric
 
+from nokv.engine import server_api
 from nokv.errors import UsageError
 from nokv.etcd.config import EtcdConfig, Listener, Urls
 from nokv.etcd.core.members import Roster
@@ -102,7 +103,7 @@ class EtcdServer:
             await identify(config, config.urls, ports.files, PeerCalls(ports, config.urls, ask_s).ask_at)
         directory = Directory(config.workdir, config.node_id, ports.files, ports.executor, config.engine_options)
         parts.callback(directory.close)
-        directory.db._clean_up_by_itself()
+        server_api.enable_cleanup(directory.db)
         directory.refuse_ignored_restore()
 
         # 2. Bind the ports, and settle who the members are.

@@ -10,7 +10,7 @@ serves all groups of a process, and shares these costs among them. For each grou
 
 A group's owner sets it up like this:
 
-    log = RaftLog.open(db._wal)
+    log = RaftLog.open(server_api.wal_of(db))
     transport = RaftTransport(node_id, resolve)
     host = MultiRaftHost(log, transport, asyncio.get_running_loop(), tick_interval_s=0.1)
     transport.attach(host, snapshot_receiver)         # and transport.register(grpc_server)

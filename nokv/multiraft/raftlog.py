@@ -26,7 +26,7 @@ An owner that keeps applied data in the engine, such as a store, must follow the
 
 - Write the applied index in the same batch as the data. After a restart, call `group.recover_applied` before creating
   the RawNode. It refuses a log that does not reach that index.
-- Compact only up to an applied index that would survive a crash (`db._flushed_get`).
+- Compact only up to an applied index that would survive a crash (`server_api.flushed_get`).
 - To install a snapshot, first publish its data durably, together with a note that the applied index came from a
   snapshot. The host then calls `save`. After a crash in between, `recover_applied(..., from_snapshot=True)` completes
   the installation.

@@ -23,6 +23,7 @@ from functools import partial
 from typing import Any
 
 import nokv
+from nokv.engine import server_api
 from nokv.engine.db import DB
 from nokv.engine.directory.mode import CLUSTER, STANDALONE, ModeRecord, check_transition, read_mode, write_mode
 from nokv.env import Clock, Files
@@ -298,8 +299,8 @@ class StoreNode:
             **config.engine_options,
         )
         self._closing += [db.close, self._flush_at_stop, self._tasks.join_thread]
-        db._clean_up_by_itself()
-        return RaftLog.open(db._wal)
+        server_api.enable_cleanup(db)
+        return RaftLog.open(server_api.wal_of(db))
 
     def _make_store(self, storage: Storage) -> None:
         """Create the store with its transport and Raft host."""

@@ -7,6 +7,7 @@ import contextlib
 import itertools
 import logging
 
+from nokv.engine import server_api
 from nokv.errors import Busy, ReadOnly
 from nokv.raftstore.control.stale_peers import StalePeerChecker
 from nokv.raftstore.hosting.logs import logs_need_flush
@@ -32,7 +33,7 @@ class Upkeep:
         self._flushing: asyncio.Task[None] | None = None
         self._stopped = False
         loop = asyncio.get_running_loop()
-        self._storage.db._call_after_flush(lambda: self._after_flush(loop))
+        server_api.call_after_flush(self._storage.db, lambda: self._after_flush(loop))
         self._storage.raftlog.retain = self._retain
 
     def stop(self) -> None:
@@ -71,13 +72,13 @@ class Upkeep:
 
     def _retain(self, name: str, oldest: int | None) -> None:
         """Free segments of the log in the background, because a disk can take long to remove them."""
-        wal = self._storage.db._wal
+        wal = server_api.wal_of(self._storage.db)
         wal.declare_needed(name, oldest)
         if not self._stopped and (oldest is None or wal.segments()[0] < oldest):
             self._tasks.spawn(self._free_segments())
 
     async def _free_segments(self) -> None:
-        await self._tasks.in_thread(self._storage.db._wal.free_unneeded)
+        await self._tasks.in_thread(server_api.wal_of(self._storage.db).free_unneeded)
 
     def _after_flush(self, loop: asyncio.AbstractEventLoop) -> None:
         """Schedule the truncation of the logs after a flush. This is called on the engine's thread."""

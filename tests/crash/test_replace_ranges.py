@@ -9,6 +9,7 @@ import random
 import pytest
 
 import nokv
+from nokv.engine import server_api
 from nokv.engine.sst.external import open_linked
 from nokv.testing.executor import StepExecutor
 from nokv.testing.files import CRASH_MODES, CrashFiles, CrashPoint
@@ -38,7 +39,7 @@ def prepared(*, linked: bool = False):
         if linked:
             db.compact()
             with db.snapshot() as view:
-                tables = db._export_linked("out", RANGES, view)
+                tables = server_api.export_linked(db, "out", RANGES, view)
             assert any(file.linked for file in tables)
         else:
             tables = [f"out/{file.name}" for file in db.export_sst("out", RANGES)]
@@ -63,10 +64,10 @@ def test_the_covered_tables_go_unread_when_no_snapshot_needs_them() -> None:
     with nokv.open("db", files=files, executor=executor, **OPTIONS) as db:
         old, size = contents(db), db.table_bytes()
         with db.snapshot() as earlier:
-            db._replace_ranges(RANGES, [tables])
+            server_api.replace_ranges(db, RANGES, [tables])
             executor.drain()
             assert contents(earlier) == old and contents(db) == others | new
-        db._clear_ranges(RANGES)
+        server_api.clear_ranges(db, RANGES)
         executor.drain()
         assert contents(db) == others and not db.verify().damaged
         assert db.table_bytes() < size / 2 and not db._versions.compacted_bytes_read
@@ -76,9 +77,9 @@ def test_many_snapshots_in_a_row_stall_no_writer() -> None:
     files, tables, new, others = prepared()
     with nokv.open("db", files=files, executor=StepExecutor(), **OPTIONS) as db, db.snapshot():
         for _ in range(15):
-            db._prepare_ingest(len(tables))
+            server_api.prepare_ingest(db, len(tables))
             db.put(b"100", b"replaced")
-            db._replace_ranges(RANGES, [tables])
+            server_api.replace_ranges(db, RANGES, [tables])
         assert contents(db) == others | new and not db._writable().writer.waits
 
 
@@ -94,10 +95,10 @@ def test_a_crash_leaves_the_state_before_or_after_a_step(steps: tuple[str, ...])
         with contextlib.suppress(CrashPoint):
             if "clear" in steps:
                 allowed.append(others)
-                db._clear_ranges(RANGES)
+                server_api.clear_ranges(db, RANGES)
             if "replace" in steps:
                 allowed.append(others | new)
-                db._replace_ranges(RANGES, renumbered(files, tables) if "linked" in steps else [tables])
+                server_api.replace_ranges(db, RANGES, renumbered(files, tables) if "linked" in steps else [tables])
                 del allowed[:-1]
             executor.drain()
             del allowed[:-1]

@@ -15,6 +15,7 @@ from contextlib import closing, contextmanager
 
 import nokv
 from nokv._ext.cluster.etcdrows import fill_batch, rows_bytes
+from nokv.engine import server_api
 from nokv.engine.directory.checks import typed_os_errors
 from nokv.engine.directory.contents import holds_database, refuse_foreign_files, refuse_other_store
 from nokv.engine.directory.mode import CLUSTER, STANDALONE, ModeRecord, read_mode, write_mode
@@ -157,7 +158,7 @@ class Directory:
                 if self.db.get(_IMPORTED_ROW) is None:
                     raise PreconditionFailed(f"the import into {workdir} did not finish", hint="run it again")
                 write_mode(workdir, ModeRecord(CLUSTER, node_id, role=ROLE), files)
-            self.raftlog = RaftLog.open(self.db._wal)
+            self.raftlog = RaftLog.open(server_api.wal_of(self.db))
             self._undo_unfinished()
             self.machine = Machine(self.db, PARSERS)
             self.keyspace = self.machine.keyspace
@@ -278,7 +279,7 @@ class Directory:
 
     def flushed_index(self) -> int:
         """Return the applied index that would survive a crash."""
-        row = self.db._flushed_get(_DEFAULT_FAMILY_ID, APPLIED_ROW)
+        row = server_api.flushed_get(self.db, _DEFAULT_FAMILY_ID, APPLIED_ROW)
         return decode(_as_finished(row), Applied).index if row else 0
 
     def begin_log(self, founders: tuple[int, ...]) -> None:

@@ -16,6 +16,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from nokv.control import FORMAT_V3, StoreRecord, declared_lost, no_rolling_upgrade
+from nokv.engine import server_api
 from nokv.errors import MemberRefused, NotSupported, ReadOnly, Unavailable, WrongCluster
 from nokv.metaroot import legacy
 from nokv.metaroot.events import StoreDrainSet, StoreStarted
@@ -109,7 +110,7 @@ class StoreIdClaim:
         await self._take_incarnation(record, lost)
         if not storage.meta.format_v3():
             storage.meta.save_format_v3()
-            storage.db._set_table_format(None)
+            server_api.set_table_format(storage.db, None)
         storage.meta.learn_formats(v4=record.v4, v5=record.v5)
         self.done = self.allowed = True
         self.waits_for = ""

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from nokv.control import StoreReport
+from nokv.engine import server_api
 from nokv.env.files import disk_space
 from nokv.errors import NoKVError, PreconditionFailed, WrongCluster
 from nokv.multiraft.transport import RaftTransport
@@ -161,7 +162,7 @@ class ControlLink:
         """Return the problems of this store, the worst first. The list is empty if there are none."""
         found = []
         db = self._store.storage.db
-        if failure := db._access.refusal or db._wal.failure:  # Even an idle store notices, as it syncs for heartbeats.
+        if failure := server_api.write_failure(db):  # Even an idle store notices, as it syncs for heartbeats.
             found.append(f"it cannot write ({failure}); check its disk, and restart it")
         if not self.claim.allowed:
             found.append(f"no replica votes yet: {self.claim.waits_for}")

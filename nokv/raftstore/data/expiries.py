@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 from nokv._ext.cluster.mvcc import TS_MAX, encode_key, split_versioned_key, write_extras
 from nokv._ext.cluster.walk import Walk
+from nokv.engine import server_api
 from nokv.engine.db import DB
 from nokv.engine.handles import Snapshot
 from nokv.mvcc import FAMILY_WRITE
@@ -39,7 +40,7 @@ def expiries(db: DB, low: bytes, high: bytes, ts: int) -> tuple[Found, bytes]:
     """
     with db.snapshot() as snapshot:
         promoted: Found = []
-        if db._expiring:
+        if server_api.may_expire(db):
             promoted, high = _promoted(db, snapshot, low, high)
         written, rewritten, high = _written(snapshot, low, high, ts)
     kept = [one for one in promoted if (not high or one[0] < high) and encode_key(one[0]) not in rewritten]
@@ -55,7 +56,9 @@ def _promoted(db: DB, snapshot: Snapshot, low: bytes, high: bytes) -> tuple[Foun
         if len(found) == FOUND_MAX:
             return found, segment.low
         start, end = segment.engine_range()
-        walk = Walk(db, snapshot.sequence, space.id, start, end, bytes_max=READ_BYTES_MAX, expired_ms=db._expired_ms())
+        walk = Walk(
+            db, snapshot.sequence, space.id, start, end, bytes_max=READ_BYTES_MAX, expired_ms=server_api.expired_ms(db)
+        )
         found += [(space.wrap(key), at_ms) for key, at_ms in walk.expiring(ROWS_MAX, FOUND_MAX - len(found))]
         if walk.next_key is not None:
             return found, space.wrap(walk.next_key)

@@ -16,6 +16,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
 from nokv._ext.base.batch import WriteBatch
+from nokv.engine import server_api
 from nokv.engine.db import DB
 from nokv.keyspace import KeyRange
 from nokv.multiraft.raftlog import RaftLog
@@ -91,7 +92,7 @@ class RemovedReplicas:
             return
         kept = [*self._meta.regions(), *(outdated.region for outdated in self._outdated)]  # lost replicas too
         spans = without(self._clearing, key_ranges(kept))
-        self._db._clear_ranges([one for span in spans for one in region_ranges(self._db, Region(0, *span))])
+        server_api.clear_ranges(self._db, [one for span in spans for one in region_ranges(self._db, Region(0, *span))])
         self._clearing.clear()
 
 

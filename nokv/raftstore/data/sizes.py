@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from nokv._ext.cluster.mvcc import split_versioned_key
+from nokv.engine import server_api
 from nokv.engine.db import DB
 from nokv.errors import PreconditionFailed
 from nokv.mvcc import FAMILY_WRITE, MVCC_FAMILIES
@@ -42,7 +43,7 @@ def region_size(db: DB, region: Region, *, quick: bool = False) -> RegionSize:
     """Estimate the size of a region. Any thread may call this, but the event loop only with `quick`.
 
     A quick estimate relies on the other calls, such as those of `RegionSizes`, to have located the large values."""
-    pieces = db._outline(region_ranges(db, region), quick=quick)
+    pieces = server_api.outline(db, region_ranges(db, region), quick=quick)
     return RegionSize(sum(piece.size for piece in pieces), round(sum(piece.entries for piece in pieces)))
 
 
@@ -52,7 +53,7 @@ def middle_key(db: DB, region: Region, share: float = 0.5) -> bytes:
     It flushes the engine, and may run on any thread.
     """
     db.flush()
-    pieces = db._outline(region_ranges(db, region), PIECES)
+    pieces = server_api.outline(db, region_ranges(db, region), PIECES)
     total = sum(piece.size for piece in pieces)
     if total < SMALL_BYTES:
         return _middle_of_all(db, region)

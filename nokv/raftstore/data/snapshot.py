@@ -15,6 +15,7 @@ from typing import Any
 
 from nokv._ext.base.crc32c import crc32c
 from nokv.control import RangeHistory, RangeSafePoints
+from nokv.engine import server_api
 from nokv.env import Files
 from nokv.errors import Corruption
 from nokv.mvcc import MVCC_FAMILIES
@@ -231,7 +232,10 @@ def export_region(
     """Write the region's tables and manifest durably into the new `directory`. Any thread may call this."""
     files.makedirs(directory)
     ranges = region_ranges(view, region)
-    exported = db._export_linked(directory, ranges, view) if link else db.export_sst(directory, ranges, snapshot=view)
+    if link:
+        exported = server_api.export_linked(db, directory, ranges, view)
+    else:
+        exported = db.export_sst(directory, ranges, snapshot=view)
     manifest = SnapshotManifest(
         region=region,
         applied_index=applied.index,

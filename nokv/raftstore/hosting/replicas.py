@@ -22,6 +22,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Protocol
 
+from nokv.engine import server_api
 from nokv.errors import Corruption
 from nokv.keyspace import KeyRange
 from nokv.multiraft.history import step_logger
@@ -124,7 +125,8 @@ class Replicas:
             else:
                 self.waiting.append(region)
         if self.waiting and not storage.meta.format_v3():
-            storage.db._set_table_format(2)  # Every release reads it, so a flush does not rule out the way back.
+            # Every release reads this format, so a flush does not rule out the way back.
+            server_api.set_table_format(storage.db, 2)
         self.catching_up.add(self.router.all_hosted())
         if trusted:
             storage.gaps.clear()

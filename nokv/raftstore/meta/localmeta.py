@@ -21,6 +21,7 @@ from google.protobuf.message import DecodeError
 from nokv._ext.base.batch import WriteBatch
 from nokv._ext.base.crc32c import crc32c
 from nokv._ext.cluster.applying import pack_applied
+from nokv.engine import server_api
 from nokv.engine.db import DB
 from nokv.errors import Corruption, NotFound, UsageError
 from nokv.metaroot.events import RootEvent
@@ -320,12 +321,12 @@ class LocalMeta:
 
     def flushed_applied(self, region_id: int) -> ApplyState | None:
         """Return the apply state that a restart would find if the store crashed now."""
-        data = self._db._flushed_get(FAMILY_LOCAL, applied_key(region_id))
+        data = server_api.flushed_get(self._db, FAMILY_LOCAL, applied_key(region_id))
         return None if data is None else decode_applied(data, f"flushed apply state of region {region_id}")
 
     def flushed_gone(self, region_id: int) -> bool:
         """Return True if the region's tombstone is flushed, so that the replica would still be gone after a crash."""
-        data = self._db._flushed_get(FAMILY_LOCAL, _REGION + _key_id(region_id))
+        data = server_api.flushed_get(self._db, FAMILY_LOCAL, _REGION + _key_id(region_id))
         return data is not None and decode_region(data, f"region {region_id}").state is RegionState.TOMBSTONE
 
     def frozen(self, region_id: int) -> Frozen | None:

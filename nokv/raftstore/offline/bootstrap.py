@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from nokv._ext.cluster.mvcc import encode_write, versioned_key
+from nokv.engine import server_api
 from nokv.engine.db import DB
 from nokv.errors import PreconditionFailed
 from nokv.keyspace import CATALOG_KEY, Catalog, encode_catalog
@@ -71,7 +72,7 @@ def read_seed_catalog(db: DB) -> list[Region]:
 def init_raft_seed(db: DB, region: Region) -> None:
     """Write the Raft state of the single voter unless it exists. Raises PreconditionFailed if another state does."""
     conf_state = _conf_state(region)
-    log = RaftLog.open(db._wal)
+    log = RaftLog.open(server_api.wal_of(db))
     others = [group_id for group_id in log.group_ids() if group_id != region.region_id]
     if others:
         raise PreconditionFailed(f"{db.path} holds raft groups already: {others}")
@@ -83,7 +84,7 @@ def init_raft_seed(db: DB, region: Region) -> None:
 
 def check_raft_seed(db: DB, region: Region) -> None:
     """Raise PreconditionFailed unless both the Raft log and the apply state are those of a seed."""
-    log = RaftLog.open(db._wal)
+    log = RaftLog.open(server_api.wal_of(db))
     meta = LocalMeta.find(db)
     applied = meta.applied(region.region_id) if meta is not None else None
     if not log.has_group(region.region_id):

@@ -18,6 +18,7 @@ from functools import reduce
 
 from nokv._ext.base.batch import WriteBatch
 from nokv._ext.cluster.mvcc import encode_write
+from nokv.engine import server_api
 from nokv.engine.db import DB
 from nokv.keyspace import CATALOG_KEY, ID_MAX, Catalog, encode_catalog
 from nokv.multiraft.raftlog import RaftLog
@@ -74,7 +75,7 @@ def regions_left(db: DB, store_id: int) -> list[RegionLeft]:
     meta = LocalMeta.find(db)
     if meta is None:
         return []
-    log = RaftLog.open(db._wal)
+    log = RaftLog.open(server_api.wal_of(db))
     lost = {replica.region_id: replica for replica in meta.lost_replicas()}
     found = []
     for region in meta.regions():
@@ -112,7 +113,7 @@ def adopt_regions(
     for region in (*used, *neighbours):
         if (own := region.peer_on(store_id)) is not None:
             LostReplicas(meta).add(LostReplica(region.region_id, own.peer_id, LossReason.OLDER))
-    log = RaftLog.open(db._wal)
+    log = RaftLog.open(server_api.wal_of(db))
     replayed = [as_outdated(applier) for _, applier in _Replay(db, log, store_id, regions).run(used)]
 
     # 2. Give each region exactly its own data. Where there is none, an unfinished deletion may have left some.
@@ -121,7 +122,7 @@ def adopt_regions(
     for source in sources:
         _cut_range_records(db, source.region, [region for region in regions if region.overlaps(source.region)])
     missing = without(key_ranges(regions), key_ranges(source.region for source in sources))
-    db._clear_ranges([stored for keys in missing for stored in region_ranges(db, Region(0, *keys))])
+    server_api.clear_ranges(db, [stored for keys in missing for stored in region_ranges(db, Region(0, *keys))])
     if any(Region(0, *keys).contains(CATALOG_KEY) for keys in missing):
         _write_new_catalog(db, max(map(_recoveries, regions)))
     db.flush()
@@ -161,7 +162,7 @@ class Replayed:
 def replay_logs(db: DB, store_id: int) -> Replayed:
     """Apply all logs to their ends. The store must never run on the result, because some entries may be uncommitted."""
     meta = LocalMeta(db)
-    log, before = RaftLog.open(db._wal), meta.regions()
+    log, before = RaftLog.open(server_api.wal_of(db)), meta.regions()
     states = {region.region_id: meta.applied(region.region_id) for region in before}
     is_intact = all(state is not None and log_end(log, region_id, state) for region_id, state in states.items())
     replayed = _Replay(db, log, store_id, [Region(0)]).run(before)

@@ -12,6 +12,7 @@ from nokv._ext.base.batch import WriteBatch
 from nokv._ext.cluster.command import is_part
 from nokv._ext.cluster.mvcc import apply_batch
 from nokv._ext.cluster.transaction import holds_records
+from nokv.engine import server_api
 from nokv.engine.db import DB
 from nokv.errors import Corruption, NotFound
 from nokv.multiraft.raftlog import RaftLog
@@ -56,7 +57,7 @@ def changed_since_seed(db: DB, region_id: int, peer: Peer) -> str:
     applied = meta.applied(region_id)
     if applied is None:
         return f"region {region_id} has no apply state"
-    return _unapplied(RaftLog.open(db._wal), region_id, applied.index)
+    return _unapplied(RaftLog.open(server_api.wal_of(db)), region_id, applied.index)
 
 
 def _not_alone(region: Region, region_id: int, peer: Peer) -> str:
@@ -107,7 +108,7 @@ def forget_store(db: DB) -> None:
 
     The cluster's own families stay, empty, because release 0.1.0 cannot open a directory that has dropped one.
     """
-    log = RaftLog.open(db._wal)
+    log = RaftLog.open(server_api.wal_of(db))
     for group_id in log.group_ids():
         log.remove(group_id)
     try:

@@ -13,6 +13,7 @@ from functools import partial
 
 from nokv.control import RangeSafePoints
 from nokv.coordinator.disks import Disk
+from nokv.engine import server_api
 from nokv.engine.sst.external import CheckedTable, check_table, open_linked, write_external
 from nokv.env.files import disk_space
 from nokv.env.ports import Buffer
@@ -88,7 +89,7 @@ class Staging:
         """Check the files and make room for their tables in the background, so that little is left for `publish`."""
 
         def work() -> None:
-            self._db._prepare_ingest(len(self._open_tables()))
+            server_api.prepare_ingest(self._db, len(self._open_tables()))
 
         self._incoming.close()
         self._background(work, lambda _, error: done(error), ThreadPool.INSTALLS)
@@ -210,7 +211,8 @@ class RegionSnapshots:
     def _is_blank(self, region: Region) -> bool:
         """Return True if this store has no entries in the region's range, so that linked tables need no renumbering."""
         peer = self._router.find(region.region_id)
-        return (peer is None or not peer.hosted) and not self._db._has_entries(region_ranges(self._db, region))
+        is_hosted = peer is not None and peer.hosted
+        return not is_hosted and not server_api.has_entries(self._db, region_ranges(self._db, region))
 
     def _arrived(self, directory: str, manifest: SnapshotManifest, tables: list[CheckedTable] | None) -> None:
         """Register the verified snapshot in `directory`, so that Raft may be told about it, or drop an aborted one."""
@@ -280,7 +282,7 @@ class RegionSnapshots:
         rewritten = [table for table in staged.tables if not table.linked]
         groups: list[Sequence[str | CheckedTable]] = [group for group in (linked, rewritten) if group]
         self._runtime.failpoint("snapshot-before-publish")
-        self._db._replace_ranges(region_ranges(self._db, manifest.region), [*groups, [meta_path]])
+        server_api.replace_ranges(self._db, region_ranges(self._db, manifest.region), [*groups, [meta_path]])
         self._runtime.failpoint("snapshot-after-publish")
 
         # 4. Bring the state in memory up to date.

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 import nokv
+from nokv.engine import server_api
 from nokv.engine.directory.mode import CLUSTER, ModeRecord, write_mode
 from nokv.engine.sst.external import check_table, open_linked
 from nokv.env.files import OsFiles
@@ -47,7 +48,7 @@ def export(folder: Path, rng: random.Random, *, renumber: bool = False):
         change(db, rng, 200)
         with db.snapshot() as view:
             change(db, rng, 100)
-            files = db._export_linked(str(folder / "out"), RANGE, view)
+            files = server_api.export_linked(db, str(folder / "out"), RANGE, view)
             expected = dict(view.scan(*RANGE[0][1:]))
     linked, rest = opened(folder / "out", files, renumber=renumber)
     assert linked and rest
@@ -72,14 +73,14 @@ def test_ingested_tables_travel_on(tmp_path: Path, seed: int) -> None:
         with nokv.open(tmp_path / f"store-{move}", executor=executor, **SMALL) as db:
             db.put_many([(b"0", b"below"), (b"2", b"above")])
             db.compact()  # This table encloses the range, and has none of its keys.
-            db._replace_ranges(RANGE, groups)
+            server_api.replace_ranges(db, RANGE, groups)
             if move and seed % 2:
                 executor.drain()
             assert dict(db.scan(*RANGE[0][1:])) == expected
             assert all(db.get(key(number)) == expected.get(key(number)) for number in range(200, 1800))
             change(db, rng, 30)
             with db.snapshot() as view:
-                files, expected = db._export_linked(str(out), RANGE, view), dict(view.scan(*RANGE[0][1:]))
+                files, expected = server_api.export_linked(db, str(out), RANGE, view), dict(view.scan(*RANGE[0][1:]))
         assert sum(f.size for f in files if f.ingested) > sum(f.size for f in files) / 2
         groups = opened(out, files)
 
@@ -145,12 +146,12 @@ def test_linked_tables_are_refused_beside_any_entry(tmp_path: Path, history: str
     first = groups[0][0].table.properties["smallest"][1:]
     executor = StepExecutor()  # A compaction would drop a delete that hides nothing.
     with nokv.open(tmp_path / "target", executor=executor) as db:
-        assert not db._has_entries(RANGE)
+        assert not server_api.has_entries(db, RANGE)
         getattr(db, history)(*{"put": (first, b""), "delete": (first,), "delete_range": (b"0", b"2")}[history])
         before = dict(db.scan())
         with pytest.raises(PreconditionFailed, match="has entries in its range"):
             db.ingest_sst(groups)
-        assert db._has_entries(RANGE)
+        assert server_api.has_entries(db, RANGE)
         assert dict(db.scan()) == before
 
 
@@ -177,7 +178,7 @@ def test_renumbered_tables_replace_what_the_receiver_had(tmp_path: Path, seed: i
         change(db, rng, 300)
         for _ in range(2):  # The second time, renumbered tables are replaced.
             before, earlier = dict(db.scan()), db.snapshot()
-            db._replace_ranges(RANGE, groups)
+            server_api.replace_ranges(db, RANGE, groups)
             expected = {one: value for one, value in before.items() if not b"0200" <= one < b"1800"} | arrived
             if rng.random() < 0.4:
                 executor.drain()
@@ -202,7 +203,7 @@ def test_repair_leaves_a_store_with_renumbered_tables_alone(tmp_path: Path) -> N
     groups, _ = export(tmp_path, random.Random(1), renumber=True)
     with store_in(target, StepExecutor()) as db:
         db.put_many((key(number), b"old") for number in range(2000))
-        db._replace_ranges(RANGE, groups)
+        server_api.replace_ranges(db, RANGE, groups)
     write_mode(str(target), ModeRecord(CLUSTER, 1), OsFiles())
     assert nokv.check(target).healthy
 
@@ -223,12 +224,12 @@ def test_replacing_tables_sink_without_being_rewritten_and_travel_on(tmp_path: P
         db.compact()
         db.put_many((key(number), b"in an upper level") for number in range(0, 2000, 100))
         size, written = db.table_bytes(), db._versions.compacted_bytes_written
-        db._replace_ranges(RANGE, [linked, rest])
+        server_api.replace_ranges(db, RANGE, [linked, rest])
         executor.drain()
         assert {meta.crc32c for meta in db.view.version.files()[-1]} >= {one.crc32c for one in linked}
         assert db._versions.compacted_bytes_written - written < size / 10 and db.table_bytes() < 1.1 * size
         with db.snapshot() as view:
-            files = db._export_linked(str(tmp_path / "again"), RANGE, view)
+            files = server_api.export_linked(db, str(tmp_path / "again"), RANGE, view)
     assert {file.crc32c for file in files if file.linked} >= {one.crc32c for one in linked}
     with nokv.open(tmp_path / "third", **SMALL) as db:
         db.ingest_sst(opened(tmp_path / "again", files))
@@ -242,6 +243,6 @@ def test_a_table_with_two_versions_of_a_key_is_not_renumbered(tmp_path: Path) ->
             db.put(key(500), b"new")
             db.compact()
         with db.snapshot() as view:
-            files = db._export_linked(str(tmp_path / "out"), RANGE, view)
+            files = server_api.export_linked(db, str(tmp_path / "out"), RANGE, view)
     with pytest.raises(PreconditionFailed, match="single sequence"):
         opened(tmp_path / "out", files, renumber=True)

@@ -1,0 +1,124 @@
+"""The operations of a database that servers need and applications do not.
+
+A store or an etcd member keeps its state machine in a `DB`, and its Raft log in the write-ahead log of that database.
+Entries are applied without being logged a second time, so a flush is what makes them durable. A store also moves whole
+key ranges between directories. These functions are the engine's interface for that work. They are not methods, because
+`nokv.DB` is public and they are not: they may change in any release.
+
+The database must not have been opened with `shared=True`. The functions that change it raise ReadOnly and Closed as
+its methods do. Any thread may call them, but those that flush wait for the disk, and do not belong on an event loop.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from nokv.engine.db import DB
+from nokv.engine.directory.checks import typed_os_errors
+from nokv.engine.handles import Snapshot
+from nokv.engine.sst.external import CheckedTable, ExportedFile
+from nokv.engine.tree import ingest, size_estimates
+from nokv.engine.tree.ingest import FamilyRanges
+from nokv.engine.wal import Wal
+
+
+# -- the log and durability -------------------------------------------------------------------------------------------
+def wal_of(db: DB) -> Wal:
+    """Return the database's log. A caller that appends to it must be among the `wal_retainers` of the open."""
+    return db._wal
+
+
+def write_failure(db: DB) -> str | None:
+    """Return the reason why the database refuses all writes, or None if it does not."""
+    return db._access.refusal or db._wal.failure
+
+
+def flushed_get(db: DB, family: int | str, key: bytes) -> bytes | None:
+    """Return the value that `key` has in the tables alone. A crash keeps that one, even if its write was not logged."""
+    return db._flushed_get(family, key)
+
+
+def call_after_flush(db: DB, callback: Callable[[], None]) -> None:
+    """Register `callback()` to run on the thread that finishes a flush, after its manifest edit is durable."""
+    db._call_after_flush(callback)
+
+
+# -- settings ---------------------------------------------------------------------------------------------------------
+def enable_cleanup(db: DB) -> None:
+    """Let a directory with `wal_retainers` flush and compact for its waste, as all others do.
+
+    That is off after the open, because tools open such directories too. A server's writes wait for syncs, so from now
+    on the compactions also leave the disk free at intervals (background/cooldown.py)."""
+    background = db._writable()
+    background.reclaimer.enabled = background.timers.can_wait
+    background.reclaimer.start()
+    background.compactor.leave_disk_to_log()
+
+
+def set_table_format(db: DB, version: int | None) -> None:
+    """Write tables of this version from now on, or with None those of the configured one."""
+    db._writable().versions.set_table_format(version)
+
+
+# -- questions about the data -----------------------------------------------------------------------------------------
+def may_expire(db: DB) -> bool:
+    """Return False if no value of the database has a time to live."""
+    return db._expiring
+
+
+def expired_ms(db: DB) -> int:
+    """Return a time such that the values that had expired by then are absent for all readers, or 0."""
+    return db._expired_ms()
+
+
+def outline(db: DB, ranges: FamilyRanges, pieces: int = 1, *, quick: bool = False) -> list[size_estimates.Piece]:
+    """Estimate the size and key distribution of the tables in these ranges, in about `pieces` for each table.
+
+    Only tables that refer to value files may be read, and with `quick` only small ones."""
+    return db._outline(ranges, pieces, quick=quick)
+
+
+def has_entries(db: DB, ranges: FamilyRanges) -> bool:
+    """Return True if these ranges have a value, a range delete, or a delete in a table.
+
+    Linked tables are refused there."""
+    view = db._view
+    unflushed = [deletes for mem in (view.mem, *view.immutables) for deletes in mem.ranges()]
+    if ingest.has_entries(db._versions, unflushed, ranges):
+        return True
+    return any(list(db.family(name).scan(start, end, values=False, limit=1)) for name, start, end in ranges)
+
+
+# -- moving key ranges ------------------------------------------------------------------------------------------------
+def export_linked(db: DB, directory: str, ranges: FamilyRanges, snapshot: Snapshot) -> list[ExportedFile]:
+    """Like `DB.export_sst`, but hard-link the tables that can travel as they are, and write only the other data.
+
+    The receiver opens the linked tables with `open_linked`, and ingests them in a group before the written ones."""
+    db.flush()
+    with typed_os_errors(directory, "exported to"):
+        version = db._view.version
+        return ingest.export_tables(db._versions, directory, ranges, snapshot.sequence, version=version, link=True)
+
+
+def prepare_ingest(db: DB, tables: int) -> None:
+    """Compact and flush on this thread, so that an ingest of this many tables is quick and stalls no writer."""
+    db._writable().writer.room_for_tables(db, tables)
+    db.flush()
+
+
+def replace_ranges(db: DB, ranges: FamilyRanges, groups: Sequence[Sequence[str | CheckedTable]]) -> None:
+    """Like `DB.ingest_sst`, and delete the older contents of `ranges` in the same atomic step."""
+    # The empty first group gives the deletes a sequence below those of the tables.
+    db._access.undisturbed(partial(db._ingest_clearing, [[], *groups], ranges))
+
+
+def clear_ranges(db: DB, ranges: FamilyRanges) -> None:
+    """Delete the contents of these ranges without logging that, and start the flush that frees their tables."""
+    batch = db._new_batch()
+    for name, start, end in ranges:
+        if has_entries(db, [(name, start, end)]):  # a needless range delete would keep linked tables out
+            batch.delete_range(start, end, db.family(name))
+    if len(batch):
+        db.write(batch, log=False)
+        db._writable().writer.flush_soon(db)
