@@ -232,7 +232,7 @@ def test_a_cancelled_call_leaves_no_pair_that_a_close_would_lose(memory_path, mo
 
     async def load_and_cancel():
         async with nokv.aio.open(memory_path) as db:
-            task = asyncio.create_task(db.put_many(PAIRS, **BULK))
+            task = asyncio.create_task(db.put_many(iter(PAIRS), **BULK))
             assert await asyncio.to_thread(begun.wait, 30)
             task.cancel()
             with pytest.raises(asyncio.CancelledError):

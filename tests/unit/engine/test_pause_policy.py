@@ -158,7 +158,7 @@ class Paced:
             path, write_buffer_bytes=self.CAPACITY, l0_files_trigger=2, clock=self.clock, executor=self.executor
         )
         self.parts = self.db._writable()
-        self.parts.pacer._beside = True
+        self.parts.pacer._has_threads = True
         self.during_pause = lambda: None
         write_level0 = self.parts.versions.write_level0
 
@@ -276,7 +276,7 @@ def test_fewer_than_one_put_of_1_kb_in_a_thousand_pauses(tmp_path, monkeypatch, 
     pauses = []
     with nokv.open(tmp_path, clock=FakeClock(), executor=StepExecutor(), durability="process") as db:
         pacer = db._writable().pacer
-        pacer._beside = True
+        pacer._has_threads = True
         monkeypatch.setattr(pacer, "_pause", lambda seconds, _until: pauses.append(seconds))
         count = 0
         while not db.view.immutables or db.view.mem.used_bytes < 19 << 20:
