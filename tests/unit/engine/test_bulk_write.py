@@ -218,12 +218,12 @@ def test_refusals_write_nothing(db):
 
 
 def test_a_cancelled_call_leaves_no_pair_that_a_close_would_lose(memory_path, monkeypatch):
-    """The cancellation does not stop the thread that has the next slice, so that one runs after the final flush."""
+    """A typed view hands each slice to a thread. A cancellation does not stop that one, so it runs after the flush."""
     begun, cancelled, ended = threading.Event(), threading.Event(), threading.Event()
     write = bulk.BulkWrite.write
 
     def delay_second_slice(self, pairs):
-        if pairs == PAIRS[:5]:
+        if not self._has_written:
             return write(self, pairs)
         begun.set()
         assert cancelled.wait(30)
@@ -232,7 +232,8 @@ def test_a_cancelled_call_leaves_no_pair_that_a_close_would_lose(memory_path, mo
 
     async def load_and_cancel():
         async with nokv.aio.open(memory_path) as db:
-            task = asyncio.create_task(db.put_many(iter(PAIRS), **BULK))
+            rows = ((number, "row") for number in range(10))
+            task = asyncio.create_task(db.typed(key=int, value=str).put_many(rows, **BULK))
             assert await asyncio.to_thread(begun.wait, 30)
             task.cancel()
             with pytest.raises(asyncio.CancelledError):
@@ -244,4 +245,4 @@ def test_a_cancelled_call_leaves_no_pair_that_a_close_would_lose(memory_path, mo
     monkeypatch.setattr(bulk.BulkWrite, "write", delay_second_slice)
     seen = asyncio.run(load_and_cancel())
     with nokv.open(memory_path) as db:
-        assert list(db.scan()) == seen == PAIRS[:5]
+        assert list(db.scan()) == seen and len(seen) == 5
