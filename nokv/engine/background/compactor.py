@@ -77,7 +77,7 @@ class Compactor:
         self._clock = clock
         self._next_in_line = threading.Lock()  # held while waiting for the compaction lock, which makes that lock fair
         self._cleaned_last = False  # the last step was one of the cleaner's
-        self._merging_threads: set[int] = set()  # those that run a manual compaction, or wait for the lock to begin
+        self._waiting_threads: set[int] = set()  # those inside `awaited`
         self.rate = RATE_GUESS  # bytes of input per second, smoothed
         self.executor = executor
         self.load = load
@@ -104,7 +104,7 @@ class Compactor:
     def _is_awaited(self) -> bool:
         """Return True if other work waits for the running compaction to end, or if writers are about to."""
         versions = self._versions
-        if versions.runner.stopped or self._awaited_l0_files or self._merging_threads or self._next_in_line.locked():
+        if versions.runner.stopped or self._awaited_l0_files or self._waiting_threads or self._next_in_line.locked():
             return True
         # Data that an ingest has replaced keeps its disk space until this thread removes it.
         return bool(versions.replacements) or len(versions.current.levels[0]) >= versions.options.l0_files_trigger
@@ -270,7 +270,7 @@ class Compactor:
 
     def merge(self, store: WritableStore, merge: Merge) -> None:
         """Run a manual compaction on this thread. The caller has flushed."""
-        with self._merging(), self._access.compaction:
+        with self.awaited(), self._access.compaction:
             try:
                 after_step = partial(self._after_manual_step, store)
                 if self._with_space(store, partial(merge, LiveSequences(store), store._expired_ms(), after_step)):
@@ -280,13 +280,13 @@ class Compactor:
                 raise self._access.failed(store, "compaction", error) from error
 
     @contextlib.contextmanager
-    def _merging(self) -> Iterator[None]:
-        """Record that this thread runs a manual compaction, so that a background one does not pause."""
-        self._merging_threads.add(threading.get_ident())
+    def awaited(self) -> Iterator[None]:
+        """Keep compactions from pausing, because this thread waits for their lock or runs one itself."""
+        self._waiting_threads.add(threading.get_ident())
         try:
             yield
         finally:
-            self._merging_threads.discard(threading.get_ident())
+            self._waiting_threads.discard(threading.get_ident())
 
     def _after_manual_step(self, store: WritableStore) -> None:
         """Free the step's inputs, and let the background thread run a step if writers have filled level 0."""

@@ -96,7 +96,8 @@ class Flusher:
             self._wal.reserve.fill()
             # One memtable needs the least room, and its flush frees a part of the log for the next.
             if self._try_oldest(store) is not None:
-                with self._access.compaction:  # a merge that cannot succeed would still take the room of the flush
+                # A merge that cannot succeed would still take the room of the flush.
+                with self._compactor.awaited(), self._access.compaction:
                     self._flush_on_full_disk(store)
         self._compactor.size_reserve()
         self._wal.reserve.fill()
