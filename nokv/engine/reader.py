@@ -257,7 +257,7 @@ class Reader:
                     self._layers.insert(0, _Layer(MemTable(self._last + 1)))
                 layer = self._layers[0]
                 known = layer.mem.largest_sequence
-                first, last, gap = store._follow_segment(
+                first, last, gap = store._hold_and_follow(
                     reader, layer.mem, end, self._flushed, known, LAYER_BYTES, snapshots, path
                 )
                 layer.first = layer.first or first

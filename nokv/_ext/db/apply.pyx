@@ -94,7 +94,16 @@ cdef extern from "Python.h":        # these skip reference counting, which would
 cdef enum:
     DURABILITY_SYNC = 2             # every write is synced, unless it says otherwise
     AHEAD = 16                      # `_insert` parses this many records ahead; a power of two
-    COUNT_AT = 8                    # a batch's header is its first sequence (8) and its number of records (4)
+    COUNT_AT = 8                    # a batch's header is its first sequence (8 bytes) and its number of records (4)
+
+cdef enum InsertResult:
+    INSERTED
+    MALFORMED                       # the records before the malformed one may have been inserted
+    OUT_OF_MEMORY
+
+cdef enum:                          # the results of `write_payload` and `put_plain`
+    WRITTEN = 0
+    DISK_REFUSED = 1                # nothing has been written, and the log segment now counts as full
 
 
 cdef struct Record:                 # one operation of a batch
@@ -117,8 +126,9 @@ cdef inline bint _read_record(Reader* r, Record* record) noexcept nogil:
     return record_is_known(record.kind, record.value_size)
 
 
-cdef int _insert_range(Store core, MemTable mem, uint64_t sequence, const Record* record, uint64_t newest_snapshot) noexcept:
-    """Insert one range delete into the memtable. The result is that of `_insert`."""
+cdef InsertResult _insert_range(Store core, MemTable mem, uint64_t sequence, const Record* record,
+                                uint64_t newest_snapshot) noexcept:
+    """Insert one range delete into the memtable."""
     cdef Slice start, end
     cdef uint64_t* held = core.live
     cdef size_t count = <size_t>core.live_count
@@ -128,12 +138,12 @@ cdef int _insert_range(Store core, MemTable mem, uint64_t sequence, const Record
     end.data = record.value
     end.size = record.value_size
     if compare_bytes(start.data, start.size, end.data, end.size) >= 0:
-        return 0
+        return MALFORMED
     # A reader beside a writer inserts entries that it has not published yet. Its visible sequence then counts as held too.
     if newest_snapshot > core._newest_snapshot:
         held = <uint64_t*>malloc((count + 1) * sizeof(uint64_t))
         if held == NULL:
-            return CURSOR_NO_MEMORY
+            return OUT_OF_MEMORY
         if count:
             memcpy(held, core.live, count * sizeof(uint64_t))
         held[count] = newest_snapshot
@@ -141,7 +151,9 @@ cdef int _insert_range(Store core, MemTable mem, uint64_t sequence, const Record
     status = mem.add_range(sequence, start, end, held, count)
     if held != core.live:
         free(held)
-    return 1 if status == CURSOR_OK else status
+    if status == CURSOR_OK:
+        return INSERTED
+    return OUT_OF_MEMORY if status == CURSOR_NO_MEMORY else MALFORMED
 
 
 cdef uint64_t _last_sequence(const uint8_t* data, uint32_t size, str path, uint64_t offset) except? 0:
@@ -168,10 +180,9 @@ def skip_batches(SegmentReader segment not None, uint64_t end, str path):
     return last
 
 
-cdef int _insert(Store core, MemTable mem, const uint8_t* data, size_t size, uint64_t newest_snapshot) noexcept:
+cdef InsertResult _insert(Store core, MemTable mem, const uint8_t* data, size_t size, uint64_t newest_snapshot) noexcept:
     """Insert every record of a batch payload into the memtable.
 
-    Return 1 on success, 0 if the payload is malformed (its first records may have been inserted), or CURSOR_NO_MEMORY.
     The loop reads some records ahead, so that the cache misses in the hash index overlap.
     """
     cdef Reader r = reader(data, size)
@@ -179,16 +190,16 @@ cdef int _insert(Store core, MemTable mem, const uint8_t* data, size_t size, uin
     cdef Record* record
     cdef uint64_t sequence = 0
     cdef uint32_t count = 0, i, parsed = 0
-    cdef int status
+    cdef InsertResult result
     if not read_fixed64(&r, &sequence) or not read_fixed32(&r, &count):
-        return 0
+        return MALFORMED
     for i in range(count):
         # `ahead` is a ring. A record's slot is prefetched when it enters, its node halfway through, and it is inserted at the
         # end.
         while parsed < count and parsed < i + AHEAD:
             record = &ahead[parsed & (AHEAD - 1)]
             if not _read_record(&r, record):
-                return 0
+                return MALFORMED
             record.hash = filter_hash(record.prefix, record.prefix_size)
             prefetch_slot(&mem.t, record.hash)
             parsed += 1
@@ -196,13 +207,26 @@ cdef int _insert(Store core, MemTable mem, const uint8_t* data, size_t size, uin
             prefetch_node(&mem.t, ahead[(i + AHEAD // 2) & (AHEAD - 1)].hash)
         record = &ahead[i & (AHEAD - 1)]
         if record.kind == KIND_RANGE_DELETE:
-            status = _insert_range(core, mem, sequence + i, record, newest_snapshot)
-            if status != 1:
-                return status
+            result = _insert_range(core, mem, sequence + i, record, newest_snapshot)
+            if result != INSERTED:
+                return result
         elif mem.add_hashed(sequence + i, record.kind, record.prefix, record.prefix_size, record.hash, record.value,
                           record.value_size, newest_snapshot) != CURSOR_OK:
-            return CURSOR_NO_MEMORY
-    return 1 if left(&r) == 0 else 0
+            return OUT_OF_MEMORY
+    return INSERTED if left(&r) == 0 else MALFORMED
+
+
+cdef int _replay_batch(Store core, MemTable mem, const uint8_t* data, size_t size, uint64_t newest_snapshot, str path,
+                       uint64_t offset) except -1:
+    """Insert a batch that was read from the log file `path` at `offset`, or raise."""
+    cdef InsertResult result = _insert(core, mem, data, size, newest_snapshot)
+    if mem.t.expiring:
+        core._expiring = True
+    if result == OUT_OF_MEMORY:
+        raise MemoryError()
+    if result == MALFORMED:
+        raise Corruption("write batch is malformed", path=path, offset=offset)
+    return 0
 
 
 cdef uint64_t _plain_size(object pairs) noexcept:
@@ -239,8 +263,9 @@ cdef uint64_t _plain_size(object pairs) noexcept:
 cdef inline bint may_write(WritableStore store, bint nested) noexcept:
     """Return True if the state of the store lets a write proceed.
 
-    `nested` means that the port has said that this write must not wait. It may then exceed the room of the memtable,
-    and does not wait for a commit.
+    A write is `nested` if it has interrupted other work of the store on the same thread, as a finalizer or a signal handler
+    can. The port tells so. Waiting for that work would deadlock, so the write may exceed the room of the memtable, and does
+    not wait for a commit.
     """
     if nested:
         return not store._exclusive and store._wal.failure is None
@@ -302,7 +327,7 @@ cdef class WritableStore(Store):
                     return self.after_log(sync)
                 if writer.has_room(need):
                     break
-            mem, writer = None, None            # see the top of the file
+            mem = writer = None                 # drop the references before waiting (see the module's docstring)
             nested = self._port.make_room(self, need, kind == KIND_DELETE)
 
         # 3. Log the record. No other thread runs from here until the write is published.
@@ -362,7 +387,7 @@ cdef class WritableStore(Store):
         """Log the batch (unless `log` is false), insert it and publish it. The caller has made room.
 
         No other thread runs meanwhile, unless the log is not mapped, in which case the caller holds the write lock.
-        Return 1 if the disk refused the record. Nothing has been written then, and there is no room any more.
+        Return WRITTEN or DISK_REFUSED.
         """
         cdef uint64_t first = self.sequence + 1
         cdef SegmentWriter writer
@@ -373,10 +398,10 @@ cdef class WritableStore(Store):
             if writer is None:
                 raise Closed("the log is closed")
             if writer.append_written(RECORD_BATCH, batch.data, batch.size) < 0:
-                return 1
+                return DISK_REFUSED
             self._wal.appended += 1
             self._wal.appended_bytes += batch.size
-        if _insert(self, self._view.mem, batch.data, batch.size, self._newest_snapshot) != 1:
+        if _insert(self, self._view.mem, batch.data, batch.size, self._newest_snapshot) != INSERTED:
             self._port.refuse_writes(self, "out of memory after a record was logged")
             raise MemoryError()
         if self._view.mem.t.expiring:
@@ -387,13 +412,13 @@ cdef class WritableStore(Store):
         self._deletes += batch.deletes
         self._range_deletes += batch.range_deletes
         self._written_bytes += batch.size
-        return 0
+        return WRITTEN
 
     def _append(self, WriteBatch batch not None, bint log, bint nested, after):
         """Write the batch for a caller that holds the write lock, or is `nested`. This never waits.
 
-        Return True if it was written, and None if the caller has to make room first. If `after` is not None, the write is
-        conditional: return False, and write nothing, unless that is still the newest sequence."""
+        Return True if it was written. Return False, and write nothing, if the caller has to make room first, or if `after` is
+        given and is no longer the newest sequence."""
         cdef SegmentWriter writer = self._wal.active
         self.check_open()
         batch.check_families()
@@ -405,10 +430,10 @@ cdef class WritableStore(Store):
             raise NotFound(f"family {batch.family_max} does not exist in this database")
         cdef bint must_wait = self._exclusive if nested else self._view.mem.t.used >= self._room_bytes
         if must_wait:
-            return None
+            return False
         if log and (writer is None or not writer.has_room(batch.size)):
-            return None
-        return True if self.write_payload(batch, log) == 0 else None
+            return False
+        return self.write_payload(batch, log) == WRITTEN
 
     def write(self, WriteBatch batch not None, *, sync=None, log=True):
         """Apply all operations of the batch atomically and in order.
@@ -417,6 +442,7 @@ cdef class WritableStore(Store):
         """
         cdef SegmentWriter writer
         cdef bint logged = log, nested = False
+        cdef int result
         if batch.count == 0:
             self.check_open()
             return
@@ -437,11 +463,13 @@ cdef class WritableStore(Store):
                         self._port.append_unmapped(self, batch, logged)
                         break
                     if not logged:
-                        self.write_payload(batch, False)
+                        self.write_payload(batch, log=False)
                         break
-                    if writer.has_room(batch.size) and self.write_payload(batch, True) == 0:
-                        break
-                writer = None                   # see the top of the file
+                    if writer.has_room(batch.size):
+                        result = self.write_payload(batch, log=True)
+                        if result == WRITTEN:
+                            break
+                writer = None                   # drop the reference before waiting (see the module's docstring)
                 nested = self._port.make_room(self, batch.size if logged else 0, batch._only_deletes)
         finally:
             batch.frozen = False
@@ -469,6 +497,7 @@ cdef class WritableStore(Store):
         cdef WriteBatch batch
         cdef SegmentWriter writer
         cdef uint64_t need = 0
+        cdef int result
         self.check_open()
         if FREE_THREADED and type(pairs) is list:       # another thread could change the list in the middle of a loop
             pairs = tuple(pairs)
@@ -485,11 +514,13 @@ cdef class WritableStore(Store):
                 writer = self._wal.active
                 if writer.base == NULL:
                     break
-                if writer.has_room(need) and self.put_plain(family, pairs, need) == 0:
-                    if writer.end > self._wal.soft_limit:
-                        self._port.prepare_segment(self)
-                    return self.after_log(sync)
-            writer = None                       # see the top of the file
+                if writer.has_room(need):
+                    result = self.put_plain(family, pairs, need)
+                    if result == WRITTEN:
+                        if writer.end > self._wal.soft_limit:
+                            self._port.prepare_segment(self)
+                        return self.after_log(sync)
+            writer = None                       # drop the reference before waiting (see the module's docstring)
             nested = self._port.make_room(self, need, False)
 
         # The general path, which also raises the errors for bad pairs and for an unknown family.
@@ -502,7 +533,7 @@ cdef class WritableStore(Store):
     cdef int put_plain(self, int family, object pairs, uint64_t size) except -1:
         """Write pairs that `_plain_size` has just measured to the log, and insert them from there into the memtable.
 
-        The log must have room for them. Return 1 if the disk refused the record, as `write_payload` does.
+        The log must have room for them. Return WRITTEN or DISK_REFUSED.
         """
         cdef uint8_t* payload = self._wal.active.reserve()
         cdef uint8_t* out = payload + BATCH_HEADER_SIZE
@@ -522,17 +553,17 @@ cdef class WritableStore(Store):
             out = log_record(out, KIND_PUT, <uint8_t>family, <const uint8_t*>PyBytes_AS_STRING(<object>key), Py_SIZE(key),
                              <const uint8_t*>PyBytes_AS_STRING(<object>value), Py_SIZE(value), &prefix)
         if self._wal.active.commit(RECORD_BATCH, size) < 0:
-            return 1
+            return DISK_REFUSED
         self._wal.appended += 1
         self._wal.appended_bytes += size
-        if _insert(self, self._view.mem, payload, size, self._newest_snapshot) != 1:
+        if _insert(self, self._view.mem, payload, size, self._newest_snapshot) != INSERTED:
             self._port.refuse_writes(self, "out of memory after a record was logged")
             raise MemoryError()
         self.sequence += count
         self._batches += 1
         self._puts += count
         self._written_bytes += size
-        return 0
+        return WRITTEN
 
     # -- replay -------------------------------------------------------------------------------------------------------
     def _replay_segment(self, SegmentReader segment not None, uint64_t end, uint64_t flushed, str path):
@@ -544,7 +575,7 @@ cdef class WritableStore(Store):
         cdef const uint8_t* data = NULL
         cdef uint32_t size = 0
         cdef uint64_t offset, last
-        cdef int record_type = 0, status
+        cdef int record_type = 0
         while True:
             offset = segment.offset
             if not segment.next(end, &record_type, &data, &size):
@@ -554,41 +585,35 @@ cdef class WritableStore(Store):
             last = _last_sequence(data, size, path, offset)
             if last <= flushed:
                 continue
-            status = _insert(self, mem, data, size, 0)
-            if mem.t.expiring:
-                self._expiring = True
-            if status == CURSOR_NO_MEMORY:
-                raise MemoryError()
-            if status != 1:
-                raise Corruption("write batch is malformed", path=path, offset=offset)
+            _replay_batch(self, mem, data, size, newest_snapshot=0, path=path, offset=offset)
             if last > self.sequence:
                 self.sequence = last
 
-    def _follow_segment(self, LiveSegmentReader segment not None, MemTable mem not None, uint64_t end, uint64_t flushed,
-                        uint64_t last, uint64_t room, list held not None, str path):
-        """Insert the batches of `segment` into `mem` for a reader beside a writer, until `mem` uses `room` bytes.
-
-        Batches that are already in tables (sequence <= flushed) are skipped. Nothing is published, and no version is
-        overwritten that is visible now or at one of the sequences in `held`. `last` is the newest sequence in `mem`, or
-        0. Return (first, last, gap): the range of the inserted sequences, and whether some are missing in between.
-        """
-        cdef Py_ssize_t holding = 0
+    def _hold_and_follow(self, LiveSegmentReader segment not None, MemTable mem not None, uint64_t end, uint64_t flushed,
+                         uint64_t last, uint64_t room, list held not None, str path):
+        """Call `follow_segment` while the sequences in `held` count as snapshots, so that their versions are kept."""
+        cdef Py_ssize_t held_count = 0
         try:
             for sequence in held:
                 self.hold(sequence)
-                holding += 1
+                held_count += 1
             return self.follow_segment(segment, mem, end, flushed, last, room, path)
         finally:
-            for sequence in held[:holding]:
+            for sequence in held[:held_count]:
                 self.let_go(sequence)
 
     cdef object follow_segment(self, LiveSegmentReader segment, MemTable mem, uint64_t end, uint64_t flushed, uint64_t last,
                                uint64_t room, str path):
-        """Do the work of `_follow_segment`, for a caller that already holds the sequences."""
+        """Insert the batches of `segment` into `mem` for a reader beside a writer, until `mem` uses `room` bytes.
+
+        Batches that are already in tables (sequence <= flushed) are skipped. Nothing is published, and no version is
+        overwritten that is visible now or to a snapshot. `last` is the newest sequence in `mem`, or 0.
+        Return (first, last, gap): the range of the inserted sequences, and whether some are missing in between.
+        """
         cdef const uint8_t* data = NULL
         cdef uint32_t size = 0
         cdef uint64_t offset, batch_first, batch_last, first = 0
-        cdef int record_type = 0, status
+        cdef int record_type = 0
         cdef bint gap = False
         while mem.t.used < room:
             offset = segment.offset
@@ -605,13 +630,7 @@ cdef class WritableStore(Store):
             batch_first = get_fixed64(data)
             if batch_last <= flushed:
                 continue
-            status = _insert(self, mem, data, size, self.sequence)
-            if mem.t.expiring:
-                self._expiring = True
-            if status == CURSOR_NO_MEMORY:
-                raise MemoryError()
-            if status != 1:
-                raise Corruption("write batch is malformed", path=path, offset=offset)
+            _replay_batch(self, mem, data, size, newest_snapshot=self.sequence, path=path, offset=offset)
             if last != 0 and batch_first != last + 1:
                 gap = True
             if first == 0:

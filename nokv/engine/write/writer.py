@@ -399,9 +399,11 @@ class Writer(WritePort):
                 self._wal.failure = f"append failed: {error}"
                 self._access.has_refused = True
                 raise ReadOnly(f"{self._access.path} is read-only: {self._wal.failure}", cause=str(error)) from error
-            if written is not None:  # None means that the memtable or the segment had no room
-                return written
-            if not nested:
+            if written:
+                return True
+            if after is not None and store.sequence != after:
+                return False
+            if not nested:  # The memtable or the segment had no room.
                 self._wait_for_room(store, size, deletes=batch._only_deletes)
 
     def commit(self, store: WritableStore, batch: WriteBatch, check: Callable[[], None]) -> None:
