@@ -3,7 +3,9 @@
 The memcomparable key layout is the public one of MyRocks and TiKV: groups of eight bytes, each followed by a marker
 255 - (number of padding zeros); a key whose length is a multiple of eight ends with an all-padding group. So the encoded
 form orders like the key, and no encoded key is a prefix of another. docs/internals/formats/mvcc.md has the records.
-Thread rules: functions are pure except `apply_batch`, which writes into the batch it is given.
+A *plain* record is an unversioned value from before the directory was promoted into a cluster.
+
+The functions are pure except `apply_batch`, which writes into the batch it is given.
 """
 
 cimport cython
@@ -18,7 +20,7 @@ from nokv._ext.cluster.command cimport (
 )
 from nokv._ext.base.batch cimport WriteBatch
 from nokv._ext.base.codec cimport Reader, left, read_byte, read_bytes, read_fixed64, read_varint
-from nokv._ext.base.cursor cimport KIND_PUT, TRAILER_SIZE, Cursor, Slice, put_trailer, read_trailer
+from nokv._ext.base.cursor cimport KIND_PUT, TRAILER_SIZE, Cursor, Slice, kind_of, put_trailer, read_trailer, sequence_of
 from nokv._ext.read.view cimport Store, View, Walker
 
 from nokv.errors import BytesRequired, Corruption
@@ -29,7 +31,9 @@ SHORT_VALUE_MAX = SHORT_VALUE_BYTES_MAX
 cdef enum:
     FULL_GROUP = 255                # the marker of a group without padding; each padding zero lowers it by one
     LOCK_START_TS_END = 9           # a lock record begins with its version and kind in one byte, and its start_ts
-    # the results of `_seek_committed` that are not the kind of a record
+    KIND_LAST = 255                 # as the kind in a seek target: it sorts before every entry with the same sequence
+
+cdef enum:                          # what `_check_write` and `_seek_committed` return in place of the kind of a record
     NO_COMMIT = 0
     BAD_RECORD = -1
     BAD_CURSOR = -2
@@ -84,12 +88,12 @@ cdef bytes encoded_key(const uint8_t* key, size_t size, bint with_ts, uint64_t t
 
 
 def encode_key(bytes key not None):
-    return encoded_key(<const uint8_t*>PyBytes_AS_STRING(key), PyBytes_GET_SIZE(key), False, 0)
+    return encoded_key(<const uint8_t*>PyBytes_AS_STRING(key), PyBytes_GET_SIZE(key), with_ts=False, ts=0)
 
 
 def versioned_key(bytes key not None, uint64_t ts):
     """Return the key for `write` (at commit_ts) or `default` (at start_ts). The newest version of a key sorts first."""
-    return encoded_key(<const uint8_t*>PyBytes_AS_STRING(key), PyBytes_GET_SIZE(key), True, ts)
+    return encoded_key(<const uint8_t*>PyBytes_AS_STRING(key), PyBytes_GET_SIZE(key), with_ts=True, ts=ts)
 
 
 def decode_key(bytes encoded not None):
@@ -150,9 +154,10 @@ def encode_write(int kind, uint64_t start_ts, bytes short_value=None, *, uint64_
     if kind < WRITE_PUT or kind > WRITE_LOCK:
         raise ValueError(f"unknown kind of write record: {kind}")
     if short_value is None:
-        return write_record(kind, start_ts, False, NULL, 0, expires_ms, version)
+        return write_record(kind, start_ts, inline_value=False, value=NULL, size=0, expires_ms=expires_ms, version=version)
     return write_record(
-        kind, start_ts, True, <const uint8_t*>PyBytes_AS_STRING(short_value), PyBytes_GET_SIZE(short_value), expires_ms, version
+        kind, start_ts, inline_value=True, value=<const uint8_t*>PyBytes_AS_STRING(short_value),
+        size=PyBytes_GET_SIZE(short_value), expires_ms=expires_ms, version=version,
     )
 
 
@@ -160,7 +165,7 @@ def decode_write(bytes record not None):
     """Return (kind, start_ts, inline value or None). Raises Corruption."""
     cdef uint64_t start_ts = 0
     cdef int kind = _check_write(record, &start_ts)
-    if kind < 0:
+    if kind == BAD_RECORD:
         raise _bad_record(record)
     return kind, start_ts, _inline_value(record)
 
@@ -184,13 +189,13 @@ cdef inline object _inline_value(bytes record):
 
 
 cdef int _check_write(bytes record, uint64_t* start_ts) noexcept:
-    """Return the record's kind and set `start_ts`, or return -1 if it is malformed."""
+    """Return the record's kind and set `start_ts`, or return BAD_RECORD if it is malformed."""
     cdef const uint8_t* p
     if record is None:              # Cython accepts None for `bytes`
-        return -1
+        return BAD_RECORD
     p = <const uint8_t*>PyBytes_AS_STRING(record)
     if not is_write_record(p, PyBytes_GET_SIZE(record)):
-        return -1
+        return BAD_RECORD
     start_ts[0] = write_start_ts(p)
     return write_kind(p)
 
@@ -264,7 +269,7 @@ def resolve(bytes key not None, list versions not None, object default_get not N
     cdef int kind
     for _, record in versions:
         kind = _check_write(record, &start_ts)
-        if kind < 0:
+        if kind == BAD_RECORD:
             raise _bad_record(record)
         if kind == WRITE_DELETE:
             return True, None
@@ -287,7 +292,7 @@ cdef class VisibleKeys:
     cdef object source
     cdef uint64_t ts
     cdef bint reverse
-    cdef bytes pending_key          # versioned
+    cdef bytes pending_key          # the versioned key of the source's next row, or None at its end
     cdef bytes pending_record
     cdef bytes key
     cdef bytes record               # the deciding record, or None
@@ -303,6 +308,7 @@ cdef class VisibleKeys:
         self._pull()
 
     cdef int _pull(self) except -1:
+        """Read the source's next row into `pending_key` and `pending_record`."""
         pair = next(self.source, None)
         if pair is None:
             self.pending_key = None
@@ -321,7 +327,7 @@ cdef class VisibleKeys:
         cdef bytes current
         cdef int kind
         self.record = None
-        self.kind = 0
+        self.kind = NO_COMMIT
         if self.pending_key is None:
             self.key = None
             return 0
@@ -337,10 +343,13 @@ cdef class VisibleKeys:
             # Forward, versions come newest first: the first visible one decides. In reverse: the last visible one.
             if commit_ts <= self.ts and (self.reverse or self.record is None):
                 kind = _check_write(self.pending_record, &start_ts)
-                if kind < 0:
+                if kind == BAD_RECORD:
                     raise _bad_record(self.pending_record)
                 if kind == WRITE_PUT or kind == WRITE_DELETE:
-                    self.record, self.kind, self.start_ts, self.commit_ts = self.pending_record, kind, start_ts, commit_ts
+                    self.record = self.pending_record
+                    self.kind = kind
+                    self.start_ts = start_ts
+                    self.commit_ts = commit_ts
             self._pull()
             if (
                 self.pending_key is None
@@ -377,19 +386,25 @@ def scan_visible(PackedPairs out not None, write_pairs, plain_pairs, default_get
     while pair is not None or committed.key is not None:
         # 1. Take the next key from the source that is behind, or from both if they have the same one.
         if pair is None:
-            from_plain, from_committed = False, True
+            from_plain = False
+            from_committed = True
         else:
             plain_key = pair[0]
             if committed.key is None:
-                from_plain, from_committed = True, False
+                from_plain = True
+                from_committed = False
+            elif reverse:
+                from_plain = plain_key >= committed.key
+                from_committed = plain_key <= committed.key
             else:
-                from_plain = plain_key <= committed.key if not reverse else plain_key >= committed.key
-                from_committed = plain_key >= committed.key if not reverse else plain_key <= committed.key
+                from_plain = plain_key <= committed.key
+                from_committed = plain_key >= committed.key
         key = plain_key if from_plain else committed.key
         if key is None:
             raise BytesRequired("a key must be bytes, not None")
         if budget is not None:
-            budget.rows -= from_plain
+            if from_plain:              # `committed` counts its own rows
+                budget.rows -= 1
             if budget.rows < 0:
                 budget.stopped_at = key
                 return True
@@ -459,7 +474,7 @@ def committed_many(Store core not None, uint64_t sequence, keys not None, uint64
             target[0] = write_family
             put_encoded(target + 1, <const uint8_t*>PyBytes_AS_STRING(key), PyBytes_GET_SIZE(key))
             put_timestamp(target + prefix, ts)
-            put_trailer(target + prefix + TIMESTAMP_BYTES, sequence, 255)
+            put_trailer(target + prefix + TIMESTAMP_BYTES, sequence, KIND_LAST)
 
             # 2. Find the record that decides, and take the value from it or from the family `default`.
             value = None
@@ -509,10 +524,10 @@ cdef int _seek_committed(Cursor* c, const uint8_t* target, size_t size, size_t p
         trailer = read_trailer(c.key.data + size - TRAILER_SIZE)
         # Only the newest entry of a versioned key counts. The entries after it are older copies of the same record.
         is_older_copy = has_last and memcmp(last_timestamp, c.key.data + prefix, TIMESTAMP_BYTES) == 0
-        if (trailer >> 8) <= sequence and not is_older_copy:
+        if sequence_of(trailer) <= sequence and not is_older_copy:
             memcpy(last_timestamp, c.key.data + prefix, TIMESTAMP_BYTES)
             has_last = True
-            if (trailer & 255) == KIND_PUT:     # Otherwise a sweep has deleted the record.
+            if kind_of(trailer) == KIND_PUT:     # Otherwise a sweep has deleted the record.
                 if not is_write_record(c.value.data, c.value.size):
                     return BAD_RECORD
                 kind = write_kind(c.value.data)
@@ -524,34 +539,34 @@ cdef int _seek_committed(Cursor* c, const uint8_t* target, size_t size, size_t p
 
 
 # -- apply ------------------------------------------------------------------------------------------------------------
-cdef int _check_batch(const uint8_t* data, size_t size) noexcept nogil:
-    """Return 1 if the payload of a Raft entry is a well-formed write batch, else 0. This runs before anything is applied."""
+cdef bint _is_write_batch(const uint8_t* data, size_t size) noexcept nogil:
+    """Return True if the payload of a Raft entry is a well-formed write batch. This runs before anything is applied."""
     cdef Reader r, group
     cdef uint8_t kind = 0, command = 0
-    cdef uint64_t number = 0, groups = 0, count = 0, i, j
+    cdef uint64_t proposal_id = 0, floor_ts = 0, commit_ts = 0, groups = 0, count = 0, i, j
     cdef const uint8_t* p = NULL
     cdef size_t n = 0
     if not open_packed(data, size, &r, &kind) or kind != BATCH_WRITE:
-        return 0
-    if not (read_fixed64(&r, &number) and read_fixed64(&r, &number) and read_varint(&r, &groups)):
-        return 0
+        return False
+    if not (read_fixed64(&r, &proposal_id) and read_fixed64(&r, &floor_ts) and read_varint(&r, &groups)):
+        return False
     for i in range(groups):
-        if not read_fixed64(&r, &number) or number == 0 or not read_bytes(&r, &p, &n):
-            return 0
+        if not read_fixed64(&r, &commit_ts) or commit_ts == 0 or not read_bytes(&r, &p, &n):
+            return False
         if not open_packed(p, n, &group, &kind) or kind != GROUP_WRITES:
-            return 0
+            return False
         if not read_varint(&group, &count) or count > COMMANDS_MAX:
-            return 0
+            return False
         for j in range(count):
             if not read_byte(&group, &command) or not read_bytes(&group, &p, &n) or n > WRITE_KEY_BYTES_MAX:
-                return 0
+                return False
             if command == COMMAND_PUT:
                 if not read_bytes(&group, &p, &n) or n > VALUE_BYTES_MAX:
-                    return 0
+                    return False
             elif command != COMMAND_DELETE:
-                return 0
+                return False
         if left(&group):
-            return 0
+            return False
     return left(&r) == 0
 
 
@@ -570,7 +585,7 @@ def apply_batch(bytes payload not None, WriteBatch batch not None, int write_fam
     cdef bytes versioned, record
     cdef const uint8_t* data = <const uint8_t*>PyBytes_AS_STRING(payload)
     cdef size_t size = PyBytes_GET_SIZE(payload)
-    if not _check_batch(data, size):
+    if not _is_write_batch(data, size):
         return None
 
     # The payload is well formed, so none of the following reads can fail.
@@ -586,17 +601,17 @@ def apply_batch(bytes payload not None, WriteBatch batch not None, int write_fam
         for j in range(count):
             read_byte(&group, &command)
             read_bytes(&group, &key, &key_size)
-            versioned = encoded_key(key, key_size, True, commit_ts)
+            versioned = encoded_key(key, key_size, with_ts=True, ts=commit_ts)
             if command == COMMAND_DELETE:
-                record = write_record(WRITE_DELETE, commit_ts, False, NULL, 0)
+                record = write_record(WRITE_DELETE, commit_ts, inline_value=False, value=NULL, size=0)
             else:
                 read_bytes(&group, &value, &value_size)
                 if value_size <= SHORT_VALUE_BYTES_MAX:
-                    record = write_record(WRITE_PUT, commit_ts, True, value, value_size)
+                    record = write_record(WRITE_PUT, commit_ts, inline_value=True, value=value, size=value_size)
                 else:
                     # A one-phase commit's start_ts is its commit_ts: unique for the key, as commit timestamps are.
                     batch.add(KIND_PUT, default_family, versioned, value[:value_size])
-                    record = write_record(WRITE_PUT, commit_ts, False, NULL, 0)
+                    record = write_record(WRITE_PUT, commit_ts, inline_value=False, value=NULL, size=0)
             batch.add(KIND_PUT, write_family, versioned, record)
         counts.append(count)
         if commit_ts > max_ts:

@@ -3,7 +3,7 @@
 For each user key, the newest put or delete at or below the safe point decides what readers see. Older versions and the promoted
 record are hidden from all of them. If the deciding record is a delete, has expired or is covered by a range tombstone, it is
 removed as well, and so are rollback records. Adjacent garbage is removed with one range delete, which readers skip and compactions
-drop unread.
+drop unread. A *promoted* record is the unversioned value that a key had before its directory was promoted into a cluster.
 
 A sweep walks the family `write` without the GIL. `_examine_key` describes the versions of one key in a `Sweep`, and most keys have
 no garbage, so the GIL is taken only for those that have. Their deletes are gathered in a `Run`.
@@ -40,18 +40,25 @@ from nokv.errors import Corruption
 cdef enum:
     VERSIONS_MAX = 4                    # after this many versions of a key, seek instead of stepping
     LOOKUP_ENTRIES = 32                 # looking for a promoted record takes as long as reading this many entries
-    DROP_ENTRIES = 2                    # and so does deleting the garbage of a key
-    # The functions that run without the GIL return these, or 1 for a record or key, or 0 at the end.
+    DROP_ENTRIES = 2                    # deleting the garbage of a key takes as long as reading this many entries
+    ENCODED_GROUP = KEY_GROUP + 1       # an encoded key consists of groups of this many bytes, each with its marker
+    RANGE_KEY_REST = 1                  # the key of a range record is this many bytes longer than a whole number of groups
+    UNDECIDED = 0                       # for `Sweep.kind`: no put or delete at or below the safe point has been found
+    KIND_BITS = 8                       # an entry's trailer is its sequence, followed by its kind in the low bits
+    KIND_MASK = 255
+
+cdef enum:                              # the status of a step of the walk; errors are negative
+    FOUND = 1                           # there was a record or a key, and more may follow
+    AT_END = 0
     BAD_RECORD = -1
     BAD_CURSOR = -2
     NO_MEMORY = -3
-    RANGE_KEY_REST = 1                  # the length of a range record's key, modulo that of a group of an encoded key
 
 cdef Py_ssize_t POINTS_MAX = 8  # up to this many records are deleted one by one, and more as a range
 _KNOBS = {"POINTS_MAX": <size_t>&POINTS_MAX}
 
 cdef uint64_t NEVER = 0xFFFFFFFFFFFFFFFF
-cdef uint64_t GOLDEN_RATIO = 0x9E3779B97F4A7C15     # of 2**64; its multiples spread evenly
+cdef uint64_t GOLDEN_RATIO = 0x9E3779B97F4A7C15     # 2**64 divided by the golden ratio; its multiples spread evenly
 
 cdef struct OldVersion:                 # a version to delete
     uint64_t commit_ts
@@ -62,8 +69,8 @@ cdef struct Sweep:
     # the arguments
     uint8_t family
     uint64_t sequence
-    uint64_t safe
-    uint64_t floor                      # a range tombstone has deleted the versions below it
+    uint64_t safe                       # the safe point
+    uint64_t deleted_below              # a range tombstone has deleted the versions below it
     uint8_t plain_family                # holds the promoted record of a key, under the key without its bytes [keep, skip)
     size_t keep
     size_t skip
@@ -72,17 +79,18 @@ cdef struct Sweep:
     const uint8_t* high                 # encoded; size 0: to the end of the family
     size_t high_size
     # the work so far
-    uint64_t seen
-    uint64_t lookups                    # of promoted records
+    uint64_t seen                       # the number of entries read
+    uint64_t lookups                    # the number of searches for a promoted record
     uint64_t dropped_keys
-    uint64_t swept_ts                   # the puts up to it hide no promoted record any more
+    uint64_t swept_ts                   # an earlier sweep has removed the promoted records behind the puts up to it
     # Family || versioned key of the last entry examined; later entries with this key are older.
     Buffer last
-    Buffer key                          # family || encoded user key that was looked at
-    Buffer target
+    Buffer key                          # family || the encoded user key that was examined last
+    Buffer target                       # scratch space for building a key
+    Buffer commits                      # `find_commits` and `index_batch`: the versioned keys that get a row, concatenated
     # what was found out about `key`
     bint stays                          # a record of it stays
-    int kind                            # of the record that decides, or 0
+    int kind                            # the kind of the record that decides, or UNDECIDED
     OldVersion decided
     uint64_t needed_below               # readers below it need the deciding record or those that it hides
     OldVersion older[VERSIONS_MAX]
@@ -96,6 +104,10 @@ cdef inline bint _assign(Buffer* buffer, const uint8_t* data, size_t size, size_
     """Replace the contents of `buffer`, and leave room for `more` bytes after them. Return False if there is no memory."""
     buffer.size = 0
     return reserve(buffer, size + more) and append(buffer, data, size)
+
+
+cdef inline bint _equals(const Buffer* buffer, const uint8_t* data, size_t size) noexcept nogil:
+    return buffer.size == size and memcmp(buffer.data, data, size) == 0
 
 
 cdef int _check_status(View view, const Cursor* c, const Sweep* s, int status) except -1:
@@ -114,29 +126,30 @@ cdef void _free_buffers(Sweep* s) noexcept:
     free(s.last.data)
     free(s.key.data)
     free(s.target.data)
+    free(s.commits.data)
 
 
 cdef int _find_visible(Cursor* c, Sweep* s) noexcept nogil:
-    """Advance to the first record that is visible at the sequence, which may be the current one. Return 1, or 0 at the end."""
+    """Advance to the first record that is visible at the sequence, which may be the current one. Return a status."""
     cdef size_t n
     cdef uint64_t trailer
     while c.valid:
         s.seen += 1
         n = c.key.size - TRAILER_SIZE
         if c.key.data[0] != s.family:
-            return 0
+            return AT_END
         if s.high_size and compare_bytes(c.key.data + 1, n - 1, s.high, s.high_size) >= 0:
-            return 0
+            return AT_END
         trailer = read_trailer(c.key.data + n)
-        if (trailer >> 8) <= s.sequence and not (s.last.size == n and memcmp(s.last.data, c.key.data, n) == 0):
+        if (trailer >> KIND_BITS) <= s.sequence and not _equals(&s.last, c.key.data, n):
             if not _assign(&s.last, c.key.data, n, 0):
                 return NO_MEMORY
-            if (trailer & 255) == KIND_PUT:
-                if n < 1 + (KEY_GROUP + 1) + TIMESTAMP_BYTES or not is_write_record(c.value.data, c.value.size):
+            if (trailer & KIND_MASK) == KIND_PUT:
+                if n < 1 + ENCODED_GROUP + TIMESTAMP_BYTES or not is_write_record(c.value.data, c.value.size):
                     return BAD_RECORD
-                return 1
+                return FOUND
         c.ops.next(c)
-    return 0 if c.status == CURSOR_OK else BAD_CURSOR
+    return AT_END if c.status == CURSOR_OK else BAD_CURSOR
 
 
 cdef bint _seek_version(Cursor* c, Sweep* s, uint64_t ts) noexcept nogil:
@@ -159,29 +172,32 @@ cdef inline void _note_version(OldVersion* old, const Cursor* c, uint64_t commit
     old.long_value = write_kind(c.value.data) == WRITE_PUT and not write_is_inline(c.value.data)
 
 
-cdef bint _has_expired(const Cursor* c, Sweep* s, uint64_t ts) noexcept nogil:
+cdef inline bint _has_expired(const Cursor* c, const Sweep* s, uint64_t ts) noexcept nogil:
     """Return True if the value of this put has expired for every reader."""
     cdef uint64_t expires_ms = write_expires_ms(c.value.data)
-    if expires_ms == 0:
-        return False
-    if expires_ms <= s.now_ms and ts <= s.safe:
-        return True
-    s.next_ms = min(s.next_ms, max(expires_ms, (ts >> LOGICAL_BITS) + 1))
-    return False
+    return expires_ms != 0 and expires_ms <= s.now_ms and ts <= s.safe
+
+
+cdef inline void _note_expiry(const Cursor* c, Sweep* s, uint64_t ts) noexcept nogil:
+    """Lower `s.next_ms` to the time at which this put, which is still visible, can become garbage by expiring."""
+    cdef uint64_t expires_ms = write_expires_ms(c.value.data)
+    if expires_ms != 0:
+        s.next_ms = min(s.next_ms, max(expires_ms, (ts >> LOGICAL_BITS) + 1))
 
 
 cdef int _examine_key(Cursor* c, Cursor* plain, Sweep* s) noexcept nogil:
-    """Examine all versions of the user key at the cursor, and move past them. Return 1, or 0 if there is no key."""
+    """Examine all versions of the user key at the cursor, and move past them. Return a status."""
     cdef uint64_t ts
     cdef size_t n
     cdef int kind, newer = 0, status = _find_visible(c, s)
-    if status != 1:
+    if status != FOUND:
         return status
     n = s.last.size - TIMESTAMP_BYTES
     if not _assign(&s.key, s.last.data, n, 0):
         return NO_MEMORY
     s.stays = s.hides_promoted = False
-    s.kind = s.older_count = s.rollback_count = 0
+    s.kind = UNDECIDED
+    s.older_count = s.rollback_count = 0
     while True:
         ts = get_timestamp(c.key.data + n)
         kind = write_kind(c.value.data)
@@ -189,24 +205,26 @@ cdef int _examine_key(Cursor* c, Cursor* plain, Sweep* s) noexcept nogil:
             # 1. Versions above the safe point stay. Only their expiry times are noted, unless there are many.
             s.stays = True
             if kind == WRITE_PUT:
-                _has_expired(c, s, ts)
+                _note_expiry(c, s, ts)
             newer += 1
             if newer < VERSIONS_MAX:
                 c.ops.next(c)
             elif not _seek_version(c, s, s.safe):
                 return NO_MEMORY
         else:
-            if s.kind == 0:
+            if s.kind == UNDECIDED:
                 # 2. The first put or delete decides. A put counts as a delete if no reader can see it any more.
                 if kind == WRITE_PUT or kind == WRITE_DELETE:
                     _note_version(&s.decided, c, ts)
                     s.needed_below = ts
-                    if ts < s.floor:
+                    if ts < s.deleted_below:
                         kind = WRITE_DELETE
-                        s.needed_below = s.floor
+                        s.needed_below = s.deleted_below
                     elif kind == WRITE_PUT and _has_expired(c, s, ts):
                         kind = WRITE_DELETE
                         s.needed_below = max(ts, write_expires_ms(c.value.data) << LOGICAL_BITS)
+                    elif kind == WRITE_PUT:
+                        _note_expiry(c, s, ts)
                     s.kind = kind
                 if (kind == WRITE_ROLLBACK or kind == WRITE_LOCK) and ts < s.safe and s.rollback_count < VERSIONS_MAX:
                     s.rollbacks[s.rollback_count] = ts
@@ -226,15 +244,16 @@ cdef int _examine_key(Cursor* c, Cursor* plain, Sweep* s) noexcept nogil:
         status = _find_visible(c, s)
         if status < 0:
             return status
-        if status == 0 or s.last.size != n + TIMESTAMP_BYTES or memcmp(s.last.data, s.key.data, n) != 0:
-            s.seen -= status            # the next call counts the next key's record
+        if status == AT_END or s.last.size != n + TIMESTAMP_BYTES or memcmp(s.last.data, s.key.data, n) != 0:
+            if status == FOUND:
+                s.seen -= 1             # the next call counts the next key's record
             break
     s.last.size = 0                     # the cursor may be on a record that has not been examined
     # A delete is always checked: once it is removed, a promoted record that was overlooked would be visible again.
     if plain != NULL and (s.kind == WRITE_DELETE or (s.kind == WRITE_PUT and s.decided.commit_ts > s.swept_ts)):
         s.lookups += 1
         return _find_promoted(plain, s)
-    return 1
+    return FOUND
 
 
 cdef Py_ssize_t _promoted_key(Sweep* s, uint8_t* out) noexcept nogil:
@@ -264,8 +283,8 @@ cdef int _find_promoted(Cursor* c, Sweep* s) noexcept nogil:
     c.ops.seek(c, target)
     if c.valid and c.key.size == target.size and memcmp(c.key.data, target.data, <size_t>n + 1) == 0:
         trailer = read_trailer(c.key.data + n + 1)
-        s.hides_promoted = (trailer & 255) != KIND_DELETE
-    return 1 if c.status == CURSOR_OK else BAD_CURSOR
+        s.hides_promoted = (trailer & KIND_MASK) != KIND_DELETE
+    return FOUND if c.status == CURSOR_OK else BAD_CURSOR
 
 
 cdef inline uint64_t _work(const Sweep* s) noexcept nogil:
@@ -276,8 +295,8 @@ cdef inline uint64_t _work(const Sweep* s) noexcept nogil:
 cdef int _read_ahead(Cursor* c, Cursor* plain, Sweep* s, uint64_t entries) noexcept nogil:
     """Bring about this many entries into memory. Keep the counts and `next_ms` unchanged, and return the last status."""
     cdef uint64_t seen = s.seen, next_ms = s.next_ms, lookups = s.lookups, end = _work(s) + entries
-    cdef int status = 1
-    while status == 1 and _work(s) < end:
+    cdef int status = FOUND
+    while status == FOUND and _work(s) < end:
         status = _examine_key(c, plain, s)
     s.seen, s.next_ms, s.lookups = seen, next_ms, lookups
     return status
@@ -288,7 +307,7 @@ cdef uint64_t _needed_below(Sweep* s) noexcept:
 
     A transaction that began earlier may not take new locks, so it does not need the rollback records.
     """
-    cdef uint64_t floor = s.needed_below if s.kind else 0
+    cdef uint64_t floor = s.needed_below if s.kind != UNDECIDED else 0
     if s.rollback_count and s.rollbacks[0] >= floor:
         floor = s.rollbacks[0] + 1
     return floor
@@ -397,16 +416,20 @@ def sweep(Store core not None, uint64_t sequence, bytes low not None, bytes high
     [keep, skip). An earlier sweep has removed those behind the puts up to `swept_ts`. `locks` says that transactions may have
     uncommitted values here, so no range delete may span several keys.
 
-    Returns (the key to continue at, or None at the end; the timestamp below which readers would miss something, or 0; the number
-    of entries seen; the time at which the next value expires, or 0; the number of entries seen that were deleted; the number
-    of promoted records looked for).
+    Return a tuple of:
+      - the key to continue at, or None at the end
+      - the timestamp below which readers would miss something, or 0
+      - the number of entries seen
+      - the time at which the next value expires, or 0
+      - the number of entries seen that were deleted
+      - the number of promoted records looked for
     """
     cdef Sweep s
     cdef Cursor* c
     cdef Cursor* plain = NULL
     cdef Run run = Run()
     cdef uint64_t floor = 0, dropped = 0
-    cdef int status = 1
+    cdef int status = FOUND
     cdef bint drops = False, passed_clean_key = False
     cdef bytes next_key = None
     if keep > skip or deleted_below > safe:
@@ -414,28 +437,37 @@ def sweep(Store core not None, uint64_t sequence, bytes low not None, bytes high
     core.check_open()
     cdef View view = core._view
     memset(&s, 0, sizeof(Sweep))
-    s.family, s.sequence, s.safe, s.swept_ts = <uint8_t>write_family, sequence, safe, swept_ts
-    s.floor, s.plain_family, s.keep, s.skip = deleted_below, plain_family, keep, skip
-    s.now_ms, s.next_ms = min(now_ms, safe >> LOGICAL_BITS), NEVER
+    s.family = <uint8_t>write_family
+    s.sequence = sequence
+    s.safe = safe
+    s.swept_ts = swept_ts
+    s.deleted_below = deleted_below
+    s.plain_family = plain_family
+    s.keep = keep
+    s.skip = skip
+    s.now_ms = min(now_ms, safe >> LOGICAL_BITS)
+    s.next_ms = NEVER
     s.high, s.high_size = <const uint8_t*>PyBytes_AS_STRING(high), <size_t>PyBytes_GET_SIZE(high)
-    run.batch, run.write_family, run.default_family = batch, write_family, default_family
+    run.batch = batch
+    run.write_family = write_family
+    run.default_family = default_family
     c = core.open_cursor(view, sequence, cached=False)
     try:
         if promoted:
             plain = core.open_cursor(view, sequence, cached=False)
         _seek_first(c, &s, low)
-        while status == 1:
+        while status == FOUND:
             # 1. Pass the keys without garbage.
             with nogil:
                 while True:
                     status = _examine_key(c, plain, &s)
-                    if status != 1:
+                    if status != FOUND:
                         break
                     drops = s.older_count > 0 or s.hides_promoted or s.kind == WRITE_DELETE or s.rollback_count > 0
                     if drops or _work(&s) >= limit:
                         break
                     passed_clean_key = True
-            if status != 1:
+            if status != FOUND:
                 break
 
             # 2. A search ends at the first garbage.
@@ -507,39 +539,40 @@ cdef View _newer_than(View view, uint64_t sequence):
 
 cdef int _collect_commits(Cursor* c, Sweep* s, uint64_t after_ts, uint64_t until_ts, uint64_t entries_max,
                           size_t bytes_max) noexcept nogil:
-    """Append the versioned keys of the puts and deletes between the timestamps to `s.key`.
+    """Append the versioned keys of the puts and deletes between the timestamps to `s.commits`.
 
-    Return 1 if a limit has stopped it after the key in `s.last`, and 0 at the end."""
+    Return FOUND if a limit has stopped it after the key in `s.last`, and otherwise AT_END or an error."""
     cdef uint64_t commit_ts
     cdef int status, kind
     while True:
         status = _find_visible(c, s)
-        if status != 1:
+        if status != FOUND:
             return status
         kind = write_kind(c.value.data)
         commit_ts = get_timestamp(s.last.data + s.last.size - TIMESTAMP_BYTES)
         if (kind == WRITE_PUT or kind == WRITE_DELETE) and after_ts < commit_ts <= until_ts:
-            if not append(&s.key, s.last.data + 1, s.last.size - 1):
+            if not append(&s.commits, s.last.data + 1, s.last.size - 1):
                 return NO_MEMORY
-        if s.seen >= entries_max or s.key.size >= bytes_max:
-            return 1
+        if s.seen >= entries_max or s.commits.size >= bytes_max:
+            return FOUND
         c.ops.next(c)
 
 
-cdef int _add_rows(Sweep* s, WriteBatch batch, int family, bytes prefix) except -1:
-    """Add a row for each of the versioned keys in `s.key`. Return 1 if one of them is malformed, and otherwise 0."""
+cdef bint _add_rows(Sweep* s, WriteBatch batch, int family, bytes prefix) except -1:
+    """Add a row for each of the versioned keys in `s.commits`. Return False if one of them is malformed."""
     cdef size_t at = 0, used = 0, head = PyBytes_GET_SIZE(prefix) + TIMESTAMP_BYTES
     cdef Py_ssize_t key_size
-    if not _assign(&s.target, <const uint8_t*>PyBytes_AS_STRING(prefix), PyBytes_GET_SIZE(prefix), TIMESTAMP_BYTES + s.key.size):
+    if not _assign(&s.target, <const uint8_t*>PyBytes_AS_STRING(prefix), PyBytes_GET_SIZE(prefix),
+                   TIMESTAMP_BYTES + s.commits.size):
         raise MemoryError()
-    while at < s.key.size:
-        key_size = get_decoded(s.target.data + head, s.key.data + at, s.key.size - at, &used)
-        if key_size < 0 or s.key.size - at - used < TIMESTAMP_BYTES:
-            return 1
-        put_timestamp(s.target.data + s.target.size, ~get_timestamp(s.key.data + at + used))    # the oldest comes first
+    while at < s.commits.size:
+        key_size = get_decoded(s.target.data + head, s.commits.data + at, s.commits.size - at, &used)
+        if key_size < 0 or s.commits.size - at - used < TIMESTAMP_BYTES:
+            return False
+        put_timestamp(s.target.data + s.target.size, ~get_timestamp(s.commits.data + at + used))    # the oldest comes first
         batch.add(KIND_PUT, family, (<char*>s.target.data)[:head + key_size], b"")
         at += used + TIMESTAMP_BYTES
-    return 0
+    return True
 
 
 def find_commits(Store core not None, uint64_t sequence, bytes low not None, bytes high not None, int write_family,
@@ -557,17 +590,18 @@ def find_commits(Store core not None, uint64_t sequence, bytes low not None, byt
     core.check_open()
     cdef View view = _newer_than(core._view, old_sequence) if old_sequence else core._view
     memset(&s, 0, sizeof(Sweep))
-    s.family, s.sequence = <uint8_t>write_family, sequence
+    s.family = <uint8_t>write_family
+    s.sequence = sequence
     s.high, s.high_size = <const uint8_t*>PyBytes_AS_STRING(high), <size_t>PyBytes_GET_SIZE(high)
     c = core.open_cursor(view, sequence, cached=False)
     try:
         _seek_first(c, &s, low)
         with nogil:
             status = _collect_commits(c, &s, after_ts, until_ts, entries_max, bytes_max)
-        if status >= 0 and _add_rows(&s, batch, row_family, row_prefix):
-            status = BAD_RECORD
         _check_status(view, c, &s, status)
-        return None if status == 0 else (<char*>s.last.data)[1:s.last.size] + b"\0"
+        if not _add_rows(&s, batch, row_family, row_prefix):
+            _check_status(view, c, &s, BAD_RECORD)
+        return None if status == AT_END else (<char*>s.last.data)[1:s.last.size] + b"\0"
     finally:
         c.ops.destroy(c)
         _free_buffers(&s)
@@ -609,19 +643,19 @@ def index_batch(WriteBatch batch not None, int write_family, int lock_family, in
             family = key[0]
             key += 1
             key_size -= 1
-            if family == lock_family and key_size % (KEY_GROUP + 1) == RANGE_KEY_REST:
+            if family == lock_family and key_size % ENCODED_GROUP == RANGE_KEY_REST:
                 touched = None          # A range record may concern any key.
             if family == write_family and key_size > TIMESTAMP_BYTES and _is_between(borders, key, key_size):
-                if write_kind(value) in (WRITE_PUT, WRITE_DELETE) and not append(&s.key, key, key_size):
+                if write_kind(value) in (WRITE_PUT, WRITE_DELETE) and not append(&s.commits, key, key_size):
                     raise MemoryError()
                 key_size -= TIMESTAMP_BYTES
-            elif family != lock_family or key_size % (KEY_GROUP + 1) != 0 or not _is_between(borders, key, key_size):
+            elif family != lock_family or key_size % ENCODED_GROUP != 0 or not _is_between(borders, key, key_size):
                 continue                # It is neither a commit record nor a lock in the ranges.
             if touched is not None and len(touched) < touched_max:
                 touched.append(key[:key_size])
             else:
                 touched = None
-        if _add_rows(&s, batch, row_family, row_prefix):
+        if not _add_rows(&s, batch, row_family, row_prefix):
             raise Corruption("a batch has a malformed key in the family write (docs/internals/formats/mvcc.md)")
     finally:
         _free_buffers(&s)

@@ -9,7 +9,7 @@ it, and compactions drop such versions. So a reader that may let other threads r
 it in the snapshot list. An ordinary get need not, because it copies a value from the memtable before it releases the GIL. In
 the same way, a reader pins the time at which it judges expiry.
 
-A read of many keys works in batches of HINTED. It prefetches in stages for a whole batch, so that the cache misses of its keys
+A read of many keys works in batches of BATCH_KEYS. It prefetches in stages for a whole batch, so that the cache misses of its keys
 overlap. If the tables are not in memory, it also requests the pages of many keys from the disk at once.
 
 Writes are in db/apply.pyx and scans in scan.pyx. The owner of a store supplies the clock and the names of families as
@@ -72,9 +72,13 @@ cdef object UNREAD = types.UNREAD   # as the default of a read: return True for 
 
 cdef enum:
     KEY_ON_STACK = 264              # a prefix up to this size needs no allocation
-    HINTED = 16                     # point reads whose cache misses overlap
-    VALUES_AHEAD = 128              # values in value files that are requested from the disk together
+    BATCH_KEYS = 16                 # a read of many keys prefetches for this many at a time
+    VALUES_AHEAD = 128              # this many values in value files are requested from the disk together
     FETCH_ROUNDS = 3                # a cold get needs filters, then slots of the hash index, and then a group
+
+cdef enum:                          # the outcome of a search for a key, unless it is a negative CursorStatus
+    NOT_FOUND = 0
+    FOUND = 1                       # there is an entry, which may be a delete
 
 cdef size_t KEY_KEPT_MAX = 4096     # a walker with a larger key buffer is freed rather than kept
 _KNOBS = {"KEY_KEPT_MAX": <size_t>&KEY_KEPT_MAX}
@@ -111,7 +115,8 @@ cdef class View:
 cdef int attach_skip_cache(View view) except -1:
     """Give the view its tombstone skip cache.
 
-    An empty memtable shares the cache of the one before it. A writer may still add to that one, and both must cut the same runs."""
+    The cache remembers *runs* of deleted keys, which scans jump over, and a put *cuts* the run that contains its key. An empty
+    memtable shares the cache of the one before it. A writer may still add to that one, and both must cut the same runs."""
     cdef uint64_t written = view.mem.t.largest_sequence
     for item in view.immutables:
         written = max(written, (<MemTable>item).t.largest_sequence)
@@ -210,10 +215,11 @@ cdef inline void copy_key(uint8_t* out, const char* key, size_t size) noexcept:
 
 
 cdef struct BatchedGet:             # one of several point reads that are made together
-    size_t size                     # of its prefix; 0: this one is read by itself
+    bint batched                    # False if the key is long or not bytes; it is then read by itself, and the rest is unset
+    size_t size                     # the size of `prefix`
     uint64_t hash
     Hint hint
-    TableData* table                # the first one that may hold the key, or NULL
+    TableData* table                # the first table that may hold the key, or NULL
     uint8_t[KEY_ON_STACK] prefix
 
 
@@ -228,9 +234,9 @@ cdef void _prefetch_batch(View view, uint8_t family, list items, Py_ssize_t firs
     # 1. Hash each key, and prefetch its slot in the memtable and its lines in the filters.
     for i in range(count):
         get = &gets[i]
-        get.size = 0
         key = items[first + i]
-        if type(key) is not bytes or PyBytes_GET_SIZE(key) >= KEY_ON_STACK:
+        get.batched = type(key) is bytes and PyBytes_GET_SIZE(key) < KEY_ON_STACK
+        if not get.batched:
             continue
         get.size = <size_t>PyBytes_GET_SIZE(key) + 1
         get.prefix[0] = family
@@ -243,7 +249,7 @@ cdef void _prefetch_batch(View view, uint8_t family, list items, Py_ssize_t firs
     # 2. Prefetch its node. Find the first table whose filter passes it, and prefetch that table's hash index or directory.
     for i in range(count):
         get = &gets[i]
-        if get.size:
+        if get.batched:
             if mem.t.nodes:
                 prefetch_node(&mem.t, get.hash)
             get.table = version.find_lead(get.prefix, get.size, get.hash, &get.hint)
@@ -253,7 +259,7 @@ cdef void _prefetch_batch(View view, uint8_t family, list items, Py_ssize_t firs
     read_clock()
     for i in range(count):
         get = &gets[i]
-        if get.size and get.table != NULL:
+        if get.batched and get.table != NULL:
             find_records(get.table, Slice(&get.prefix[0], get.size), get.hash, &get.hint.lead)
     _prefetch_leads(gets, count)
 
@@ -265,10 +271,10 @@ cdef inline void _prefetch_leads(const BatchedGet* gets, int count) noexcept:
     loop therefore asks for just one line of each get."""
     cdef int i
     for i in range(count):
-        if gets[i].size and gets[i].hint.lead.lines:
+        if gets[i].batched and gets[i].hint.lead.lines:
             prefetch_lines(gets[i].hint.lead.next, 1)
     for i in range(count):
-        if gets[i].size:
+        if gets[i].batched:
             prefetch_lines(gets[i].hint.lead.next, gets[i].hint.lead.lines)
 
 
@@ -293,7 +299,8 @@ cdef int _fetch_together(Version version, list prefixes) except -1:
             table = version.find_lead(prefix, len(prefix), hash, &hint)
             if table != NULL:
                 extents[count] = missing_extent(table, prefix, len(prefix), hash)
-                count += extents[count].size != 0
+                if extents[count].size:
+                    count += 1
         if count:
             wait_for_all(extents, count)
         elif round:                     # the first round may only have loaded filters, so it never ends the loop
@@ -323,14 +330,14 @@ def fetch_for_gets(Store core not None, list rows not None):
         found = _search_memory(view, prefix, len(prefix), hash, newest, &value, &kind)
         if not found:                       # this waits for the few pages that were not foreseen
             found = view.version.get(prefix, len(prefix), hash, newest, &value, &kind, &pin)
-        if found == 1 and kind_is_reference(kind):
+        if found == FOUND and kind_is_reference(kind):
             referring.add(row)
     return referring
 
 
 def fetch_value(Store core not None, uint8_t family, bytes key not None):
     """Bring a value into memory, and return its size."""
-    return len(core.read(family, key, core.sequence, b"", 0))
+    return len(core.read(family, key, core.sequence, default=b"", now_ms=0))
 
 
 def fetch_for_seeks(Store core not None, list rows not None):
@@ -342,11 +349,13 @@ def fetch_for_seeks(Store core not None, list rows not None):
     cdef Extent extent, last = Extent(NULL, 0, 0)
     cdef Level* level
     cdef bytes prefix
-    cdef int depth, run, table_index, count = 0
+    cdef int depth, run, run_count, table_index, count = 0
     read_clock()
     for depth in range(version.level_count):
         level = &version.data[depth]
-        for run in range(min(level.count, 1) if depth else level.count):        # each table of level 0 is a sorted run
+        # Each table of level 0 is a sorted run of its own. The tables of a deeper level form one run together.
+        run_count = level.count if depth == 0 else min(level.count, 1)
+        for run in range(run_count):
             for prefix in prefixes:
                 table_index = find_table(level.largest, level.count, prefix, len(prefix)) if depth else run
                 if table_index == level.count:
@@ -387,10 +396,11 @@ cdef inline object _result(Store core, View view, int found, int kind, Slice* va
                            uint64_t sequence, uint64_t now_ms):
     """Turn the outcome of a search into the result of a get. If `now_ms` is 0, read the clock when the value can expire.
 
-    `found` is 1, 0 or a negative CursorStatus, and `pin` is the borrowed block that holds `value`, or NULL."""
-    if found == 1 and kind == KIND_PUT:
+    `found` is FOUND, NOT_FOUND or a negative CursorStatus, and `pin` is the borrowed block that holds `value`, or NULL."""
+    cdef int alive
+    if found == FOUND and kind == KIND_PUT:
         return True if default is UNREAD else copy_value(value)
-    if found == 0:
+    if found == NOT_FOUND:
         return default
     if found < 0:
         view.version.raise_status(found)
@@ -398,10 +408,10 @@ cdef inline object _result(Store core, View view, int found, int kind, Slice* va
     try:
         if now_ms == 0 and kind_expires(kind):
             now_ms = core.now_ms_at(sequence)
-        found = live_value(kind, value, now_ms)
-        if found < 0:
+        alive = live_value(kind, value, now_ms)
+        if alive < 0:
             raise Corruption("a stored value is malformed", found=kind)
-        if not found:
+        if not alive:
             return default
         if default is UNREAD:
             return True
@@ -421,7 +431,7 @@ cdef int _read_referenced(Store core, View view, list referenced, list results, 
             request_values(view.version.values, [entry for _, _, entry in referenced[i:i + VALUES_AHEAD]])
         index, kind, stored = referenced[i]
         value = Slice(<const uint8_t*>PyBytes_AS_STRING(stored), len(stored))
-        results[index] = _result(core, view, 1, kind, &value, NULL, None, sequence, now_ms)
+        results[index] = _result(core, view, FOUND, kind, &value, pin=NULL, default=None, sequence=sequence, now_ms=now_ms)
     return 0
 
 
@@ -543,9 +553,9 @@ cdef class Store:
         cdef View view = self._view
         cdef list items, results, referenced = []
         cdef Py_ssize_t count, i = 0, fetched = 0
-        cdef BatchedGet[HINTED] gets
+        cdef BatchedGet[BATCH_KEYS] gets
         cdef Slice value
-        cdef int hinted, j, kind = 0, found
+        cdef int batch_size, j, kind = 0, found
         cdef CachedBlock* pin
         # Converting the keys or reading a block may let writers run. They must not overwrite in place what this read
         # sees.
@@ -558,10 +568,10 @@ cdef class Store:
             count = len(items)
             results = [None] * count
             while i < count:
-                hinted = <int>min(HINTED, count - i)
-                _prefetch_batch(view, family, items, i, hinted, gets)
-                for j in range(hinted):
-                    if gets[j].size == 0:
+                batch_size = <int>min(BATCH_KEYS, count - i)
+                _prefetch_batch(view, family, items, i, batch_size, gets)
+                for j in range(batch_size):
+                    if not gets[j].batched:
                         results[i + j] = self.read_in(view, family, items[i + j], sequence, None, now_ms)
                         continue
                     # In a cold store, request the pages of the next keys together. `fetched` is where the last such request
@@ -577,12 +587,12 @@ cdef class Store:
                     if not found:
                         found = view.version.get_hinted(gets[j].prefix, gets[j].size, gets[j].hash, sequence, &value, &kind, &pin,
                                                         &gets[j].hint)
-                    if found == 1 and kind_is_reference(kind):
+                    if found == FOUND and kind_is_reference(kind):
                         # Values in value files are read at the end, so that the disk gets their requests together too.
                         referenced.append((i + j, kind, copy_value(&value)))
                     else:
                         results[i + j] = _result(self, view, found, kind, &value, pin, None, sequence, now_ms)
-                i += hinted
+                i += batch_size
             _read_referenced(self, view, referenced, results, sequence, now_ms)
         finally:
             self.let_go(sequence)
@@ -637,7 +647,8 @@ cdef class Store:
         return OwnedCursor.make(mem.flush_cursor(), mem)
 
     # -- snapshots ----------------------------------------------------------------------------------------------------
-    # This is a C array because the garbage collector empties the lists in a cycle before its last members release their sequences.
+    # The snapshot list is a C array, because the garbage collector empties the lists in a cycle before its last members
+    # release their sequences.
     cdef int hold(self, uint64_t sequence) except -1:
         """Keep the versions that a reader at `sequence` sees, until let_go is called."""
         cdef SnapshotList* previous
@@ -690,6 +701,7 @@ cdef class Store:
 
     # -- cursors ------------------------------------------------------------------------------------------------------
     cdef Walker* take_walker(self, View view, uint64_t sequence) except NULL:
+        """Return a walker, which is a cursor with the buffers of a scan. The caller returns it with `View.give_back`."""
         cdef Walker* walker
         settle_all(view)
         # A cursor that applies range deletes is made for one sequence, so only one without them can be reused.

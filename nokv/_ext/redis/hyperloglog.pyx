@@ -28,16 +28,27 @@ cdef enum:
     REGISTER_BITS = 6
     REGISTER_MASK = 63
     HEADER_BYTES = 16
-    STALE = 0x80                        # in the last byte of the header
+    STALE = 0x80                        # this bit of the header's last byte marks the cached estimate as stale
     DENSE_BYTES = 12288
     SPARSE_BYTES_MAX = 3000             # Redis's default of hll-sparse-max-bytes
-    VALUE_CODE = 0x80                   # the first bits of the sparse codes
-    LONG_ZEROS_CODE = 0x40
+    VALUE_CODE = 0x80                   # the leading bit of 1vvvvvxx
+    LONG_ZEROS_CODE = 0x40              # the leading bits of 01xxxxxx yyyyyyyy
     SHORT_ZEROS_MAX = 64
     VALUE_RUN_MAX = 4
     SPARSE_VALUE_MAX = 32
-    SPARSE_ELEMENTS_MAX = 16            # each one searches the counter, so unpacking it is faster for more
-    ESTIMATES_MAX = 512
+    SPARSE_ELEMENTS_MAX = 16            # a PFADD of more elements unpacks the counter, which beats a search for each
+    ESTIMATES_MAX = 512                 # the cache `estimates` is emptied when it has this many entries
+    COUNTED_BITS = 64 - INDEX_BITS      # the bits of a hash in which zeros are counted
+
+cdef enum:                              # what `raise_sparse` returns in place of a size
+    HIGH_ENOUGH = 0                     # the register already has at least this value
+    TRUNCATED = -1                      # the counter ends before the register
+
+cdef enum AddResult:
+    ADD_RAISED = -1                     # only for Cython: an exception is set
+    UNCHANGED
+    CHANGED
+    MUST_UNPACK                         # nothing has been changed, and the elements must be added to a `Sketch`
 
 cdef bytes DENSE = b"HYLL\0", SPARSE = b"HYLL\1"
 cdef bytes HEADER_END = bytes(10) + b"\x80"     # it marks the cached estimate as stale
@@ -67,7 +78,7 @@ cdef inline uint8_t locate(bytes element, Py_ssize_t* index) noexcept:
     cdef uint64_t digest = murmur64a(<const uint8_t*>PyBytes_AS_STRING(element), len(element))
     cdef uint8_t zeros = 1
     index[0] = digest % REGISTERS
-    digest = (digest >> INDEX_BITS) | (<uint64_t>1 << (64 - INDEX_BITS))        # the extra bit ends the loop
+    digest = (digest >> INDEX_BITS) | (<uint64_t>1 << COUNTED_BITS)        # the extra bit ends the loop
     while not digest & 1:
         digest >>= 1
         zeros += 1
@@ -81,7 +92,8 @@ cdef double sigma(double x) noexcept nogil:
         return INFINITY
     while total != before:
         x *= x
-        before, total = total, total + x * weight
+        before = total
+        total = total + x * weight
         weight *= 2
     return total
 
@@ -92,8 +104,10 @@ cdef double tau(double x) noexcept nogil:
     if x == 0 or x == 1:
         return 0
     while total != before:
-        x, weight = sqrt(x), weight / 2
-        before, total = total, total - (1 - x) * (1 - x) * weight
+        x = sqrt(x)
+        weight = weight / 2
+        before = total
+        total = total - (1 - x) * (1 - x) * weight
     return total / 3
 
 
@@ -175,8 +189,8 @@ cdef class Sketch:
         memset(histogram, 0, sizeof(histogram))
         for at in range(REGISTERS):
             histogram[self.registers[at]] += 1
-        cdef double total = size * tau((size - histogram[65 - INDEX_BITS]) / size)
-        for at in range(64 - INDEX_BITS, 0, -1):
+        cdef double total = size * tau((size - histogram[COUNTED_BITS + 1]) / size)
+        for at in range(COUNTED_BITS, 0, -1):
             total = (total + histogram[at]) / 2
         # The factor is 1 / (2 ln 2).
         return llround(0.721347520444481703680 * size * size / (total + size * sigma(histogram[0] / size)))
@@ -190,7 +204,8 @@ cdef class Sketch:
 
         # Try the sparse encoding, until a value or the size is too large for it. Zeros are skipped eight at a time.
         while not self.dense and index < REGISTERS:
-            value, run = self.registers[index], 1
+            value = self.registers[index]
+            run = 1
             while not value and index + run + 8 <= REGISTERS and not memcmp(&self.registers[index + run], &empty, 8):
                 run += 8
             while index + run < REGISTERS and self.registers[index + run] == value and (not value or run < VALUE_RUN_MAX):
@@ -226,7 +241,7 @@ cdef inline Py_ssize_t write_run(uint8_t* out, uint8_t value, Py_ssize_t run) no
 cdef Py_ssize_t raise_sparse(uint8_t* data, Py_ssize_t size, Py_ssize_t index, uint8_t zeros) noexcept nogil:
     """Raise a register of a sparse counter to `zeros`, in a buffer with room for four more bytes.
 
-    Return the new size, 0 if the register is high enough, or -1 if the counter ends before it."""
+    Return the new size, HIGH_ENOUGH or TRUNCATED."""
     cdef Py_ssize_t at = HEADER_BYTES, previous = HEADER_BYTES, width = 0, run = 0, count, _step
     cdef uint8_t[5] codes
     cdef uint8_t value
@@ -237,11 +252,11 @@ cdef Py_ssize_t raise_sparse(uint8_t* data, Py_ssize_t size, Py_ssize_t index, u
         previous = at
         at += width
         if at >= size or at + code_bytes(data[at]) > size:
-            return -1
+            return TRUNCATED
         width, run = code_bytes(data[at]), code_run(&data[at])
     value = code_value(data[at])
     if value >= zeros:
-        return 0
+        return HIGH_ENOUGH
 
     # 2. Replace the code by up to three: for the registers before this one, for this one, and for those after it.
     count = write_run(codes, value, index)
@@ -266,30 +281,33 @@ cdef Py_ssize_t raise_sparse(uint8_t* data, Py_ssize_t size, Py_ssize_t index, u
     return size
 
 
-cdef int add_sparse(Entry entry, tuple elements) except -2:
-    """Return 1 if the counter has changed and 0 if not. Return -1, with no change, if it has to be unpacked."""
+cdef AddResult add_sparse(Entry entry, tuple elements) except ADD_RAISED:
+    """Add a few elements to a sparse counter. The work is done on a copy, which replaces the value only if all of them fit."""
     cdef uint8_t[SPARSE_BYTES_MAX + 4] data
     cdef Py_ssize_t size = len(entry.value), index = 0, new_size
     cdef uint8_t zeros
     cdef bint changed = False
     if size > SPARSE_BYTES_MAX or len(elements) > SPARSE_ELEMENTS_MAX:
-        return -1
+        return MUST_UNPACK
     memcpy(data, PyBytes_AS_STRING(entry.value), size)
     for element in elements:
         zeros = locate(<bytes?>element, &index)
-        new_size = raise_sparse(data, size, index, zeros) if zeros <= SPARSE_VALUE_MAX else -1
-        if not 0 <= new_size <= SPARSE_BYTES_MAX:
-            return -1
-        if new_size:
-            size, changed = new_size, True
+        if zeros > SPARSE_VALUE_MAX:
+            return MUST_UNPACK
+        new_size = raise_sparse(data, size, index, zeros)
+        if new_size == TRUNCATED or new_size > SPARSE_BYTES_MAX:
+            return MUST_UNPACK
+        if new_size != HIGH_ENOUGH:
+            size = new_size
+            changed = True
     if changed:
         data[HEADER_BYTES - 1] |= STALE
         entry.value, entry.size = PyBytes_FromStringAndSize(<char*>data, size), size
-    return changed
+    return CHANGED if changed else UNCHANGED
 
 
-cdef int add_dense(Entry entry, tuple elements) except -1:
-    """Return 1 if the counter has changed. It is changed in place: `decode_head` has copied it for this entry alone."""
+cdef AddResult add_dense(Entry entry, tuple elements) except ADD_RAISED:
+    """Add elements to a dense counter. It is changed in place: `decode_head` has copied it for this entry alone."""
     cdef uint8_t* data = <uint8_t*>PyBytes_AS_STRING(entry.value)
     cdef Py_ssize_t at, index = 0
     cdef unsigned int zeros, shift, pair
@@ -305,26 +323,26 @@ cdef int add_dense(Entry entry, tuple elements) except -1:
             changed = True
     if changed:
         data[HEADER_BYTES - 1] |= STALE
-    return changed
+    return CHANGED if changed else UNCHANGED
 
 
 def pfadd_shortcut(Keyspace call not None, bytes key not None, *elements):
     """Run PFADD without unpacking the counter. Return NotImplemented if that is needed, or the value is no counter."""
     cdef Entry entry = call.lookup_key(key, STRING)
     cdef bint is_new = entry is None
-    cdef int changed = -1
+    cdef AddResult result = MUST_UNPACK
     if is_new:
         entry = call.replace_key(key, STRING, None)
         entry.value, entry.size = EMPTY_COUNTER, len(EMPTY_COUNTER)
     if len(entry.value) > HEADER_BYTES and entry.value.startswith(SPARSE):
-        changed = add_sparse(entry, elements)
+        result = add_sparse(entry, elements)
     elif len(entry.value) == HEADER_BYTES + DENSE_BYTES and entry.value.startswith(DENSE):
-        changed = add_dense(entry, elements)
-    if changed < 0:
+        result = add_dense(entry, elements)
+    if result == MUST_UNPACK:
         return NotImplemented
-    if changed or is_new:
-        call.save_key(entry, b"pfadd", True)
-    return changed != 0 or is_new
+    if result == CHANGED or is_new:
+        call.save_key(entry, b"pfadd", new_version=True)
+    return result == CHANGED or is_new
 
 
 def pfcount_shortcut(Keyspace call not None, bytes key not None, *more):
@@ -332,7 +350,8 @@ def pfcount_shortcut(Keyspace call not None, bytes key not None, *more):
     cdef Entry entry
     if more:
         return NotImplemented
-    if (entry := call.lookup_key(key, STRING)) is None:
+    entry = call.lookup_key(key, STRING)
+    if entry is None:
         return 0
     if entry.rows:
         return NotImplemented

@@ -73,23 +73,29 @@ cdef extern from "lua_library.h":
     int lua_setfenv(lua_State*, int)
 
 cdef enum:
-    HANDLER = 1                         # these three stay at the bottom of the stack: the function that notes an error's line,
-    GLOBALS = 2                         # the table of global variables,
-    READ_ONLY_GLOBALS = 3               # and the view of it that scripts get
-    CALL = 0                            # the kinds of host calls, as in `push_library`
+    # These values stay at the bottom of the stack, at these indexes.
+    HANDLER = 1                         # the function that notes an error's line
+    GLOBALS = 2                         # the table of global variables
+    READ_ONLY_GLOBALS = 3               # the view of that table which scripts get
+
+    # The functions of the table `redis`, numbered as in `push_library`.
+    CALL = 0
     PCALL = 1
     SETRESP = 2
-    RETURN_REPLY = 0                    # what `serve_call` tells the C code to do with the value that it has pushed,
-    RAISE_REPLY = 1
-    STOP_SCRIPT = -1                    # or that it has pushed none
+
+    # The results of `serve_call`, which tell the C code how to go on.
+    RETURN_REPLY = 0                    # return the pushed value to the script
+    RAISE_REPLY = 1                     # raise the pushed value as a Lua error
+    STOP_SCRIPT = -1                    # end the script, because Python has raised an exception
+
     LUA_ERRMEM = 4                      # the status of `lua_pcall` after an allocation was refused
     SCRIPTS_MAX = 10000
-    DEPTH_MAX = 100                     # of the tables in a script's reply
+    DEPTH_MAX = 100                     # the tables in a script's reply may be nested this deeply
     SLOTS_PER_LEVEL = 6                 # enough room on the stack to convert one level of a nested value
     ITEM_BYTES = 64                     # what each element of a reply is assumed to take beside its text
     REPLY_BYTES_MAX = 268435456         # a table can hold the same value many times, so it can be larger outside of Lua
 
-cdef double INT64_END = 9223372036854775808.0
+cdef double INT64_END = 9223372036854775808.0   # 2**63
 
 
 cdef bytes string_at(lua_State* L, int index):
@@ -112,7 +118,7 @@ cdef bytes number_text(double number):
     return text[:snprintf(text, sizeof(text), "%.17g", number)]
 
 
-cdef bint has_field(lua_State* L, const char* name, int kind) noexcept:
+cdef bint push_field(lua_State* L, const char* name, int kind) noexcept:
     """If the table on top has a field of this type, push it and return True."""
     lua_pushstring(L, name)
     lua_rawget(L, -2)
@@ -171,14 +177,14 @@ cdef int push_reply(lua_State* L, object reply, bint resp3) except -1:
 
 
 cdef int check_limits(void* host) noexcept:
-    """Return 1 if the script must stop. The C code calls this regularly, and no exception may pass through it."""
+    """Return True if the script must stop. The C code calls this regularly, and no exception may pass through it."""
     cdef LuaState state = <LuaState>host
     try:
         state.check_time()
     except BaseException as error:      # `run` raises it when Lua has returned
         state.failure = error
-        return 1
-    return 0
+        return True
+    return False
 
 
 cdef int serve_call(void* host, lua_State* L, int kind) noexcept:
@@ -210,7 +216,8 @@ cdef class Script:
 
     def __cinit__(self, bytes digest not None, bytes source not None):
         cdef bytes shebang = source.partition(b"\n")[0] if source.startswith(b"#!lua") else b""
-        self.digest, self.source = digest, source
+        self.digest = digest
+        self.source = source
         self.code = source[len(shebang):]       # the line break stays, so that errors name the right lines
         self.only_reads = b"no-writes" in shebang
 
@@ -223,8 +230,10 @@ cdef class Scripts:
     cdef readonly list idle, running    # the interpreters
 
     def __cinit__(self):
-        self.by_digest, self.by_source = {}, {}
-        self.idle, self.running = [], []
+        self.by_digest = {}
+        self.by_source = {}
+        self.idle = []
+        self.running = []
 
     def __len__(self):
         return len(self.by_digest)
@@ -235,7 +244,8 @@ cdef class Scripts:
     cpdef remember(self, Script script):
         """Add a script, or note that it was used."""
         cdef Script oldest
-        if self.by_digest.pop(script.digest, None) is not script:
+        previous = self.by_digest.pop(script.digest, None)      # inserting it again moves it to the end
+        if previous is not script:
             self.by_source[script.source] = script
         self.by_digest[script.digest] = script
         if len(self.by_digest) > SCRIPTS_MAX:
@@ -243,7 +253,8 @@ cdef class Scripts:
             del self.by_source[oldest.source]
 
     def clear(self):
-        self.by_digest, self.by_source = {}, {}
+        self.by_digest = {}
+        self.by_source = {}
 
     cpdef run(self, LuaState interpreter, Executor call, Script script, tuple keys, tuple arguments, bint read_only):
         """Run a script on an interpreter that the caller has taken, and make that idle afterwards."""
@@ -268,15 +279,15 @@ cdef object run_known(Executor call, bytes text, bytes numkeys, tuple words, bin
     if not read_integer(numkeys, len(numkeys), &key_count) or not 0 <= key_count <= len(words):
         return NotImplemented           # the Python function reports the error
     scripts.remember(script)
-    return scripts.run(scripts.idle.pop(), call, script, words[:key_count], words[key_count:], False)
+    return scripts.run(scripts.idle.pop(), call, script, words[:key_count], words[key_count:], read_only=False)
 
 
 def eval_shortcut(Executor call not None, bytes source not None, bytes keys not None, *words):
-    return run_known(call, source, keys, words, False)
+    return run_known(call, source, keys, words, by_digest=False)
 
 
 def evalsha_shortcut(Executor call not None, bytes digest not None, bytes keys not None, *words):
-    return run_known(call, digest, keys, words, True)
+    return run_known(call, digest, keys, words, by_digest=True)
 
 
 cdef class LuaState:
@@ -303,7 +314,8 @@ cdef class LuaState:
         self.handles = {}
         self.sandbox.limit = memory_bytes_max
         self.sandbox.host = <void*>self
-        self.sandbox.check, self.sandbox.call = check_limits, serve_call
+        self.sandbox.check = check_limits
+        self.sandbox.call = serve_call
         cdef lua_State* L = lua_newstate(allocate, &self.sandbox)
         if L == NULL:
             raise MemoryError()
@@ -314,7 +326,7 @@ cdef class LuaState:
         lua_pushcclosure(L, note_error_line, 0)
         luaL_loadbuffer(L, setup, len(setup), "=sandbox")
         push_library(L)
-        if lua_pcall(L, 1, 2, 0):
+        if lua_pcall(L, 1, 2, 0):       # one argument, two results, and no error handler
             raise OSError(f"the Lua sandbox could not be set up: {line_at(L, -1)}")
 
     def __dealloc__(self):
@@ -331,7 +343,8 @@ cdef class LuaState:
         """Compile a script unless that was done before, and return its handle. Raise CommandError for a syntax error."""
         cdef lua_State* L = self.sandbox.L
         cdef bytes source = script.code
-        if (handle := self.handles.get(script.digest)) is not None:
+        handle = self.handles.get(script.digest)
+        if handle is not None:
             return handle
 
         # Compiled scripts count towards the memory limit. If they take much of it, all are dropped and compiled again on demand.
@@ -376,13 +389,13 @@ cdef class LuaState:
         begin_script(&self.sandbox)
         try:
             # 2. Run it. Only there may an allocation be refused, because only `lua_pcall` catches that error.
-            push_reply(L, keys, False)
+            push_reply(L, keys, resp3=False)
             lua_setfield(L, GLOBALS, "KEYS")
-            push_reply(L, arguments, False)
+            push_reply(L, arguments, resp3=False)
             lua_setfield(L, GLOBALS, "ARGV")
             lua_rawgeti(L, LUA_REGISTRYINDEX, handle)
             self.sandbox.enforcing = True
-            status = lua_pcall(L, 0, 1, HANDLER)
+            status = lua_pcall(L, 0, 1, HANDLER)        # no arguments, and one result
             self.sandbox.enforcing = False
 
             # 3. Convert its result.
@@ -391,12 +404,13 @@ cdef class LuaState:
             if self.sandbox.stopped or status == LUA_ERRMEM:
                 raise LimitError("ERR the script took too much memory, and was undone")
             if not status:
-                return self.reply_on_top(0)
+                return self.reply_on_top(depth=0)
             place = f"script: {script.digest.decode()}, on @user_script:{self.sandbox.error_line}."
             return CommandError(f"{self.error_on_top()} {place}")
         finally:
             # 4. Leave nothing behind for the next script.
-            call.protocol, call.may_block = protocol, may_block
+            call.protocol = protocol
+            call.may_block = may_block
             call.use(db)
             self.call = self.failure = None
             lua_settop(L, READ_ONLY_GLOBALS)
@@ -440,7 +454,7 @@ cdef class LuaState:
         cdef lua_State* L = self.sandbox.L
         cdef int kind = lua_type(L, -1)
         if kind == LUA_TTABLE:
-            return line_at(L, -1) if has_field(L, "err", LUA_TSTRING) else "ERR unknown error"
+            return line_at(L, -1) if push_field(L, "err", LUA_TSTRING) else "ERR unknown error"
         if kind == LUA_TSTRING or kind == LUA_TNUMBER:
             return "ERR " + line_at(L, -1)
         return "ERR " + lua_typename(L, kind).decode()
@@ -473,19 +487,19 @@ cdef class LuaState:
         """Convert the table on top of the stack. The caller pops it, and whatever this leaves above it."""
         cdef lua_State* L = self.sandbox.L
         cdef list items = []
-        if has_field(L, "err", LUA_TSTRING):
+        if push_field(L, "err", LUA_TSTRING):
             return CommandError(line_at(L, -1))
-        if has_field(L, "ok", LUA_TSTRING):
+        if push_field(L, "ok", LUA_TSTRING):
             return line_at(L, -1)
-        if has_field(L, "double", LUA_TNUMBER):
+        if push_field(L, "double", LUA_TNUMBER):
             return lua_tonumber(L, -1)
-        if has_field(L, "big_number", LUA_TSTRING):
+        if push_field(L, "big_number", LUA_TSTRING):
             return BigNumber(string_at(L, -1))
-        if has_field(L, "verbatim_string", LUA_TTABLE):
-            return Verbatim(string_at(L, -1)) if has_field(L, "string", LUA_TSTRING) else []
+        if push_field(L, "verbatim_string", LUA_TTABLE):
+            return Verbatim(string_at(L, -1)) if push_field(L, "string", LUA_TSTRING) else []
 
-        cdef bint is_map = has_field(L, "map", LUA_TTABLE)
-        if not is_map and not has_field(L, "set", LUA_TTABLE):  # it is an array, which ends at its first nil
+        cdef bint is_map = push_field(L, "map", LUA_TTABLE)
+        if not is_map and not push_field(L, "set", LUA_TTABLE):  # it is an array, which ends at its first nil
             while True:
                 lua_rawgeti(L, -1, len(items) + 1)
                 if lua_type(L, -1) == LUA_TNIL:

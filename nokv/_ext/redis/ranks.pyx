@@ -4,7 +4,7 @@
 Both are ordered *items*, one row each. An item of a set is its member. An item of a sorted set is eight bytes that sort
 like the score, followed by the member; a second row leads from the member to those eight bytes.
 
-Above more than `run_max` items stands a B-tree of counts, whose leaves count runs of neighbouring items. Finding a rank
+A set of more than `run_max` items has a B-tree of counts, whose leaves count runs of neighbouring items. Finding a rank
 costs one path through the tree and a scan of one run. Nodes are split when they are full and removed when they are empty.
 A node is the MessagePack array [separators, counts, children]. Lookups and count updates work on these bytes directly.
 Child `i` holds `counts[i]` items, from `separators[i - 1]` up to but excluding `separators[i]`. A leaf lists no children.
@@ -331,7 +331,7 @@ cdef class Ranked:
 
     def rank(self, bytes item not None):
         """Return the number of items that are smaller."""
-        cdef int64_t before = self.descend(item, 0)
+        cdef int64_t before = self.descend(item, rank=0)
         return before + len(self.between(self.low, item))
 
     cpdef list slice(self, int64_t start, int64_t stop, Py_ssize_t skip=0):
@@ -341,11 +341,11 @@ cdef class Ranked:
             return []
         # A slice at either end needs no tree. Any other is read from the beginning of the run in which it starts.
         if not start:
-            return self.between(b"", None, False, count, skip)
+            return self.between(low=b"", high=None, reverse=False, limit=count, skip=skip)
         if stop == self.entry.size:
-            return self.between(b"", None, True, count, skip)[::-1]
-        cdef int64_t before = self.descend(None, start)
-        cdef list from_run_start = self.between(self.low, None, False, stop - before, skip)
+            return self.between(low=b"", high=None, reverse=True, limit=count, skip=skip)[::-1]
+        cdef int64_t before = self.descend(item=None, rank=start)
+        cdef list from_run_start = self.between(self.low, high=None, reverse=False, limit=stop - before, skip=skip)
         return from_run_start[start - before:]
 
     def pick(self, ranks):
@@ -377,9 +377,9 @@ cdef class Ranked:
         cdef bytes lowest = self.entry.lowest
         cdef bytes highest = self.entry.highest
         if not highest or lowest_removed <= lowest:
-            lowest = self.between(b"", None, False, 1)[0][:BOUND_BYTES]
+            lowest = self.between(low=b"", high=None, reverse=False, limit=1)[0][:BOUND_BYTES]
         if not highest or highest_removed >= highest:
-            highest = self.between(lowest, None, True, 1)[0][:BOUND_BYTES]
+            highest = self.between(lowest, high=None, reverse=True, limit=1)[0][:BOUND_BYTES]
         self.entry.lowest = lowest
         self.entry.highest = highest
         return 0
@@ -394,7 +394,7 @@ cdef class Ranked:
             self.new_node([[], [entry.size], []])       # the root, as a leaf that counts all items as one run
         self.step.put(joined(self.prefix, b"", 0, item), b"")
         entry.size += 1
-        self.descend(item, 0, 1)
+        self.descend(item, rank=0, change=1)
         if self.depth and self.path[self.depth - 1].count >= self.run_max:      # this count is without the new item
             self.split_run(&self.path[self.depth - 1])
         return 0
@@ -405,7 +405,7 @@ cdef class Ranked:
         cdef int level
         self.step.put(joined(self.prefix, b"", 0, item), None)
         self.entry.size -= 1
-        self.descend(item, 0, -1)
+        self.descend(item, rank=0, change=-1)
         for level in range(self.depth):
             branch = &self.path[level]
             if branch.count == 1:       # the item was the child's last one
@@ -465,7 +465,7 @@ cdef class Ranked:
         """Halve the run at the end of the path, to which an item has just been added."""
         cdef int64_t size = branch.count + 1
         cdef int64_t half = size // 2
-        last_left, first_right = self.between(self.low, None, False, half + 1)[-2:]
+        last_left, first_right = self.between(self.low, high=None, reverse=False, limit=half + 1)[-2:]
         # The shortest prefix of the right item that is above the left one keeps the nodes small.
         separator = first_right[:shared_length(last_left, first_right) + 1]
         separators, counts, children = unpack(self.changed[branch.node])
@@ -610,7 +610,7 @@ def sadd(Keyspace call not None, bytes key not None, *members):
         new = set(members).difference(call.present(entry, b"o", members))
     if new:
         Ranked(call, entry).change(new)
-        call.save_key(entry, b"sadd", True)
+        call.save_key(entry, b"sadd", new_version=True)
     return len(new)
 
 
@@ -709,7 +709,7 @@ def zadd(Keyspace call not None, bytes key not None, *words):
     # 3. Store the changes together, so that each node of the tree is written once.
     if new:
         zset_change(call, entry, list(new.values()), removed)
-        call.save_key(entry, b"zincr" if options.incr else b"zadd", True)
+        call.save_key(entry, b"zincr" if options.incr else b"zadd", new_version=True)
     if options.incr:
         return accepted_score
     if options.ch:
@@ -761,11 +761,11 @@ def zrangebyscore_shortcut(Keyspace call not None, bytes key not None, bytes fir
             return NotImplemented
         if not read_integer(<bytes?>words[2], len(words[2]), &count):
             return NotImplemented
-    cdef bytes low = score_bound(first, False)
-    cdef bytes high = score_bound(last, True)
+    cdef bytes low = score_bound(first, upper=False)
+    cdef bytes high = score_bound(last, upper=True)
     cdef Entry entry = call.lookup_key(key, ZSET)
     if entry is None:
         return []
     if count < 0:
         count = entry.size
-    return Ranked(call, entry).between(low, high, False, count, SCORE_BYTES)
+    return Ranked(call, entry).between(low, high, reverse=False, limit=count, skip=SCORE_BYTES)

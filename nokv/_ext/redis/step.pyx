@@ -30,8 +30,11 @@ cdef enum:
     KEY_BYTES_MAX = 56064
     VALUE_BYTES_MAX = 8000000
     PART_BYTES = 1048576
-    MOVED_BYTES_MAX = 1073741824        # a step cannot have more rows than this either, so it also serves as "no limit"
-    NUMBER_BYTES = 4                    # of the length of a key's tail, and of the number of a part
+    MOVED_BYTES_MAX = 1073741824        # a step may read and write this many bytes
+    ALL_ROWS = MOVED_BYTES_MAX          # as the limit of a scan: more rows than a step can have
+    NO_TIME_LIMIT = -1                  # as a value of `loop_ns_max`
+    UNDO_STRIDE = 2                     # each write has two elements in `undo`: its key, and the value that it replaced
+    NUMBER_BYTES = 4                    # the length of a key's tail, and the number of a part, are stored in this many bytes
     POINTER_ID_AT = 16
     POINTER_COUNT_AT = 28
     POINTER_BYTES = 32
@@ -41,7 +44,7 @@ cdef enum:
 
 cdef Py_ssize_t PAGE_ROWS = 1000
 cdef Py_ssize_t PAGE_BYTES = 1048576    # the pages of a scan grow until one has PAGE_ROWS rows, or this size
-cdef Py_ssize_t EMPTY_RANGES_MAX = 16
+cdef Py_ssize_t EMPTY_RANGES_MAX = 16   # beyond this many, the oldest entry of `Step.empty_ranges` is dropped
 cdef Py_ssize_t ROWS_PER_CHECK = 2048   # the clock is read once for this many rows
 _KNOBS = {
     "PAGE_ROWS": <size_t>&PAGE_ROWS,
@@ -97,19 +100,23 @@ cdef class Step:
 
     def __cinit__(self, source, int64_t now_us):
         self.source = source
-        self.source_get, self.source_scan = source.get, source.scan
+        self.source_get = source.get
+        self.source_scan = source.scan
         self.source_prefetch = getattr(source, "prefetch", None)
-        self.writes, self.undo, self.ordered = {}, [], []
-        # The (start, end) of ranges in which the step has deleted all rows, by the bound at which a scan began and its
-        # direction. Without them, each of many pops from one queue would step over the rows of all earlier pops.
+        self.writes = {}
+        self.undo = []
+        self.ordered = []
+        # This maps (the bound at which a scan began, reverse) to a range (start, end) in which the step has deleted all
+        # rows. Without it, each of many pops from one queue would step over the rows of all earlier pops.
         self.empty_ranges = {}
         self.missed_rows = []
-        self.loop_ns_max = -1
+        self.loop_ns_max = NO_TIME_LIMIT
         self.set_time(now_us, monotonic_ns())
 
     cdef void set_time(self, int64_t now_us, int64_t began_ns) noexcept:
         """Set the Unix time at which commands run, and the monotonic time that corresponds to it."""
-        self.now_us, self.now_ms = now_us, now_us // 1000
+        self.now_us = now_us
+        self.now_ms = now_us // 1000
         self.began_ns = began_ns
 
     def clock_us(self):
@@ -124,7 +131,8 @@ cdef class Step:
             del self.undo[:]
             self.has_oversized = False
             if self.ordered_until:
-                self.ordered, self.ordered_until = [], 0
+                self.ordered = []
+                self.ordered_until = 0
                 self.empty_ranges.clear()
         return 0
 
@@ -189,8 +197,8 @@ cdef class Step:
 
     cpdef list scan(self, bytes start, bytes end, bint reverse=False, limit=None):
         """Return the rows with start <= key < end as (key, value) pairs."""
-        cdef bint is_limited = limit is not None and 0 <= limit <= MOVED_BYTES_MAX
-        cdef Py_ssize_t rows_max = limit if is_limited else MOVED_BYTES_MAX
+        cdef bint is_limited = limit is not None and 0 <= limit <= ALL_ROWS
+        cdef Py_ssize_t rows_max = limit if is_limited else ALL_ROWS
         cdef list rows = [], page
         if rows_max == 0:
             return rows
@@ -264,7 +272,7 @@ cdef class Step:
         """Return True if one scan of the source gives the rows of this range, so that `Pages` is not needed."""
         if self.source_prefetch is not None or max(len(start), len(end)) >= KEY_BYTES_MAX or start >= end:
             return False
-        return not self.undo or not self.written_keys(start, end, False, 1)
+        return not self.undo or not self.written_keys(start, end, reverse=False, limit=1)
 
     def walk(self, bytes start not None, bytes end not None, *, bint reverse=False):
         """Iterate like `scan`, with one page in memory at a time. The caller may change rows that it has received."""
@@ -279,7 +287,7 @@ cdef class Step:
         cdef Py_ssize_t at, low, high
 
         # Add the keys that were first written since the last call. Each write has two elements in `undo`.
-        cdef bint many = len(undo) - self.ordered_until > 2 * PAGE_ROWS         # one sort is then cheaper than insertions
+        cdef bint many = len(undo) - self.ordered_until > UNDO_STRIDE * PAGE_ROWS   # one sort is then cheaper than insertions
         for at in range(self.ordered_until, len(undo), 2):
             if undo[at + 1] is not UNWRITTEN:
                 continue
@@ -322,7 +330,7 @@ cdef class Step:
         if self.unchecked_rows >= ROWS_PER_CHECK:
             self.unchecked_rows = 0
             if self.loop_ns_max < 0:
-                with nogil:
+                with nogil:             # releasing the GIL is all that is wanted
                     pass
             elif monotonic_ns() - self.began_ns >= self.loop_ns_max:
                 raise LongCommand
@@ -341,8 +349,9 @@ cdef class Step:
         """Undo all writes since `savepoint`."""
         if len(self.undo) > savepoint:  # deleted rows may come back
             self.empty_ranges.clear()
-        if self.ordered_until - savepoint > 2 * PAGE_ROWS:      # sorting again is cheaper than removing them one by one
-            self.ordered, self.ordered_until = [], 0
+        if self.ordered_until - savepoint > UNDO_STRIDE * PAGE_ROWS:    # sorting again is cheaper than removing them one by one
+            self.ordered = []
+            self.ordered_until = 0
         while len(self.undo) > savepoint:
             previous = self.undo.pop()
             key = self.undo.pop()
@@ -399,10 +408,13 @@ cdef class Pages:
 
     cdef int open(self, Step step, bytes start, bytes end, bint reverse, Py_ssize_t rows) except -1:
         self.step = step
-        self.start, self.end, self.reverse = start, end, reverse
+        self.start = start
+        self.end = end
+        self.reverse = reverse
         self.rows = rows
         self.origin = end if reverse else start
-        if step.empty_ranges and (empty := step.empty_ranges.get((self.origin, reverse))):
+        empty = step.empty_ranges.get((self.origin, reverse)) if step.empty_ranges else None
+        if empty is not None:
             empty_start, empty_end = empty
             if reverse:
                 self.end = empty_start
@@ -471,7 +483,7 @@ cdef class Pages:
 
         These keys are stored in the order of their digests, so they can only be sorted together."""
         page = [(key, value) for key, value in page if not key.startswith(prefix)]
-        for key, value in self.step.source_scan(prefix, prefix + AFTER_DIGESTS, reverse=False, limit=MOVED_BYTES_MAX):
+        for key, value in self.step.source_scan(prefix, prefix + AFTER_DIGESTS, reverse=False, limit=ALL_ROWS):
             page.append((key, self.step.decoded(value)))
         if self.reverse:
             self.low = max(prefix, self.start)

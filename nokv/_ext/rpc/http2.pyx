@@ -55,23 +55,24 @@ cdef enum:  # offsets in a frame header
     TYPE_AT = 3, FLAGS_AT = 4, NUMBER_AT = 5
 
 cdef enum:
-    REASON_BYTES_MAX = 200  # of a GOAWAY, in both directions
-    BURSTS_MIN = 8  # a message is sent in bursts only if it is larger than this many of them
+    REASON_BYTES_MAX = 200  # the reason in a GOAWAY is cut to this length, when sent and when received
+    BURSTS_MIN = 8  # a message is sent in bursts only if it is larger than BURSTS_MIN * `burst_bytes`
     CONNECTION_LOST = -1  # in place of an error code, for `on_failure`
     FRAME_BYTES = 64 << 10  # the largest frame that this side accepts
     FRAME_BYTES_MIN = 16 << 10  # the frame size that every implementation must accept
     FRAME_BYTES_LIMIT = 0xFFFFFF  # the largest length that a frame header can state
-    STREAM_WINDOW = 4 << 20  # this side's receive window for each stream,
-    CONNECTION_WINDOW = 16 << 20  # and for all of them together
+    STREAM_WINDOW = 4 << 20  # this side's receive window for each stream
+    CONNECTION_WINDOW = 16 << 20  # this side's receive window for all streams together
     DEFAULT_WINDOW = 65535  # every window has this size until the peer changes it
     INT31_MAX = 0x7FFFFFFF  # the largest window and the largest stream id
     HEADER_BYTES_MAX = 16 << 10  # the largest header list that this side accepts
-    EMPTY_MAX = 1000  # consecutive frames without content: pings, settings, empty data
-    RAPID_RESETS_MAX = 1000  # consecutive calls that arrived together with their own reset
+    EMPTY_MAX = 1000  # the peer may send this many consecutive frames without content: pings, settings, empty data
+    RAPID_RESETS_MAX = 1000  # the peer may reset this many consecutive calls in the same read that starts them
     HEADER_TABLE_BYTES = 4096  # the size of HPACK's dynamic table until a setting changes it
     BUFFERED_BYTES_MAX = 512 << 20  # the limit for incomplete and unread messages of all streams
-    BACKLOG_STREAMS_MAX = 1024  # `backlogged` means that this many streams wait for a window,
-    BACKLOG_BYTES_MAX = 64 << 20  # and that they hold this many bytes
+    # A connection is `backlogged` when the streams that wait for a window, and their bytes, both reach these limits.
+    BACKLOG_STREAMS_MAX = 1024
+    BACKLOG_BYTES_MAX = 64 << 20
     KEPT_BYTES_MAX = 128 << 10  # a larger buffer is freed when it becomes empty
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
@@ -158,7 +159,7 @@ cdef class Core:
     cdef readonly str goaway_reason  # the reason in the peer's GOAWAY
     cdef public bint pinging  # a ping has been sent and not yet answered
     cdef public bint changed  # SETTINGS or GOAWAY has arrived; the owner clears the flag
-    cdef object _accept  # see the docstring
+    cdef object _accept  # returns the handler for an incoming call; None on a client
     cdef object _decode  # decodes a header block, and keeps HPACK's table
     cdef int64_t _message_bytes_max  # the initial limit of each stream
     cdef int64_t _streams_max  # this side's limit on concurrent incoming calls
@@ -166,7 +167,7 @@ cdef class Core:
     cdef readonly bint throttled  # a message is waiting for `resume_burst`
     cdef bint _is_server
     cdef bint _prefaced  # the client's preface has arrived, or this is the client
-    cdef bint _held  # see `hold`
+    cdef bint _held  # the socket is full, so messages stay queued in their streams
     cdef bint _table_shrunk, _table_update_due  # the peer has shrunk HPACK's table; the next headers must confirm that
     cdef bytes _partial_frame  # the beginning of an incomplete frame
     cdef int64_t _next_number  # the stream id of the next outgoing call
@@ -175,7 +176,7 @@ cdef class Core:
     cdef int64_t _last_before_receive  # `_last_number` when the current `receive` began
     cdef Buffer _block  # the header block being received
     cdef uint32_t _block_number  # its stream id, or 0 between blocks
-    cdef uint8_t _block_flags  # those of its HEADERS frame
+    cdef uint8_t _block_flags  # the flags of the HEADERS frame that began the block
     cdef int64_t _owed, _unread, _room  # as in `Stream`, for the whole connection
     cdef int64_t _first_room  # the send window of a new stream
     cdef int64_t _frame_bytes  # the largest frame that this side sends
@@ -224,7 +225,7 @@ cdef class Core:
         self._next_number += 2
         if self._next_number > INT31_MAX:
             self.closing = True
-        self._send_headers(stream, headers, False)
+        self._send_headers(stream, headers, last=False)
         return stream
 
     def send_headers(self, Stream stream not None, bytes headers not None, *, bint last=False):
@@ -233,17 +234,17 @@ cdef class Core:
 
     def send_message(self, Stream stream not None, message, *, bint last=False):
         """Send a message. Return False if flow control holds back part of it; `on_drained` follows when it is sent."""
-        return self._send_message(stream, message if type(message) is bytes else bytes(message), last) == 1
+        return self._send_message(stream, message if type(message) is bytes else bytes(message), last)
 
     def answer(self, Stream stream not None, bytes headers not None, bytes message not None, bytes trailers not None):
         """Send the complete response of a unary call."""
-        self._queue_headers(stream, headers, False)
-        self._send_message(stream, message, False)
-        self._queue_headers(stream, trailers, True)
+        self._queue_headers(stream, headers, last=False)
+        self._send_message(stream, message, last=False)
+        self._queue_headers(stream, trailers, last=True)
 
     def end(self, Stream stream not None):
         """End this side of the stream."""
-        stream.queue(b"", False, True)
+        stream.queue(b"", headers=False, last=True)
         self._push(stream)
 
     def reset(self, Stream stream not None, uint32_t code):
@@ -304,7 +305,8 @@ cdef class Core:
         cdef Stream stream
         self.closing = True
         self.broken = self.broken or why
-        for handler in [self._forget(stream) for stream in list(self.streams.values())]:
+        handlers = [self._forget(stream) for stream in list(self.streams.values())]  # All are gone before a callback runs.
+        for handler in handlers:
             if handler is not None:  # None if `accept` raised
                 handler.on_failure(CONNECTION_LOST, self.broken)
 
@@ -325,7 +327,7 @@ cdef class Core:
 
     cdef int _queue_headers(self, Stream stream, bytes headers, bint last) except -1:
         if stream.pending:
-            return stream.queue(headers, True, last)
+            return stream.queue(headers, headers=True, last=last)
         return self._send_headers(stream, headers, last)
 
     cdef int _send_headers(self, Stream stream, bytes headers, bint last) except -1:
@@ -333,7 +335,8 @@ cdef class Core:
         if not stream.open:
             return 0
         if self._table_update_due:  # RFC 7541, 4.2. We never use the table, so the size 0 satisfies every setting.
-            headers, self._table_update_due = b"\x20" + headers, False
+            headers = b"\x20" + headers  # HPACK's "dynamic table size update" to 0
+            self._table_update_due = False
         cdef Reader r = reader(headers, len(headers))
         while <int64_t>left(&r) > self._frame_bytes:
             self._send(kind, flags, stream.number, take(&r, self._frame_bytes), self._frame_bytes)
@@ -345,16 +348,16 @@ cdef class Core:
         """Return the largest DATA payload that may be sent now. A window can be negative if the peer has shrunk it."""
         return 0 if self._held else max(0, min(self._frame_bytes, stream.room, self._room))
 
-    cdef int _send_message(self, Stream stream, bytes message, bint last) except -1:
-        """Return 1 if the whole message was framed, and 0 if a part of it waits for a window."""
+    cdef bint _send_message(self, Stream stream, bytes message, bint last) except -1:
+        """Return True if the whole message was framed, and False if a part of it waits for a window."""
         cdef int64_t size = len(message) + PREFIX_BYTES
         cdef uint8_t* payload
         self._empty_frames = 0  # gRPC libraries respond to data with a ping, to estimate the bandwidth.
         # The usual message fits into one frame, and is copied straight to the output. Any other goes through the queue.
         if size > self._sendable(stream) or stream.pending or stream.plain or not stream.open:
             if not stream.plain:
-                stream.queue(struct.pack(">BI", 0, len(message)), False, False)
-            stream.queue(message, False, last)
+                stream.queue(struct.pack(">BI", 0, len(message)), headers=False, last=False)
+            stream.queue(message, headers=False, last=last)
             return self._push(stream)
         stream.room -= size
         self._room -= size
@@ -364,12 +367,12 @@ cdef class Core:
         memcpy(payload + PREFIX_BYTES, <const char*>message, len(message))
         if last:
             self._end_local(stream)
-        return 1
+        return True
 
-    cdef int _push(self, Stream stream) except -1:
-        """Send as much as the windows allow. Return 1 if nothing remains queued, and otherwise 0."""
+    cdef bint _push(self, Stream stream) except -1:
+        """Send as much as the windows allow. Return True if nothing remains queued."""
         cdef bytes data
-        cdef bint headers, last
+        cdef bint headers, last, in_bursts
         cdef uint8_t flags
         cdef int64_t size, unsent
         while stream.open and stream.pending:
@@ -381,14 +384,15 @@ cdef class Core:
                 continue
             unsent = len(data) - stream.sent
             size = min(unsent, self._sendable(stream))
-            if size and 0 < BURSTS_MIN * self.burst_bytes < len(data):
+            in_bursts = self.burst_bytes > 0 and len(data) > BURSTS_MIN * self.burst_bytes
+            if size and in_bursts:  # The output may hold only one burst, so that the owner can do other work in between.
                 size = min(size, max(0, self.burst_bytes - <int64_t>self._out.size))
                 self.throttled = self.throttled or not size
             if unsent and not size:
                 self._blocked[stream.number] = stream
                 self._backlog += stream.waiting - stream.counted
                 stream.counted = stream.waiting
-                return 0
+                return False
             flags = END_STREAM if last and size == unsent else 0
             self._send(DATA, flags, stream.number, <const uint8_t*>data + stream.sent, size)
             stream.room -= size
@@ -401,18 +405,22 @@ cdef class Core:
                 if last:
                     self._end_local(stream)
         self._unblock(stream)
-        return 1
+        return True
 
     cdef int _unblock(self, Stream stream) except -1:
         self._blocked.pop(stream.number, None)
         self._backlog -= stream.counted
-        stream.pending, stream.waiting, stream.counted = None, 0, 0
+        stream.pending = None
+        stream.waiting = 0
+        stream.counted = 0
         return 0
 
     cdef int _resume(self, Stream stream) except -1:
         handler = stream.handler
-        if stream.pending and self._push(stream):
-            handler.on_drained()
+        if stream.pending:
+            drained = self._push(stream)
+            if drained:
+                handler.on_drained()
         return 0
 
     cdef int _push_blocked(self) except -1:
@@ -427,7 +435,9 @@ cdef class Core:
     # -- streams ------------------------------------------------------------------------------------------------------
     cdef Stream _open(self, uint32_t number):
         cdef Stream stream = Stream.__new__(Stream)
-        stream.number, stream.room, stream.open = number, self._first_room, True
+        stream.number = number
+        stream.room = self._first_room
+        stream.open = True
         stream.message_bytes_max = self._message_bytes_max
         self.streams[number] = stream
         return stream
@@ -630,7 +640,7 @@ cdef class Core:
                 if not read_byte(&r, &stream.prefix[stream.prefix_bytes]):
                     return 0
                 stream.prefix_bytes += 1
-            # The flag is 0, or 1 for a compressed message. That needs an encoding.
+            # The first byte is 0 for a plain message. 1 means compressed, which is valid only if an encoding was announced.
             if stream.prefix[0] > (1 if stream.window_bits else 0):
                 return self._fail(stream, "a message is compressed, and no known grpc-encoding was announced")
             length = _get32(&stream.prefix[1])
@@ -825,7 +835,8 @@ cdef class ConnectionBase:
             return
         if core.near_flood_limit:
             self._forget_old_flood()
-        self._receiving, self._silent_checks = True, 0
+        self._receiving = True
+        self._silent_checks = 0
         try:
             core.receive(data)
         finally:

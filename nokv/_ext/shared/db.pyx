@@ -4,7 +4,10 @@
     write   take the control page's lock -> store the record at the end of the log -> advance the page's sequence -> release
     read    compare the page's sequence with the tail's -> insert the records in between -> read from the tail
 
-Neither needs a system call or another process. The slow cases go to methods of the Python subclass (nokv/engine/shared/db.py):
+The *control page* is a small file that all processes map (controlpage.pyx). The *tail* is one process's view of the data: the
+tables, and a private memtable that follows the log. The page's *epoch* identifies the log segment that takes appends.
+
+Neither path needs a system call or another process. The slow cases go to methods of the Python subclass (nokv/engine/shared/db.py):
 `_make_room`, `_catch_up`, `_read_families`, `_sync_log`, `_after_write` and `_after_delete`.
 
 Any thread may call the methods. An append keeps the GIL while it has the lock, and so does the insertion of a record.
@@ -51,11 +54,14 @@ cdef extern from "Python.h":
     int PyGC_Enable()
 
 cdef enum:
-    DURABILITY_SYNC = 2
-    GATHERED_BYTES = 8192
+    DURABILITY_SYNC = 2                 # every write is synced, unless it says otherwise
+    DEFAULT_FAMILY = 0
+    NEWEST_SEQUENCE = -1                # in place of a snapshot's sequence
+    CURRENT_TIME = 0                    # in place of a snapshot's time, by which values expire
+    GATHERED_BYTES = 8192               # the capacity of a `Gathered` batch
     GATHERED_RECORD_BYTES_MAX = 1024    # a larger record is not worth copying into the gathered batch
     COUNT_OFFSET = 8                    # a batch begins with its first sequence (8 bytes) and its number of operations (4)
-    LENGTH_OFFSET = 4                   # of the payload's length in the header of a record
+    LENGTH_OFFSET = 4                   # the header of a log record has the length of its payload at this offset
 
 cdef uint64_t CHANGES_BYTES = 1 << 20   # `read_changes` returns after this much of the log
 _KNOBS = {"CHANGES_BYTES": <size_t>&CHANGES_BYTES}
@@ -65,7 +71,7 @@ cdef struct Gathered:       # the operations of consecutive records, as one batc
     uint8_t[GATHERED_BYTES] data
 
 
-cdef int has_prefix(const uint8_t* key, size_t size, list prefixes) except -1:
+cdef bint has_prefix(const uint8_t* key, size_t size, list prefixes) except -1:
     """Return True if the key begins with one of these sorted prefixes.
 
     A binary search finds the last prefix that is not above the key. If that one does not match, a shorter one still may. It must
@@ -85,7 +91,8 @@ cdef int has_prefix(const uint8_t* key, size_t size, list prefixes) except -1:
         if high == 0:
             return False
         high -= 1
-        prefix, common = prefixes[high], 0      # the last one that is not above the key
+        prefix = prefixes[high]                 # the last one that is not above the key
+        common = 0
         while common < min(size, <size_t>PyBytes_GET_SIZE(prefix)) and key[common] == <uint8_t>PyBytes_AS_STRING(prefix)[common]:
             common += 1
         if common == <size_t>PyBytes_GET_SIZE(prefix):
@@ -163,41 +170,43 @@ cdef class TailCore(Core):
         """Continue in this segment, which ends at `end`. Return True if the sequence `target` has been reached."""
         self.segment = segment
         self.end = end
-        return self.follow(target) == 1
+        return self.follow(target)
 
     @cython.final
-    cdef int follow(self, uint64_t target) except -1:
+    cdef bint follow(self, uint64_t target) except -1:
         """Insert the records up to the sequence `target`. Return False if it cannot be reached in this segment.
 
         Small records are gathered into one batch, in which the cache misses of their insertion overlap."""
         cdef Gathered gathered
-        gathered.count, gathered.size = 0, BATCH_HEADER_SIZE
+        gathered.count = 0
+        gathered.size = BATCH_HEADER_SIZE
         try:
             return self.gather(target, &gathered)
         finally:
             self.insert_gathered(&gathered)
 
     @cython.final
-    cdef int gather(self, uint64_t target, Gathered* gathered) except -1:
+    cdef bint gather(self, uint64_t target, Gathered* gathered) except -1:
         """Do the work of `follow`, but leave the last small records in `gathered`."""
         cdef const uint8_t* data = NULL
         cdef uint32_t size = 0, count
         cdef uint64_t first, last
         cdef int kind = 0
+        cdef bint is_only_one
         while True:
             # 1. Read the next batch.
             last = self.sequence + gathered.count
             if last >= target:
-                return 1
+                return True
             if self.broken or self.segment is None:
-                return 0
+                return False
             if self.record_bytes_max and self.next_size() > self.record_bytes_max:
                 self.oversized = True
-                return 0
+                return False
             if not self.segment.next(self.end, &kind, &data, &size):
                 if self.segment.no_memory:
                     raise MemoryError()
-                return 0
+                return False
             if kind != RECORD_BATCH:
                 continue
             if size < BATCH_HEADER_SIZE or not sequences_are_sound(get_fixed64(data), get_fixed32(data + COUNT_OFFSET)):
@@ -212,12 +221,13 @@ cdef class TailCore(Core):
             if first > last + 1:
                 if not self.may_skip:
                     self.broken = True
-                    return 0
+                    return False
                 self.skipped = True
                 self.sequence = first - 1
 
             # 3. Insert it at once if it is large, has an impossible count, or is the only one. Otherwise gather it.
-            if size > GATHERED_RECORD_BYTES_MAX or count > size or (not gathered.count and first + count > target):
+            is_only_one = not gathered.count and first + count > target
+            if size > GATHERED_RECORD_BYTES_MAX or count > size or is_only_one:
                 self.insert_gathered(gathered)
                 self.insert(data, size, count)
             else:
@@ -228,7 +238,8 @@ cdef class TailCore(Core):
     @cython.final
     cdef int insert_gathered(self, Gathered* gathered) except -1:
         cdef uint32_t count = gathered.count, size = gathered.size
-        gathered.count, gathered.size = 0, BATCH_HEADER_SIZE
+        gathered.count = 0
+        gathered.size = BATCH_HEADER_SIZE
         return self.insert(gathered.data, size, count) if count else 0
 
     @cython.final
@@ -248,7 +259,7 @@ cdef class TailCore(Core):
         self.record.count = count
         self.broken = True                      # stays set if memory runs out in the middle of the batch
         try:
-            self.write_payload(self.record, False)
+            self.write_payload(self.record, log=False)
         finally:
             self.record.data = own
         self.broken = False
@@ -293,10 +304,11 @@ cdef class SharedCore(Core):
     # -- reads --------------------------------------------------------------------------------------------------------
     @cython.final
     cdef inline bint is_joined(self) noexcept:
+        """Return True if the store is open and this process has the control page open."""
         return self._state == STATE_OPEN and self._page is not None and self._page.descriptor.entry.fd >= 0
 
     @cython.final
-    cdef TailCore fresh(self):
+    cdef TailCore current_tail(self):
         """Return a tail that is up to date. That takes no Python code while the manifest and the segment stay the same."""
         cdef TailCore tail
         cdef uint64_t target
@@ -305,14 +317,17 @@ cdef class SharedCore(Core):
         tail = self._tail
         if tail is not None and self.is_joined():
             target = load(&self._page.words.sequence)
-            if tail.manifest == load(&self._page.words.manifest) and (tail.sequence >= target or tail.follow(target)):
-                return tail
+            if tail.manifest == load(&self._page.words.manifest):
+                if tail.sequence >= target:
+                    return tail
+                if tail.follow(target):
+                    return tail
         self.check_open()
         return <TailCore?>self._catch_up()
 
     def _fresh(self):
         """Return a tail that contains every write that has returned in any process."""
-        return self.fresh()
+        return self.current_tail()
 
     def _see_families(self):
         """Reload the families if another process has created or dropped one."""
@@ -324,33 +339,33 @@ cdef class SharedCore(Core):
         """Return the value of `key`, or `default` if it does not exist."""
         if type(key) is not bytes:
             key = as_bytes(key, "key")
-        cdef TailCore tail = self.fresh()
-        return tail.read(0, key, tail.sequence, default, 0)
+        cdef TailCore tail = self.current_tail()
+        return tail.read(DEFAULT_FAMILY, key, tail.sequence, default, CURRENT_TIME)
 
     def _get_in(self, uint8_t family, key, default):
         key = as_bytes(key, "key")
-        cdef TailCore tail = self.fresh()
-        return tail.read(family, key, tail.sequence, default, 0)
+        cdef TailCore tail = self.current_tail()
+        return tail.read(family, key, tail.sequence, default, CURRENT_TIME)
 
     def get_many(self, keys):
         """Return the values of `keys` in their order, with None for a missing key. All come from one consistent view."""
-        return self.fresh().get_many(keys)
+        return self.current_tail().get_many(keys)
 
     def scan(self, start=None, end=None, *, prefix=None, after=None, reverse=False, limit=None, keys=True, values=True):
         """Iterate over start <= key < end in key order, or backwards with reverse=True. The scan sees the state at the time of this
         call."""
         if after is not None:
             start, end = range_after(start, end, after, reverse)
-        cdef TailCore tail = self.fresh()
+        cdef TailCore tail = self.current_tail()
         cdef uint64_t now_ms = tail.view_time()
-        return new_scan(tail, 0, -1, now_ms, start, end, prefix, reverse, limit, keys, values)
+        return new_scan(tail, DEFAULT_FAMILY, NEWEST_SEQUENCE, now_ms, start, end, prefix, reverse, limit, keys, values)
 
     def iterator(self, start=None, end=None, *, prefix=None):
         """Return a seekable iterator over start <= key < end. It sees the state at the time of this call."""
-        return self.fresh().iterator(start, end, prefix=prefix)
+        return self.current_tail().iterator(start, end, prefix=prefix)
 
     def _flushed_get(self, family, key):
-        return self.fresh()._flushed_get(family, key)
+        return self.current_tail()._flushed_get(family, key)
 
     # -- the end of the log -------------------------------------------------------------------------------------------
     def _append_to(self, SegmentWriter writer, uint64_t epoch):
@@ -360,14 +375,16 @@ cdef class SharedCore(Core):
         self._epoch = epoch
 
     @cython.final
-    cdef int fits(self, uint64_t size) except -1:
-        """Return True if a record of this size can be appended now. The caller holds the lock."""
+    cdef bint fits(self, uint64_t size) except -1:
+        """Return True if a record of this size can be appended now. The caller holds the lock.
+
+        If a writer has died in the middle of a record, this first repairs the end of the log."""
         cdef Words* words = self._page.words
         cdef SegmentWriter writer = self._writer
         if not self.is_joined() or writer is None or words.epoch != self._epoch or not words.open or words.failed:
-            return 0
+            return False
         if words.retired or (words.reserved and self._page.excludes_me()):
-            return 0
+            return False
         self._page.recover_end(writer)                # after a writer has died, this may let other threads run
         return writer is self._writer and not words.failed and writer.has_room(size)
 
@@ -503,12 +520,12 @@ cdef class SharedCore(Core):
             check_sizes(name, <Py_ssize_t>value_size - (EXPIRY_SIZE if kind_expires(kind) else 0))
         while not written:      # after the disk has refused a record, `lock_room` finds the segment full
             if handle is None:
-                self.lock_room(size, kind == KIND_DELETE, None)
+                self.lock_room(size, deletes=kind == KIND_DELETE, batch=None)
             else:
-                self.lock_room_in(size, kind == KIND_DELETE, handle, None)
-            log_record(self.reserve(size, 1), kind, family, <const uint8_t*>PyBytes_AS_STRING(name), key_size,
+                self.lock_room_in(size, deletes=kind == KIND_DELETE, handle=handle, batch=None)
+            log_record(self.reserve(size, count=1), kind, family, <const uint8_t*>PyBytes_AS_STRING(name), key_size,
                        <const uint8_t*>PyBytes_AS_STRING(stored), value_size, &prefix)
-            written = self.publish(size, 1)
+            written = self.publish(size, count=1)
             self._page.release()
         self._written_bytes += key_size + value_size
         if kind == KIND_DELETE:
@@ -521,22 +538,22 @@ cdef class SharedCore(Core):
         cdef WriteBatch batch = WriteBatch()
         self.check_open()
         batch.put_many(pairs, family if handle is None else handle)
-        self.write_batch_at(batch, None, None, False, sync)
+        self.write_batch_at(batch, sequence=None, ranges=None, points=False, sync=sync)
         return 0
 
     def write(self, WriteBatch batch not None, *, sync=None, log=True):
         """Apply all operations of the batch atomically and in order. `log=False` is ignored, because other processes read the
         log."""
-        self.write_batch_at(batch, None, None, False, sync)
+        self.write_batch_at(batch, sequence=None, ranges=None, points=False, sync=sync)
 
     def _write_after(self, WriteBatch batch not None, sequence, list ranges, sync):
         """Write the batch if nothing was written to `ranges` after `sequence`. If `ranges` is None, any write counts.
 
         Return False if there was such a write, or if that cannot be decided without Python code."""
-        return self.write_batch_at(batch, sequence, ranges, False, sync) == 1
+        return self.write_batch_at(batch, sequence, ranges, points=False, sync=sync)
 
     @cython.final
-    cdef int is_untouched(self, uint64_t sequence, list ranges, bint points) except -1:
+    cdef bint is_untouched(self, uint64_t sequence, list ranges, bint points) except -1:
         """Return True if `ranges` are certainly unchanged since `sequence`. With `points`, they are single keys (family || user
         key).
 
@@ -560,21 +577,21 @@ cdef class SharedCore(Core):
                 PyGC_Enable()
 
     @cython.final
-    cdef int write_batch_at(self, WriteBatch batch, object sequence, list ranges, bint points, object sync) except -1:
+    cdef bint write_batch_at(self, WriteBatch batch, object sequence, list ranges, bint points, object sync) except -1:
         """Write a batch and return True. With a `sequence`, return False instead unless `is_untouched` holds under the lock."""
         cdef uint64_t read_sequence = 0 if sequence is None else sequence
         cdef bint written = False, is_outdated = False
         cdef ControlPage page
         self.check_batch(batch)
         if batch.count == 0:
-            return 1
+            return True
         batch.frozen = True
         try:
             while not written and not is_outdated:
                 if batch.families is None:
-                    self.lock_room(batch.size, False, batch)
+                    self.lock_room(batch.size, deletes=False, batch=batch)
                 else:
-                    self.lock_room_in(batch.size, False, None, batch)
+                    self.lock_room_in(batch.size, deletes=False, handle=None, batch=batch)
                 page = self._page
                 try:
                     is_outdated = sequence is not None and not self.is_untouched(read_sequence, ranges, points)
@@ -605,7 +622,7 @@ cdef class SharedCore(Core):
             try:
                 answer = function(transaction)
                 try:
-                    if transaction.has_ended() or transaction.do_commit(attempts + 1 < attempts_max):
+                    if transaction.has_ended() or transaction.do_commit(quietly=attempts + 1 < attempts_max):
                         return answer
                     attempts += 1
                 except Conflict:
@@ -622,8 +639,11 @@ cdef class SharedCore(Core):
                 return False
             check()
             self.check_batch(batch)
-            if batch.count and not (self.fits(batch.size) and self.append(batch)):
-                return False
+            if batch.count:
+                if not self.fits(batch.size):   # `check` may have let other threads run and replace the writer
+                    return False
+                if not self.append(batch):
+                    return False
         self.after_append(batch.size, batch.deletes != 0 or batch.range_deletes != 0, sync)
         return True
 
@@ -677,10 +697,12 @@ cdef class PointTransaction:
 
     @cython.final
     cdef int begin(self, SharedCore db, sync) except -1:
-        cdef TailCore tail = db.fresh()
+        cdef TailCore tail = db.current_tail()
         self.release()
-        self.db, self.sync = db, sync
-        self.reads, self.writes = [], {}
+        self.db = db
+        self.sync = sync
+        self.reads = []
+        self.writes = {}
         self.now_ms = tail.view_time()      # before the sequence, because it may let other threads run
         self.sequence = tail.sequence
         tail.hold(self.sequence)
@@ -740,21 +762,21 @@ cdef class PointTransaction:
     def _check(self):
         self.general()._check()
 
-    cdef inline bint takes(self, key, family) noexcept:
+    cdef inline bint can_handle(self, key, family) noexcept:
         """Return True if this class can handle a call with this key. The general transaction also raises all errors."""
         return (self.tail is not None and self.phase == POINTS and family is None and type(key) is bytes
                 and PyBytes_GET_SIZE(key) <= KEY_BYTES_MAX and self.db._state == STATE_OPEN)
 
     def get(self, key, default=None, *, family=None):
         """Return the value of `key` as this transaction sees it, or `default`. The commit checks that it has not changed."""
-        if not self.takes(key, family):
+        if not self.can_handle(key, family):
             return self.general().get(key, default, family=family)
         value = self.writes.get(key, UNWRITTEN) if self.writes else UNWRITTEN
         if value is not UNWRITTEN:
             return default if value is None else value
         self.reads.append(b"\0" + <bytes>key)
         cdef TailCore tail = self.tail
-        return tail.read(0, key, self.sequence, default, self.now_ms)
+        return tail.read(DEFAULT_FAMILY, key, self.sequence, default, self.now_ms)
 
     def get_many(self, keys, *, family=None):
         """Return the values of `keys` in their order, with None for a missing key."""
@@ -765,14 +787,14 @@ cdef class PointTransaction:
     def put(self, key, value, *, ttl=None, ttl_ms=None, family=None, **options):
         """Store `value` under `key` at the commit. `ttl` (a `timedelta`) or `ttl_ms` counts from now."""
         cdef bint has_no_options = ttl is None and ttl_ms is None and not options
-        if self.takes(key, family) and has_no_options and type(value) is bytes and len(<bytes>value) <= VALUE_BYTES_MAX:
+        if self.can_handle(key, family) and has_no_options and type(value) is bytes and len(<bytes>value) <= VALUE_BYTES_MAX:
             self.writes[key] = value
         else:
             return self.general().put(key, value, ttl=ttl, ttl_ms=ttl_ms, family=family, **options)
 
     def delete(self, key, *, family=None, **options):
         """Delete `key` at the commit. It need not exist."""
-        if self.takes(key, family) and not options:
+        if self.can_handle(key, family) and not options:
             self.writes[key] = None
         else:
             return self.general().delete(key, family=family, **options)
@@ -781,10 +803,10 @@ cdef class PointTransaction:
         """Check the reads and apply the writes atomically. Raise Conflict, and write nothing, if a key that was read has changed.
 
         The transaction has ended afterwards, also after an error."""
-        self.do_commit(False)
+        self.do_commit(quietly=False)
 
     @cython.final
-    cdef int do_commit(self, bint quietly) except -1:
+    cdef bint do_commit(self, bint quietly) except -1:
         """Commit and return True. With `quietly`, return False for a certain conflict, which saves the work of describing it."""
         if self.phase == POINTS and self.db._state == STATE_OPEN:
             try:
@@ -799,15 +821,15 @@ cdef class PointTransaction:
         return True
 
     @cython.final
-    cdef int write(self) except -1:
+    cdef bint write(self) except -1:
         """Append the writes and return True. Return False if the reads may be outdated."""
         cdef WriteBatch batch = WriteBatch.__new__(WriteBatch)
         for key, value in self.writes.items():
-            batch.add(KIND_DELETE if value is None else KIND_PUT, 0, <bytes>key, <bytes>value)
+            batch.add(KIND_DELETE if value is None else KIND_PUT, DEFAULT_FAMILY, <bytes>key, <bytes>value)
         if not self.reads:
-            return self.db.write_batch_at(batch, None, None, False, self.sync)
-        self.db.fresh()     # so that little of the log is left to read under the lock
-        return self.db.write_batch_at(batch, self.sequence, self.reads, True, self.sync)
+            return self.db.write_batch_at(batch, sequence=None, ranges=None, points=False, sync=self.sync)
+        self.db.current_tail()     # so that little of the log is left to read under the lock
+        return self.db.write_batch_at(batch, self.sequence, self.reads, points=True, sync=self.sync)
 
     def rollback(self):
         """Discard the writes and end the transaction. This does nothing if it has ended already."""
@@ -824,13 +846,13 @@ cdef class PointTransaction:
         return 0
 
     @cython.final
-    cdef int has_ended(self) except -1:
+    cdef bint has_ended(self) except -1:
         return self.general().closed if self.phase == GENERAL else self.phase == ENDED
 
     @property
     def closed(self):
         """True after a commit, a rollback or a failed commit."""
-        return self.has_ended() == 1
+        return self.has_ended()
 
     def __enter__(self):
         if self.phase != POINTS or self.db._state != STATE_OPEN:
@@ -839,7 +861,7 @@ cdef class PointTransaction:
 
     def __exit__(self, kind, error, trace):
         if kind is None and not self.has_ended():
-            self.do_commit(False)
+            self.do_commit(quietly=False)
         else:
             self.do_rollback()
 

@@ -78,9 +78,15 @@ cdef extern from "Python.h" nogil:
 cdef enum:
     GATHER_NS_MAX = 1_000_000
     MISSES_MAX = 6                        # after failed attempts to gather, up to 2**MISSES_MAX syncs go ahead without one
+    GATHER_AS_LONG_AS_SYNC = -1           # for `gather_ns`: wait as long as the last sync took, up to GATHER_NS_MAX
+
+cdef enum Role:                           # what a thread that enters has to do
+    LEADER                                # it must sync and then leave
+    COVERED                               # nothing, because its records are synced
+    REENTERED                             # it must raise, because it has interrupted its own sync
 
 
-cdef object _inside():
+cdef object _reentry_error():
     return UsageError(
         "a sync, or a close, inside a sync of the same log",
         hint="do not write or close in a signal handler or finalizer; leave that to the interrupted code",
@@ -91,26 +97,26 @@ cdef class GroupCommit:
     cdef pthread_mutex_t mutex
     cdef pthread_cond_t ended           # signalled when a sync has ended
     cdef readonly int64_t covered       # the position that completed syncs have covered
-    cdef bint more                      # a sync is needed regardless of `covered`
+    cdef bint sync_forced               # a sync is needed regardless of `covered`
     cdef bint syncing
     cdef unsigned long owner            # the leader, while `syncing`
     cdef int64_t round                  # how many syncs have ended
     cdef readonly int64_t waiting       # threads other than the leader that wait for this sync
     cdef int64_t expected               # the expected size of the next group
     cdef bint gathering                 # the leader is waiting for the group
-    cdef int misses                      # consecutive attempts to gather that timed out
-    cdef int64_t pass_by                # syncs until the next attempt to gather
+    cdef int misses                     # consecutive attempts to gather that timed out
+    cdef int64_t gathers_to_skip        # syncs until the next attempt to gather
     cdef readonly int64_t gathers       # how often a leader has waited for a group
     cdef long long began_ns
     cdef long long took_ns              # the duration of the last sync
-    cdef long long gather_ns            # how long to wait for the group; if negative, the duration of the last sync, up to a limit
+    cdef long long gather_ns            # how long to wait for the group, or GATHER_AS_LONG_AS_SYNC
 
     # The mutex and the condition are never destroyed. They own no resources, and in the child of a fork they may appear to have
     # waiters forever.
     def __cinit__(self, int64_t covered, gather_ns=None):
         """`gather_ns` is how long the first thread waits for others. The default is the duration of a sync, up to 1 ms."""
         self.covered = covered
-        self.gather_ns = -1 if gather_ns is None else gather_ns
+        self.gather_ns = GATHER_AS_LONG_AS_SYNC if gather_ns is None else gather_ns
         self.expected = 1
         if pthread_mutex_init(&self.mutex, NULL) or nokv_cond_new(&self.ended):
             raise MemoryError()
@@ -121,16 +127,16 @@ cdef class GroupCommit:
         The leader must sync and call `leave`. With `gather`, it first waits for the expected threads, and its sync must cover their
         records too."""
         cdef unsigned long me = PyThread_get_thread_ident()
-        cdef int outcome
+        cdef Role role
         with nogil:
             gil_away()
             pthread_mutex_lock(&self.mutex)
-            outcome = self.take(me, target, gather)
+            role = self.wait_for_role(me, target, gather)
             pthread_mutex_unlock(&self.mutex)
             gil_back()
-        if outcome < 0:
-            raise _inside()
-        return outcome == 1
+        if role == REENTERED:
+            raise _reentry_error()
+        return role == LEADER
 
     def check(self):
         """Raise UsageError if this thread is the leader. The caller then interrupted its own sync, and must neither enter nor
@@ -141,21 +147,26 @@ cdef class GroupCommit:
         mine = self.syncing and self.owner == me
         pthread_mutex_unlock(&self.mutex)
         if mine:
-            raise _inside()
+            raise _reentry_error()
 
-    cdef int take(self, unsigned long me, int64_t target, bint gather) noexcept nogil:
-        """Return 1 if the caller has become the leader, 0 if `target` is covered, and -1 if the caller already was the leader."""
+    cdef Role wait_for_role(self, unsigned long me, int64_t target, bint gather) noexcept nogil:
+        """Wait until `target` is covered or the thread `me` becomes the leader. The caller holds the mutex."""
         cdef int64_t seen
-        while self.covered < target or self.more:
+        cdef bint leads
+        while self.covered < target or self.sync_forced:
             seen = self.round
             if not self.syncing:                # The caller leads, unless another thread takes over while it gathers.
                 self.syncing = True
                 self.owner = me
-                if not gather or self.waiting + 1 >= self.expected or self.gathered(me):
+                if gather and self.waiting + 1 < self.expected:
+                    leads = self.wait_for_group(me)
+                else:
+                    leads = True
+                if leads:
                     self.began_ns = nokv_monotonic_ns()
-                    return 1
+                    return LEADER
             elif self.owner == me:
-                return -1
+                return REENTERED
             elif self.gathering and gather and self.waiting + 2 >= self.expected:
                 # The waiting threads, the leader and the caller complete the group.
                 self.gathering = False
@@ -163,19 +174,19 @@ cdef class GroupCommit:
                 self.owner = me                 # the previous leader now waits for this sync
                 self.waiting += 1
                 self.began_ns = nokv_monotonic_ns()
-                return 1
+                return LEADER
             else:
                 self.waiting += 1
             while self.round == seen:
                 pthread_cond_wait(&self.ended, &self.mutex)
-        return 0
+        return COVERED
 
-    cdef bint gathered(self, unsigned long me) noexcept nogil:
+    cdef bint wait_for_group(self, unsigned long me) noexcept nogil:
         """Wait for the expected threads. Return False if the last of them has taken over as the leader."""
         cdef int64_t seen = self.round
         cdef long long until
-        if self.pass_by:
-            self.pass_by -= 1
+        if self.gathers_to_skip:
+            self.gathers_to_skip -= 1
             return True
         until = nokv_monotonic_ns() + (min(self.took_ns, <long long>GATHER_NS_MAX) if self.gather_ns < 0 else self.gather_ns)
         self.gathering = True
@@ -187,7 +198,7 @@ cdef class GroupCommit:
         # The group has not come in time. Back off exponentially.
         self.gathering = False
         self.misses = min(self.misses + 1, <int>MISSES_MAX)
-        self.pass_by = <int64_t>1 << self.misses
+        self.gathers_to_skip = <int64_t>1 << self.misses
         return True
 
     def leave(self, int64_t covered):
@@ -220,10 +231,10 @@ cdef class GroupCommit:
     @property
     def unfinished(self):
         """Whether a sync is needed regardless of the covered position."""
-        return self.more
+        return self.sync_forced
 
     @unfinished.setter
     def unfinished(self, bint value):
         pthread_mutex_lock(&self.mutex)     # no owner of the mutex waits for the GIL
-        self.more = value
+        self.sync_forced = value
         pthread_mutex_unlock(&self.mutex)
