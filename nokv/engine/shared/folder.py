@@ -184,6 +184,7 @@ class Folder:
     def _join(self) -> ControlPage | None:
         """Lock the directory and return the control page. Return None if a process that is not a member has the
         directory."""
+        self._is_shared_elsewhere = False
         helper_page = self._helper_slot() if self._helper else None
 
         # 1. Lock the directory. Only the first member can get the exclusive lock, which it then makes a shared one.

@@ -1,6 +1,7 @@
 """A network file system forwards only the locks of files. So another machine shows as a lock on LOCK alone."""
 
 import fcntl
+import os
 
 import pytest
 
@@ -29,3 +30,25 @@ def test_the_last_member_leaves_the_files_of_a_machine_that_has_just_taken_over(
         fcntl.flock(lock, fcntl.LOCK_SH)
         db.close()
     assert (memory_path / "shared/board").exists()
+
+
+def test_the_refusal_names_the_obstacle_of_the_last_attempt(memory_path, monkeypatch):
+    monkeypatch.setattr(folder, "DYING_S", 4 * folder.PAUSE_S)
+    nokv.open(memory_path).close()
+    unlock = folder.Folder._unlock
+    directory = os.open(memory_path, os.O_RDONLY)
+
+    def hand_over_to_a_local_process(self):
+        unlock(self)
+        fcntl.flock(lock, fcntl.LOCK_UN)
+        fcntl.flock(directory, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+    monkeypatch.setattr(folder.Folder, "_unlock", hand_over_to_a_local_process)
+    try:
+        with (memory_path / "LOCK").open() as lock:
+            fcntl.flock(lock, fcntl.LOCK_SH)
+            with pytest.raises(nokv.Locked) as refusal:
+                nokv.open(memory_path, shared=True)
+    finally:
+        os.close(directory)
+    assert "another machine" not in str(refusal.value)
