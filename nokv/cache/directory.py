@@ -71,11 +71,11 @@ class DirectoryStore(Store):
         super().__init__(location, namespace, changes, options)
         self._generation = 0
         self._listed_at = monotonic()  # when the directory was last listed
-        self._listed_mtime_ns = 0  # its time of change then
-        self._label: Label | None = None  # as it was when the database was last known to be intact
-        self._opened_for: int | None = None  # the size limit that the engine's options suit
-        self._timeout_s: float | None = None
-        self._blocks: set[object] = set()  # the open transactions of `reserved`
+        self._listed_mtime_ns = 0  # the directory's modification time at that listing
+        self._label: Label | None = None  # a copy of the label (layout.py), for healing if its file is lost too
+        self._options_size_limit: int | None = None  # the size limit from which the engine's options were derived
+        self._timeout_s: float | None = None  # see `set_timeout`
+        self._transactions: set[object] = set()  # one token for each block of `reserved` that is running
         self._refusal: NoKVError | None = None  # the error of a failed open
         self._refused_at = 0.0
         self._space = DiskSpace(self.prefix)
@@ -109,7 +109,7 @@ class DirectoryStore(Store):
             raise self._refusal.with_traceback(None)
         try:
             for attempt in range(ATTEMPTS_MAX):
-                self._generation = generations(self.location)[-1]
+                self._generation = self._newest_generation()
                 try:
                     if self._open_generation():
                         self._refusal = None
@@ -117,15 +117,22 @@ class DirectoryStore(Store):
                 except NoKVError as error:
                     if attempt == ATTEMPTS_MAX - 1:
                         raise
-                    if not attempt and _caused_by(error, (errno.ENOENT,)):
+                    if attempt == 0 and _caused_by(error, (errno.ENOENT,)):
                         continue  # the directory was removed during the open, and a new one may be intact
                     # If another process has made a later generation meanwhile, the next attempt opens that.
-                    if generations(self.location)[-1] == self._generation and not self._heal(error):
+                    if self._newest_generation() != self._generation:
+                        continue
+                    healed = self._heal(error)
+                    if not healed:
                         raise
             raise Busy(f"the cache {self.location} is replaced faster than it can be opened", hint="try again")
         except NoKVError as error:
-            self._refusal, self._refused_at = error, monotonic()
+            self._refused_at = monotonic()
+            self._refusal = error
             raise
+
+    def _newest_generation(self) -> int:
+        return generations(self.location)[-1]
 
     def _open_generation(self) -> bool:
         """Open the database. Return False if it has been replaced meanwhile."""
@@ -138,7 +145,7 @@ class DirectoryStore(Store):
             options["create"] = False
         db: Any = nokv.open(path, shared=not self.read_only, read_only=self.read_only, **options)
         try:
-            self._opened_for = self.size_limit
+            self._options_size_limit = self.size_limit
             if self._timeout_s is not None and not self.read_only:
                 db._reserved_timeout_s = self._timeout_s
             if not self._is_current(db):
@@ -213,13 +220,13 @@ class DirectoryStore(Store):
                 return db, txn
 
         self.check_writable()
-        self.run(lambda _: None)  # before this block keeps the database open
+        self.run(lambda _: None)  # Let `attend` reopen the database now, which it cannot do during the block.
         db = UNOPENED
         try:
             with contextlib.ExitStack() as stack:
                 with self.mutex:
-                    self._blocks.add(stack)
-                stack.callback(self._blocks.discard, stack)
+                    self._transactions.add(stack)
+                stack.callback(self._transactions.discard, stack)
                 db, txn = self.run(begin)
                 stack.callback(txn.rollback)
                 batch = Batch(self, txn)
@@ -243,8 +250,8 @@ class DirectoryStore(Store):
     def is_reserved(self) -> bool:
         """Return True if a write might have to wait, or would happen beside this thread's block of `reserved`."""
         with contextlib.suppress(NoKVError, OSError):
-            if self._blocks or self.read_only:
-                return bool(self._blocks)
+            if self._transactions or self.read_only:
+                return bool(self._transactions)
             _, page = self.db._membership()
             return bool(page.is_reserved())
         return False
@@ -275,10 +282,11 @@ class DirectoryStore(Store):
         limit = cull_limit_of(self.settings)
 
         def cull(db: Any) -> int:
-            before = db.count(prefix=self.prefix + b"e")
+            entries_prefix = self.prefix + b"e"
+            before = db.count(prefix=entries_prefix)
             Sweeper(self.prefix, max(limit or 0, CULL_BYTES_MIN)).cull(db)
             db.compact()
-            return max(int(before - db.count(prefix=self.prefix + b"e")), 0)
+            return max(int(before - db.count(prefix=entries_prefix)), 0)
 
         return 0 if limit is None or self.volume() <= limit else self.run(cull)
 
@@ -286,7 +294,8 @@ class DirectoryStore(Store):
         """Return the size of the tables and of the data that is only in the log. Spare room in the log is left out."""
 
         def volume(db: Any) -> int:
-            mem = (db if self.read_only else db._fresh())._view.mem
+            reader = db if self.read_only else db._fresh()  # a shared database has its memtable in its tail
+            mem = reader._view.mem
             return int(db.table_bytes() + (mem.used_bytes if len(mem) else 0))
 
         return self.look(volume, 0)
@@ -312,7 +321,7 @@ class DirectoryStore(Store):
 
     def _attend(self, db: Any) -> None:
         # A new size limit needs other engine options. After the release, `db` raises Closed, and `run` reopens it.
-        if db is not UNOPENED and self._opened_for != self.size_limit and not self._blocks:
+        if db is not UNOPENED and self._options_size_limit != self.size_limit and not self._transactions:
             self.release()
             self.due = monotonic() + NOTE_S
         if not self._is_current(db):
@@ -340,7 +349,8 @@ class DirectoryStore(Store):
             return os.path.samestat(at_path, os.fstat(page.descriptor.fileno()))
         except OSError as error:
             db._check_open()  # another thread may have closed the descriptor
-            return error.errno in NOT_DAMAGE  # for example after the process has given up its privileges
+            # Such an error says nothing about the files. The process may have given up its privileges, for example.
+            return error.errno in NOT_DAMAGE
 
     def _has_successor(self) -> bool:
         """Return True if there is a later generation. It is the next one, unless the directory was emptied while a
@@ -348,9 +358,10 @@ class DirectoryStore(Store):
         if monotonic() > self._listed_at + LIST_S:
             with contextlib.suppress(OSError):
                 changed_ns = os.stat(self.location).st_mtime_ns
-                if changed_ns != self._listed_mtime_ns and generations(self.location)[-1] > self._generation:
+                if changed_ns != self._listed_mtime_ns and self._newest_generation() > self._generation:
                     return True
-                self._listed_at, self._listed_mtime_ns = monotonic(), changed_ns
+                self._listed_at = monotonic()
+                self._listed_mtime_ns = changed_ns
         return os.access(generation_path(self.location, self._generation + 1), os.F_OK)
 
     # -- healing ------------------------------------------------------------------------------------------------------
@@ -376,12 +387,12 @@ class DirectoryStore(Store):
         if db.closed or self.size_limit is None:
             return False
         if self.read_only:  # It cannot heal, but a writer may have done so: open the directory again, once.
-            if attempt or isinstance(error, ReadOnly):
+            if attempt > 0 or isinstance(error, ReadOnly):
                 return False
         elif not self._seems_current(db):
             if db._is_removed:
                 db._retire()  # this ends its helper, and tells the other processes at once
-            if generations(self.location)[-1] <= self._generation:
+            if self._newest_generation() <= self._generation:
                 log("the cache %s was removed while it was open, and starts again", self.location)
         elif not self._heal(error, db):
             return False
@@ -397,7 +408,9 @@ class DirectoryStore(Store):
             return False
 
     def _heal(self, error: NoKVError, db: Any = None) -> bool:
-        """Replace the current generation if `error` shows damage, and all that it holds may be lost."""
+        """Replace the current generation if `error` shows damage, and all that it holds may be lost.
+
+        Return True if the caller should open the directory again. `db` is None if the error came from an open."""
         if self.read_only or self.size_limit is None or not self._shows_damage(error, opening=db is None):
             return False
         if not os.path.isdir(self.location):  # the next open creates it
@@ -415,7 +428,7 @@ class DirectoryStore(Store):
         except (Unavailable, Corruption, ReadOnly, NotFound) as failure:
             if _caused_by(failure, NOT_DAMAGE):
                 raise
-            if _caused_by(failure, (errno.EIO,)) and generations(self.location)[-1] > self._generation:
+            if _caused_by(failure, (errno.EIO,)) and self._newest_generation() > self._generation:
                 raise  # The name of the new generation may not be on the disk.
             return True  # more files were removed meanwhile, so look at the directory again
         if outcome is not None:
@@ -451,7 +464,7 @@ class DirectoryStore(Store):
 
     def release(self) -> None:
         with self.mutex:
-            if self._blocks and not self.closed:  # a transaction still needs the database
+            if self._transactions and not self.closed:  # a transaction still needs the database
                 return
             self._refusal = None
             try:
@@ -463,7 +476,7 @@ class DirectoryStore(Store):
 
     def forked(self) -> None:
         super().forked()
-        self._blocks = set()
+        self._transactions = set()
 
 
 def _sync_written(db: Any) -> None:

@@ -41,7 +41,8 @@ _CONTAINERS = (dict, *COLLECTIONS)
 _SETS = (set, frozenset)
 _SHOWN_BY_REPR = frozenset({bytes, date, timedelta, Decimal, UUID, ModuleType})
 _MARSHAL_VERSION = 2  # Later versions of that format depend on which objects are shared or interned.
-_UNSET = "-"  # No field has this name.
+_UNSET = "-"  # A supplement lists a model's unset fields under this key, which cannot be the name of a field.
+_PICKLE_PROTOCOL = 4  # The digests depend on it, so it must not follow Python's default.
 _IMMUTABLE_TYPE = 1 << 8  # Py_TPFLAGS_IMMUTABLETYPE
 _extra = attrgetter("__pydantic_extra__")
 _fields_set = attrgetter("__pydantic_fields_set__")
@@ -53,26 +54,30 @@ def supplement(value: Any) -> Any:
 
     See docs/internals/formats/cache.md.
     """
-    return _supplement(value) if _need_supplement([value]) else None
+    return _build_supplement(value) if _need_supplement([value]) else None
 
 
 def _need_supplement(values: list[Any]) -> bool:
     """Return True if any of these values has an unset field or a named time zone, at any depth."""
     for kind, group in _by_class(values).items():
         if issubclass(kind, datetime):
-            if any(issubclass(zone, ZoneInfo) for zone in set(map(type, map(_zone, group)))):
+            zone_classes = set(map(type, map(_zone, group)))
+            if any(issubclass(zone_class, ZoneInfo) for zone_class in zone_classes):
                 return True
         elif _have_unset_fields(kind, group) or any(map(_need_supplement, _columns(kind, group))):
             return True
     return False
 
 
-def _supplement(value: Any) -> Any:
+def _build_supplement(value: Any) -> Any:
+    """Return [zone, fold] for a time, and otherwise a dict of the parts' supplements. Return None if it is empty."""
     if isinstance(value, datetime):
         zone = value.tzinfo
         return [zone.key, value.fold] if isinstance(zone, ZoneInfo) and zone.key else None
-    parts = _parts(value).items()
-    found = {name: inner for name, part in parts if type(part) not in _PLAIN and (inner := _supplement(part))}
+    found = {}
+    for name, part in _parts(value).items():
+        if type(part) not in _PLAIN and (inner := _build_supplement(part)):
+            found[name] = inner
     if unset := _unset_fields(value):
         found[_UNSET] = unset
     return found or None
@@ -137,8 +142,9 @@ def key_json(value: Any, data: bytes, decode: Callable[[bytes], Any]) -> bytes:
 
     # 2. Choose the candidates. A wrong one costs several trials, so a set is recognised by its items where possible,
     # and otherwise by its size.
-    wanted, listed = Counter(map(_plain_items, sets)), Counter(map(_plain_items, chain(*lists_by_level)))
-    recognised = {items for items, count in wanted.items() if items is not None and listed[items] >= count}
+    set_counts = Counter(map(_plain_items, sets))
+    list_counts = Counter(map(_plain_items, chain.from_iterable(lists_by_level)))
+    recognised = {items for items, count in set_counts.items() if items is not None and list_counts[items] >= count}
     sizes = {len(each) for each in sets if _plain_items(each) not in recognised}
 
     # 3. Sort the deepest first, because the order of a set's items depends on that of the sets inside them.
@@ -226,7 +232,7 @@ class _Outline:
         elif any(len(group) < len(values) for group in groups.values()):
             # The column is mixed. Keep its plain values, and mark the place of each other one by its class.
             marks = {kind: (number,) for number, kind in enumerate(groups)}
-            self.plain.append(list(map(marks.get, map(type, values), values)))
+            self.plain.append(list(map(marks.get, map(type, values), values)))  # marks.get(type(value), value)
         for kind, group in groups.items():
             self.plain.append(class_name(kind))
             self._add_group(kind, group, known)
@@ -276,7 +282,7 @@ class _Outline:
             return
         try:
             sets: SetForms = {}
-            self.plain.append([stable_pickle(each, 4, sets) for each in group])
+            self.plain.append([stable_pickle(each, _PICKLE_PROTOCOL, sets) for each in group])
         except (pickle.PicklingError, AttributeError, TypeError, RuntimeError, ValueError):
             self._add_others(group if is_compiled else map(attributes, group))
 
@@ -357,8 +363,12 @@ def _in_stable_order(items: Any) -> list[Any]:
 
 
 def _sort_key(value: Any) -> str:
+    """Return a text for a value that does not depend on the order of the sets inside it."""
     columns = _columns(type(value), [value])
-    return f"{class_name(type(value))}{list(map(_sort_key, columns[0]))}" if columns else repr(value)
+    if not columns:
+        return repr(value)
+    parts = columns[0]  # a single object has all its parts in one column
+    return f"{class_name(type(value))}{list(map(_sort_key, parts))}"
 
 
 def _items(collection: Any) -> Any:
@@ -409,7 +419,10 @@ def _has_repr(kind: Any) -> bool:
 
 
 def _have_unset_fields(kind: type, group: list[Any]) -> bool:
-    return _is_model(kind) and not all(map(set(_field_names(kind)).issubset, map(_fields_set, group)))
+    if not _is_model(kind):
+        return False
+    has_all_fields = set(_field_names(kind)).issubset
+    return not all(map(has_all_fields, map(_fields_set, group)))
 
 
 def _unset_fields(value: Any) -> list[str]:

@@ -43,10 +43,13 @@ __all__ = ["Batch", "Store", "log", "scan"]
 T = TypeVar("T")
 
 NOTE_S = 0.02  # a process collects the keys that it reads for this long, and then records them in one batch
-REFRESH_S = 0.25  # a process that only writes fetches the access time and the settings this rarely; it reads the log
+# The interval at which a process fetches the settings and the access time. It is long, because each fetch makes a
+# process that otherwise only writes read the log.
+REFRESH_S = 0.25
 LOG_S = 60.0  # a failure that lasts is logged this often
-ATTEMPTS_MAX = 8  # how often a call follows a database that is replaced
-FALLBACK = "_fallback"  # the option of an unpickled cache: its settings, in case none are stored where it arrives
+ATTEMPTS_MAX = 8  # maximum number of times that a call is repeated because its database has been replaced
+# An unpickled cache gets this option. It holds the sender's settings, which are used if the database has none.
+FALLBACK = "_fallback"
 
 _stores: weakref.WeakSet[Store] = weakref.WeakSet()
 
@@ -80,7 +83,8 @@ class Store(StoreCore):
     large_bytes = sys.maxsize  # a larger entry is written inside `room_for`
 
     def __init__(self, location: str, namespace: str, changes: Settings, options: dict[str, Any]) -> None:
-        self.location, self.namespace = location, namespace
+        self.location = location
+        self.namespace = namespace
         self.prefix = key_prefix(namespace)
         self.options = dict(options)
         self.read_only = bool(self.options.pop("read_only", False))
@@ -90,13 +94,14 @@ class Store(StoreCore):
         self.sweeper: Sweeper | None = None
         self.lists_expired = False  # the key of an entry that expires is kept until diskcache's `expire` removes it
         self.read = set()  # the entries that were read, and have not been noted yet
-        self.due = 0.0
+        self.due = 0.0  # the next call after this time begins with `attend`
         self.closed = False
         self.mutex = interrupt_safe(threading.RLock())  # held while `db` is replaced
         self.pending = changes  # the constructor's settings, until they are stored
         self._loaded = False  # the stored settings have been read
-        self._stored: bytes | None = None  # their row, as it was then
-        self._refresh_due = self._log_due = 0.0
+        self._stored: bytes | None = None  # the encoded settings that were last read, or None if none were stored
+        self._refresh_due = 0.0  # the time of the next `load_settings`
+        self._log_due = 0.0  # no failure is logged before this time
         _stores.add(self)
 
     def open(self) -> None:
@@ -194,7 +199,8 @@ class Store(StoreCore):
     def load_settings(self, db: Database, changes: Settings | None = None) -> None:
         """Adopt the stored settings, after applying `changes` and those of the constructor. If none are stored, store
         the ones that this process knows."""
-        key, changes = self.prefix + b"c", self.pending | (changes or {})
+        key = self.prefix + b"c"  # the row with the settings; see docs/internals/formats/cache.md
+        changes = self.pending | (changes or {})
         data = db.get(key)
         if data is not None and data == self._stored and not changes:
             return
@@ -203,7 +209,8 @@ class Store(StoreCore):
             return (decode_settings(data) or self.settings) | changes
 
         def store(txn: Transaction) -> bytes:
-            txn.put(key, encoded := encode_settings(merged(txn.get(key))))
+            encoded = encode_settings(merged(txn.get(key)))
+            txn.put(key, encoded)
             return encoded
 
         if merged(data) != decode_settings(data) and not self.read_only:
@@ -221,7 +228,7 @@ class Store(StoreCore):
             self.sweeper = None
         else:
             sweeper = Sweeper(self.prefix, max(limit, SIZE_LIMIT_MIN), evicts=self.size_limit is not None)
-            sweeper.note(db, set())  # before another thread writes an entry with it
+            sweeper.note(db, set())  # fetch the access time before another thread stamps an entry with it
             self.sweeper = sweeper
 
     # -- the work between calls ---------------------------------------------------------------------------------------
@@ -257,7 +264,7 @@ class Store(StoreCore):
             sweeper.note(db, read)
 
     def wrote(self, size: int) -> None:
-        """Do the share of the eviction that a write of `size` bytes owes."""
+        """Count a write of `size` bytes. Once enough have accumulated, record them and evict as much."""
         if (sweeper := self.sweeper) is not None:
             sweeper.credit -= size
             if sweeper.credit < 0:
@@ -302,7 +309,8 @@ class Store(StoreCore):
                 db.close()
 
     def forked(self) -> None:
-        self.mutex, self.read = interrupt_safe(threading.RLock()), set()
+        self.mutex = interrupt_safe(threading.RLock())
+        self.read = set()
         if self.sweeper is not None:
             self.sweeper.restart()
 
@@ -322,8 +330,11 @@ class Batch:
     def __init__(self, store: Store, txn: Transaction) -> None:
         self.db = txn
         self.written = 0
-        self.size_limit, self.sweeper, self.read = store.size_limit, store.sweeper, store.read
-        self.read_only, self.check_writable = store.read_only, store.check_writable
+        self.size_limit = store.size_limit
+        self.sweeper = store.sweeper
+        self.read = store.read
+        self.read_only = store.read_only
+        self.check_writable = store.check_writable
         self.lists_expired = store.lists_expired
 
     def run(self, step: Callable[[Any], T]) -> T:

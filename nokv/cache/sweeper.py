@@ -3,7 +3,9 @@ as the entries then exceed their room. docs/internals/cache_design.md explains t
 
 A *hand* moves over the entries in the order of their keys, one *slice* at a time, and only while they take too much. It
 removes the entries that are older than the cutoff, and counts the others. When it has passed them all, a *round* ends,
-and the count gives the cutoff for the next one.
+and the count gives the cutoff for the next one. The *room* of the entries is the size limit, less the part that is
+*withheld* for the log and the garbage of a directory (space.py).
+A process records its writes in *steps* of a fixed size, so that few of them change the shared state.
 
 The clock for access times counts the bytes that all processes have written, so no real clock is needed. Each write
 counts as a share of the size limit at that time, so the clock keeps rising when the cache is opened with another limit.
@@ -31,10 +33,10 @@ TICKS_PER_LIMIT = 64  # the access time rises this often while the size limit is
 UNITS_PER_LIMIT = 1 << 40  # the stored total of all writes rises this much in the same time
 STEPS_PER_LIMIT = 256  # a process reports its writes this often while it writes the size limit once
 KEPT_SHARE = 2 / 3  # a cutoff spares this share of the room
-SWEEP_RATIO = 6  # a slice of this many bytes then holds a little more than one byte to evict
+SWEEP_RATIO = 6  # the size of a slice, as a multiple of the bytes that it should evict
 SWEEP_RATIO_MAX = 16  # bytes that a sweep may examine for each byte written
 RETURN_RATIO = 3  # the entries get one withheld byte back for this many bytes written
-ENTRY_OVERHEAD = 16
+ENTRY_OVERHEAD = 16  # the bytes that each entry is charged in addition to its key and its value
 SEPARATE_BYTES = 512  # an entry of this size is stored in a value file, together with a second copy of its key
 PIECE_BYTES_MAX = 16 << 20  # the largest size of a memtable and of a log segment
 L0_FILES_MAX = 16  # a cache that would need more tables in level 0 gets ordinary levels
@@ -43,10 +45,13 @@ STEP_BYTES_MAX = 1 << 20
 ROUNDS_MAX = 3  # for one eviction: the remainder of the current round, one to count, and one to evict
 ACCESS_TIME_MAX = 0xFFFFFFFF  # it is stored in four bytes
 SLICES_PER_LIMIT = 32  # a slice is at most this part of the limit, so that little more is evicted than is needed
-SLICE_KEYS_MAX, SLICE_BYTES_MAX = 4096, 64 << 20
-NOTED_MAX = 200_000  # keys that a process remembers having noted; then it forgets them all
+SLICE_KEYS_MAX = 4096
+SLICE_BYTES_MAX = 64 << 20
+NOTED_MAX = 200_000  # maximum size of `Sweeper._noted`, which is emptied when it grows beyond this
 UNCOUNTED = 1 << 62  # the size of the entries until a round has counted them
-# These are stored like the sizes of negative access times, because release 0.4.0 accepts no further fields.
+UNLIMITED = 1 << 62  # more bytes than any eviction examines
+# The stored state ends with the census, as pairs of (access time, size). Release 0.4.0 accepts no further fields, so
+# these attributes of `_State` are stored as additional pairs, under negative access times that no entry has.
 COUNTERS = {-1: "held", -2: "withheld", -3: "round_written", -4: "round_evicted"}
 
 
@@ -181,7 +186,9 @@ class Sweeper:
         """Without `evicts`, `pay` only records the writes."""
         self._evicts = evicts
         self._limit = size_limit
-        self._entries, self._notes, self._state = prefix + b"e", prefix + b"u", prefix + b"s"
+        self._entries = prefix + b"e"  # the prefix of the entries' keys
+        self._notes = prefix + b"u"  # the prefix of the keys under which reads are noted
+        self._state_key = prefix + b"s"  # the key of the `_State`
         self.step_bytes = _step_bytes(size_limit)
         self._noted: set[bytes] = set()  # the names whose reads are stored with the current access time
         self.access_time = 0
@@ -194,10 +201,11 @@ class Sweeper:
 
     def note(self, db: Database, keys: set[bytes]) -> None:
         """Fetch the current access time, and record that these entries have been read."""
-        self._set_access_time(_State.decode(db.get(self._state)))
+        self._set_access_time(_State.decode(db.get(self._state_key)))
         if keys := keys - self._noted:
-            access_time, cut = self.access_time.to_bytes(4, "little"), len(self._entries)
-            notes = [self._notes + key[cut:] for key in keys]
+            access_time = self.access_time.to_bytes(4, "little")
+            prefix_bytes = len(self._entries)
+            notes = [self._notes + key[prefix_bytes:] for key in keys]
             found = db.get_many(notes)
             if stale := [(note, access_time) for note, old in zip(notes, found, strict=True) if old != access_time]:
                 db.put_many(stale)
@@ -205,13 +213,14 @@ class Sweeper:
 
     def _set_access_time(self, state: _State) -> None:
         if state.access_time != self.access_time or len(self._noted) > NOTED_MAX:
-            self.access_time, self._noted = state.access_time, set()
+            self.access_time = state.access_time
+            self._noted = set()
 
     def pay(self, db: Database, replaced: int = 0) -> None:
         """Record the bytes that have been written, and evict for them. Call it when `credit` is negative.
 
         `replaced` is the size of the entries that the writes are known to have overwritten."""
-        steps = -(self.credit // self.step_bytes)  # the debt in whole steps, rounded up
+        steps = (-self.credit + self.step_bytes - 1) // self.step_bytes  # rounded up
         written = steps * self.step_bytes
         self.credit += written
 
@@ -224,11 +233,12 @@ class Sweeper:
 
         state = self._change(db, record)
         if self._evicts:
-            self._evict(db, state, SWEEP_RATIO * written, SWEEP_RATIO_MAX * written)
+            self._evict(db, state, slice_bytes=SWEEP_RATIO * written, examined_max=SWEEP_RATIO_MAX * written)
 
     def overflows(self, db: Database) -> bool:
         """Return True if the last round has found more entries than fit, so that this one evicts."""
-        return _State.decode(db.get(self._state)).cutoff.access_time >= 0
+        cutoff = _State.decode(db.get(self._state_key)).cutoff
+        return cutoff.access_time >= 0  # a cutoff that evicts nothing has a negative one
 
     def withhold(self, db: Database, size: int) -> None:
         """Take this much of the entries' room, down to half of the limit. Later writes give it back gradually."""
@@ -242,7 +252,9 @@ class Sweeper:
             unused_room = max(-self._excess(state), 0)
             self._withhold(state, unused_room + size)
 
-        return self._evict(db, self._change(db, withhold), SWEEP_RATIO * max(size, self.step_bytes)) > 0
+        state = self._change(db, withhold)
+        evicted = self._evict(db, state, slice_bytes=SWEEP_RATIO * max(size, self.step_bytes))
+        return evicted > 0
 
     def cull(self, db: Database) -> None:
         """Count the entries, and evict them down to half of the limit."""
@@ -251,8 +263,8 @@ class Sweeper:
             state.held = UNCOUNTED
             self._withhold(state, self._limit)
 
-        self._evict(db, self._change(db, forget), self._limit)
-        self.withhold(db, -self._limit)
+        self._evict(db, self._change(db, forget), slice_bytes=self._limit)
+        self.withhold(db, -self._limit)  # give all room back
 
     def _withhold(self, state: _State, more: int) -> None:
         state.withheld = min(max(state.withheld + more, 0), self._limit // 2)
@@ -263,7 +275,7 @@ class Sweeper:
     def _excess(self, state: _State) -> int:
         return state.held - self._room(state)
 
-    def _evict(self, db: Database, state: _State, slice_bytes: int, examined_max: int = UNCOUNTED) -> int:
+    def _evict(self, db: Database, state: _State, slice_bytes: int, examined_max: int = UNLIMITED) -> int:
         """Move the hand until the entries fit into their room, or `examined_max` bytes have been examined. Return the
         size of the evicted entries."""
         slice_bytes = min(slice_bytes, self._limit // SLICES_PER_LIMIT, SLICE_BYTES_MAX)
@@ -282,14 +294,15 @@ class Sweeper:
 
         The scan is not part of the transaction, so another process may move the hand meanwhile. The next attempts then
         count keys without reading values. Otherwise all writers would read each slice, and only one would sweep it."""
-        start = _State.decode(db.get(self._state)).hand
+        start = _State.decode(db.get(self._state_key)).hand
         pairs, end = self._read(db, start, b"", slice_bytes)
-        if (cutoff := db.run(partial(self._move_hand, start=start, end=end))) is not None:
+        cutoff = db.run(partial(self._move_hand, start=start, end=end))
+        if cutoff is not None:
             return Slice(start, end, pairs, cutoff, ends_round=not end)
 
         count = max(len(pairs), 1)
         while cutoff is None:
-            start = _State.decode(db.get(self._state)).hand
+            start = _State.decode(db.get(self._state_key)).hand
             keys = list(db.scan(self._entries + start, successor(self._entries), values=False, limit=count + 1))
             end = keys[count][len(self._entries) :] if len(keys) > count else b""
             cutoff = db.run(partial(self._move_hand, start=start, end=end))
@@ -297,7 +310,9 @@ class Sweeper:
         return Slice(start, following or end, pairs, cutoff, ends_round=not end)
 
     def _read(self, db: Database, start: bytes, end: bytes, bytes_max: int) -> tuple[list[tuple[bytes, bytes]], bytes]:
-        """Return the first entries of a range, and the key that follows them in it, which is empty if none does."""
+        """Return the first entries of a range, and the key that follows them in it, which is empty if none does.
+
+        The bounds and that key lack the entries' prefix. An empty `end` stands for the end of all entries."""
         stop = self._entries + end if end else successor(self._entries)
         scan = db.scan(self._entries + start, stop, limit=SLICE_KEYS_MAX + 1)
         pairs, following = take_slice(scan, bytes_max, SLICE_KEYS_MAX, ENTRY_OVERHEAD)
@@ -305,19 +320,19 @@ class Sweeper:
 
     def _move_hand(self, txn: Transaction, start: bytes, end: bytes) -> Cutoff | None:
         """Move the hand from `start` to `end`, and return the cutoff. Return None if another process has moved it."""
-        state = _State.decode(txn.get(self._state))
+        state = _State.decode(txn.get(self._state_key))
         if state.hand != start:
             return None
         state.hand = end
-        txn.put(self._state, state.encode())
+        txn.put(self._state_key, state.encode())
         return state.cutoff
 
     def _sweep(self, db: Database, claimed: Slice) -> tuple[Census, int]:
         """Evict the old entries of a slice. Return the count of the others, and the size of the evicted ones."""
-        cut = len(self._entries)
+        prefix_bytes = len(self._entries)
         stop = self._notes + claimed.end if claimed.end else successor(self._notes)
         scan = db.scan(self._notes + claimed.start, stop)
-        notes = {self._entries + key[cut:]: access_time for key, access_time in scan}
+        notes = {self._entries + key[prefix_bytes:]: access_time for key, access_time in scan}
         victims, sizes = select_victims(claimed.pairs, notes, claimed.cutoff, ENTRY_OVERHEAD, SEPARATE_BYTES)
 
         def remove(txn: Transaction) -> None:
@@ -325,7 +340,7 @@ class Sweeper:
                 if now == entry:  # otherwise it has just been written again
                     txn.delete(key)
             for key in notes:  # the notes of the victims, and of entries that were deleted or have expired
-                txn.delete(self._notes + key[cut:])
+                txn.delete(self._notes + key[prefix_bytes:])
 
         if victims or notes:
             db.run(remove)
@@ -344,9 +359,9 @@ class Sweeper:
         """Apply `change` to the stored state in a transaction, and return the result."""
 
         def step(txn: Transaction) -> _State:
-            state = _State.decode(txn.get(self._state))
+            state = _State.decode(txn.get(self._state_key))
             change(state)
-            txn.put(self._state, state.encode())
+            txn.put(self._state_key, state.encode())
             return state
 
         state = db.run(step)

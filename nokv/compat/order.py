@@ -36,7 +36,7 @@ from nokv.errors import Corruption, NotSupported, UsageError
 __all__ = ["ComparatorFailed", "Order", "OrderPosition", "OrderSnapshot", "decode_entry", "decode_name"]
 
 FAMILY = "plyvel.order"
-NAMELESS = "family-"  # followed by the id; repair gives this name to a family
+NAMELESS = "family-"  # a repair calls a family whose name is lost `family-<id>`
 MAGIC = b"nokv.order"
 VERSION = 1
 LABELS, VALUES = b"\0", b"\1"  # the first byte of an engine key; the empty key holds the comparator's name
@@ -171,7 +171,7 @@ def _find(view: _View | _Draft, compare: Compare, key: bytes) -> tuple[Entry | N
     while low < high:
         middle = (low + high) // 2
         entry = view.after(middle)
-        bound = middle
+        bound = middle  # if `key` is smaller than the entry, it is smaller than all entries from this label on
         if entry is None or entry.label >= high:
             entry = view.before(middle)
             if entry is None or entry.label < low:
@@ -188,7 +188,9 @@ def _find(view: _View | _Draft, compare: Compare, key: bytes) -> tuple[Entry | N
 
 
 def _pick(smaller: int, greater: int, run: _Direction) -> int | None:
-    """Return a label between those of two adjacent keys, or None if there is none."""
+    """Return a label between those of two adjacent keys, or None if there is none.
+
+    `run` is the direction of the sorted run that the new key continues, or ELSEWHERE."""
     if smaller == NO_SMALLER and greater == SPACE:
         return SPACE // 2
     if greater == SPACE and smaller + STRIDE < SPACE:
@@ -206,7 +208,7 @@ def _pick(smaller: int, greater: int, run: _Direction) -> int | None:
 
 
 class _Windows:
-    """Disjoint ranges of labels, each 2^i labels from a multiple of 2^i on."""
+    """A set of disjoint windows. A window is a range of 2^i labels that starts at a multiple of 2^i."""
 
     def __init__(self) -> None:
         self._starts: list[int] = []
@@ -236,10 +238,10 @@ class _Draft:
         self._first_number = next_number  # values from this number on are not in the database yet
         self.next_number = next_number
         self.latest = latest
-        self._gone: set[int] = set()  # labels of the view that no longer count
+        self._gone: set[int] = set()  # the labels of stored entries that this batch has deleted or moved
         self._fresh: dict[int, Entry] = {}  # the entries that this batch writes, by label
-        self._labels: list[int] = []  # of `_fresh`, sorted
-        self._windows = _Windows()  # where nothing of the view counts any more
+        self._labels: list[int] = []  # the labels in `_fresh`, sorted
+        self._windows = _Windows()  # the windows that have been spread; all their stored labels are in `_gone`
         self._values: dict[int, bytes | None] = {}  # by number; None is a delete
 
     def after(self, label: int) -> Entry | None:
@@ -371,9 +373,9 @@ class Order:
     def __init__(self, db: DB, family: str, compare: Compare) -> None:
         self._db = db
         self._family = db.family(family)
-        self._function = compare
+        self._comparator = compare
         self._lock = interrupt_safe(threading.Lock())
-        self._writer = 0  # the thread that holds it
+        self._writer: int | None = None  # the id of the thread that holds the lock
         self._latest = _Latest()
         with self._family.iterator(VALUES) as it:
             self._next_number = int.from_bytes(it.key[1:]) + 1 if it.seek_last() else 0
@@ -389,7 +391,7 @@ class Order:
     def compare(self, a: bytes, b: bytes) -> int:
         """Return the sign of the comparator's answer. Raises ComparatorFailed."""
         try:
-            answer = self._function(a, b)
+            answer = self._comparator(a, b)
             if answer > 0:
                 return 1
             return -1 if answer < 0 else 0
@@ -424,7 +426,7 @@ class Order:
                 self._db.write(draft.batch(self._family.id), sync=False)
                 self._next_number, self._latest = draft.next_number, draft.latest
             finally:
-                self._writer = 0
+                self._writer = None
         if sync:
             self._db.sync()  # outside the lock: writers share it
 
@@ -520,6 +522,7 @@ class OrderPosition:
         self._entry: Entry | None = None
         order = source.order
         self._low = 0 if low is None else order.first_label(self._view, low, include=include_low)
+        # `_high` is exclusive: it is the label of the first entry that is beyond the upper bound.
         self._high = SPACE if high is None else order.first_label(self._view, high, include=not include_high)
 
     def _move_to(self, entry: Entry | None) -> bool:

@@ -295,7 +295,7 @@ class OsFiles:
     _below: str  # the prefix of the paths of files in `_directory`
     _directory: str  # the path for which `_held` stands
     _lock: tuple[str, tuple[int, int]] | None  # the name and (device, inode) of our lock file in `_directory`
-    _held: Directory | None
+    _held: Directory | None  # the open directory, or None if this object holds none or has let it go
     _outer: OsFiles | None  # the object whose `hold` has made this one
     _inner: list[OsFiles]  # the holds that end with this one
     _reserve_inode: int | None  # the file that `reserve` has last written
@@ -322,8 +322,12 @@ class OsFiles:
             held = copy.copy(self)
             if hasattr(self, "__dict__"):  # both objects share a subclass's attributes
                 held.__dict__ = self.__dict__  # type: ignore[misc]
-        held._directory, held._below, held._held = path, f"{path}/", directory
-        held._outer, held._inner, held._lock = self, [], None
+        held._directory = path
+        held._below = f"{path}/"
+        held._held = directory
+        held._outer = self
+        held._inner = []
+        held._lock = None
         if self._held is not None:
             self._inner.append(held)
         return held
@@ -455,7 +459,8 @@ class OsFiles:
             return self.size(path)
         fd = self._open(path, os.O_RDONLY)
         try:
-            size, end = os.fstat(fd).st_size, 0
+            size = os.fstat(fd).st_size
+            end = 0
             for _ in range(EXTENTS_MAX):
                 try:
                     end = os.lseek(fd, os.lseek(fd, end, os.SEEK_DATA), os.SEEK_HOLE)
@@ -515,7 +520,8 @@ class OsFiles:
 
     def _is_in_database(self, path: str) -> bool:
         """Return True if the directory `path` is a database's, or lies below one."""
-        if self._place(path)[0] is not _HERE:
+        at, _name = self._place(path)
+        if at is not _HERE:  # it lies in a held directory
             return True
         while not self.exists(os.path.join(path, "CURRENT")):
             path, below = os.path.dirname(path), path
@@ -524,7 +530,8 @@ class OsFiles:
         return True
 
     def rename(self, source: str, target: str) -> None:
-        (at, name), (to, new_name) = self._place(source), self._change(target)
+        at, name = self._place(source)
+        to, new_name = self._change(target)
         with _named(source, target):
             os.replace(name, new_name, src_dir_fd=at.fd, dst_dir_fd=to.fd)
 
@@ -537,7 +544,8 @@ class OsFiles:
             os.rmdir(name, dir_fd=at.fd)
 
     def link(self, source: str, target: str) -> None:
-        (at, name), (to, new_name) = self._place(source), self._change(target)
+        at, name = self._place(source)
+        to, new_name = self._change(target)
         with _named(source, target):
             os.link(name, new_name, src_dir_fd=at.fd, dst_dir_fd=to.fd)
 

@@ -80,11 +80,11 @@ if TYPE_CHECKING:
 __all__ = ["SharedDB"]
 
 UNMAP_S = 5.0  # a member that does not read unmaps removed tables after this time
-WATCHED_BYTES = 32 << 20  # a member that has mapped this much gets the thread that does so
-CHECK_NS = 50_000_000  # a process that writes checks this often that a maintainer exists, which syncs for it
-# Without a maintainer, a process may spend this much time on its own syncs at once, and this share of its time in the
-# long run. Beyond that, starting a helper is cheaper. A sync counts as at least SYNC_S_MIN.
-OWN_SYNCS_S, OWN_SYNCS_SHARE, SYNC_S_MIN = 0.05, 0.01, 0.001
+WATCHED_BYTES = 32 << 20  # a member whose tables are this large starts a thread that unmaps the removed ones
+CHECK_NS = 50_000_000  # the interval at which a writing process checks that there is a maintainer to sync for it
+OWN_SYNCS_S = 0.05  # the capacity of a `_SyncBudget`, in seconds of syncing
+OWN_SYNCS_SHARE = 0.01  # its refill rate, in seconds of syncing per second
+SYNC_S_MIN = 0.001  # the least that one sync is charged
 START_RETRY_S = 3.0  # the pause before a process starts another helper for its syncs
 CLEANED_BYTES_MIN = 8 << 20  # in a smaller directory, garbage starts no helper
 RESERVED_PAUSE_S = 0.001  # how often a writer looks whether a reservation of the log has ended
@@ -92,10 +92,40 @@ RESERVED_PAUSE_S = 0.001  # how often a writer looks whether a reservation of th
 _shared_databases: weakref.WeakSet[SharedDB] = weakref.WeakSet()
 
 
+class _SyncBudget:
+    """A token bucket for the time that a process spends on its own syncs. When it is empty, a helper is cheaper.
+
+    It stores the time at which it will be full again, so that it needs no periodic refill."""
+
+    def __init__(self) -> None:
+        self._full_at = 0.0
+
+    def is_empty(self, now: float) -> bool:
+        missing_s = (self._full_at - now) * OWN_SYNCS_SHARE
+        return missing_s >= OWN_SYNCS_S
+
+    def charge(self, began: float, ended: float) -> None:
+        cost_s = max(ended - began, SYNC_S_MIN)
+        self._full_at = max(self._full_at, began) + cost_s / OWN_SYNCS_SHARE
+
+
+class _Synced:
+    """The progress of one handle's syncs, which its close needs."""
+
+    def __init__(self) -> None:
+        self.log_end = NO_END  # the segment and offset up to which it has synced the log without a maintainer
+        self.writes = 0  # the number of writes that it had made before its last successful `_sync_log`
+
+
 class SharedDB(SharedCore, DB):
     """A directory that is open in several processes, as returned by `nokv.open(path, shared=True)`.
 
-    Any thread may use it, and it keeps working in the child of a fork."""
+    Any thread may use it, and it keeps working in the child of a fork.
+
+    A write reaches the disk through `_sync_log` if the caller waits for that. Otherwise `_after_write` leaves the sync
+    to a maintainer, or does it itself. The compiled code sets `_dirty` with each write. Only the sync in `_after_write`
+    and a fork clear it, so it means that the close has to sync. If the log has failed, the close cannot do that. It
+    then raises if `_may_lose_writes`, unless the program has already been told (`Access.has_refused`)."""
 
     _family_type = SharedFamily
     _copies = 0  # see copies.py
@@ -108,7 +138,8 @@ class SharedDB(SharedCore, DB):
         self._absolute_path = setup.path if os.path.isabs(setup.path) else setup.files.absolute(setup.path)
         self.durability = durability
         self._view = View(MemTable(1), (), Version([]))  # stays empty
-        self._transaction_type, self._snapshot_type = SharedTransaction, Snapshot
+        self._transaction_type = SharedTransaction
+        self._snapshot_type = Snapshot
         self._setup = setup
         self._files = setup.files
         self._now_ms = setup.clock.time_ms
@@ -119,17 +150,16 @@ class SharedDB(SharedCore, DB):
         self._mutex = interrupt_safe(threading.RLock())  # guards joining and catching up
         self._tails = Tails(setup, partial(_family_number, weakref.ref(self)))
         self._earlier_gets = self._earlier_scans = 0  # counted by earlier tails
-        self._caught_up = 0.0  # the time of the last `_catch_up`
+        self._caught_up_at = 0.0  # the time of the last `_catch_up`
         self._reserved_timeout_s = TIMEOUT_S  # how long a write waits while the log is reserved
 
         self._member: Member | None = None  # None before the first use, and after a fork
         self._joined_sequence = 0  # the newest sequence when this process joined
         self._joined_end = NO_END  # the end of the log at that time
 
-        self._own_syncs_paid_at = 0.0  # the time at which this process's share has paid for its syncs
-        self._start_at = 0.0  # no helper is started for syncs before this time
-        self._synced_end = NO_END  # how far this process has synced the log by itself
-        self._synced_writes = 0  # how many writes this handle had made before its last successful sync
+        self._sync_budget = _SyncBudget()
+        self._next_start_at = 0.0  # no helper is started for syncs before this time
+        self._synced = _Synced()
         self._closed_synced = False  # the close has synced everything, so a late `sync` has nothing to do
 
         self._state = STATE_OPEN
@@ -161,7 +191,8 @@ class SharedDB(SharedCore, DB):
         if self._tail is not None:
             self._tail.manifest = 0
         self._append_to(None, 0)
-        self._names = self._check_at_ns = self._delete_check_at_ns = 0
+        self._names = 0  # the compiled code then reloads the families
+        self._check_at_ns = self._delete_check_at_ns = 0
 
     @property
     def _has_log_failed(self) -> bool:
@@ -198,7 +229,7 @@ class SharedDB(SharedCore, DB):
                 member.watch()
             self._set_tail(tail)
             self._tails.spill(tail)
-            self._caught_up = time.monotonic()
+            self._caught_up_at = time.monotonic()
             return tail
 
     def _flush_for_reading(self) -> None:
@@ -290,7 +321,7 @@ class SharedDB(SharedCore, DB):
             if usable:
                 member.ask("room", epoch, size)
             else:
-                member.ask("wait")
+                member.await_maintainer()
         except ReadOnly as error:
             if not deletes:
                 raise
@@ -319,21 +350,24 @@ class SharedDB(SharedCore, DB):
         """Let only this thread write during the block, so that its transactions cannot conflict. Reads and background
         work continue. Other writers raise Busy after `_reserved_timeout_s`, and those of release 0.3.0 do not wait."""
         _, page = self._membership()
-        # Another greenlet of this thread may have the reservation. If this one gives up waiting, it must not end that.
-        belongs_to_other = page[Word.RESERVED] == page.slot and not page.is_reserved()
+        # `unreserve` ends any reservation of this thread, and otherwise does nothing. So it is also called after a
+        # failed wait, which an interrupt may have ended just after it reserved. The exception is a thread that has the
+        # reservation already, in another greenlet: a failed wait must leave that one alone.
+        must_unreserve = not _is_reserved_by_this_thread(page)
         try:
             self._await_turn(page, reserve=True)
-            belongs_to_other = False
+            must_unreserve = True
             yield
         finally:
-            if not belongs_to_other:
+            if must_unreserve:
                 page.unreserve()
 
     def _after_write(self) -> None:
         """See to it that the last write is synced in time. The compiled code calls this when `_check_at_ns` has passed.
 
         The write has happened, so no error is raised. After a failed sync, the next write raises one."""
-        member, page, now = self._member, self._page, time.monotonic()
+        member, page = self._member, self._page
+        now = time.monotonic()
         if member is None or page is None:
             return
         with contextlib.suppress(NoKVError, OSError):
@@ -343,22 +377,22 @@ class SharedDB(SharedCore, DB):
                 if not member.in_process and not _has_syncing_maintainer(page):
                     self._sync_and_charge(page, now)
                     return
-            self._start_at = 0.0
+            self._next_start_at = 0.0
             self._check_at_ns = time.monotonic_ns() + CHECK_NS
 
     def _start_maintainer_for_syncs(self, member: Member, page: ControlPage, now: float) -> None:
         """Start a maintainer, unless it is cheaper that this process goes on syncing its own writes."""
-        is_affordable = self._own_syncs_paid_at - now < OWN_SYNCS_S / OWN_SYNCS_SHARE
         # A maintainer that has ended may have left work for the next one.
         never_had_maintainer = not page[Word.MAINTAINER] and not member.in_process
-        if (never_had_maintainer and is_affordable and self._may_sync_alone()) or now < self._start_at:
+        goes_on_alone = never_had_maintainer and not self._sync_budget.is_empty(now) and self._may_sync_alone()
+        if goes_on_alone or now < self._next_start_at:
             return
-        self._start_at = now + START_RETRY_S
+        self._next_start_at = now + START_RETRY_S
         with contextlib.suppress(NoKVError, ImportError):  # the caller then syncs by itself
             member.provide_maintainer_soon()
 
     def _sync_and_charge(self, page: ControlPage, began: float) -> None:
-        """Sync without a maintainer, and charge the time since `began` to this process's share."""
+        """Sync without a maintainer, and charge the time since `began` to the budget."""
         self._dirty = False  # first, because another thread may write during the sync
         is_synced = False
         try:
@@ -366,8 +400,7 @@ class SharedDB(SharedCore, DB):
         finally:
             if not is_synced:
                 self._dirty = True
-        cost_s = max(time.monotonic() - began, SYNC_S_MIN)
-        self._own_syncs_paid_at = max(self._own_syncs_paid_at, began) + cost_s / OWN_SYNCS_SHARE
+        self._sync_budget.charge(began, time.monotonic())
 
     def _after_delete(self) -> None:
         """Start a helper if the deletes may have made enough garbage, because only a maintainer cleans up.
@@ -428,7 +461,7 @@ class SharedDB(SharedCore, DB):
 
         # 3. Record how far the log is on disk. If another process's sync has failed, this one's success proves nothing.
         if not page[Word.FAILED]:
-            self._synced_end = max(self._synced_end, (writer.number, end))
+            self._synced.log_end = max(self._synced.log_end, (writer.number, end))
         if not page[Word.MAINTAINER]:  # without this mark, the next open would have to copy the segment
             with contextlib.suppress(Busy):
                 self._mark(epoch, TYPE_SYNCED, struct.pack("<QQ", writer.number, end))
@@ -437,10 +470,15 @@ class SharedDB(SharedCore, DB):
     def _count_writes(self) -> int:
         return self._puts + self._deletes + self._range_deletes
 
+    def _may_lose_writes(self) -> bool:
+        """Return True if this handle has made writes that none of its own syncs has covered."""
+        return self._dirty and self._synced.writes != self._count_writes()
+
     def _sync_log(self) -> None:
+        """Make all writes so far durable, with the maintainer's help if necessary."""
         writes = self._count_writes()  # first, because another thread may write during the sync
         self._sync_or_ask_maintainer()
-        self._synced_writes = writes
+        self._synced.writes = writes
 
     def _sync_or_ask_maintainer(self) -> None:
         member, page = self._membership()
@@ -602,7 +640,7 @@ class SharedDB(SharedCore, DB):
     @property
     def _is_removed(self) -> bool:
         """Whether the directory's control page has been removed, so that no other process can join this one."""
-        return self._member is not None and hasattr(self._member, "folder") and self._member.folder.is_removed
+        return self._member is not None and self._member.has_entered and self._member.folder.is_removed
 
     def _retire(self) -> bool:
         """Make all reads and writes of all members fail from now on, and end the helper without a close. This is for a
@@ -684,8 +722,7 @@ class SharedDB(SharedCore, DB):
         member, page = self._member, self._page
         if self.closed or member is None or page is None or not page[Word.FAILED] or page[Word.RETIRED]:
             return
-        may_lose_writes = self._dirty and self._synced_writes != self._count_writes()
-        if may_lose_writes and not self._access.has_refused and not member.folder.is_removed:
+        if self._may_lose_writes() and not self._access.has_refused and not member.folder.is_removed:
             self._note_refusal()
             cause, hint = "a write or a sync failed", "check the disk, close it in all processes and reopen"
             raise ReadOnly(f"{self.path}: the last writes may not be on the disk: {cause}", cause=cause, hint=hint)
@@ -711,7 +748,7 @@ class SharedDB(SharedCore, DB):
             garbage = Survey().measure(view.version, [view.mem], (), self._now_ms()).homes.total()
             garbage += sum(tail.versions.values.dead_bytes().values())
             if is_due_at_close(garbage, view.version.stored_bytes(), self._setup.lsm_options.table_garbage_percent):
-                member.ask("wait")
+                member.await_maintainer()
 
     def _earns_survey(self, versions: VersionSet, page: ControlPage) -> bool:
         """Apply the rule of background/closing.py to the writes since this process joined.
@@ -729,8 +766,10 @@ class SharedDB(SharedCore, DB):
 
     def _record_end(self) -> None:
         """Record how far this process has synced the log, because there may be no maintainer to do that."""
-        if self._synced_end != NO_END and self._files.exists(self._segment_path(self._synced_end[0])):
-            record_end(self._files, f"{self.path}/{WAL_DIRECTORY}", self._synced_end)
+        end = self._synced.log_end
+        segment, _offset = end
+        if end != NO_END and self._files.exists(self._segment_path(segment)):
+            record_end(self._files, f"{self.path}/{WAL_DIRECTORY}", end)
 
     def __del__(self) -> None:
         """Leave the directory if the handle was dropped without a close. Its scans and snapshots stay readable."""
@@ -784,6 +823,11 @@ class _SharedLog:
         self._mark.close()
 
 
+def _is_reserved_by_this_thread(page: ControlPage) -> bool:
+    # `is_reserved` is True only for the reservation of another thread or member.
+    return page[Word.RESERVED] == page.slot and not page.is_reserved()
+
+
 def _has_syncing_maintainer(page: ControlPage) -> bool:
     """Return True if there is a maintainer, and not just a member that has claimed the role to add a segment."""
     return bool(page[Word.MAINTAINER]) and page.has_maintainer()
@@ -831,10 +875,10 @@ def _unmap_removed(reference: weakref.ref[SharedDB]) -> bool:
     try:
         if db._epoch != page[Word.EPOCH]:
             db._append_to(None, 0)
-        if not db.closed and time.monotonic() - db._caught_up > UNMAP_S and db._tails.is_outdated(page):
+        if not db.closed and time.monotonic() - db._caught_up_at > UNMAP_S and db._tails.is_outdated(page):
             db._set_tail(None)
             db._tails.drop_removed_tables(page)
-            db._caught_up = time.monotonic()
+            db._caught_up_at = time.monotonic()
         return db._tails.is_outdated(page)
     finally:
         db._mutex.release()

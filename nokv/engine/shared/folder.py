@@ -1,9 +1,9 @@
 """Joining and leaving a shared directory, through its folder `shared/`. See docs/internals/formats/shared.md.
 
 Every member has a shared lock on the directory and on LOCK. That keeps out an open without `shared=True`, even while
-there is no maintainer. Members join and leave one at a time, under a lock on the folder. The first member creates a new
-control page, so files that a crash or a copy left in the folder are never trusted. A user's own folder of this name is
-used as it is: its files and its permissions stay.
+there is no maintainer. Members join and leave one at a time, under a lock on the folder, the *gate*. The first member
+creates a new control page, so files that a crash or a copy left in the folder are never trusted. A user's own folder of
+this name is used as it is: its files and its permissions stay.
 
 A network file system forwards the lock of a file to its server, but not that of a directory. So a member that is the
 first by the directory's lock must also be the first by that of LOCK. Otherwise another machine has the directory, and
@@ -56,13 +56,16 @@ MAGIC = SHARED_MAGIC
 TIMEOUT_S = 30.0  # how long to wait for a process that shows no sign of life
 DYING_S = 1.0  # an exiting process loses its slot and its lock of the directory at slightly different times
 STOPPED_S = 0.5  # a helper that is silent for this long is sent SIGCONT
-PAUSE_S = 0.005
-CLOSING_BYTE = 1  # this byte of the control page's file is locked by a member that waits for the helper's close
-WATCHING_BYTE = 2  # this byte is locked by each watcher
-SENT_BYTE = 3  # this byte is locked by each member whose handle has been pickled
-KEPT_BYTE = 4  # this byte is locked by each process that keeps an unpickled handle for later tasks
-WORKERS_S = 2.0  # how long a close waits for those processes, which may be stopped or busy
-CLOSE_PAUSE_S = 0.001
+WORKERS_S = 2.0  # how long a close waits for the processes that have locked KEPT_BYTE, which may be stopped or busy
+PAUSE_S = 0.005  # the pause between two attempts to get a lock
+CLOSE_PAUSE_S = 0.001  # the shorter pause with which a close polls for the helper's end
+
+# A process tells the others about its state by locking one of these bytes of the control page's file.
+CLOSING_BYTE = 1  # a member waits for the helper's close
+WATCHING_BYTE = 2  # a watcher needs the log
+SENT_BYTE = 3  # a member's handle has been pickled
+KEPT_BYTE = 4  # a process keeps an unpickled handle for later tasks
+
 FOLDER = os.O_RDONLY | os.O_DIRECTORY  # the flags for opening a directory
 
 
@@ -104,7 +107,7 @@ class Word(enum.IntEnum):
     TERMINATED = 30  # the time in ms at which a helper last got SIGTERM
     CLOSED = 31  # the epoch in which a maintainer has synced everything and closed
     PACE = 32  # the delay in nanoseconds for each KiB of log
-    DUE = 33  # the time until which the writes so far have been paid for
+    DUE = 33  # the time at which the delays that PACE imposes on the writes so far have passed
 
 
 def check_header(data: bytes, path: str) -> None:
@@ -154,7 +157,7 @@ class Folder:
     OSError."""
 
     def __init__(self, files: OsFiles, path: str, *, helper: bool = False) -> None:
-        self._helper = helper
+        self._is_helper = helper
         self.directory = files.held_directory()
         self.path = path
         self._files = files
@@ -185,13 +188,15 @@ class Folder:
         """Lock the directory and return the control page. Return None if a process that is not a member has the
         directory."""
         self._is_shared_elsewhere = False
-        helper_page = self._helper_slot() if self._helper else None
+        helper_page = self._helper_slot() if self._is_helper else None
 
         # 1. Lock the directory. Only the first member can get the exclusive lock, which it then makes a shared one.
         directory = Descriptor(self.directory.fd, ".", FOLDER)
         self._locks.append(directory)
-        is_first = not self._helper and try_lock(directory, fcntl.LOCK_EX)
-        if not try_lock(directory, fcntl.LOCK_SH) or not self._share_lock_file(is_first=is_first):
+        is_first = not self._is_helper and try_lock(directory, fcntl.LOCK_EX)
+        if not try_lock(directory, fcntl.LOCK_SH):
+            return None
+        if not self._share_lock_file(is_first=is_first):
             return None
 
         # 2. Take a slot. If another process has the shared lock but no slot is taken, that process is not a member.
@@ -214,11 +219,14 @@ class Folder:
         if not is_first and not os.access(LOCK_FILE, os.F_OK, dir_fd=at):
             return True  # It has been removed, and the other members would mistake a new one for a restored backup.
         try:
-            self._locks.append(lock := Descriptor(at, LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_EXCL))
+            lock = Descriptor(at, LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_EXCL)
+            self._locks.append(lock)
             inherit(lock.fileno(), self.directory, LOCK_FILE)
         except FileExistsError:
-            self._locks.append(lock := Descriptor(at, LOCK_FILE, os.O_RDWR))
+            lock = Descriptor(at, LOCK_FILE, os.O_RDWR)
+            self._locks.append(lock)
 
+        # No member on this machine precedes the first one, so a shared lock that it meets is another machine's.
         has_others = is_first and not try_lock(lock, fcntl.LOCK_EX)
         may_share = try_lock(lock, fcntl.LOCK_SH)
         self._is_shared_elsewhere = has_others and may_share
@@ -276,7 +284,7 @@ class Folder:
         """Create the folder if necessary and lock it, so that no other process joins or leaves during the block."""
         at = self.directory.fd
         for _ in range(int(timeout_s / PAUSE_S)):
-            if not self._helper:
+            if not self._is_helper:
                 self._make_folder()
             with contextlib.ExitStack() as stack:
                 try:
@@ -287,7 +295,7 @@ class Folder:
                     # The lock is worthless if the folder has been removed and created again since it was opened.
                     passed = is_locked and os.path.samestat(os.fstat(gate.fileno()), self._own_folder())
                 except FileNotFoundError:  # the last member has just removed it
-                    if self._helper or not os.fstat(at).st_nlink:  # or the whole directory is gone
+                    if self._is_helper or not os.fstat(at).st_nlink:  # or the whole directory is gone
                         raise
                     continue
                 if passed:
@@ -359,12 +367,12 @@ class Folder:
         descriptor = Descriptor(self.inside.fd, PAGE_FILE, os.O_RDWR)
         check_header(os.pread(descriptor.fileno(), PAGE_BYTES, 0), self.path)
         self._map = memoryview(LogMap(self.path, PAGE_BYTES, False, self.inside, PAGE_FILE))
-        return ControlPage(self._map, descriptor, self.path, TIMEOUT_S, self._helper)
+        return ControlPage(self._map, descriptor, self.path, TIMEOUT_S, self._is_helper)
 
     def claim(self) -> ControlPage | None:
         """Become the maintainer, and return a control page with a slot for that role. Return None if another process
         was faster."""
-        page = ControlPage(self._map, self.open_page(), self.path, TIMEOUT_S, self._helper)
+        page = ControlPage(self._map, self.open_page(), self.path, TIMEOUT_S, self._is_helper)
         return page if page.claim() else None
 
     def mark_sent(self) -> None:
@@ -393,7 +401,7 @@ class Folder:
         with contextlib.ExitStack() as stack:
             # 1. Tell the helper that this member closes, and was not killed. It then closes the engine properly.
             closing = None
-            if not self._helper:
+            if not self._is_helper:
                 with contextlib.suppress(OSError):
                     closing = stack.enter_context(contextlib.closing(self.open_page()))
                     closing.mark(CLOSING_BYTE)
@@ -406,21 +414,22 @@ class Folder:
 
             # 3. The program may copy or open the directory next, so the last member waits for the helper's end.
             with contextlib.suppress(OSError):
-                ended_helper = 0
+                helper_pid = 0  # the helper whose end this member has waited for, if any
                 if closing is not None and _outlive_helper(closing, continue_helper):
                     if os.fstat(closing.fileno()).st_nlink:  # the helper has died before it removed the folder
                         finish_first(self._release)
-                    ended_helper = self.page[Word.MAINTAINER] if self.page[Word.HELPER] else 0
-                reap_helpers(ended_helper)
+                    helper_pid = self.page[Word.MAINTAINER] if self.page[Word.HELPER] else 0
+                reap_helpers(helper_pid)
 
     def _release(self) -> None:
         """Give up the directory, and remove the folder if no other process has it. The slot goes last, so a process
         that waits for the slot finds everything else done."""
-        with self.exclusively() as alone:
+        with self.exclusively() as has_gate:
             self._unlock()
             with contextlib.suppress(OSError), contextlib.ExitStack() as locks:
-                if alone:
-                    if self._lock_alone(".", FOLDER, locks) and self._lock_alone(LOCK_FILE, os.O_RDWR, locks):
+                if has_gate:
+                    is_last = self._lock_alone(".", FOLDER, locks) and self._lock_alone(LOCK_FILE, os.O_RDWR, locks)
+                    if is_last:
                         self._empty()
                     self._remove_if_empty()
             self.page.descriptor.close()

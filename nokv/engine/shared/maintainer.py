@@ -69,41 +69,44 @@ class Maintainer:
         self._setup = setup
         self._page = page
         self._folder = folder
-        self._member = folder.page  # the slot that this process has as a member
+        self._member_page = folder.page  # the same page, with the slot that this process has as a member
         self.retiring = False  # another helper should take over
-        self._synced = -1  # the control page's SYNC_WANTED at the last sync
+        self._synced_sequence = -1  # the control page's SYNC_WANTED at the last sync
         self._is_open = False  # the constructor has succeeded
         self._rotating = threading.Lock()  # held during a requested change of the segment
         self._compacting = threading.Lock()  # held during a requested compaction
         # Held while reading the log or while it is taken back from the members. Acquire it before the engine's locks.
         self._log_lock = threading.RLock()
-        self._opened = threading.Event()  # requests wait until the open has succeeded or failed
+        self._open_ended = threading.Event()  # requests wait until the open has succeeded or failed
         reader, preparer = ThreadExecutor("nokv-read-log"), ThreadExecutor("nokv-next-log")
         self._threads = (reader, preparer)
-        self._reading, self._preparing = StepQueue(reader), StepQueue(preparer)
+        self._reading = StepQueue(reader)
+        self._preparing = StepQueue(preparer)
 
         with contextlib.ExitStack() as undo:
             undo.callback(page.descriptor.close)
             check_open(setup.path, STANDALONE, read_mode(setup.path, setup.files))
             if not setup.files.exists(f"{setup.path}/CURRENT"):
-                check_new(setup.files, setup.path, not page[Word.SEGMENT], False)
+                may_create = not page[Word.SEGMENT]  # once the members have a log, a missing CURRENT is a loss
+                check_new(setup.files, setup.path, may_create, read_only=False)
             check_end(setup.files, setup.path, page)
 
             # 1. Stop the members' appends, so that the recovery finds the end of the log standing still.
             page.timeout_s = LEAVING_S
-            page[Word.MAINTAINER], page[Word.HELPER] = os.getpid(), kind
+            page[Word.MAINTAINER] = os.getpid()
+            page[Word.HELPER] = kind
             with page:
                 page[Word.OPEN] = 0
                 page.count(Word.EPOCH)
                 page.count(Word.TERM)
-            if folder.has_lost_page:  # the members have not been stopped
+            if folder.has_lost_page:  # The members have not seen these stores, so raise.
                 folder.check_page()
 
             # 2. Listen already, so that members see heartbeats during the recovery.
             reserve = Reserve(setup.files, f"{setup.path}/{WAL_DIRECTORY}")  # even a socket needs room
             self._server = reserve.spend(partial(Server, folder, self._answer, self._heartbeat))
             undo.callback(self._server.stop)
-            undo.callback(self._opened.set)
+            undo.callback(self._open_ended.set)
 
             # 3. Recover, and lend the log to the members again.
             self._engine = engine = _open_engine(setup)
@@ -118,7 +121,7 @@ class Maintainer:
 
     def begin(self) -> None:
         """Start answering requests."""
-        self._opened.set()
+        self._open_ended.set()
         background = self._engine._background
         if background is not None:
             background.cleaner.measures_at_close = True  # The members' writes may be older than this maintainer.
@@ -140,8 +143,8 @@ class Maintainer:
             self.retiring = True
         if page[Word.SEQUENCE] != self._engine.sequence:
             self._soon(self._reading, self._keep_up)
-        if (wanted := page[Word.SYNC_WANTED]) != self._synced:
-            self._synced = wanted
+        if (wanted := page[Word.SYNC_WANTED]) != self._synced_sequence:
+            self._synced_sequence = wanted
             with contextlib.suppress(ReadOnly):  # the control page records the failure, and the next write raises it
                 self._wal.sync_all(background=True)
         return is_paced
@@ -181,7 +184,7 @@ class Maintainer:
             self._read_log_for_deletes()
             epoch = self._page[Word.EPOCH]
             if self._wal.is_nearly_full():
-                self._wal.move_on(epoch, 0)
+                self._wal.move_on(epoch, size=0)
 
     def _prepare(self, _engine: object) -> None:
         """Create the file of the next segment ahead of time."""
@@ -240,7 +243,7 @@ class Maintainer:
     # -- requests -----------------------------------------------------------------------------------------------------
     def _answer(self, operation: str, *arguments: Any) -> object:
         """Run the `on_` method of a request. ConnectionAbortedError makes the member send it again."""
-        self._opened.wait()
+        self._open_ended.wait()
         if not self._is_open:
             raise ConnectionAbortedError  # the open has failed: the member asks the next maintainer, or becomes it
         method: Callable[..., object] | None = getattr(self, f"on_{operation}", None)
@@ -266,11 +269,14 @@ class Maintainer:
 
     def on_wait(self) -> None:
         """Return when members may append, or raise the reason why they may not."""
-        with contextlib.nullcontext() if self._wal.lent else self._log_lock:  # a replay does not keep members out
+        # While the log is taken back, `_log_lock` is held until it is lent again. While it is lent, only a replay holds
+        # that lock, and members need not wait for a replay.
+        until_lent = contextlib.nullcontext() if self._wal.lent else self._log_lock
+        with until_lent:
             self._wal.segments()  # this reads the control page, which may record a failure
             self._engine._writable()
         if self._wal.active is not None and not self._wal.active.fits(0):  # a full segment keeps them out too
-            self.on_room(self._page[Word.EPOCH], 0)
+            self.on_room(self._page[Word.EPOCH], size=0)
 
     def on_room(self, epoch: int, size: int) -> None:
         """Begin a segment with room for `size` bytes, unless another member's request has ended the `epoch` already."""
@@ -319,8 +325,8 @@ class Maintainer:
         epoch = self._page[Word.EPOCH]
         if self._page[Word.END] > self._setup.options.wal_segment_bytes:
             # The segment was made for a large record, and a flush cannot free it while it is the active one.
-            with self._rotating, contextlib.suppress(OSError):  # on a full disk, go on and free what can be
-                self._wal.move_on(epoch, 0)
+            with self._rotating, contextlib.suppress(OSError):  # on a full disk, go on without a new segment
+                self._wal.move_on(epoch, size=0)
         self._read_log_for_deletes()
         self._engine._compact_now(partial(remove_garbage, self._engine._versions, size))
 
@@ -363,7 +369,7 @@ class Maintainer:
         try:
             self.hurry()
             # Other members have to wait for this close, so stop the compaction. The next maintainer resumes it.
-            if self._page.has_others(self._member):
+            if self._page.has_others(self._member_page):
                 engine._versions.runner.stop()
             self._server.stop()
             for thread in self._threads:

@@ -52,8 +52,10 @@ WATCH_S = 0.1  # how often a member's thread looks at the control page while pro
 SLEEP_S_MAX = 20.0  # a process that has lost the control page on a full disk cannot wake a thread that sleeps on it
 RETRY_S = 2.0  # the pause after a failed takeover, unless a caller is waiting
 PAUSE_S = 0.005
-RESUME_PAUSES = 100  # how long a joining member polls for another one's recovery before it asks for a maintainer
-START_MS = 500  # a member that starts a helper announces that ten times a second, and is replaced after this silence
+RESUME_PAUSES = 100  # a member waits this many PAUSE_S for another one's recovery before it asks for a maintainer
+# A member that is starting a helper writes the time to Word.STARTING ten times a second. When that time is this old,
+# other members no longer wait for it, and start a helper themselves.
+START_MS = 500
 
 
 class _Resumed(enum.Enum):
@@ -70,16 +72,15 @@ class Member:
     The member's thread calls `on_wake` whenever it wakes, and periodically for as long as that returns True. `kind` is
     MEMBER except in a helper process."""
 
-    folder: Folder  # set by `join`, and missing if that could not lock the directory
-
     def __init__(self, setup: Setup, on_wake: Callable[[], bool], kind: MaintainerKind = MaintainerKind.MEMBER) -> None:
         self.pid = os.getpid()
         self.in_process = setup.in_process  # also becomes True if no helper process can be started
         self.maintainer: Maintainer | None = None  # set while this member's thread is the maintainer
+        self._folder: Folder | None = None
         self._setup = setup
         self._kind = kind
         self._is_helper = kind is not MaintainerKind.MEMBER
-        self._spawned_in = -1  # the term in which this member last started a helper without waiting
+        self._spawned_in_term = -1  # the term in which this member last started a helper without waiting
         self._leaving = False  # once set, it stays set, and requests raise Closed
 
         # The member's thread. The mutex is held while it is started, and while a member without one leaves.
@@ -87,10 +88,22 @@ class Member:
         self._mutex = interrupt_safe(threading.RLock())
         self._on_wake = on_wake
         self._wakes = Wakeup()
-        self._seen: tuple[int, ...] = ()  # the result of `_activity` at the last tick
-        self._has_ticked, self._left = Signal(), Signal()
+        self._last_activity: tuple[int, ...] = ()  # the result of `_activity` at the last tick
+        self._has_ticked = Signal()  # the thread has finished its first tick, or has ended
+        self._left = Signal()  # the thread has left the directory
         self._error: Exception | None = None  # the error that ended the thread
-        self._refusal: Exception | None = None  # the error of the last takeover
+        self._takeover_error: Exception | None = None  # the error of the last takeover
+
+    @property
+    def has_entered(self) -> bool:
+        """Whether `join` has got as far as locking the directory. This stays True after `leave`."""
+        return self._folder is not None
+
+    @property
+    def folder(self) -> Folder:
+        """The member's locks and control page. They exist once it `has_entered`."""
+        assert self._folder is not None
+        return self._folder
 
     def check(self) -> None:
         """Assert the invariants of a member that has joined. The models call this after every step."""
@@ -140,10 +153,10 @@ class Member:
 
             # 3. See to it that the log is open.
             if self._is_helper:  # It has one attempt, and the member that started it gets the error.
-                if self._refusal is not None:
-                    raise self._refusal
+                if self._takeover_error is not None:
+                    raise self._takeover_error
             elif not page[Word.SEGMENT]:  # No process has recovered the log yet.
-                self.ask("wait")
+                self.await_maintainer()
             elif wants_maintainer:
                 # The log can be read even after an error, and the write that needs a maintainer raises it again.
                 with contextlib.suppress(NoKVError):
@@ -157,31 +170,33 @@ class Member:
     def _enter(self) -> None:
         files, path = self._setup.files, self._setup.path
         reserve = Reserve(files, f"{path}/{WAL_DIRECTORY}")  # the control page needs room, even on a full disk
-        self.folder = reserve.spend(lambda: Folder(files, path, helper=self._is_helper))
+        self._folder = reserve.spend(lambda: Folder(files, path, helper=self._is_helper))
 
     def _resume(self, room: int | None = None, epoch: int = 0) -> _Resumed:
         """Recover the log as a temporary maintainer, or wait briefly while another process does so.
 
         With `room`, add a segment that takes a record of this size, unless the `epoch` is over."""
-        folder, outcome = self.folder, _Resumed.FAILED
+        folder = self.folder
+        own_outcome: _Resumed | None = None  # stays None unless this member does the work
 
         def is_done() -> bool:
             return bool(folder.page[Word.SEGMENT]) if room is None else folder.page[Word.EPOCH] != epoch
 
         def resume() -> None:
-            nonlocal outcome
+            nonlocal own_outcome
             if (page := folder.claim()) is not None:
                 with contextlib.closing(page.descriptor):  # this gives the maintainer's role back
                     if not is_done():
-                        outcome = _Resumed.LOG_IS_LONG if resume_log(self._setup, page, room) else _Resumed.DONE
+                        log_is_long = resume_log(self._setup, page, room)
+                        own_outcome = _Resumed.LOG_IS_LONG if log_is_long else _Resumed.DONE
 
         # This process may have a resource limit that a helper can lift. Otherwise the helper reports the same error.
         with contextlib.suppress(OSError):
             for _ in range(RESUME_PAUSES):
                 if is_done():
-                    return _Resumed.DONE if outcome is _Resumed.FAILED else outcome
+                    return own_outcome or _Resumed.DONE
                 finish_first(resume)
-                if outcome is _Resumed.FAILED:
+                if own_outcome is None:
                     time.sleep(PAUSE_S)
         return _Resumed.FAILED
 
@@ -222,7 +237,7 @@ class Member:
         with self._mutex:
             was_leaving, self._leaving = self._leaving, True
             if self._thread is None:
-                if not was_leaving and hasattr(self, "folder"):
+                if not was_leaving and self.has_entered:
                     with typed_os_errors(self._setup.path):
                         self.folder.leave(self._continue_helper)
                 return
@@ -293,7 +308,7 @@ class Member:
         if pause_s is None:
             ticket = page.arm()  # first, so that anything that happens after the checks below ends the sleep
             is_retiring = self.maintainer is not None and self.maintainer.retiring
-            if not self._wakes.is_pending() and self._seen == self._activity() and not is_retiring:
+            if not self._wakes.is_pending() and self._last_activity == self._activity() and not is_retiring:
                 sleep_on(page, ticket, SLEEP_S_MAX)
         self._wakes.take(pause_s or 0)
 
@@ -306,12 +321,14 @@ class Member:
         """Do the maintainer's periodic work, or try to become the maintainer.
 
         Return the time until the next tick, or None if there is nothing to do until a process writes."""
-        seen_before, self._seen = self._seen, self._activity()
-        busy = self._on_wake() or seen_before != self._seen or self._leaving
+        is_first_tick = not self._has_ticked.is_set()
+        earlier_activity = self._last_activity
+        self._last_activity = self._activity()
+        busy = self._on_wake() or earlier_activity != self._last_activity or self._leaving
         if self.maintainer is not None:
             busy = self.maintainer.tick() or busy
             self._leaving = self._leaving or self.maintainer.retiring
-        elif self._is_helper and seen_before:
+        elif self._is_helper and not is_first_tick:
             return WATCH_S  # a helper that has not become the maintainer in its first tick is about to leave
         elif self.in_process and not self._leaving and not self.folder.page.has_maintainer():
             try:
@@ -319,7 +336,7 @@ class Member:
             except Busy:  # a member is stopped with the control page's lock: `ask` waits for that
                 return WATCH_S
             except Exception as error:  # `ask` raises it
-                self._refusal = error
+                self._takeover_error = error
                 return RETRY_S
             busy = True
 
@@ -362,12 +379,12 @@ class Member:
 
         If the last helper that was started this way never took the role, this waits, so that its error shows."""
         page = self.folder.page
-        if self.in_process or self._spawned_in == page[Word.TERM]:
+        if self.in_process or self._spawned_in_term == page[Word.TERM]:
             self.provide_maintainer()
         elif not page.has_maintainer() and not self._is_starting():
             from nokv.engine.shared.launch import spawn_helper
 
-            self._spawned_in = page[Word.TERM]
+            self._spawned_in_term = page[Word.TERM]
             self._announce_start()
             if spawn_helper(self._setup, page.slot):
                 # Nothing will renew the announcement, so it is dated ahead, which makes it last twice as long.
@@ -390,7 +407,8 @@ class Member:
         if not self._is_starting():
             self._announce_start()
             try:
-                self.in_process = not start_helper(self._setup, self._announce_start, page.slot)
+                has_started = start_helper(self._setup, self._announce_start, page.slot)
+                self.in_process = not has_started
             finally:
                 page[Word.STARTING] = 0
 
@@ -436,12 +454,12 @@ class Member:
         from nokv.engine.shared.requests import encode, outcome
 
         request, page = encode(operation, *arguments), self.folder.page
-        earlier_refusal = self._refusal  # its cause may be gone, so only a takeover that fails from now on counts
+        earlier_error = self._takeover_error  # its cause may be gone, so only a later failure counts
         timer = StallTimer(page)
         while True:
             self._check_joined()
-            if self._refusal is not earlier_refusal and self._refusal is not None:
-                raise self._refusal
+            if self._takeover_error is not earlier_error and self._takeover_error is not None:
+                raise self._takeover_error
             with typed_os_errors(page.path, "reached"):
                 if (answer := send(self.folder, request, operation, timer)) is not None:
                     return outcome(answer)
@@ -459,6 +477,10 @@ class Member:
                     raise
             time.sleep(PAUSE_S)
             timer.spend(PAUSE_S, connected=False)
+
+    def await_maintainer(self) -> None:
+        """Start a maintainer if there is none, and wait until it lets members append. Raises the errors of `ask`."""
+        self.ask("wait")
 
     def _check_joined(self) -> None:
         """Raise if this member has left, or can no longer reach the other processes."""

@@ -158,7 +158,8 @@ class Server:
             except OSError:  # out of descriptors; without heartbeats, members report the maintainer as stalled
                 time.sleep(0 if self._stopping else HEARTBEAT_S)
                 continue
-            busy = self._heartbeat() or any(map(threading.Thread.is_alive, self._serving))
+            wants_heartbeats = self._heartbeat()
+            busy = wants_heartbeats or any(thread.is_alive() for thread in self._serving)
 
     def _begin(self, connection: socket.socket) -> None:
         thread = threading.Thread(target=self._serve, args=(connection,), name="nokv-request", daemon=True)

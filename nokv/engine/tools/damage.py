@@ -4,6 +4,7 @@ The manifest says which tables are live, and how old each one is. If it is intac
 names. If it is lost, or has lost its last edits, the tables themselves must tell their age, through the sequence
 numbers in their properties, as in LevelDB's repair. Two kinds of tables cannot: an ingested table, whose sequence only
 the manifest had, is set aside, and the output of a compaction to the bottom level is dated by `_place_settled`.
+Such a table is *settled*: the compaction has set the sequences of all its entries to 0.
 """
 
 from __future__ import annotations
@@ -54,25 +55,25 @@ class Findings:
     named: dict[int, FileMeta] = field(default_factory=dict)  # tables that the manifest names
     dropped: set[int] = field(default_factory=set)  # tables that the manifest has removed
     families: dict[str, int] = field(default_factory=dict)
-    flushed: int = 0  # the manifest's last sequence
+    manifest_sequence: int = 0  # the manifest's last sequence
     log_number: int = 0  # the oldest segment that the manifest needs
-    incomplete: bool = False  # the manifest has lost its last edits, which may have named existing tables
-    mixed: bool = False  # one of those tables has data that is as old as the manifest
+    has_lost_edits: bool = False  # the end of the manifest is lost, so tables that it does not name are used
+    ages_overlap: bool = False  # one of those tables has entries that are not newer than `manifest_sequence`
 
     # The tables and value files
     healthy: list[tuple[FileMeta, Table]] = field(default_factory=list)
     external: list[str] = field(default_factory=list)  # intact ingested tables of unknown sequence
     damaged: list[str] = field(default_factory=list)
-    remains: list[FileMeta] = field(default_factory=list)  # the damaged tables whose keys and age are known
+    salvageable: list[FileMeta] = field(default_factory=list)  # the damaged tables whose keys and age are known
     last_sequence: int = 0  # the newest sequence in the manifest or in a table
     values: dict[int, ValueFile] = field(default_factory=dict)
-    broken: set[int] = field(default_factory=set)  # numbers of value files that are damaged or missing
+    broken_values: set[int] = field(default_factory=set)  # numbers of value files that are damaged or missing
 
     # The log
     log_ok: bool = True  # all of its segments can be read
-    log_gap: bool = False  # it begins later than the manifest needs
-    log_first: int = 0  # its oldest segment
-    log_sequence: int = 0  # the sequence of its first write, or 0
+    log_gap: bool = False  # a segment that the manifest needs is missing before the oldest one
+    first_segment: int = 0  # the number of its oldest segment
+    first_logged_sequence: int = 0  # the sequence of its first write, or 0
 
 
 def find_damage(files: Files, path: str, progress: Callable[[int, int], None] | None = None) -> Findings:
@@ -102,13 +103,16 @@ def _read_manifest(files: Files, path: str, found: Findings) -> VersionSet | Non
         found.current_ok = False
         found.problems.append(str(error) if isinstance(error, Corruption) else f"{path}/{CURRENT} is missing")
         # The newest readable manifest is sufficient, because the first edit of each one is a full state.
-        candidates = sorted((name for name in names if manifest_number(name) is not None), key=_number, reverse=True)
+        candidates = sorted(
+            (name for name in names if manifest_number(name) is not None), key=_number_or_zero, reverse=True
+        )
 
     for name in candidates:
-        versions, file = VersionSet(path, files, read_only=True), f"{path}/{name}"
+        versions = VersionSet(path, files, read_only=True)
+        file = f"{path}/{name}"
         metas: dict[int, FileMeta] = {}
         try:
-            edits, _torn = read_manifest(files.read_file(file), file, _number(name))
+            edits, _torn = read_manifest(files.read_file(file), file, _number_or_zero(name))
             for edit in edits:
                 versions.fold(edit, metas, file)
         except Corruption as error:
@@ -117,7 +121,7 @@ def _read_manifest(files: Files, path: str, found: Findings) -> VersionSet | Non
         found.manifest = name
         found.families = dict(versions.families)
         found.log_number = versions.log_number
-        found.last_sequence = found.flushed = versions.last_sequence
+        found.last_sequence = found.manifest_sequence = versions.last_sequence
         found.named = metas
         found.dropped = {number for edit in edits for number in edit.removed} - metas.keys()
         return versions
@@ -129,7 +133,8 @@ def _inspect_named(
 ) -> None:
     """Verify the tables and value files that the manifest names."""
     tables, values = found.named.values(), versions.values.metas.values()
-    done, total = 0, sum(meta.size for meta in tables) + sum(value.size for value in values)
+    total = sum(meta.size for meta in tables) + sum(value.size for value in values)
+    done = 0
     for meta in tables:
         _inspect_table(files, f"{path}/{table_name(meta.number)}", meta, found)
         done += meta.size
@@ -145,9 +150,9 @@ def _inspect_all_files(files: Files, path: str, found: Findings) -> None:
     found.families = {"plain": 0}
     for name in files.listdir(path):
         if table_number(name) is not None:
-            _inspect_table(files, f"{path}/{name}", None, found)
+            _inspect_table(files, f"{path}/{name}", meta=None, found=found)
         elif (number := value_number(name)) is not None:
-            _inspect_values(files, f"{path}/{name}", number, None, found)
+            _inspect_values(files, f"{path}/{name}", number, size=None, found=found)
     _place_settled(files, found)
 
 
@@ -170,37 +175,38 @@ def _inspect_unnamed(files: Files, path: str, found: Findings) -> None:
     for name in names:
         number = table_number(name)
         if number is not None and number not in found.named and number not in found.dropped:
-            _inspect_table(files, f"{path}/{name}", None, unnamed)
+            _inspect_table(files, f"{path}/{name}", meta=None, found=unnamed)
     found.external = unnamed.external
     first_lost = min(found.named.keys() - {meta.number for meta, _ in found.healthy}, default=None)
-    returning = [
+    adopted = [
         (meta, table)
         for meta, table in unnamed.healthy
-        if meta.max_sequence > found.flushed or (first_lost is not None and meta.number > first_lost)
+        if meta.max_sequence > found.manifest_sequence or (first_lost is not None and meta.number > first_lost)
     ]
-    if not returning:
+    if not adopted:
         return
 
     # 2. Add them, and the value files that they may refer to.
-    found.incomplete = True
+    found.has_lost_edits = True
     found.problems.append(
         f"{path}/{found.manifest}: its last edits are lost: it does not name "
-        + ", ".join(table_name(meta.number) for meta, _ in returning)
+        + ", ".join(table_name(meta.number) for meta, _ in adopted)
     )
     found.problems += unnamed.problems
     found.damaged += unnamed.damaged
-    found.mixed = any(table.properties["min_sequence"] <= found.flushed for _, table in returning)
-    found.healthy += returning
-    if found.mixed:
+    found.ages_overlap = any(table.properties["min_sequence"] <= found.manifest_sequence for _, table in adopted)
+    found.healthy += adopted
+    if found.ages_overlap:
         _place_settled(files, found)
-    found.last_sequence = max(found.last_sequence, *(meta.max_sequence for meta, _ in returning))
+    found.last_sequence = max(found.last_sequence, *(meta.max_sequence for meta, _ in adopted))
     for name in names:
         number = value_number(name)
-        if number is not None and number not in found.values and number not in found.broken:
-            _inspect_values(files, f"{path}/{name}", number, None, found)
+        if number is not None and number not in found.values and number not in found.broken_values:
+            _inspect_values(files, f"{path}/{name}", number, size=None, found=found)
 
 
-def _number(name: str) -> int:
+def _number_or_zero(name: str) -> int:
+    """Return the number in the name of a manifest, or 0 for another name."""
     return manifest_number(name) or 0
 
 
@@ -219,7 +225,7 @@ def _inspect_table(files: Files, path: str, meta: FileMeta | None, found: Findin
         if meta is None and table is not None and not table.properties["external"]:
             meta = _describe(files, table, found)
         if meta is not None:
-            found.remains.append(meta)
+            found.salvageable.append(meta)
         return
     if meta is None and table.properties["external"]:
         found.external.append(name)
@@ -287,10 +293,10 @@ def _inspect_values(files: Files, path: str, number: int, size: int | None, foun
             raise Corruption("the value file has another size", path=path, expected=size, found=file.size)
         file.verify()
     except FileNotFoundError:
-        found.broken.add(number)
+        found.broken_values.add(number)
         found.problems.append(f"{path}: a value file that the manifest names is missing")
     except (Corruption, OSError) as error:
-        found.broken.add(number)
+        found.broken_values.add(number)
         found.problems.append(str(error))
 
 
@@ -298,13 +304,15 @@ def _inspect_references(found: Findings) -> None:
     """Check that each reference of a table leads to a value. A value file for which one does not is broken."""
     for _, table in found.healthy:
         numbers = table.properties["value_files"].keys()
-        if not numbers or numbers & found.broken:  # a repair rewrites such a table anyway
+        if not numbers or numbers & found.broken_values:  # a repair rewrites such a table anyway
             continue
         try:
             check_references(table.cursor(), found.values)
         except Corruption as error:
             found.problems.append(str(error))
-            found.broken |= {n for n in numbers if n not in found.values or found.values[n].path == error.path}
+            for number in numbers:
+                if number not in found.values or found.values[number].path == error.path:
+                    found.broken_values.add(number)
 
 
 def _inspect_log(files: Files, path: str, found: Findings) -> None:
@@ -319,16 +327,16 @@ def _inspect_log(files: Files, path: str, found: Findings) -> None:
             check_age(directory, log.highest_number, found.log_number)
         for payload in read_batches(files, segments):
             first, _ = decode_batch(payload)
-            found.log_sequence = found.log_sequence or first
+            found.first_logged_sequence = found.first_logged_sequence or first
     except Corruption as error:
         found.log_ok = False
         found.problems.append(str(error))
         return
-    found.log_first = segments[0].number
+    found.first_segment = segments[0].number
     needed = found.log_number or segments[0].previous  # a log number of 0 needs all segments
-    if found.manifest is not None and 0 < needed < found.log_first:
+    if found.manifest is not None and 0 < needed < found.first_segment:
         found.log_gap = True
-        found.problems.append(f"{directory}: segment {needed} is missing, the log begins at {found.log_first}")
+        found.problems.append(f"{directory}: segment {needed} is missing, the log begins at {found.first_segment}")
 
 
 def read_batches(files: Files, segments: list[SegmentInfo]) -> Iterator[bytes]:
@@ -379,8 +387,8 @@ def readable_segments(files: Files, directory: str) -> list[SegmentInfo]:
             except Corruption:
                 break
             if stop is None or stop != _readable_end(files, readable[-1], stop):
-                break  # the one before ends too early
-            readable[-1].end = stop  # marks may follow, which were not on disk
+                break  # the previous segment does not reach the end that this one has recorded for it
+            readable[-1].end = stop  # records behind that end are not part of the log
         info.end = _readable_end(files, info, info.capacity)
         readable.append(info)
     return readable

@@ -65,7 +65,9 @@ from nokv.literal import format_literal
 __all__ = ["CheckReport", "LostRange", "RepairReport", "check", "destroy", "repair"]
 
 LOST = "lost"
-NOTED_RANGES_MAX = 20  # the notes name no more; `lost_ranges` has all
+NOTED_RANGES_MAX = 20  # maximum number of lost ranges in a report's `notes`; its `lost_ranges` has all of them
+SEGMENT_NUMBER_DIGITS = 10  # the name of a segment of the log begins with this many digits
+KEY_TRAILER_BYTES = 8  # in a table, each key is followed by its sequence and its kind
 # The kinds of entries (docs/internals/formats/sst.md)
 DELETE, PUT, EXPIRING_PUT, RANGE_DELETE, REFERENCE, EXPIRING_REFERENCE = range(6)
 EXPIRY_BYTES = 8  # an expiring value or reference begins with its expiry time
@@ -204,8 +206,10 @@ class _Repair:
         self.batches_recovered = 0
         self.gaps: list[Gap] = []
         """The ranges of keys in which a table or a value file has lost entries."""
-        self._followed: set[int] = set()  # the damaged value files that damaged tables refer to
-        self._headless: dict[tuple[int, int], ValueFile] = {}  # value files with a new header, by number and form
+        self._followed: set[int] = set()
+        """The numbers of the damaged value files into which a copied table had references."""
+        self._with_new_header: dict[tuple[int, int], ValueFile] = {}
+        """Copies of the value files whose header is damaged, by the arguments of `_value_file`."""
 
     def run(self) -> RepairReport:
         """Repair the directory, and return what was done."""
@@ -249,7 +253,7 @@ class _Repair:
         if self.found.log_ok or not stat.S_ISDIR(file_mode(self.files, self.log_path)):
             return
         for name in self.files.listdir(self.log_path):
-            if not name[:10].isdigit():  # the name of a segment begins with its number
+            if not name[:SEGMENT_NUMBER_DIGITS].isdigit():
                 raise in_the_way(self.log_path, name)
 
     def _take_number(self) -> int:
@@ -266,9 +270,9 @@ class _Repair:
     def _salvage_tables(self) -> None:
         """Copy what can be read of each damaged table to a new one, which takes its place."""
         found = self.found
-        if len(found.remains) < len(found.damaged):
+        if len(found.salvageable) < len(found.damaged):
             self.notes.append("the keys of some damaged tables are unknown: any key may be missing, or be older")
-        if not found.remains:
+        if not found.salvageable:
             return
         undamaged = list(found.healthy)
         dictionaries = {}  # a healthy table may have the dictionary that a damaged one has lost
@@ -277,7 +281,7 @@ class _Repair:
                 dictionaries[dictionary.digest] = dictionary
 
         gaps: list[tuple[FileMeta, Gap]] = []
-        for meta in found.remains:
+        for meta in found.salvageable:
             salvage = Salvage(self._readable_bytes(table_name(meta.number)), meta, dictionaries)
             whole = Gap(meta.smallest, meta.largest + b"\0")
             if salvage.is_another_table:
@@ -301,7 +305,7 @@ class _Repair:
 
     def _has_older(self, meta: FileMeta, gap: Gap, healthy: list[OpenTable]) -> bool:
         """Return True if another table may have an older entry for a key in a gap of this one."""
-        levels_are_known = self.found.manifest is not None and not self.found.incomplete
+        levels_are_known = self.found.manifest is not None and not self.found.has_lost_edits
 
         def may_be_older(other: FileMeta) -> bool:
             if other is meta or other.largest < gap.start or other.smallest >= gap.end:
@@ -317,7 +321,7 @@ class _Repair:
                 key = _first_key_from(table, gap.start)
                 if key is not None and key < gap.end:
                     return True
-        return any(may_be_older(other) for other in self.found.remains)  # a damaged table cannot be searched
+        return any(may_be_older(other) for other in self.found.salvageable)  # a damaged table cannot be searched
 
     def _inline_broken_values(self) -> None:
         """Rewrite the tables that refer to damaged value files, and move the readable values into the tables."""
@@ -325,14 +329,14 @@ class _Repair:
         referred_to = set(self._followed)
         for _, table in found.healthy:
             referred_to.update(table.properties["value_files"])
-        found.broken &= referred_to
+        found.broken_values &= referred_to
 
         healthy: list[OpenTable] = []
         for meta, table in found.healthy:
-            if found.broken.isdisjoint(table.properties["value_files"]):
+            if found.broken_values.isdisjoint(table.properties["value_files"]):
                 healthy.append((meta, table))
             else:
-                healthy += self._copy(meta, _entries(table), table.ranges(), None)
+                healthy += self._copy(meta, _entries(table), table.ranges(), encoding=None)
         found.healthy = healthy
 
     def _copy(
@@ -351,9 +355,10 @@ class _Repair:
             for key, sequence, kind, value in entries:
                 if kind in (REFERENCE, EXPIRING_REFERENCE) and value is not None:
                     kind, value = self._follow(kind, value)
-                if value is None:
-                    start = self.gaps.pop().start if previous_is_lost else key
-                    self.gaps.append(Gap(start, key + b"\0"))
+                if value is None and previous_is_lost:  # extend the gap that the previous entry has added
+                    self.gaps[-1] = Gap(self.gaps[-1].start, key + b"\0")
+                elif value is None:
+                    self.gaps.append(Gap(key, key + b"\0"))
                 previous_is_lost = value is None
                 if kind == DELETE or value is None:
                     builder.add(key, None, sequence)
@@ -375,7 +380,7 @@ class _Repair:
         reference = stored[len(expiry) :]
         try:
             number, *_ = decode_reference(reference)
-            if number in self.found.values and number not in self.found.broken:
+            if number in self.found.values and number not in self.found.broken_values:
                 return kind, stored
             self._followed.add(number)
             value_file = self._value_file(number, form=reference[0])
@@ -386,15 +391,17 @@ class _Repair:
         return inline_kind, expiry + value
 
     def _value_file(self, number: int, form: int) -> ValueFile:
-        """Return a damaged value file. If its header is damaged, a copy gets a new one for values of this form."""
+        """Return a damaged value file. If its header is damaged, a copy gets a new one.
+
+        The header has to state the `form` in which the values are stored. Each reference begins with that too."""
         if number in self.found.values:
             return self.found.values[number]
-        if (number, form) not in self._headless:
+        if (number, form) not in self._with_new_header:
             header = MAGIC + struct.pack("<IQQ", FORMAT_VERSION, number, form)
             checksum = struct.pack("<I", crc32c(header))
             records = self._readable_bytes(value_name(number))[HEADER_SIZE:]
-            self._headless[number, form] = ValueFile(header + checksum + records, value_name(number))
-        return self._headless[number, form]
+            self._with_new_header[number, form] = ValueFile(header + checksum + records, value_name(number))
+        return self._with_new_header[number, form]
 
     def _note_lost_ranges(self) -> tuple[LostRange, ...]:
         """Split the gaps by family, add them to the notes, and return them in order."""
@@ -420,16 +427,16 @@ class _Repair:
                 "no manifest could be read: all readable tables are used, so deleted keys may have come back"
             )
             return self._rewrite(found.healthy, level=1)
-        if not found.incomplete:
+        if not found.has_lost_edits:
             return [meta for meta, _ in found.healthy]
         self.notes.append(
             "the manifest had lost its last edits: tables that it did not name are used again, so deleted "
             "keys may have come back"
         )
-        if found.mixed:  # a table has data from before and after the last edit, so no level is right for it
+        if found.ages_overlap:  # a table has data from before and after the last edit, so no level is right for it
             return self._rewrite(found.healthy, level=1)
-        older = [meta for meta, _ in found.healthy if meta.min_sequence <= found.flushed]
-        newer = [(meta, table) for meta, table in found.healthy if meta.min_sequence > found.flushed]
+        older = [meta for meta, _ in found.healthy if meta.min_sequence <= found.manifest_sequence]
+        newer = [(meta, table) for meta, table in found.healthy if meta.min_sequence > found.manifest_sequence]
         return older + self._rewrite(newer, level=0)
 
     def _rewrite(self, tables: list[OpenTable], level: int) -> list[FileMeta]:
@@ -444,7 +451,7 @@ class _Repair:
         source.seek_first()
         range_deletes = [table.ranges() for _, table in tables]
         ranges = Ranges.merged(deletes for deletes in range_deletes if deletes is not None)
-        healthy_values = {number: file for number, file in found.values.items() if number not in found.broken}
+        healthy_values = {number: file for number, file in found.values.items() if number not in found.broken_values}
         written = write_tables(
             self.files,
             source,
@@ -502,7 +509,7 @@ class _Repair:
                 else:
                     builder.add(key, write.value, write.sequence, write.kind)
             builder.set_ranges(ranges)
-        meta = written.meta(0)
+        meta = written.meta(level=0)
         self.found.last_sequence = max(self.found.last_sequence, meta.max_sequence)
         return [meta]
 
@@ -532,7 +539,7 @@ class _Repair:
     def _note_missing_log(self) -> None:
         """Add a note if a part of the log is missing, unless the tables have all writes that it held."""
         found = self.found
-        log_follows_tables = 0 < found.log_sequence <= found.last_sequence + 1
+        log_follows_tables = 0 < found.first_logged_sequence <= found.last_sequence + 1
         if found.log_gap and not log_follows_tables:
             self.notes.append("writes that only the missing part of the log held are lost")
 
@@ -545,7 +552,7 @@ class _Repair:
         keep = {manifest_name(number)}
         keep.update(table_name(meta.number) for meta in tables)
         keep.update(value_name(meta.number) for meta in values)
-        log_number = max(found.log_number, found.log_first) if found.log_ok else FIRST_LOG_NUMBER
+        log_number = max(found.log_number, found.first_segment) if found.log_ok else FIRST_LOG_NUMBER
 
         if not found.current_ok:
             self._keep_damaged_current()
@@ -554,12 +561,12 @@ class _Repair:
         self._move_away(keep)
         write_manifest(self.files, self.path, number, tables, found.families, found.last_sequence, log_number, values)
         if found.manifest is not None and self.files.exists(f"{self.path}/{found.manifest}"):
-            self._lose(found.manifest)
+            self._move_to_lost(found.manifest)
 
     def _replace_log(self) -> None:
         """Move the damaged log to lost/, and start an empty one."""
         if self.files.exists(self.log_path):
-            self._lose(WAL_DIRECTORY)
+            self._move_to_lost(WAL_DIRECTORY)
             self.files.sync_dir(self.lost_path)  # make the new name durable before the old one goes
             self.files.sync_dir(self.path)
         new_log(self.files, self.log_path)
@@ -596,7 +603,7 @@ class _Repair:
 
         Leftovers go first, because they would count as live once a table of the old manifest is missing."""
         old_tables = {table_name(number) for number in self.found.named}
-        broken_values = {value_name(number) for number in self.found.broken}
+        broken_values = {value_name(number) for number in self.found.broken_values}
         known = old_tables | broken_values | self._named_by_current()
         unused = [name for name in self.files.listdir(self.path) if name not in keep and name != self.found.manifest]
         leftovers = [name for name in unused if name not in old_tables]
@@ -604,7 +611,7 @@ class _Repair:
         for names in (leftovers, replaced):
             for name in names:
                 if name in known or (is_ours(name) and resembles_own(self.files, f"{self.path}/{name}")):
-                    self._lose(name)
+                    self._move_to_lost(name)
             if self.lost:
                 self.files.sync_dir(self.lost_path)
                 self.files.sync_dir(self.path)
@@ -616,7 +623,7 @@ class _Repair:
         except (FileNotFoundError, Corruption):
             return set()
 
-    def _lose(self, name: str) -> None:
+    def _move_to_lost(self, name: str) -> None:
         """Move a file or folder to lost/."""
         self.files.makedirs(self.lost_path)
         target = self._free_name(name)
@@ -641,7 +648,8 @@ def _file_number(name: str) -> int:
 def _part_in_family(gap: Gap, name: str, family_id: int) -> LostRange | None:
     """Return the part of a gap that is in this family, with the user's keys, or None if there is no such part."""
     prefix = bytes((family_id,))
-    if gap.start[0] > family_id or gap.end <= prefix:
+    first_family_id = gap.start[0]
+    if first_family_id > family_id or gap.end <= prefix:
         return None
     start = max(gap.start, prefix).removeprefix(prefix)
     end = gap.end.removeprefix(prefix) if gap.end.startswith(prefix) else None
@@ -651,7 +659,7 @@ def _part_in_family(gap: Gap, name: str, family_id: int) -> LostRange | None:
 def _first_key_from(table: Table, start: bytes) -> bytes | None:
     """Return the first key of a table that is not below `start`, or None."""
     cursor = table.cursor()
-    cursor.seek(start + bytes(8))  # a cursor expects a key with its trailer
+    cursor.seek(start + bytes(KEY_TRAILER_BYTES))
     if not cursor.valid:
         return None
     key, _, _, _ = cursor.entry
@@ -665,8 +673,9 @@ def _family_ids(table: Table) -> Iterator[int]:
         key = _first_key_from(table, bytes((family_id,)))
         if key is None:
             break
-        yield key[0]
-        family_id = key[0] + 1
+        found_id = key[0]
+        yield found_id
+        family_id = found_id + 1
     if (ranges := table.ranges()) is not None:
         for start, _, _ in ranges.fragments():
             yield start[0]

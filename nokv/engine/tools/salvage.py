@@ -36,7 +36,6 @@ FOOTER_FIELDS = struct.Struct("<6QI")  # the start of the footer; a checksum of 
 CODEC_RECORDS = 3  # the codec in the trailer of a directory, which lists the groups before it
 CRC_POLYNOMIAL = 0x82F63B78  # that of CRC-32C, with its bits reversed
 REQUIRED = frozenset(name for tag, name in PROPERTIES.items() if tag <= 12)  # the properties that format 1 has
-DICTIONARY_AND_LATER_BLOCKS = ("dictionary", "range_block", "hash_block")
 
 
 class _Footer(NamedTuple):
@@ -66,7 +65,8 @@ class Salvage:
     """The remains of the table that `meta` describes. `dictionaries` are those of other tables, by digest."""
 
     def __init__(self, data: bytes, meta: FileMeta, dictionaries: Mapping[bytes, Dictionary]) -> None:
-        self._data, self._meta = data, meta
+        self._data = data
+        self._meta = meta
         self._remains = Remains(data)
         self._footer = _parse_footer(data)
 
@@ -128,7 +128,8 @@ class Salvage:
 
     def entries(self) -> Iterator[Entry]:
         """Yield the readable entries in order, and fill `gaps`."""
-        meta, count = self._meta, 0
+        meta = self._meta
+        count = 0
         previous: Entry | None = None  # the last entry that was yielded
         gap_start = meta.smallest  # the first key after that entry
         has_skipped = False  # something unreadable lies behind that entry
@@ -145,7 +146,9 @@ class Salvage:
             for key, sequence, kind, value in entries:
                 self.has_sequences |= sequence != 0
                 yield key, sequence if meta.global_sequence is None else meta.global_sequence, kind, value
-            previous, gap_start = entries[-1], key + b"\0"
+            previous = entries[-1]
+            last_key, *_ = previous
+            gap_start = last_key + b"\0"
             count += len(entries)
 
         # Only the count shows whether the end of the data is missing, and whether the damage has hit entries at all.
@@ -192,9 +195,12 @@ class Salvage:
 
     def _find_blocks(self) -> list[tuple[int, int]]:
         """Return (offset, payload size) of the data blocks of format 1 or 2. Without the index, stop at any damage."""
-        blocks, offset, footer = [], 0, self._footer
+        footer = self._footer
+        blocks = []
+        offset = 0
         if footer is not None and self._remains.block_size(footer.index_offset) == footer.index_size:  # it is intact
-            index, position = self._data[footer.index_offset : footer.index_offset + footer.index_size], 0
+            index = self._data[footer.index_offset : footer.index_offset + footer.index_size]
+            position = 0
             with contextlib.suppress(IndexError):  # the blocks that the index has named so far are still usable
                 while position < len(index):
                     key_size, position = _varint(index, position)
@@ -202,17 +208,21 @@ class Salvage:
                     blocks.append((offset, size))
                     offset += size + TRAILER_BYTES
             return blocks
-        while (intact := self._remains.block_size(offset)) is not None and self._remains.block_entries(offset, intact):
-            blocks.append((offset, intact))
-            offset += intact + TRAILER_BYTES
+        while (block_bytes := self._remains.block_size(offset)) is not None:
+            if not self._remains.block_entries(offset, block_bytes):  # it is intact, but holds no data
+                break
+            blocks.append((offset, block_bytes))
+            offset += block_bytes + TRAILER_BYTES
         return blocks
 
     def _find_dictionary(self, others: Mapping[bytes, Dictionary]) -> bytes | None:
         """Return the dictionary with which the values are packed, or None if there is none or it is lost."""
         properties = self._properties
         if properties is None:  # Its digest is lost, but its place is known: it follows the last directory.
-            behind_data = (offset for offset in self._metadata if self._is_directory(self._data_end, offset))
-            return next(map(self._metadata.get, behind_data), None)
+            for offset, payload in self._metadata.items():
+                if self._is_directory(self._data_end, offset):
+                    return payload
+            return None
         if not (digest := properties.get("dictionary")):
             return None
         for payload in self._metadata.values():
@@ -224,7 +234,8 @@ class Salvage:
             return None
 
         # All values depend on the dictionary, so try to correct it. Up to two blocks lie between it and the filter.
-        size, *later_sizes = (_number(properties.get(f"{name}_bytes", b"")) for name in DICTIONARY_AND_LATER_BLOCKS)
+        size = _number(properties.get("dictionary_bytes", b""))
+        later_sizes = [_number(properties.get(name, b"")) for name in ("range_block_bytes", "hash_block_bytes")]
         end = self._footer.filter_offset - sum(later + TRAILER_BYTES for later in later_sizes if later)
         start = max(end - size - TRAILER_BYTES, 0)
         payload = _without_flipped_bit(self._data[start:end])[:size]
@@ -282,7 +293,8 @@ def _number(data: bytes) -> int:
 
 def _parse_properties(payload: bytes) -> dict[str, bytes] | None:
     """Return the undecoded values of a properties block by name, or None if the payload is of another block."""
-    properties, position = {}, 0
+    properties = {}
+    position = 0
     try:
         while position < len(payload):
             tag, position = _varint(payload, position)
