@@ -110,7 +110,8 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
     def _open(self, location: Any, changes: Settings, serializer: Any, namespace: str, options: dict[str, Any]) -> None:
         if "/" in namespace:
             raise UsageError(f"the namespace {namespace!r} contains a slash")
-        self._serializer, self._given_serializer = make_serializer(serializer), serializer
+        self._serializer = make_serializer(serializer)
+        self._given_serializer = serializer  # for a pickle of this cache
         place = locate(location, names_are_paths=True)
         if isinstance(place, Address):
             from nokv.cache.cluster import ClusterStore
@@ -126,7 +127,7 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
         self._store = store
         self.read_only = store.read_only
         self._entries = Entries(store, self._serializer)
-        self._texts = self._entries.name_prefix + encode_key("")
+        self._texts = self._entries.name_prefix + encode_key("")  # the prefix of text keys, for the compiled `get`
         self._leases = Leases(store)
         store.open()
 
@@ -218,7 +219,8 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
         self, items: Mapping[Any, Any] | Iterable[tuple[Any, Any]], expire: Expire = None, *, tag: Any = None
     ) -> bool:
         """Store a mapping or pairs as `set` does, in few writes. Return False if a value is too large to be kept."""
-        store, expires_ms = self._store, _deadline(expire)
+        store = self._store
+        expires_ms = _deadline(expire)
         encoded_tag = self._encode_tag(tag)
         batch: list[tuple[bytes, bytes]] = []
         batch_bytes = 0
@@ -235,7 +237,8 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
             batch, batch_bytes = [], 0
             with store.room_for(name, len(entry)) if len(entry) > store.large_bytes else contextlib.nullcontext():
                 all_kept &= self._set_together([(name, entry)], expires_ms)
-        return self._set_together(batch, expires_ms) and all_kept
+        all_kept &= self._set_together(batch, expires_ms)
+        return all_kept
 
     def _set_together(self, batch: list[tuple[bytes, bytes]], expires_ms: int) -> bool:
         sizes = self._store.write(
@@ -254,7 +257,8 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
 
     def touch(self, key: Any, expire: Expire = None) -> bool:
         """Give the entry a new time limit, or none. Return False if it is missing."""
-        name, expires_ms = self._entries.name(key), _deadline(expire)
+        name = self._entries.name(key)
+        expires_ms = _deadline(expire)
 
         def renew(txn: Transaction) -> int:
             if not (entry := txn.get(name)):
@@ -288,7 +292,7 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
 
     def setdefault(self, key: Any, default: Any = None) -> Any:
         """Return the value of `key`. If it is missing, store `default` atomically and return that."""
-        _, existing = self._entries.add(key, default, 0, b"")
+        _, existing = self._entries.add(key, default, expires_ms=0, tag=b"")
         return self._entries.value(existing, default) if existing else default
 
     def delete(self, key: Any) -> bool:
@@ -340,7 +344,7 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
         encode_key(tag, self._serializer)
 
         def decorate(function: Callable[P, T]) -> Memoized[P, T]:
-            memo = Memo(self, function, name, key, expire, tag, wait)
+            memo = Memo(self, function, name=name, key=key, expire=expire, tag=tag, wait=wait)
             memo.ignored = ignored_arguments(function, ignored) if ignored else frozenset()
             wrapper = memoized(memo)
             wrapper.cache_clear = memo.clear
@@ -365,7 +369,8 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
         self.close()
 
     def __reduce__(self) -> Any:
-        store, serializer = self._store, portable_serializer(self._given_serializer)
+        store = self._store
+        serializer = portable_serializer(self._given_serializer)
         store.mark_sent()
         options = self._options | {FALLBACK: store.settings}
         arguments = self.location, store.pending, serializer, store.namespace, options

@@ -65,7 +65,9 @@ class Serializer:
     """The functions for objects that the cache cannot encode itself. `kind` is PICKLE or SERIALIZED."""
 
     def __init__(self, kind: int, dumps: Callable[[Any], bytes | str], loads: Callable[[bytes], Any]) -> None:
-        self.kind, self._dumps, self.loads = kind, dumps, loads
+        self.kind = kind
+        self._dumps = dumps
+        self.loads = loads
 
     def dumps(self, value: Any) -> bytes:
         data = self._dumps(value)
@@ -76,7 +78,8 @@ class Record:
     """A value in the form that a `Disk` of nokv.compat.diskcache gave it. Only a `Disk` can interpret `mode`."""
 
     def __init__(self, mode: int, value: Any) -> None:
-        self.mode, self.value = mode, value
+        self.mode = mode
+        self.value = value
 
 
 class Pickled:
@@ -122,7 +125,8 @@ def converts_numpy(serializer: Serializer | None, use: Use) -> bool:
 def _repr(value: Any, serializer: Serializer | None, use: Use, texts: SetForms, pickled: SetForms) -> str:
     """Do the work of `stable_repr`.
 
-    `texts` and `pickled` have the forms of the sets so far, because many objects may refer to one large set."""
+    Many objects may refer to one large set, so each set is encoded only once. `texts` remembers the results of this
+    function by the set's id, and `pickled` those of `stable_pickle`."""
     # 1. The built-in types
     kind = type(value)
     if kind in SCALARS:
@@ -137,7 +141,8 @@ def _repr(value: Any, serializer: Serializer | None, use: Use, texts: SetForms, 
     if kind is set or kind is frozenset:
         if id(value) not in texts:
             members = ",".join(sorted(map(inner, value)))
-            texts[id(value)] = value, "{" + members + "}" if value else "set()"  # the set is kept, so its id is too
+            literal = "{" + members + "}" if value else "set()"
+            texts[id(value)] = value, literal  # the set is kept alive, so that no other object gets its id
         _, text = texts[id(value)]
         return str(text)
     if converts_numpy(serializer, use) and (plain := python_scalar(value)) is not value:
@@ -145,9 +150,9 @@ def _repr(value: Any, serializer: Serializer | None, use: Use, texts: SetForms, 
 
     # 2. The classes that objects.py can take apart. Only pickle is known to keep the whole state of an object, so this
     # is preferred to any other serializer.
-    distrusted = use is Use.ARGUMENT and serializer is not None and serializer.kind != PICKLE
+    may_lose_state = use is Use.ARGUMENT and serializer is not None and serializer.kind != PICKLE
     try:
-        if (described := describe(value, use, records=serializer is None or distrusted)) is not None:
+        if (described := describe(value, use, records=serializer is None or may_lose_state)) is not None:
             type_name, parts = described
             return type_name + inner(tuple(parts))
     except Exception:  # a serializer may raise anything
@@ -167,7 +172,7 @@ def _repr(value: Any, serializer: Serializer | None, use: Use, texts: SetForms, 
         data = stable_pickle(value, PICKLE_PROTOCOL, pickled)
     else:
         data = serializer.dumps(value)
-    if distrusted and not _is_preserved(value, serializer.loads(data)):
+    if may_lose_state and not _is_preserved(value, serializer.loads(data)):
         raise UsageError(
             f"the serializer does not preserve this {kind.__name__}, so it cannot tell it from other arguments",
             hint="pass a function as memoize's key",
@@ -254,7 +259,7 @@ def encode_entry(
     """Return an entry. It includes `key` if that is given, which is for a key that is too long to be the name."""
     kind = type(value)
     if key:
-        code, body = KEYED, NUMBER.pack(len(key)) + key + encode_entry(value, 0, 0, b"", serializer)
+        code, body = KEYED, NUMBER.pack(len(key)) + key + _inner_entry(value, serializer)
     elif kind is bytes:
         code, body = BYTES, value
     elif kind is str:
@@ -262,7 +267,7 @@ def encode_entry(
     elif kind is int:
         code, body = INTEGER, b"%x" % value
     elif kind is Record:
-        code, body = RECORD, NUMBER.pack(value.mode) + encode_entry(value.value, 0, 0, b"", None)
+        code, body = RECORD, NUMBER.pack(value.mode) + _inner_entry(value.value, serializer=None)
     elif kind is Pickled:
         code, body = PICKLE, value.data
     elif serializer and kind not in SCALARS:
@@ -273,6 +278,11 @@ def encode_entry(
     if expires_ms or tag:
         return b"".join((HEAD.pack(code | DETAILED, access_time), DETAILS.pack(expires_ms, len(tag)), tag, body))
     return HEAD.pack(code, access_time) + body
+
+
+def _inner_entry(value: Any, serializer: Serializer | None) -> bytes:
+    """Return the entry inside a KEYED or RECORD one. Only the outer entry has an access time, an expiry and a tag."""
+    return encode_entry(value, access_time=0, expires_ms=0, tag=b"", serializer=serializer)
 
 
 def renewed(entry: bytes, access_time: int, expires_ms: int) -> bytes:

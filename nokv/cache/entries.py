@@ -97,7 +97,8 @@ class Entries:
         if entry is None or (value := self.value(entry, MISSING)) is MISSING:
             return None
         expires_ms, tag = entry_details(entry)
-        return value, expires_ms / 1000 or None, decode_key(tag, self.serializer) if tag else None
+        expiry = expires_ms / 1000 if expires_ms else None
+        return value, expiry, decode_key(tag, self.serializer) if tag else None
 
     def with_keys(self, rows: Iterable[tuple[bytes, bytes]]) -> Iterator[tuple[Any, bytes]]:
         """Turn (name, entry) into (key, entry). A key that cannot be restored is treated as `value` treats a value."""
@@ -159,7 +160,7 @@ class Entries:
             txn.delete(name)
             expires_ms, _ = entry_details(entry)
             if expires_ms:
-                self._list_expiry(txn, name, 0)
+                self._list_expiry(txn, name, expires_ms=0)
         return entry
 
     def add(self, key: Any, value: Any, expires_ms: int, tag: bytes) -> tuple[bool, bytes | None]:
@@ -250,4 +251,4 @@ class Entries:
         """Remove these names from the list, unless their entries exist again. Call this inside a transaction."""
         for name in names:
             if self.fetch(name) is None:
-                self._list_expiry(self.store.db, name, 0)
+                self._list_expiry(self.store.db, name, expires_ms=0)

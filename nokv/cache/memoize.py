@@ -32,10 +32,13 @@ __all__ = ["MISSING", "Leases", "Memo", "ignored_arguments", "memoized"]
 
 MISSING: Any = object()
 LEASE_MS = 3000
-FAILED, FAILED_MS = b"failed", 1000
-PAUSE_MIN_S, PAUSE_MAX_S = 0.001, 0.05
+FAILED = b"failed"  # stored in place of a lease whose owner has no result
+FAILED_MS = 1000  # how long that stays
+NO_LEASE = b"no lease"  # stands in for the token of a caller that computes without a lease
+PAUSE_MIN_S = 0.001  # a waiter's first pause, which then doubles
+PAUSE_MAX_S = 0.05
 KEY_CHARACTERS_MAX = 200  # longer arguments are replaced by their hash
-BYPASS_FACTOR = 4  # after waiting for an unreachable cache, calls do without it for this many times as long
+BYPASS_FACTOR = 4  # an unreachable cache is bypassed for this multiple of the time that the failed call took
 RECEIVED_MAX = 16  # at this size, `_received` is emptied
 RENEWALS_PER_LEASE = 4
 TOKEN_BYTES = 12  # earlier.py recognises a lease by this size
@@ -52,7 +55,8 @@ class Leases:
     """The leases that this process holds in one cache."""
 
     def __init__(self, store: Store) -> None:
-        self._store, self._prefix = store, store.prefix + b"l"
+        self._store = store
+        self._prefix = store.prefix + b"l"  # of the leases' keys
         self.forked()
         _leases.add(self)
 
@@ -63,10 +67,12 @@ class Leases:
         self._renewing = False
 
     def take(self, name: str) -> bytes | None:
-        """Return a token for `release`, None if another caller has the lease, or FAILED if the last one failed."""
-        key, token = self._prefix + name.encode(errors="surrogatepass"), os.urandom(TOKEN_BYTES)
-        if (found := self._swap(key, None, token)) is not None:
-            return FAILED if found == FAILED else None
+        """Return a token for `release`, None if another caller has the lease, or NO_LEASE if the last one failed."""
+        key = self._prefix + name.encode(errors="surrogatepass")
+        token = os.urandom(TOKEN_BYTES)
+        found = self._swap(key, old=None, new=token)
+        if found is not None:
+            return NO_LEASE if found == FAILED else None
         with self._mutex:
             self._held[token] = key
             needs_thread = not self._renewing and threads_are_safe()
@@ -125,7 +131,11 @@ class Memo:
         tag: Any = None,
         wait: float | None = 0,
     ) -> None:
-        self.cache, self.function, self.key, self.expire, self.tag = cache, function, key, expire, tag
+        self.cache = cache
+        self.function = function
+        self.key = key
+        self.expire = expire
+        self.tag = tag
         self.name = _full_name(function) if name is None else name
         self.wait_s = float("inf") if wait is None else wait
         self._serializer: Serializer | None = cache._serializer
@@ -176,7 +186,8 @@ class Memo:
             return value
 
         # 2. Wait until this caller gets the lease, or another one has stored the result.
-        pause_s, deadline = PAUSE_MIN_S, time.monotonic() + self.wait_s
+        deadline = time.monotonic() + self.wait_s
+        pause_s = PAUSE_MIN_S
         while (token := self._take(entry, deadline)) is None:
             time.sleep(pause_s)
             pause_s = min(2 * pause_s, PAUSE_MAX_S)
@@ -188,7 +199,7 @@ class Memo:
         _computing.set((*outer, entry))
         failed = False  # after an interrupt, the next waiter gets the lease
         try:
-            if token == FAILED or (value := self.get(entry, again=True)) is MISSING:
+            if token == NO_LEASE or (value := self.get(entry, again=True)) is MISSING:
                 value = self.function(*args, **kwargs)
                 failed = not self.put(entry, value)
             return value
@@ -205,14 +216,17 @@ class Memo:
 
         def release_later(taking: asyncio.Future[bytes | None]) -> None:
             if not taking.cancelled() and not taking.exception() and (token := taking.result()):
-                self._release(token, False)
+                self._release(token, failed=False)
 
         if (entry := self.entry_of(args, kwargs)) is None:
             return await self.function(*args, **kwargs)
-        pause_s, deadline = PAUSE_MIN_S, time.monotonic() + self.wait_s
+        deadline = time.monotonic() + self.wait_s
+        pause_s = PAUSE_MIN_S
+        has_missed = False
         while True:
-            if (value := await asyncio.to_thread(self.get, entry, again=pause_s > PAUSE_MIN_S)) is not MISSING:
+            if (value := await asyncio.to_thread(self.get, entry, again=has_missed)) is not MISSING:
                 return value
+            has_missed = True
             taking = asyncio.ensure_future(asyncio.to_thread(self._take, entry, deadline))
             try:
                 if (token := await asyncio.shield(taking)) is not None:
@@ -227,7 +241,7 @@ class Memo:
         _computing.set((*outer, entry))
         failed = False
         try:
-            if token == FAILED or (value := await asyncio.to_thread(self.get, entry, again=True)) is MISSING:
+            if token == NO_LEASE or (value := await asyncio.to_thread(self.get, entry, again=True)) is MISSING:
                 value = await self.function(*args, **kwargs)
                 failed = not await asyncio.to_thread(self.put, entry, value)
             return value
@@ -236,7 +250,7 @@ class Memo:
             raise
         finally:
             _computing.set(outer)
-            if token != FAILED:
+            if token != NO_LEASE:
                 await asyncio.shield(asyncio.to_thread(self._release, token, failed))
 
     def clear(self) -> None:
@@ -248,7 +262,8 @@ class Memo:
         """Return the stored result, or MISSING.
 
         `again` says that this call has missed before. That miss is taken back, so that `stats` counts a call once."""
-        if self._bypass_until > (began := time.monotonic()):
+        began = time.monotonic()
+        if began < self._bypass_until:
             return MISSING
         try:
             value = self.cache.get(entry, MISSING)
@@ -261,7 +276,8 @@ class Memo:
 
     def put(self, entry: str, value: Any) -> bool:
         """Store a result. Return False if the next caller will not find it."""
-        if self._bypass_until > (began := time.monotonic()) or self.expire == 0 or self.cache.read_only:
+        began = time.monotonic()
+        if began < self._bypass_until or self.expire == 0 or self.cache.read_only:
             return False
         try:
             return bool(self.cache.set(entry, value, self.expire, tag=self.tag))
@@ -270,19 +286,19 @@ class Memo:
             return False
 
     def _take(self, entry: str, deadline: float) -> bytes | None:
-        """Return a lease's token, FAILED if the caller should compute without a lease, or None if it should wait."""
+        """Return a lease's token, NO_LEASE if the caller should compute without one, or None if it should wait."""
         began = time.monotonic()
         if began >= deadline or self._bypass_until > began or self.cache.read_only or entry in _computing.get():
-            return FAILED
+            return NO_LEASE
         try:
             token: bytes | None = self.cache._leases.take(entry)
         except NoKVError as error:
             self._failed(error, began)
-            return FAILED
+            return NO_LEASE
         return token
 
     def _release(self, token: bytes, failed: bool) -> None:
-        if token != FAILED:
+        if token != NO_LEASE:
             self.cache._leases.release(token, failed=failed)
 
     def _failed(self, error: Exception, began: float) -> None:
@@ -304,7 +320,8 @@ class Memo:
                 _received.clear()
             make, arguments = state["cache"]
             cache = _received[self._id] = make(*arguments)
-        self.cache, self._serializer = cache, cache._serializer
+        self.cache = cache
+        self._serializer = cache._serializer
 
 
 if TYPE_CHECKING:

@@ -23,7 +23,8 @@ __all__ = ["DaemonThread", "ThreadExecutor", "Undisturbed"]
 
 T = TypeVar("T")
 
-NOTICE_S = 0.2  # a signal that arrives just before a wait does not end it, and is noticed after this time
+# A signal that arrives just before a wait does not interrupt it. So waits are repeated at this interval.
+NOTICE_S = 0.2
 
 
 class DaemonThread:
@@ -83,7 +84,7 @@ class ThreadExecutor:
         self._mutex = interrupt_safe(threading.Lock())
         self._thread = DaemonThread(name, self._run)
         self._idle = False  # the thread is waiting for a task
-        self._expected = False  # the thread has been woken, and writers have been told
+        self._expected = False  # `submit` has told `gilhandoff` that the idle thread is about to need the GIL
         self._closed = False
 
     @property

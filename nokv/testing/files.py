@@ -105,7 +105,8 @@ class CrashFiles:
                 effects.append((old_parent, old_name, None))
                 if self._root.links(old) == 1:  # as on a real disk, a file with other links is not reused
                     inode = old
-                    inode.data, inode.durable = bytearray(), bytearray()
+                    inode.data = bytearray()
+                    inode.durable = bytearray()
                     inode.pending.clear()
             inode.size = inode.durable_size = capacity
             self._change(number, [*effects, (parent, name, inode)])
@@ -148,7 +149,7 @@ class CrashFiles:
         with self._mutex:
             self._check_alive()
             inode = self._inode(path)
-            return 0, inode.serial, self._root.links(inode), 0, inode.size
+            return 0, inode.serial, self._root.links(inode), 0, inode.size  # this disk has no device and no times
 
     def makedirs(self, path: str) -> None:
         with self._mutex:
@@ -273,7 +274,9 @@ class CrashFiles:
         return number
 
     def _change(self, number: int, effects: list[tuple[Directory, str, Node | None]]) -> None:
-        """Add and remove names atomically. The change stays unsynced in each directory that it touches."""
+        """Add and remove names atomically. The change stays unsynced in each directory that it touches.
+
+        Each effect is (directory, name, node), and removes the name if the node is None."""
         change = NameChange(number, effects)
         for directory in dict.fromkeys(directory for directory, _, _ in effects):
             change.apply(directory.names, directory)

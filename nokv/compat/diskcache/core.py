@@ -94,7 +94,7 @@ EVICTION_POLICY: dict[str, Any] = {
 OWN_ARGUMENTS = ("serializer", "namespace", "read_only", "durability", "create", "families", "clock")
 COUNTERS = ("hits", "misses")  # stored in this order
 COUNTER_BYTES = 8
-NOT_RAW = "\0not raw"  # the first item of the stored form of a key that a Disk has marked so
+NOT_RAW = "\0not raw"  # if `Disk.put` returns (key, False), the stored form is (NOT_RAW, key)
 COUNT_S = 1.0  # a process adds its hits and misses to the stored ones this often
 
 _counting: weakref.WeakSet[Cache] = weakref.WeakSet()  # the caches that may have unsaved hits and misses
@@ -136,7 +136,8 @@ class Cache(FrontCore):
     serializer: Any = "json"
     _cache: native.Cache
     _patient = False  # whether every write acts as with `retry=True`
-    _arguments: dict[str, Any] = {}  # noqa: RUF012 - those of `nokv.Cache`; an instance replaces the dict
+    # The arguments for `nokv.Cache`. `_restore` sets them before `__init__` runs, so the class has a default.
+    _arguments: dict[str, Any] = {}  # noqa: RUF012 - an instance replaces the dict, and never changes this one
 
     def __init__(self, directory: Any = None, timeout: float = 60, disk: type[Disk] = Disk, **settings: Any) -> None:
         if not (isinstance(disk, type) and issubclass(disk, Disk)):
@@ -154,7 +155,8 @@ class Cache(FrontCore):
         self._arguments = {"serializer": self.serializer} | self._arguments | arguments
         options = dict(self._arguments)
         self._arguments.pop(FALLBACK, None)
-        serializer, namespace = options.pop("serializer"), options.pop("namespace", "cache")
+        serializer = options.pop("serializer")
+        namespace = options.pop("namespace", "cache")
         self._serializer = make_serializer(serializer)
         self._pickles = self._serializer is not None and self._serializer.kind == PICKLE
         self._hooked = disk is not Disk  # the program's own Disk sees each key and value
@@ -173,8 +175,8 @@ class Cache(FrontCore):
         self._store.set_timeout(timeout)
         self.read_only = self._cache.read_only
         self._current = _Current(self._cache)
-        self._views = set()  # The compiled `get` takes its slow path while any thread is in a transaction,
-        self._record_type = Record  # and passes values of this type to the Disk.
+        self._views = set()  # the views of the open transactions; while there is one, the compiled `get` calls `_get`
+        self._record_type = Record  # the compiled `get` passes values of this type to the Disk
 
         # 3. Create the Disk, whose arguments are the settings that begin with "disk_".
         known = DEFAULT_SETTINGS | (self._store.settings if self._hooked else {}) | settings
@@ -222,7 +224,8 @@ class Cache(FrontCore):
         cache, stored = self._current.cache, self._stored_key(key)
         found: Unpacked | None = None
         if (value := cache.get(stored, MISSING)) is not MISSING:  # unlike `peek`, this counts as a use of the entry
-            found = self._fetched(cache.peek(stored) if expire_time or tag else (value, None, None), read)
+            needs_details = expire_time or tag
+            found = self._fetched(cache.peek(stored) if needs_details else (value, None, None), read)
         if self._statistics:
             self._unsaved["misses" if found is None else "hits"] += 1
             if time.monotonic() > self._save_at:
@@ -259,9 +262,10 @@ class Cache(FrontCore):
             if stored is MISSING and default is None:
                 raise KeyError(key)
             value: Any = default if stored is MISSING else self._load(stored)
-            return self._stored_value(value + delta, False, key)
+            return self._stored_value(value + delta, key=key)
 
-        return self._load(self._write(retry, lambda _: self._current_entries.change(self._stored_key(key), add)))
+        stored_sum = self._write(retry, lambda _: self._current_entries.change(self._stored_key(key), add))
+        return self._load(stored_sum)
 
     def decr(self, key: Any, delta: float = 1, default: float | None = 0, retry: bool = False) -> Any:
         return self.incr(key, -delta, default, retry)
@@ -395,8 +399,10 @@ class Cache(FrontCore):
         return count
 
     def expire(self, now: float | None = None, retry: bool = False) -> int:
-        """Remove the entries that have expired at the Unix time `now`, and return their number. Those that are not
-        listed have gone by themselves, and are not counted."""
+        """Remove the entries that have expired at the Unix time `now`, and return their number.
+
+        The engine drops an expired entry by itself. Only with `cull_limit=0` does its key stay in a list (entries.py),
+        so that it can be counted here."""
         now = time.time() if now is None else now
 
         def unlist(_view: native.Cache, names: list[bytes]) -> None:
@@ -409,7 +415,8 @@ class Cache(FrontCore):
         names = self._current_entries.expired_names(math.ceil(now * 1000) + 1)
         for start in range(0, len(names), ROWS_PER_TRANSACTION):
             self._atomically(functools.partial(unlist, names=names[start : start + ROWS_PER_TRANSACTION]), retry)
-        if now * 1e9 <= time.time_ns():
+        is_in_future = now * 1e9 > time.time_ns()
+        if not is_in_future:
             return len(names)
         # A time in the future also removes entries that the engine has not dropped yet.
         return len(names) + self._write(retry, lambda _: self._current_entries.remove_where(is_due))
@@ -445,7 +452,8 @@ class Cache(FrontCore):
         for name in ("eviction_policy", "size_limit", "cull_limit"):
             known = name != "eviction_policy" or theirs.get(name) in EVICTION_POLICY
             if known and name in theirs and ours[name] == DEFAULT_SETTINGS[name]:
-                Cache.reset(self, name, theirs[name])  # that of a FanoutCache would take it for one shard's limit
+                # Not `self.reset`, because a FanoutCache would take the limit for that of one shard.
+                Cache.reset(self, name, theirs[name])
 
         copied = total = 0
         for row in read_rows(path):
@@ -474,7 +482,8 @@ class Cache(FrontCore):
             value = Record(row.mode, value)
 
         def add(cache: native.Cache) -> bool:
-            if (done := cache.add(key, value, expire, tag=row.tag)) and added is not None:
+            done = cache.add(key, value, expire, tag=row.tag)
+            if done and added is not None:
                 added(cache, key)
             return done
 
@@ -492,9 +501,12 @@ class Cache(FrontCore):
         if callable(name):
             raise TypeError("name cannot be callable")
         key = functools.partial(kept_arguments, ignore) if ignore else None
-        return lambda function: memoized(
-            _Memo(self, function, name, key, expire, tag).also_imported(name, typed, ignore)
-        )
+
+        def decorate(function: Any) -> Any:
+            memo = _Memo(self, function, name=name, key=key, expire=expire, tag=tag)
+            return memoized(memo.also_imported(name, typed, ignore))
+
+        return decorate
 
     # -- settings and statistics --------------------------------------------------------------------------------------
     def reset(self, key: str, value: Any = ENOVAL, update: bool = True) -> Any:
@@ -510,7 +522,7 @@ class Cache(FrontCore):
         else:
             if update:
                 self._outside_transact("reset")
-                self._write(True, lambda _: self._store.configure(_checked({key: value})))
+                self._write(retry=True, call=lambda _: self._store.configure(_checked({key: value})))
             if key.startswith("disk_"):
                 setattr(self._disk, key.removeprefix("disk_"), value)
         self._follow_settings()
@@ -546,7 +558,8 @@ class Cache(FrontCore):
         """Add this process's counts to the stored ones, and return the sums. `replaced` is stored in their place."""
         unsaved, self._unsaved = self._unsaved, dict.fromkeys(COUNTERS, 0)
         self._save_at = time.monotonic() + COUNT_S
-        key, store = self._store.prefix + b"t", self._current_entries.store
+        key = self._store.prefix + b"t"  # the row with the COUNTERS
+        store = self._current_entries.store
         must_write = any(unsaved.values()) or bool(replaced)
 
         def add(txn: Any) -> dict[str, int]:
@@ -639,7 +652,8 @@ class Cache(FrontCore):
         more, because it may have been replaced meanwhile."""
         cache = self._current.cache
         for key, entry in pairs:
-            if found := self._fetched(self._current_entries.unpack(entry)) or self._fetched(cache.peek(key)):
+            found = self._fetched(self._current_entries.unpack(entry)) or self._fetched(cache.peek(key))
+            if found:
                 return key, found
         return None, None
 

@@ -40,14 +40,16 @@ __all__ = [
 
 WAL_DIRECTORY = "wal"
 SHARED_DIRECTORY = "shared"  # exists while processes share the directory, and after they were killed
-SHARED_FILES = ("board", "socket")
+SHARED_FILES = ("board", "socket")  # the control page and the maintainer's socket
 SHARED_MAGIC = b"NoKVSHR\0"  # at the start of the control page
 SHARED_MODES = (0o700, 0o770)  # a folder `shared/` with other permissions is not ours
 SHARED_TABLE = r"[0-9a-f]{16}\.sst"  # the name of a temporary table in `shared/`
 CURRENT_MAGIC = b"nokv "
 TABLE_MAGIC = b"NOKVSST\x01"  # at the end of a table
 VALUE_MAGIC = b"NOKVVAL\x01"  # at the start of a value file
-CACHE_LABEL, CACHE_LABEL_MAGIC = "NOKV-CACHE", b"NoKV cache label 1\n"  # docs/internals/formats/cache.md
+CACHE_LABEL = "NOKV-CACHE"  # docs/internals/formats/cache.md
+CACHE_LABEL_MAGIC = b"NoKV cache label 1\n"
+DAMAGED_BYTES_MAX = 2  # a file still resembles one of ours if this many bytes of its magic differ
 # The files with fixed names, and their first bytes.
 FIXED_NAMES = {
     CURRENT: CURRENT_MAGIC,
@@ -58,7 +60,8 @@ FIXED_NAMES = {
 SINGLE_FILES = r"(?i).+\.(db|db3|sqlite|sqlite3|bolt|etcd)"  # the names of stores that are one file
 FILES_MAX = 100  # maximum number of such files that are examined
 BOLT_MAGIC = struct.pack("<I", 0xED0CDAED)
-BOLT_MAGIC_OFFSET = SEGMENT_MAGIC_OFFSET = 16  # after the header of a page, and after that of a record
+BOLT_MAGIC_OFFSET = 16  # after the header of the first page
+SEGMENT_MAGIC_OFFSET = 16  # after the header of the first record
 
 # A name that is typical of another store's directory, and that store.
 MARKS = {
@@ -113,9 +116,12 @@ def is_own(files: Files, path: str) -> bool:
 def resembles_own(files: Files, path: str) -> bool:
     """Like `is_own`, but tolerate damage to two bytes of the magic. That is enough to set a file aside."""
     name = path.rpartition("/")[2]
-    start, magic = (-len(TABLE_MAGIC), TABLE_MAGIC) if table_number(name) is not None else (0, _magic(name) or b"")
-    equal_bytes = sum(map(operator.eq, read_part(files, path, start, len(magic)) or b"", magic))
-    return is_own(files, path) or equal_bytes >= max(len(magic) - 2, 1)
+    is_table = table_number(name) is not None
+    magic = TABLE_MAGIC if is_table else _magic(name) or b""
+    start = -len(magic) if is_table else 0  # a table has its magic at the end
+    found = read_part(files, path, start, len(magic)) or b""
+    equal_bytes = sum(map(operator.eq, found, magic))
+    return is_own(files, path) or equal_bytes >= max(len(magic) - DAMAGED_BYTES_MAX, 1)
 
 
 def _magic(name: str) -> bytes | None:
@@ -132,7 +138,7 @@ def refuse_foreign_files(files: Files, path: str) -> None:
     for name in files.listdir(path):
         needed = name in (CURRENT, MODE_FILE) or value_number(name) is not None or manifest_number(name) is not None
         file = f"{path}/{name}"
-        if needed and not is_own(files, file) and file_mode(files, file):
+        if needed and not is_own(files, file) and file_mode(files, file):  # the mode is 0 if it has just gone
             raise in_the_way(file)
 
 

@@ -152,7 +152,7 @@ def manifest_values(files: Files, directory: str) -> ManifestReport:
     families: dict[str, int] = {}
     tables: dict[int, FileMeta] = {}
     values: dict[int, ValueFileMeta] = {}
-    dead: dict[int, int] = {}
+    dead: dict[int, int] = {}  # the dead bytes of each value file
     numbers: dict[str, int] = {"log_number": 0, "last_sequence": 0, "next_file_number": 0}
     for edit in edits:
         families.update(edit.families)
@@ -164,7 +164,9 @@ def manifest_values(files: Files, directory: str) -> ManifestReport:
         dead.update(edit.values_dead)
         for number in edit.values_removed:
             values.pop(number, None)
-        numbers.update({k: getattr(edit, k) for k in numbers if getattr(edit, k) is not None})
+        for field in numbers:
+            if (value := getattr(edit, field)) is not None:
+                numbers[field] = value
     return {
         "path": path,
         "edits": len(edits),
