@@ -47,7 +47,7 @@ if TYPE_CHECKING:
 __all__ = ["Borrower", "LiveManifest", "NoLock", "Reader", "Refusal"]
 
 ATTEMPTS_MAX = 1000  # consecutive attempts that may lose a race with the writer
-ATTEMPTS_SURE = 3  # an error that occurs this often in an unchanged directory is real
+ATTEMPTS_SURE = 3  # from this attempt on, an error is raised if the directory has not changed during the attempt
 LAYER_BYTES = 8 << 20  # a new layer begins when the newest one reaches this size
 
 Signature = tuple[object, ...]
@@ -125,7 +125,8 @@ class LiveManifest:
                 if self.signature() == seen:  # the writer has changed nothing, so this was not a race
                     raise
                 continue
-            self.versions, self._seen = fresh, seen
+            self.versions = fresh
+            self._seen = seen
             self._opened = {table.meta.number: table for tables in fresh.current.levels for table in tables}
             return fresh
         raise Busy(f"{self._path} changes faster than it can be read", hint="try again")
@@ -164,7 +165,7 @@ class Reader:
         self._restarts = 0
         self._manifest = LiveManifest(self._path, files, clock, lsm_options)
         self.versions = self._manifest.versions
-        # Makes an empty set, which a closed `Borrower` has in the place of ours.
+        # This creates an empty VersionSet. A `Borrower` takes one at its close, to release our tables.
         self.no_versions = partial(VersionSet, self._path, files, lsm_options, clock=clock, read_only=True)
         self._catch_up(store)
 
@@ -229,7 +230,9 @@ class Reader:
             self.versions = versions
             store._family_count = max(store._family_count, *(number + 1 for number in versions.families.values()))
             mems = [layer.mem for layer in self._layers] or [MemTable(1)]
-            store._publish(View(mems[0], tuple(mems[1:]), versions.current), max(store.sequence, flushed, self._last))
+            newest, *older = mems
+            sequence = max(store.sequence, flushed, self._last)
+            store._publish(View(newest, tuple(older), versions.current), sequence)
             return
         raise Busy(f"{self._path} changes faster than it can be read", hint="try again")
 
@@ -249,7 +252,8 @@ class Reader:
     def _read_log(self, store: WritableStore) -> None:
         """Add the log's new batches to the newest layer, and begin a new layer whenever that one is full."""
         assert self._follower is not None
-        # The versions that these see must stay. A later snapshot is at the store's own sequence, which is kept anyway.
+        # The layers must keep the values that snapshots see. One that is taken later is at the store's own sequence,
+        # whose values are kept anyway.
         snapshots = [snapshot.sequence for snapshot in self._live_snapshots()]
         for reader, end, path in self._follower.segments():
             while True:
@@ -344,7 +348,8 @@ class Borrower:
             state = reader.snapshot_store(lender)
             self.versions = reader.versions
             store._wal = lender._wal
-        store._family_count, store._expiring = state._family_count, state._expiring
+        store._family_count = state._family_count
+        store._expiring = state._expiring
         store._publish(state._view, state.sequence)
         self._state: Store | None = state  # while it exists, the lender keeps the values that it shows
 

@@ -198,9 +198,8 @@ class Transaction(TransactionMethods):
         `ttl` (a `timedelta`) or `ttl_ms` counts from this call. `expires_at_ms` gives a Unix time instead."""
         self._check()
         if expires_at_ms is not None:
-            WriteBatch().put(
-                b"", b"", ttl=ttl, ttl_ms=ttl_ms, expires_at_ms=expires_at_ms
-            )  # raises if the arguments are invalid
+            # This batch is discarded. It only raises if the arguments are invalid.
+            WriteBatch().put(b"", b"", ttl=ttl, ttl_ms=ttl_ms, expires_at_ms=expires_at_ms)
         elif ttl is not None or ttl_ms is not None:
             expires_at_ms = self._expiry(milliseconds(ttl, ttl_ms))
         self._write(key, as_bytes(value, "value"), family, expires_at_ms)
@@ -321,7 +320,8 @@ class Transaction(TransactionMethods):
             reads.append((_stored(scanned.family, scanned.first), upper))
         reads.sort()
         # Newer writes are in tables only if there has been a flush or an ingest since the snapshot.
-        conflict = self._changed(self._db, sequence, reads, self._db._stored_sequence > sequence)
+        in_tables = self._db._stored_sequence > sequence
+        conflict = self._changed(self._db, sequence, reads, in_tables)
         if conflict is not None:
             lower, upper = conflict
             message = "something that this transaction read was written meanwhile"
@@ -398,8 +398,10 @@ class Transaction(TransactionMethods):
         if handle is None:  # an id without a name, which the database accepts or refuses
             return self._db._family_number(family)
         number = handle.id
-        # The reserved families below that id cannot be dropped, so they need no record.
-        if number >= FIRST_FREE_FAMILY and (known := self._families.setdefault(number, handle)) is not handle:
+        if number < FIRST_FREE_FAMILY:  # a reserved family cannot be dropped, so it needs no record
+            return number
+        known = self._families.setdefault(number, handle)
+        if known is not handle:
             return known.id  # this raises if `known` is the dropped family that had the id before
         return number
 
@@ -445,7 +447,10 @@ class Transaction(TransactionMethods):
 def split_range(stored: Range) -> tuple[int, bytes, bytes | None]:
     """Return the family id of a range, and its start and end within that family."""
     lower, upper = stored
-    return lower[0], lower[1:], upper[1:] if upper is not None and upper[0] == lower[0] else None
+    family = lower[0]
+    if upper is None or upper[0] != family:  # the range reaches the end of the family
+        return family, lower[1:], None
+    return family, lower[1:], upper[1:]
 
 
 def _family_of(stored: Range) -> int:

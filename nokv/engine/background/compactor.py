@@ -77,7 +77,7 @@ class Compactor:
         self._clock = clock
         self._next_in_line = threading.Lock()  # held while waiting for the compaction lock, which makes that lock fair
         self._cleaned_last = False  # the last step was one of the cleaner's
-        self._waiting_threads: set[int] = set()  # those inside `awaited`
+        self._waiting_threads: set[int] = set()  # the ids of the threads that are inside `awaited`
         self.rate = RATE_GUESS  # bytes of input per second, smoothed
         self.executor = executor
         self.load = load
@@ -243,7 +243,8 @@ class Compactor:
         if not self._is_replicated() or not self._versions.current.ranges():
             return False
         snapshots = sorted({store.sequence, *store._snapshot_sequences()})
-        if covered := covered_tables(self._versions.current, (), snapshots[0]):
+        oldest_reader = snapshots[0]
+        if covered := covered_tables(self._versions.current, (), oldest_reader):
             self._versions.drop_tables(covered)
         elif not self._remove_replaced(store, snapshots):
             return False

@@ -87,6 +87,7 @@ RESERVED_FAMILIES = {"plain": 0, "default": 1, "lock": 2, "write": 3, "local": 4
 """The families that have the same id in every directory, so that tables can be copied between directories."""
 FIRST_FREE_FAMILY = 16  # the ids below it are kept for reserved families
 FAMILY_NAME_BYTES_MAX = 255
+FIRST_MANIFEST = 1  # the number of a new database's manifest, which is written before CURRENT
 STEP_LEVELS = 2  # one step of a manual compaction reads about this many times `level_base_bytes`
 
 
@@ -213,21 +214,21 @@ class VersionSet:
     def _create(self, names: Sequence[str], create: bool) -> bool:
         """Create a database in a directory without CURRENT, unless its files show that it has lost that file."""
         tables = [name for name in names if table_number(name) is not None]
-        manifests = [name for name in names if (manifest_number(name) or 0) > 1]
+        manifests = [name for name in names if (manifest_number(name) or 0) > FIRST_MANIFEST]
         if tables or manifests:
             raise Corruption(
                 f"CURRENT is missing, but {(manifests or tables)[0]} is there",
                 path=join(self.path, CURRENT),
                 hint=REPAIR,
             )
-        unfinished = join(self.path, manifest_name(1))
-        if manifest_name(1) in names and self._was_used(unfinished):
+        unfinished = join(self.path, manifest_name(FIRST_MANIFEST))
+        if manifest_name(FIRST_MANIFEST) in names and self._was_used(unfinished):
             raise Corruption(
                 "CURRENT is missing, but its manifest is there", path=join(self.path, CURRENT), hint=REPAIR
             )
         if not create or self.read_only:
             raise NotFound(f"{self.path}: there is no database here", hint="create it by opening it with create=True")
-        if manifest_name(1) in names:
+        if manifest_name(FIRST_MANIFEST) in names:
             self.files.remove(unfinished)
         with self.lock:
             self._roll()
@@ -237,7 +238,7 @@ class VersionSet:
     def _was_used(self, path: str) -> bool:
         """Return True if a durable CURRENT has ever named the first manifest. Only then is a second edit written."""
         try:
-            edits, torn = read_manifest(self.files.read_file(path), path, 1)
+            edits, torn = read_manifest(self.files.read_file(path), path, FIRST_MANIFEST)
         except Corruption:
             return False  # a creation that a crash cut short
         return len(edits) > 1 or torn is not None
@@ -301,7 +302,8 @@ class VersionSet:
         directory may be an unsynced copy. Call this before removing a file or acknowledging a durable write."""
         if self._is_durable:
             return
-        if self.lock._is_owned():  # type: ignore[attr-defined]  # what threading.Condition asks it, too
+        # This thread has the lock only if a signal handler or a finalizer has interrupted it inside a change.
+        if self.lock._is_owned():  # type: ignore[attr-defined]
             raise UsageError(
                 f"{self.path}: a sync inside a change of the manifest",
                 hint="in a signal handler or finalizer do not sync: leave that to the code that it interrupts",
@@ -575,8 +577,9 @@ class VersionSet:
             self.values.describe(sink, edit)
         if not written:
             return None
-        self.flushed_bytes_written += written[0].properties["size"]
-        return written[0].meta(0)
+        table = written[0]  # a flush writes only one
+        self.flushed_bytes_written += table.properties["size"]
+        return table.meta(level=0)
 
     def pick(
         self, *, cleanup: Compaction | None = None, first: bool = False, loaded: float | None = None
@@ -763,7 +766,8 @@ class VersionSet:
         self.expired_entries += version_filter.expired
 
     def _new_number(self) -> int:
-        return self.new_file()[0]
+        number, _path = self.new_file()
+        return number
 
     # -- inspection ---------------------------------------------------------------------------------------------------
     def stats(self) -> TableStats:
@@ -825,7 +829,9 @@ class VersionSet:
                 self._manifest = None
             self.failure = self.failure or "closed"
             self.current = Version([[] for _ in range(self.options.levels_max)])
-            self.values.opened, self._obsolete, self._mappings = {}, {}, {}
+            self.values.opened = {}
+            self._obsolete = {}
+            self._mappings = {}
             self._unwanted = dict.fromkeys(self._unwanted)  # without their mappings
 
 

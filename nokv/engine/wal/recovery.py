@@ -141,6 +141,11 @@ class _Evidence(NamedTuple):
     mark: tuple[int, int] | None  # the position in the last sync mark among them
     is_blank: bool  # all bytes are zero
 
+    @property
+    def has_more_than_header(self) -> bool:
+        """For a whole segment: whether it has been used, because its header is a record too."""
+        return self.records > 1
+
 
 def decode_segment_header(path: str, payload: bytes) -> tuple[int, int]:
     """Return the segment's capacity and the number of its predecessor, or 0 for none."""
@@ -201,9 +206,10 @@ def recover(
     found = _find_segments(files, directory, log)
     chain = follow_chain(found.infos)
     _check_blank(found, chain)
-    for _, path in found.blank if to_write else ():  # a writer removes them, so they must not be a user's files
-        if not is_log_file(files, path):
-            raise Corruption("not a WAL segment", path=path, offset=0, hint="move it away, or: nokv repair")
+    if to_write:  # a writer removes the segments without a header, so they must not be a user's files
+        for _, path in found.blank:
+            if not is_log_file(files, path):
+                raise Corruption("not a WAL segment", path=path, offset=0, hint="move it away, or: nokv repair")
 
     # 2. Read the records, up to the segment in which the log ends.
     unmarked_end = 0  # the end of the last record that is not a sync mark
@@ -216,7 +222,7 @@ def recover(
         if evidence is not None:
             after_end, *in_later = evidence
             # A later segment with only a header was prepared and not used. One with a link closes this segment.
-            is_open = after_end.is_blank and all(segment.records <= 1 for segment in in_later)
+            is_open = after_end.is_blank and not any(segment.has_more_than_header for segment in in_later)
             log.may_resume = is_open and info.end > DATA_START and info.number >= first_needed
             if log.may_resume and to_write:
                 log.may_resume = not is_hard_linked(files, info.path)
@@ -264,7 +270,7 @@ class _FoundFiles(NamedTuple):
 
 def _find_segments(files: Files, directory: str, log: RecoveredLog) -> _FoundFiles:
     """Map all segments and read their headers. This also sets `log.free` and `log.highest_number`."""
-    found = _FoundFiles({}, {}, [])
+    found = _FoundFiles(data={}, infos={}, blank=[])
     for name in files.listdir(directory):
         number = segment_number(name)
         path = f"{directory}/{name}"
@@ -414,7 +420,7 @@ def _may_end(
     in_later = [_Evidence(*SegmentReader(data[s.number], s.number).evidence(0, _data_end(files, s))) for s in later]
     evidence = [after_cut, *in_later]
     synced = any(part.mark is not None and part.mark > (info.number, cut) for part in evidence)
-    follows = after_cut.records > 0 or any(part.records > 1 for part in in_later)  # every segment has its header
+    follows = after_cut.records > 0 or any(part.has_more_than_header for part in in_later)
     if not synced and (not follows or reader.looks_unwritten()):  # cases 4 and 2 of the module's docstring
         return evidence
     if reader.state() == "record" and reader.offset < info.capacity:

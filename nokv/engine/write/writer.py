@@ -60,7 +60,7 @@ __all__ = ["RoomPort", "WritePort", "Writer"]
 CLOSE_FLUSH_BYTES = 64 << 10  # a close leaves less than this to be replayed by the next open
 CHECKS_MAX = 1000  # maximum number of checks in one commit
 BUFFER_BYTES_PER_SLOT = 32  # a fresh memtable's hash index has at most one slot for this many bytes of the buffer
-LOG_BUFFERS_MAX = 3  # write buffers' worth of log, after which a memtable is flushed however small it is
+LOG_BUFFERS_MAX = 3  # even a small memtable is flushed when its log is this many times `write_buffer_bytes`
 
 
 class RoomPort(Protocol):
@@ -148,7 +148,7 @@ class Writer(WritePort):
         self._room_in_log(size)
 
     def _room_for(self, store: WritableStore, size: int) -> None:
-        """Make room for an ordinary write. The memtable may be full, or the writer may only have used up its slice."""
+        """Make room for an ordinary write. The memtable may be full, or may only have reached the pacer's limit."""
         with self._access.write:
             self._access.check_writable(store)
             used = store._view.mem.used_bytes
@@ -301,7 +301,7 @@ class Writer(WritePort):
             if len(store._view.mem) and not self._queue_deletes(store):
                 try:
                     self.replace_memtable(store)
-                except ReadOnly:
+                except ReadOnly:  # the flush that it waited for may have just found the disk full
                     if not self._queue_deletes(store):
                         raise
         self._flusher.flush_all(store)
