@@ -7,6 +7,10 @@
 
 A block's checksum, lengths, restart points and key order are checked every time it is read from the file.
 It is then expanded (see block.pxd), so that readers search, compare and copy without decoding.
+
+An expanded block has a *head* for each entry: the four bytes of its key after the prefix that all keys share. A *group* here is a
+run of GROUP entries, and the block's *samples* are the first heads of its groups. A search narrows down by samples, then by heads,
+and compares whole keys only at the end.
 """
 
 from libc.stdint cimport INT32_MAX, uint8_t, uint32_t, uint64_t
@@ -73,7 +77,8 @@ cdef int load_block(TableData* t, uint32_t i, CachedBlock** block) noexcept nogi
 cdef int read_block(TableData* t, uint32_t i, BlockRoom* room) noexcept nogil:
     cdef IndexEntry* entry = &t.index[i]
     cdef int status = expand_block(t, entry, room)
-    if is_lost(t.base + entry.offset, entry.stored_size + BLOCK_TRAILER_SIZE):      # after its checksum had matched
+    # A page that the disk fails to read again turns into zeros (base/guard.h), even after its checksum has matched.
+    if is_lost(t.base + entry.offset, entry.stored_size + BLOCK_TRAILER_SIZE):
         return damage(t, entry.offset, "a data block cannot be read")
     return status
 
@@ -210,6 +215,7 @@ cdef const char* write_entries(TableData* t, const uint8_t* raw, size_t entries_
     cdef uint8_t* out = <uint8_t*>first_entry(block)
     cdef const uint8_t* end = <const uint8_t*>block + block.end
     cdef uint8_t* key
+    cdef uint8_t* trailer
     cdef Slice last, current
     cdef size_t size
     cdef uint32_t i
@@ -233,10 +239,10 @@ cdef const char* write_entries(TableData* t, const uint8_t* raw, size_t entries_
         current.size = entry.shared + entry.unshared
         (<Entry*>out).key_size = <uint32_t>current.size
         (<Entry*>out).value_size = <uint32_t>entry.value_size
-        key += current.size
-        memcpy(key, entry.value, entry.value_size)
+        memcpy(key + current.size, entry.value, entry.value_size)
         if t.has_global_sequence:       # on disk all sequences are 0
-            put_trailer(key - TRAILER_SIZE, t.global_sequence, kind_of(read_trailer(key - TRAILER_SIZE)))
+            trailer = key + current.size - TRAILER_SIZE
+            put_trailer(trailer, t.global_sequence, kind_of(read_trailer(trailer)))
         # Usually both user keys go on after the shared bytes, and the next byte already shows that the new key is greater.
         plainly_greater = entry.unshared > TRAILER_SIZE and entry.shared + TRAILER_SIZE < last.size \
             and entry.suffix[0] > last.data[entry.shared]

@@ -11,7 +11,7 @@ are cached. Scans and compactions neither add nor mark frames. A full cache admi
 A popular one soon gets in, while gets that are spread over far more data seldom pay for a copy and an eviction.
 
 A point read borrows a block and copies the value before it releases the GIL, so it needs no reference count. An evicted block
-is therefore freed only when the next block is added, or by the last cursor that holds it.
+therefore waits in a list, the *limbo*, and is freed only when the next block is added, or by the last cursor that holds it.
 
 glibc gives each thread a heap of its own, and keeps freed memory in the heap that it came from. If threads simply freed each
 other's frames and allocated new ones, each heap would grow to the whole capacity. So a small frame that is evicted becomes a
@@ -48,15 +48,18 @@ cdef extern from "pages.h":
     void nokv_unmap_pages(void* start, size_t size) noexcept nogil
 
 cdef enum:
-    FIRST_HITS = 8                      # a directory counts as warm if this many first reads find their pages in memory
-    SECOND_CHANCES_MAX = 1024           # for one addition, which would otherwise walk the whole list if all blocks are in use
-    FRAME_BYTES_MAX = 4 << 20           # a frame is copied with the GIL, which takes about a millisecond for this size
-    FRAME_DIVISOR = 8                   # a frame takes at most one in this many bytes of the capacity
-    BUCKETS_PER_FRAME_MAX = 4           # a hash table with more buckets than this for each frame shrinks
-    SMALL_FRAME_BYTES = 64 << 10        # frames up to this size have size classes, and are reused as spares
-    MAPPINGS_MAX = 8192                 # Linux allows a process 65,530 of them
-    SIZE_CLASSES = 80                   # more than `size_class` needs for small frames
-    SPARES_DIVISOR = 8                  # spares take at most one in this many bytes of the capacity, in addition to it
+    FIRST_HITS = 8                      # A store that was just opened is warm (residency.pyx) after this many hits in a row.
+    SECOND_CHANCES_MAX = 1024           # Limit for one eviction pass, which would otherwise walk the whole list if all blocks are in use.
+    FRAME_BYTES_MAX = 4 << 20           # A frame is copied with the GIL, which takes about a millisecond for this size.
+    FRAME_DIVISOR = 8                   # One frame may take at most capacity / FRAME_DIVISOR.
+    SPARES_DIVISOR = 8                  # Spares may take capacity / SPARES_DIVISOR, in addition to the capacity.
+    BUCKETS_PER_FRAME_MAX = 4           # A hash table with more buckets than this for each frame shrinks.
+    SMALL_FRAME_BYTES = 64 << 10        # Frames up to this size have size classes, and are reused as spares.
+    MAPPINGS_MAX = 8192                 # Maximum number of mapped frames. Linux allows a process 65,530 mappings.
+    SIZE_CLASSES = 80                   # `size_class` returns at most 72, for SMALL_FRAME_BYTES.
+    NO_SIZE_CLASS = -1                  # The result of `size_class` for a larger frame.
+    CLASSES_PER_DOUBLING = 8
+    SMALLEST_STEP_BITS = 5              # The smallest classes are 2 ** 5 bytes apart.
 
 cdef size_t PAGE_BYTES = sysconf(_SC_PAGESIZE)
 cdef uint64_t ADMIT_EVERY = 16          # a full cache admits one in this many frames, on average
@@ -208,7 +211,10 @@ cdef CachedBlock* find_decoded(CacheData* cache, const DecodedFrames* frames, ui
 
 
 cdef bint admits(CacheData* cache, size_t size) noexcept nogil:
-    """Count a miss. If this returns True to a reader, it has changed nothing, and the reader asks again with the engine lock."""
+    """Decide whether a frame of this size, which was not in the cache, should be added. This also counts the miss.
+
+    A thread that reads without the engine lock (`is_reading()`) cannot add a frame, and repeats its get with the lock. The miss is
+    then counted only the second time."""
     cdef uint64_t refusals = nokv_load_relaxed(&cache.refusals_left)
     cdef bint admitted = size <= FRAME_BYTES_MAX and charge_for(size) <= cache.capacity // FRAME_DIVISOR
     # Only a full cache refuses frames that it could hold.
@@ -257,19 +263,19 @@ cdef void forget_decoded(CacheData* cache, DecodedFrames* frames) noexcept nogil
 
 
 cdef inline int size_class(size_t* size) noexcept nogil:
-    """Round the size of a small frame's contents up, and return its class. Return -1 for a large one.
+    """Round the size of a small frame's contents up, and return its class. Return NO_SIZE_CLASS for a large one.
 
     Sizes up to 512 bytes are rounded to multiples of 32. Above that, each doubling has eight classes, so at most an eighth is
     wasted."""
     cdef int doublings = 0
-    cdef size_t step = 32
+    cdef size_t step = 1 << SMALLEST_STEP_BITS
     if size[0] > SMALL_FRAME_BYTES:
-        return -1
-    while size[0] > 16 * step:
+        return NO_SIZE_CLASS
+    while size[0] > 2 * CLASSES_PER_DOUBLING * step:
         doublings += 1
         step *= 2
     size[0] = (size[0] + step - 1) & ~(step - 1)
-    return 8 * doublings + <int>(size[0] >> (5 + doublings))        # the shift divides by `step`
+    return CLASSES_PER_DOUBLING * doublings + <int>(size[0] >> (SMALLEST_STEP_BITS + doublings))        # the shift divides by `step`
 
 
 cdef inline bint is_mapped(Cache* cache, size_t size) noexcept nogil:
@@ -284,7 +290,7 @@ cdef Frame* new_frame(Cache* cache, size_t size) noexcept nogil:
     if is_mapped(cache, size):
         mapping = mmap(NULL, sizeof(Frame) + size, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANON, -1, 0)
         return NULL if mapping == MAP_FAILED else <Frame*>mapping
-    if class_number < 0 or cache.spares[class_number] == NULL:
+    if class_number == NO_SIZE_CLASS or cache.spares[class_number] == NULL:
         return <Frame*>malloc(sizeof(Frame) + size)
     return take_spare(cache, class_number)
 
@@ -295,7 +301,7 @@ cdef void release_frame(Cache* cache, Frame* frame) noexcept nogil:
     cdef int class_number = size_class(&size)
     if is_mapped(cache, size):
         munmap(frame, sizeof(Frame) + size)
-    elif class_number < 0:
+    elif class_number == NO_SIZE_CLASS:
         free_frame(frame)
     else:
         frame.next = cache.spares[class_number]
@@ -338,7 +344,7 @@ cdef inline void count_lookup(uint64_t* counter) noexcept nogil:
 
 cdef inline size_t charge_for(size_t size) noexcept nogil:
     """Return the memory that a frame with contents of this size takes, including its share of the hash table."""
-    size_class(&size)
+    size_class(&size)                   # this rounds `size` up
     return sizeof(Frame) + size + BUCKETS_PER_FRAME_MAX * sizeof(void*)
 
 
@@ -388,7 +394,8 @@ cdef bint rehash(DecodedFrames* frames, uint32_t bucket_count) noexcept nogil:
     cdef void* buckets = calloc(bucket_count, sizeof(void*))
     if buckets == NULL:
         return False
-    frames.buckets, frames.bucket_count = buckets, bucket_count
+    frames.buckets = buckets
+    frames.bucket_count = bucket_count
     for i in range(old_count):
         while old[i] != NULL:
             frame = old[i]

@@ -67,8 +67,8 @@ cdef enum:
     SAMPLE_MAX = 16 << 20               # the most that training accepts
     ENTRIES_EACH_MAX = 1024             # entries that `take_at` looks at after one start key
     PARTS = 7                           # the i-th value belongs to part i % PARTS; a prime, so that periodic data reaches all parts
-    HELD_OUT = 1                        # bit masks of parts: the one that is never trained on,
-    PILOT = 2                           # and the only one that a pilot is trained on
+    HELD_OUT_PART = 0                   # no dictionary is trained on this part
+    PILOT_PART = 1                      # a pilot (see `train`) is trained on this part alone
 
 DIGEST_SIZE = DIGEST_BYTES
 
@@ -120,7 +120,8 @@ cdef int load_symbols(Symbols** shared, const uint8_t* data, size_t size) noexce
         symbols.items[symbols.count].size = <uint8_t>length
         symbols.count += 1
         offset += 1 + length
-    if not nokv_publish(shared, symbols):  # another thread has loaded the same dictionary first
+    cdef bint published = nokv_publish(shared, symbols)
+    if not published:                   # another thread has loaded the same dictionary first
         free(symbols)
     return CURSOR_OK
 
@@ -151,10 +152,12 @@ def count_values(OwnedCursor source not None, size_t sampled_bytes_max, size_t v
         gil_away()
         source.c.ops.seek_first(source.c)
         while source.c.valid:
-            count += kind_of(read_trailer(source.c.key.data + source.c.key.size - TRAILER_SIZE)) != KIND_DELETE
+            if kind_of(read_trailer(source.c.key.data + source.c.key.size - TRAILER_SIZE)) != KIND_DELETE:
+                count += 1
             size = packable(source.c, sampled_bytes_max).size
             total += size
-            others += source.c.value.size if size == 0 and source.c.value.size <= value_bytes_max else 0
+            if size == 0 and source.c.value.size <= value_bytes_max:
+                others += source.c.value.size
             source.c.ops.next(source.c)
         gil_back()
     source.check()
@@ -203,7 +206,7 @@ cdef class Sample:
         if value.size == 0 or self.values.data.size >= SAMPLE_MAX - PIECE_MAX:
             return True
         if pieces:
-            # Take another piece of each long value, so that the sample does not consist of their beginnings.
+            # Vary which piece is taken from a long value, so that the sample does not consist of their beginnings.
             return add_value(&self.values, value.data + value_count(&self.values) % pieces * PIECE_MAX, PIECE_MAX)
         return add_value(&self.values, value.data, value.size)
 
@@ -211,28 +214,28 @@ cdef class Sample:
         """Walk the whole cursor and take one in `divisor` of its value bytes, until the sample has `bytes_max`."""
         cdef Cursor* c = source.c
         cdef uint64_t seen = 0
-        cdef bint ok = True
+        cdef bint enough_memory = True
         cdef Slice value
         source.check()
         with nogil:
             gil_away()
             c.ops.seek_first(c)
-            while c.valid and ok and self.values.data.size < bytes_max:
+            while c.valid and enough_memory and self.values.data.size < bytes_max:
                 value = packable(c, self.value_bytes_max)
                 seen += value.size
                 if self.values.data.size * divisor < seen:
-                    ok = self.take(value)
+                    enough_memory = self.take(value)
                 c.ops.next(c)
             gil_back()
         source.check()
-        if not ok:
+        if not enough_memory:
             raise MemoryError
 
     def take_at(self, OwnedCursor source not None, list starts not None, size_t bytes_each):
         """Take about `bytes_each` bytes of values after each of `starts`, which are sorted keys (family || user key)."""
         cdef list targets = [<bytes?>start + bytes(<int>TRAILER_SIZE) for start in starts]
         cdef size_t i, count = len(targets)
-        cdef bint ok = True
+        cdef bint enough_memory = True
         source.check()
         cdef Slice* keys = <Slice*>malloc((count + 1) * sizeof(Slice))
         if keys == NULL:
@@ -244,13 +247,13 @@ cdef class Sample:
             for i in range(count):
                 if i == 0 or compare_internal(source.c.key, keys[i]) < 0:       # never go back: no value is taken twice
                     source.c.ops.seek(source.c, keys[i])
-                ok = self.take_from(source.c, (i + 1) * bytes_each)
-                if not ok or not source.c.valid:
+                enough_memory = self.take_from(source.c, (i + 1) * bytes_each)
+                if not enough_memory or not source.c.valid:
                     break
             gil_back()
         free(keys)
         source.check()
-        if not ok:
+        if not enough_memory:
             raise MemoryError
 
     cdef bint take_from(self, Cursor* c, size_t size_wanted) noexcept nogil:
@@ -272,19 +275,20 @@ cdef class Sample:
     def train(self, *, bint pilot=False):
         """Return a new dictionary. A pilot is trained on a sixth of the data, and shows whether full training is worth its time."""
         cdef Dictionary made = Dictionary(b"")
-        cdef int parts = PILOT if pilot else ~HELD_OUT
+        cdef bint is_chosen
         cdef Values chosen
         cdef Slice value
-        cdef bint ok = True
+        cdef bint enough_memory = True
         cdef size_t i
         memset(&chosen, 0, sizeof(chosen))
         with nogil:
             gil_away()
             for i in range(value_count(&self.values)):
-                if ok and (parts >> (i % PARTS)) & 1:
+                is_chosen = (i % PARTS == PILOT_PART) if pilot else (i % PARTS != HELD_OUT_PART)
+                if enough_memory and is_chosen:
                     value = self.value_at(i)
-                    ok = add_value(&chosen, value.data, value.size)
-            if ok:
+                    enough_memory = add_value(&chosen, value.data, value.size)
+            if enough_memory:
                 made.symbols = train_symbols(chosen.data.data, <const uint32_t*>chosen.ends.data, value_count(&chosen))
             free(chosen.data.data)
             free(chosen.ends.data)
@@ -297,7 +301,7 @@ cdef class Sample:
     def packed_share(self, Dictionary dictionary):
         """Return the packed size of the held-out values as a fraction of their size. `dictionary` may be None."""
         cdef const Symbols* symbols = NULL if dictionary is None else loaded_symbols(&dictionary.symbols)
-        cdef size_t i = 0, raw = 0, packed = 0
+        cdef size_t i = HELD_OUT_PART, raw = 0, packed = 0
         cdef Slice value
         cdef Packer* packer = <Packer*>malloc(sizeof(Packer) + pack_bound(PIECE_MAX))
         if packer == NULL:

@@ -54,12 +54,16 @@ cdef enum:
     PACKED_MIDDLE_MIN = 6               # a shorter middle of a delta's value is not packed
     WORD_BYTES = 8                      # a sequence and a delta's fields are written as a whole word, of which only a part counts
     RECORD_HEADER_MAX = 40              # enough for three varints, the tag and the sequence
-    RETRY_EVERY = 31                    # after MISSES_MAX misses, only one value in this many is tried, until one shrinks
+    RETRY_EVERY = 31                    # see MISSES_MAX
+    ZSTD_RECORDS_FACTOR = 16            # a group for zstd may have this many times as many records as a plain one
+    WIDTH_BITS = 4                      # the header of the deltas stores the width of each field in this many bits
+    WIDTH_MASK = 15
     SAMPLED_VALUE_MAX = 4096            # a sample for training takes only this much of a value
 
-cdef size_t GROUP_BYTES = 256           # a get checks a whole group,
-cdef size_t DELTA_GROUP_BYTES = 768     # but a group with deltas needs more records to pay for its first one
-cdef uint64_t MISSES_MAX = 32           # consecutive values that did not shrink
+cdef size_t GROUP_BYTES = 256           # Groups are small, because a get checks a whole one.
+cdef size_t DELTA_GROUP_BYTES = 768     # A group with deltas is larger, so that more records share the cost of its first one.
+# After this many values in a row that did not shrink, only one value in RETRY_EVERY is tried, until one shrinks.
+cdef uint64_t MISSES_MAX = 32
 _KNOBS = {
     "GROUP_BYTES": <size_t>&GROUP_BYTES,
     "DELTA_GROUP_BYTES": <size_t>&DELTA_GROUP_BYTES,
@@ -154,7 +158,7 @@ cdef class GroupWriter:
         self.for_zstd = for_zstd
         cdef size_t usual_bytes = DELTA_GROUP_BYTES if deltas else GROUP_BYTES
         self.group_bytes = min(block_bytes, <size_t>ZSTD_GROUP_BYTES if for_zstd else usual_bytes)
-        self.records_max = min(16 * records_max, DELTAS_MAX) if for_zstd else records_max
+        self.records_max = min(ZSTD_RECORDS_FACTOR * records_max, DELTAS_MAX) if for_zstd else records_max
 
     def __dealloc__(self):
         free(self.payload.data)
@@ -176,14 +180,17 @@ cdef class GroupWriter:
 
         # 3. Begin a group, or check that the record fits. A first record shares no key bytes, and may have any size.
         if self.records == 0:
-            shared = self.payload.size = 0
+            shared = 0
+            self.payload.size = 0
             self.payload_max = key.size + self.group_bytes
             self.has_deltas = is_small
             if is_small:
-                self.first_key = Slice(<uint8_t*>memcpy(self.first_bytes, key.data, key.size), key.size)
-                self.first_value = Slice(&self.first_bytes[SMALL_MAX], value.size)
+                # Keep copies of its key and value, with which the deltas are compared.
+                memcpy(self.first_bytes, key.data, key.size)
                 if value.size:
                     memcpy(&self.first_bytes[SMALL_MAX], value.data, value.size)
+                self.first_key = Slice(&self.first_bytes[0], key.size)
+                self.first_value = Slice(&self.first_bytes[SMALL_MAX], value.size)
         elif self.records >= self.records_max or self.payload.size + key.size - shared + self.stored.size > self.payload_max:
             return GROUP_IS_FULL
 
@@ -240,7 +247,8 @@ cdef class GroupWriter:
         cdef uint8_t* fields = self.fields[self.records - 1]
         cdef int kind = kind_of(version)
         cdef Slice suffix = Slice(key.data + shared, key.size - shared), packed = Slice(NULL, 0)
-        cdef size_t key_tail = common_tail(suffix, self.first_key), tail = common_tail(value, self.first_value)
+        cdef size_t key_tail = common_tail(suffix, self.first_key)
+        cdef size_t tail = common_tail(value, self.first_value)
         # The head is sought only before the tail, so that the two do not overlap.
         cdef size_t head = common_prefix(self.first_value, value.data, value.size - tail)
         cdef Slice middle = Slice(value.data + head, value.size - head - tail)
@@ -270,12 +278,12 @@ cdef class GroupWriter:
 
     cdef int finish(self) noexcept nogil:
         cdef int i, which, count = self.records - 1
-        cdef uint32_t width, widths = 0, pending_bits = 0
+        cdef uint32_t width, whole_bytes, widths = 0, pending_bits = 0
         cdef uint64_t pending = 0
         cdef uint8_t least, most
         self.records = 0
         if not self.has_deltas or count == 0:
-            return 0
+            return 0                    # the group has no flags
         if not reserve(&self.payload, DELTAS_HEADER + FIELDS * count + WORD_BYTES + self.delta_data.size):
             return CURSOR_NO_MEMORY
         cdef uint8_t* header = self.payload.data + self.payload.size
@@ -284,25 +292,29 @@ cdef class GroupWriter:
         # 1. Give each field as many bits as the difference between its least and its greatest value needs.
         header[0] = <uint8_t>count
         for which in range(<int>FIELDS):
-            least, most, width = 255, 0, 0
+            least = 255
+            most = 0
+            width = 0
             for i in range(count):
                 least = min(least, self.fields[i][which])
                 most = max(most, self.fields[i][which])
             while (most - least) >> width:
                 width += 1
             header[1 + which] = least
-            widths |= width << (4 * which)
+            widths |= width << (WIDTH_BITS * which)
         put_fixed32(header + 1 + FIELDS, widths)
 
         # 2. Write the fields as one stream of bits. `pending` has at most 7 bits from the delta before, and 56 from this one.
         for i in range(count):
             for which in range(<int>FIELDS):
                 pending |= <uint64_t>(self.fields[i][which] - header[1 + which]) << pending_bits
-                pending_bits += widths >> (4 * which) & 15
+                pending_bits += (widths >> (WIDTH_BITS * which)) & WIDTH_MASK
             put_fixed64(out, pending)
-            out += pending_bits >> 3
-            pending >>= pending_bits & 56       # drop the whole bytes, which have been written
-            pending_bits &= 7
+            # Only the whole bytes count as written. The remaining bits are written again with the next delta.
+            whole_bytes = pending_bits // 8
+            out += whole_bytes
+            pending >>= 8 * whole_bytes
+            pending_bits %= 8
         self.payload.size = <size_t>(out - self.payload.data) + (pending_bits != 0)
 
         # 3. Append the data. The room was reserved above, so this cannot fail.
@@ -313,7 +325,7 @@ cdef class GroupWriter:
 
 def sample_groups(OwnedCursor source not None, list starts not None, *, bint deltas):
     """Return the payload of a group for zstd after each of `starts`, which are sorted keys (family || user key)."""
-    cdef GroupWriter writer = GroupWriter(None, ZSTD_GROUP_BYTES, DELTAS_MAX, deltas, True)
+    cdef GroupWriter writer = GroupWriter(packer=None, block_bytes=ZSTD_GROUP_BYTES, records_max=DELTAS_MAX, deltas=deltas, for_zstd=True)
     cdef Buffer last = Buffer(NULL, 0, 0)
     cdef Slice target
     cdef bint is_first
@@ -344,13 +356,15 @@ def sample_groups(OwnedCursor source not None, list starts not None, *, bint del
 
 cdef int fill_group(GroupWriter writer, Cursor* c, Buffer* last) noexcept nogil:
     """Offer entries until the group is full, with only the start of each long value. `last` keeps the key before."""
-    cdef Slice key
+    cdef Slice key, value
+    cdef uint64_t version
     cdef int status = CURSOR_OK
     writer.stored_is_ready = False
     while c.valid and status == CURSOR_OK:
         key = Slice(c.key.data, c.key.size - TRAILER_SIZE)
-        status = writer.offer(key, common_prefix(key, last.data, last.size), kind_of(read_trailer(key.data + key.size)),
-                              Slice(c.value.data, min(c.value.size, <size_t>SAMPLED_VALUE_MAX)), False)
+        version = kind_of(read_trailer(key.data + key.size))        # with sequence 0
+        value = Slice(c.value.data, min(c.value.size, <size_t>SAMPLED_VALUE_MAX))
+        status = writer.offer(key, common_prefix(key, last.data, last.size), version, value, False)
         if status == CURSOR_OK:
             last.size = 0
             if not append(last, key.data, key.size):

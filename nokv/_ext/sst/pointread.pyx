@@ -21,8 +21,8 @@ In a free-threaded Python, several threads run this code at once without the eng
 is true for them. They must not change shared state. Where that is needed, they return CURSOR_NOT_IN_MEMORY, and the caller
 repeats the get with the lock.
 
-A `place` is 1 + the offset of a group, so that 0 can mean none. A function named `get_...` returns 1 if it has found the entry,
-0 if the table has none, or a negative CursorStatus, unless its docstring says otherwise.
+A `place` is 1 + the offset of a group, so that 0 can mean none. A function named `get_...` returns FOUND, ABSENT or a negative
+CursorStatus. One that follows a hint may also return UNDECIDED.
 """
 
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
@@ -118,14 +118,19 @@ from nokv._ext.sst.tableparts cimport PART_DICTIONARY, PART_FILTER, PART_INDEX, 
 from nokv._ext.sst.zstd cimport zstd_calls_python
 
 cdef enum:
+    SEQUENCE_BITS = 56
     SCRATCH_BYTES = 64 << 10            # a larger scratch buffer is kept only until the next read
-    GROUP_LINES_MIN = 5                 # cache lines to prefetch
-    GROUP_LINES_MAX = 12
-    LONG_GROUP_LINES = 128              # once a group has stated a larger size
+    GROUP_LINES_MIN = 5                 # Before a group's size is known, this many of its cache lines are prefetched at least,
+    GROUP_LINES_MAX = 12                # and this many at most.
+    LONG_GROUP_LINES = 128              # Maximum number of lines that are prefetched once its header has stated a larger size.
     DIRECTORY_LINES = 4                 # most directories fit into this many cache lines
     GROUP_OFFSET_BYTES = 2              # a directory has the offset of each group in its block
     SMALL_GROUP_BYTES = 512             # with groups up to this size, the disk delivers a block about as fast as a group
-    UNDECIDED = 2                       # a result beside 1, 0 and the errors: a hint has failed, so try the next way
+
+cdef enum:                              # the results of a lookup; `table_get` returns the first two as 0 and 1
+    ABSENT = 0                          # The table has no entry that the reader sees. This equals CURSOR_OK.
+    FOUND = 1
+    UNDECIDED = 2                       # A hint has failed, so the next way must be tried.
 
 # A table's index in memory begins after this many gets for each of its groups. Adding a group costs about as much as two gets,
 # so the whole index costs no more than the gets before it, and a program that reads little pays nothing.
@@ -143,27 +148,30 @@ cdef struct Get:                        # the arguments and the results of one p
 cdef int table_get(TableData* t, const uint8_t* prefix, size_t size, uint64_t hash, uint64_t sequence,
                    Slice* value, int* kind, CachedBlock** pin, const Lead* lead, bint passed_filter) noexcept nogil:
     cdef uint64_t deleted_at = 0 if t.ranges == NULL else ranges_cover(t.ranges, prefix, size, sequence)
-    cdef Get get = Get(Slice(prefix, size), sequence, Slice(NULL, 0), 0, NULL)
-    cdef int found = CURSOR_OK if passed_filter else load_part(t, PART_FILTER)
+    cdef Get get = Get(key=Slice(prefix, size), sequence=sequence, value=Slice(NULL, 0), version=0, pin=NULL)
+    cdef int status = CURSOR_OK if passed_filter else load_part(t, PART_FILTER)
+    cdef int result = ABSENT
     pin[0] = NULL
-    if found != CURSOR_OK:
-        return found
+    if status != CURSOR_OK:
+        return status
 
     # All entries of an ingested table have its global sequence, so an older reader sees none of them.
     cdef bint is_too_new = t.has_global_sequence and t.global_sequence > sequence
     if (passed_filter or filter_may_hold(t.filter, t.filter_lines, hash)) and not is_too_new:
-        found = get_record(t, &get, hash, lead) if t.has_records else get_from_block(t, &get)
+        result = get_record(t, &get, hash, lead) if t.has_records else get_from_block(t, &get)
+    if result < 0:
+        return result
 
     # A newer range delete counts as a delete of the key. That holds without an entry too, because older tables may have one.
-    if found >= 0 and deleted_at > (sequence_of(get.version) if found else 0):
+    if deleted_at > (0 if result == ABSENT else sequence_of(get.version)):
         value[0] = Slice(NULL, 0)
         kind[0] = KIND_DELETE
-        return 1
-    if found == 1:
+        return FOUND
+    if result == FOUND:
         value[0] = get.value
         kind[0] = kind_of(get.version)
         pin[0] = get.pin
-    return found
+    return result
 
 
 cdef inline int load_part(TableData* t, int part) noexcept nogil:
@@ -181,8 +189,14 @@ cdef inline uint32_t block_for(const TableData* t, Slice key, uint64_t sequence,
 cdef inline uint32_t first_block(const TableData* t, Slice key) noexcept nogil:
     """Return the block that would hold the key's newest version."""
     cdef uint8_t[TRAILER_SIZE] trailer
+    cdef uint64_t sequence_max = (<uint64_t>1 << SEQUENCE_BITS) - 1
     # A separator in the index has the largest sequence. If it equals the key, the key is in the next block, so seek just after it.
-    return block_for(t, key, (<uint64_t>1 << 56) - 2, trailer)
+    return block_for(t, key, sequence_max - 1, trailer)
+
+
+cdef inline Lead lead_to_block(const TableData* t, Slice key) noexcept nogil:
+    """Return a Lead that names the key's first block, but no group yet."""
+    return Lead(table=t, block=first_block(t, key), place=0, next=NULL, lines=0)
 
 
 # -- formats 3 and 4 --------------------------------------------------------------------------------------------------
@@ -229,9 +243,9 @@ cdef inline int get_by_directory(TableData* t, Get* get, uint64_t hash, const Le
     """Try the group that the directory of the key's block names. This may return UNDECIDED.
 
     `given` has what prefetching has found out already. It may be NULL, or be about another table."""
-    cdef Lead lead = given[0] if given != NULL and given.table == t else Lead(t, first_block(t, get.key), 0, NULL, 0)
+    cdef Lead lead = given[0] if given != NULL and given.table == t else lead_to_block(t, get.key)
     if lead.block == t.blocks:
-        return 0                        # the key is above all keys of the table
+        return ABSENT                   # the key is above all keys of the table
     cdef int status = fetch_block(t, lead.block, 0)
     if status != CURSOR_OK:
         return status
@@ -242,7 +256,8 @@ cdef inline int get_by_directory(TableData* t, Get* get, uint64_t hash, const Le
     status = get_from_group(t, get, lead.place - 1)
 
     # Once the table has had GETS_BEFORE_INDEX gets for each group, add the groups that are read to an index in memory.
-    if status == 1 and can_index(t, hash, lead.place - 1):
+    if status == FOUND and can_index(t, hash, lead.place - 1):
+        # The table has about data_end / group_bytes groups. Multiplying avoids that division.
         if t.directory_gets * t.group_bytes < GETS_BEFORE_INDEX * t.data_end:
             t.directory_gets += 1       # readers that run side by side may lose a count, which only delays the index
         elif is_reading():
@@ -353,15 +368,17 @@ cdef inline uint64_t likely_group_bytes(const TableData* t, uint64_t offset) noe
 
 
 cdef inline int get_from_group(TableData* t, Get* get, uint64_t offset) noexcept nogil:
-    """Return 1 if there is a group at `offset` that holds the record, a negative CursorStatus, or UNDECIDED."""
+    """Return FOUND if there is a group at `offset` that holds the record, a negative CursorStatus, or UNDECIDED."""
     cdef Group group
     cdef Record record
     cdef Reader restarts = Reader(NULL, NULL)
-    cdef size_t size = 0, decompressed = 0              # the bytes of the file and of the scratch buffer that are in use
+    cdef size_t size = 0                # of the group in the file; 0 if it comes from the block cache
+    cdef size_t decompressed = 0        # its size in the scratch buffer; 0 if it is not there
     cdef int status
 
     # 1. Take the group from the block cache, or else check it in the file and decompress it.
-    if not (t.has_zstd and find_cached_group(t, offset, &group, &restarts, &get.pin)):
+    cdef bint is_cached = t.has_zstd and find_cached_group(t, offset, &group, &restarts, &get.pin)
+    if not is_cached:
         status = read_group(t, offset, &group, &size)
         if status == CURSOR_OK and group.flags & GROUP_ZSTD:
             status = decompress_for_get(t, get, &group)
@@ -378,14 +395,14 @@ cdef inline int get_from_group(TableData* t, Get* get, uint64_t offset) noexcept
     get.value = record.stored
     status = CURSOR_OK
     if record.is_delta:
-        status = get_delta(t, get, &group, &record, decompressed)
+        status = assemble_delta(t, get, &group, &record, decompressed)
     elif record.tag & TAG_PACKED:
-        status = UNDECIDED if decompressed else get_packed(t, get, &group, &record)
+        status = UNDECIDED if decompressed else unpack_record(t, get, &group, &record)
 
     # A page that the disk fails to read again turns into zeros (base/guard.h), even after its checksum has matched.
     if is_lost(t.base + offset, size):
         return UNDECIDED
-    return 1 if status == CURSOR_OK else status
+    return FOUND if status == CURSOR_OK else status
 
 
 cdef inline int read_group(TableData* t, uint64_t offset, Group* g, size_t* size) noexcept nogil:
@@ -435,9 +452,11 @@ cdef inline bint find_in_group(Group* g, Reader restarts, const Get* get, Record
     byte, so it is passed without a comparison."""
     cdef Slice key = get.key
     cdef size_t matched = 0             # the length of the prefix that `key` has in common with the current record's key
+    cdef bint is_prefix                 # the current record's key is a prefix of `key`
     record[0] = g.first
     while record.shared >= matched:     # otherwise the key has been passed
-        if record.shared == matched and match(record.suffix, key, &matched) and matched == key.size:
+        is_prefix = record.shared == matched and match(record.suffix, key, &matched)      # this advances `matched`
+        if is_prefix and matched == key.size:
             if g.flags & GROUP_CONTINUED and record.suffix.data == g.first.suffix.data:
                 return False            # newer versions of the group's first key are in the group before it
             if sequence_of(record_version(record)) <= get.sequence:
@@ -465,14 +484,15 @@ cdef inline bint find_in_deltas(const Group* g, const Get* get, size_t matched, 
         fields = fields_at(g, bit)
         bit += g.width
         count -= 1
-        shared, unshared = field(g, fields, FIELD_SHARED), field(g, fields, FIELD_UNSHARED)
+        shared = field(g, fields, FIELD_SHARED)
+        unshared = field(g, fields, FIELD_UNSHARED)
         suffix = g.rest.pos + consumed
         consumed += unshared + field(g, fields, FIELD_STORED) + (field(g, fields, FIELD_TAG) >> TAG_SEQUENCE_SHIFT)
         if consumed > room:
             return False
 
-        # A delta that is closer to the key before it than `key` is sorts before `key`. Without a suffix, its next byte is not at
-        # hand, and assuming 255 ensures that it is not passed too early.
+        # Skip a delta whose closeness (records.pxd) shows that it sorts before `key`. If it has no suffix, its next byte is not
+        # at hand. Assuming the largest byte, 255, then ensures that it is not skipped wrongly.
         if likely(closeness(shared, suffix[0] if unshared else 255) > wanted):
             continue
 
@@ -493,7 +513,7 @@ cdef inline bint find_in_deltas(const Group* g, const Get* get, size_t matched, 
     return False
 
 
-cdef inline int get_packed(TableData* t, Get* get, const Group* g, const Record* record) noexcept nogil:
+cdef inline int unpack_record(TableData* t, Get* get, const Group* g, const Record* record) noexcept nogil:
     """Unpack a record's value into the scratch buffer. Return a CursorStatus."""
     cdef int status = unpacked_size(t, g, record, &get.value.size)
     if status != CURSOR_OK:
@@ -505,7 +525,7 @@ cdef inline int get_packed(TableData* t, Get* get, const Group* g, const Record*
     return unpack_value(t, g, record, <uint8_t*>(get.pin + 1), get.value.size)
 
 
-cdef inline int get_delta(TableData* t, Get* get, const Group* g, const Record* record, size_t decompressed) noexcept nogil:
+cdef inline int assemble_delta(TableData* t, Get* get, const Group* g, const Record* record, size_t decompressed) noexcept nogil:
     """Put the value of a delta together in the scratch buffer. Return a CursorStatus.
 
     If the group has been decompressed into that buffer, the value goes after its `decompressed` bytes."""
@@ -538,11 +558,11 @@ cdef int get_by_seek(TableData* t, Get* get, uint32_t block, const uint8_t* trai
         if status == CURSOR_OK:
             # The value is in the walk's buffers, which are freed below.
             get.pin = scratch_for(t.cache, get.value.size)
-            status = CURSOR_NO_MEMORY if get.pin == NULL else 1
-        if status == 1:
+            status = CURSOR_NO_MEMORY if get.pin == NULL else FOUND
+        if status == FOUND:
             get.value.data = <uint8_t*>memcpy(get.pin + 1, get.value.data, get.value.size)
     walk_trim(&walk, 0)
-    return status
+    return ABSENT if status == CURSOR_OK else status
 
 
 # -- formats 1 and 2 --------------------------------------------------------------------------------------------------
@@ -568,19 +588,20 @@ cdef int get_from_block(TableData* t, Get* get) noexcept nogil:
         if ordinal < get.pin.count:
             entry = block_entry(get.pin, ordinal)
             if entry_key(entry).size != key.size + TRAILER_SIZE or memcmp(entry_key(entry).data, key.data, key.size) != 0:
-                return 0
+                return ABSENT
             get.value = entry_value(entry)
             get.version = read_trailer(entry_key(entry).data + key.size)
-            return 1
-    return 0
+            return FOUND
+    return ABSENT
 
 
 # -- prefetching, from memory and from the disk -----------------------------------------------------------------------
 cdef void find_place(const TableData* t, Slice key, uint64_t hash, Lead* lead) noexcept nogil:
     if has_hash_index(t):
-        lead.next, lead.lines = slot_window(t, hash), 1
+        lead.next = slot_window(t, hash)
+        lead.lines = 1
     elif t.has_format_4 and nokv_parts(&t.parts) & PART_INDEX:
-        lead[0] = Lead(t, first_block(t, key), 0, NULL, 0)
+        lead[0] = lead_to_block(t, key)
         if lead.block < t.blocks:
             aim_at_directory(t, lead)
 
@@ -601,7 +622,8 @@ cdef void find_records(const TableData* t, Slice key, uint64_t hash, Lead* lead)
         if is_known(t, block.offset, <uint64_t>block.stored_size + BLOCK_TRAILER_SIZE):
             place = lead.place = 1 + guess_group(t, block, key)
     if place:
-        lead.next, lead.lines = t.base + place - 1, group_lines(t)
+        lead.next = t.base + place - 1
+        lead.lines = group_lines(t)
 
 
 cdef Extent missing_extent(TableData* t, const uint8_t* prefix, size_t size, uint64_t hash) noexcept nogil:

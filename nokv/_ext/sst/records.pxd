@@ -158,6 +158,7 @@ cdef inline uint32_t find_group(Slice separators, uint32_t groups, Slice key) no
     cdef size_t matched = 0             # the length of the prefix that `key` has in common with the last separator
     cdef int64_t wanted = closeness_of(key, 0)
     cdef const uint8_t* suffix
+    cdef bint has_whole_suffix
     cdef uint32_t group
     for group in range(groups - 1):
         # Parse the next separator. Nearly always, both of its varints have one byte.
@@ -173,10 +174,15 @@ cdef inline uint32_t find_group(Slice separators, uint32_t groups, Slice key) no
         # A separator that is closer than the key sorts before it, and a less close one after it. A tie needs a comparison.
         if likely(closeness(shared, suffix[0]) > wanted):
             continue
-        if closeness(shared, suffix[0]) < wanted and unshared:      # the versions of one key can repeat a separator
+        # The versions of one key can repeat a separator. Its suffix is then empty, and its closeness means nothing.
+        if closeness(shared, suffix[0]) < wanted and unshared:
             return group
-        if not match(Slice(suffix, unshared), key, &matched) and (matched == key.size or suffix[matched - shared] > key.data[matched]):
-            return group
+        # In a tie, `matched` equals `shared`, so the comparison goes on with the suffix. If the key lacks a part of the suffix,
+        # the separator is above it if the key has ended, or has the smaller byte at the first difference.
+        has_whole_suffix = match(Slice(suffix, unshared), key, &matched)
+        if not has_whole_suffix:
+            if matched == key.size or suffix[matched - shared] > key.data[matched]:
+                return group
         wanted = closeness_of(key, matched)
     return groups - 1
 

@@ -59,9 +59,9 @@ from nokv._ext.sst.groups cimport (
 from nokv._ext.sst.residency cimport begin_read, fetch_block, is_known, read_clock
 
 cdef enum:
-    GROUP_LINES = 6                     # cache lines between a walk and what it prefetches
-    SEEK_LINES = 10                     # cache lines to prefetch for a seek
-    AHEAD_BYTES = 2048                  # a walk prefetches no more for one group
+    AHEAD_LINES_MIN = 6                 # A walk prefetches at least this many cache lines ahead of the group that it enters.
+    SEEK_LINES = 10                     # A seek prefetches this many cache lines of its group.
+    PREFETCH_BYTES_MAX = 2048           # Maximum number of bytes that are prefetched on entering a group.
     DIRECTORY_LINES = 4                 # most directories fit into this many cache lines
     OFFSET_BYTES = 2                    # a directory has an offset for each group,
     HEAD_BYTES = 4                      # and in format 3 also a head
@@ -127,10 +127,11 @@ cdef int read_directory(Walk* w, uint32_t block) noexcept nogil:
         return damage(t, entry.offset, "the directory of a data block is malformed")
     if not reserve(&w.directory, size + BLOCK_TRAILER_SIZE):
         return CURSOR_NO_MEMORY
-    end = <const uint8_t*>memcpy(w.directory.data, end - size, size + BLOCK_TRAILER_SIZE) + size
+    memcpy(w.directory.data, end - size, size + BLOCK_TRAILER_SIZE)
+    end = w.directory.data + size       # from here on, only the copy is read
     if crc32c(<uint32_t>entry.offset, end - size, size + BLOCK_CHECKSUM_AT) != get_fixed32(end + BLOCK_CHECKSUM_AT):
         return damage(t, entry.offset, "the checksum of a data block's directory does not match")
-    count = (end - 1)[0]
+    count = (end - 1)[0]                # the directory ends with the number of groups, and the trailer begins with the codec
     cdef size_t bytes_per_group = OFFSET_BYTES if t.has_format_4 else OFFSET_BYTES + HEAD_BYTES
     if end[0] != CODEC_RECORDS or count == 0 or count > GROUPS_MAX or size <= bytes_per_group * count:
         return damage(t, entry.offset, "the directory of a data block is malformed")
@@ -173,9 +174,12 @@ cdef int enter_group(Walk* w, uint32_t number) noexcept nogil:
     cdef Item before
 
     # 1. Keep only the current key, at the start of `keys`, so that the group's first key can be compared with it.
-    before.key_at = before.key_size = before.version = 0
+    before.key_at = 0
+    before.key_size = 0
+    before.version = 0
     if w.valid:
-        before.key_size, before.version = w.item.key_size, w.item.version
+        before.key_size = w.item.key_size
+        before.version = w.item.version
         copy_short(w.keys.data, walk_key(w), before.key_size)
     w.keys.size = before.key_size
     w.items.size = 0
@@ -188,9 +192,11 @@ cdef int enter_group(Walk* w, uint32_t number) noexcept nogil:
         return bad_group(w, "the checksum of a group of records does not match")
     if g.flags & GROUP_ZSTD:
         status = decompressed_size(t, g, &size)
-        if status == CURSOR_OK:
-            status = decompress_group(t, g, w.decompressed.data, size) if reserve(&w.decompressed, size + GROUP_SLACK) \
-                else CURSOR_NO_MEMORY
+        if status != CURSOR_OK:
+            return stop(w, status)
+        if not reserve(&w.decompressed, size + GROUP_SLACK):
+            return stop(w, CURSOR_NO_MEMORY)
+        status = decompress_group(t, g, w.decompressed.data, size)
         if status != CURSOR_OK:
             return stop(w, status)
 
@@ -264,7 +270,8 @@ cdef int walk_one_group(Walk* w, uint64_t offset, uint64_t size) noexcept nogil:
     w.valid = w.in_block = False
     w.block = w.table.blocks            # so that no block follows
     w.groups = 1
-    w.offsets[0], w.offsets[1] = offset, offset + size
+    w.offsets[0] = offset
+    w.offsets[1] = offset + size
     return enter_group(w, 0)
 
 
@@ -288,7 +295,8 @@ cdef int last_of_block(Walk* w, uint32_t block) noexcept nogil:
 
 
 cdef int walk_first(Walk* w) noexcept nogil:
-    w.valid = w.run = 0
+    w.valid = False
+    w.run = 0
     return first_of_block(w, 0)
 
 
@@ -298,10 +306,13 @@ cdef int walk_last(Walk* w) noexcept nogil:
 
 
 cdef inline void prefetch_beyond(const Walk* w, uint32_t group, bint backward) noexcept nogil:
-    """Prefetch as many bytes as a group has, so far beyond it that they arrive while it is read."""
-    cdef size_t size = w.offsets[group + 1] - w.offsets[group], distance = max(size, <size_t>(CACHE_LINE * GROUP_LINES))
+    """Prefetch the bytes that the walk will need after `group`, so that they arrive while that group is read.
+
+    The amount is the size of `group`, which keeps the prefetching in step with the walk."""
+    cdef size_t size = w.offsets[group + 1] - w.offsets[group]
+    cdef size_t distance = max(size, <size_t>(CACHE_LINE * AHEAD_LINES_MIN))
     cdef uint64_t start = w.offsets[group] - min(distance, w.offsets[group]) if backward else w.offsets[group] + distance
-    prefetch_lines(w.table.base + start, min(size, <size_t>AHEAD_BYTES) // CACHE_LINE + 1)
+    prefetch_lines(w.table.base + start, min(size, <size_t>PREFETCH_BYTES_MAX) // CACHE_LINE + 1)
 
 
 cdef inline int fetch_group(Walk* w, uint32_t group) noexcept nogil:
@@ -321,7 +332,7 @@ cdef int walk_next(Walk* w) noexcept nogil:
     if has_more(&w.group):
         return parse_next(w)
     if w.group_number + 1 < w.groups:
-        prefetch_beyond(w, w.group_number + 1, False)
+        prefetch_beyond(w, w.group_number + 1, backward=False)
         return fetch_group(w, w.group_number + 1) or enter_group(w, w.group_number + 1)
     if w.block + 1 < w.table.blocks:
         w.run = max(w.run, 0) + 1
@@ -334,7 +345,7 @@ cdef int walk_prev(Walk* w) noexcept nogil:
         w.item -= 1
         return CURSOR_OK
     if w.group_number:
-        prefetch_beyond(w, w.group_number - 1, True)
+        prefetch_beyond(w, w.group_number - 1, backward=True)
         return fetch_group(w, w.group_number - 1) or last_of_group(w, w.group_number - 1)
     if w.block:
         w.run = min(w.run, 0) - 1
@@ -379,14 +390,16 @@ cdef void prefetch_group(Walk* w, uint32_t block, Slice key) noexcept nogil:
 
 
 cdef inline bint is_below(const Walk* w, Slice key, const uint8_t* trailer) noexcept nogil:
+    """Return True if the current record sorts before key || trailer."""
     cdef int order = compare_bytes(walk_key(w), w.item.key_size, key.data, key.size)
     return order < 0 or (order == 0 and memcmp(walk_key(w) + key.size, trailer, TRAILER_SIZE) < 0)
 
 
 cdef int walk_seek(Walk* w, uint32_t block, Slice key, const uint8_t* trailer) noexcept nogil:
     cdef uint32_t low = 0, high = 0, middle
-    cdef size_t matched = 0
-    w.valid = w.run = 0
+    cdef size_t matched = 0             # the length of the prefix that `key` has in common with the last key that was compared
+    w.valid = False
+    w.run = 0
     if block >= w.table.blocks:
         return CURSOR_OK
     cdef int status = enter_block(w, block)
@@ -404,7 +417,7 @@ cdef int walk_seek(Walk* w, uint32_t block, Slice key, const uint8_t* trailer) n
             low = middle + 1
         else:
             high = middle
-        w.valid = False
+        w.valid = False                         # the next group to be entered does not follow this record
 
     # 2. Walk on to the first record that is not below the target, which may be in a later group or block.
     status = enter_group(w, low - 1 if low else 0)

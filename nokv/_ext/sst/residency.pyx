@@ -11,12 +11,15 @@ by EPOCH_US_PER_CHECK. So checks take less than 1 % of the time, and a program t
 A sign of eviction cancels the extension. That is a check that finds a page gone, or a major fault, which each thread looks for once
 per tick. So a very busy reader may meet the first evicted page with the GIL held, and then checks for as long as evictions go on.
 
-The kernel does not always show its page cache. A check then only clears the bits of pages that have left the process's page table,
-and it takes a wait to set a bit. To keep those waits few, a wait touches its whole piece of the table if many waits in a row did not
-need the disk. Without the page table, a check clears all bits, so only a major fault ends an epoch.
+A *wait* is a read whose bits were not all set. It is a *miss* if it really needed the disk, and otherwise a *hit*. A store is *warm*
+after WARM_HITS hits in a row, and cold from its next miss on. A *piece* is an aligned part of a table of PIECE_BYTES.
 
-In a cold store, a piece is requested once its misses have taken about as long as that will. A later miss in such a piece shows that
-memory is short, and then no more pieces are requested for a while.
+The kernel does not always show its page cache. A check then only clears the bits of pages that have left the process's page table,
+and it takes a wait to set a bit. To keep those waits few, a wait in a warm store touches its whole piece. Without the page table,
+a check clears all bits, so only a major fault ends an epoch.
+
+In a cold store, a whole piece is requested once its misses have taken about as long as that will. A later miss in such a piece shows
+that memory is short, and then no more pieces are requested for a while. The store's count of misses serves as the clock for this.
 
 An event loop must not wait at all. Inside `without_waiting`, a read whose bits are not set raises NotInMemory instead. A server
 then loads the same data on another thread, which sets the bits, and tries again (nokv/server/cold_reads.py).
@@ -64,7 +67,10 @@ cdef extern from *:
     static __thread struct { uint64_t tick, faults; } nokv_seen;
     static __thread int nokv_must_not_wait;
 
-    /* Return the time in us about every 4 ms on each thread, and otherwise 0. */
+    /* A tick lasts 2 ** 22 ns, which is about 4 ms. A second has 239 ticks, so their number fits into 8 bits. */
+    enum { NOKV_TICK_NS_BITS = 22, NOKV_TICKS_PER_SECOND_BITS = 8 };
+
+    /* Return the time in us if this is the thread's first call in the current tick, and otherwise 0. */
     static inline uint64_t nokv_new_tick(void) {
         struct timespec now;
         uint64_t before = nokv_seen.tick;
@@ -73,12 +79,12 @@ cdef extern from *:
     #else
         clock_gettime(CLOCK_MONOTONIC, &now);
     #endif
-        nokv_seen.tick = (uint64_t)now.tv_sec << 8 | (uint64_t)now.tv_nsec >> 22;
+        nokv_seen.tick = (uint64_t)now.tv_sec << NOKV_TICKS_PER_SECOND_BITS | (uint64_t)now.tv_nsec >> NOKV_TICK_NS_BITS;
         return nokv_seen.tick == before ? 0 : (uint64_t)now.tv_sec * 1000000 + (uint64_t)now.tv_nsec / 1000;
     }
 
     /* Return the thread's major faults since its last call, and a number that grows whenever it reads from a disk or sleeps. */
-    static inline nokv_usage nokv_look(void) {
+    static inline nokv_usage nokv_read_usage(void) {
         struct rusage usage;
         nokv_usage found = {0, 0};
     #if NOKV_LINUX
@@ -99,20 +105,25 @@ cdef extern from *:
         uint64_t waits
     bint nokv_must_not_wait
     uint64_t nokv_new_tick() noexcept nogil
-    Usage nokv_look() noexcept nogil
+    Usage nokv_read_usage() noexcept nogil
     void nokv_touch(const uint8_t* p) noexcept nogil
 
 cdef enum:
-    COLD_READS = 512                    # reads for which a miss counts as recent
-    WARM_HITS = 64                      # waits without a miss after which the store counts as warm again
-    STRIDE_BYTES = 128 << 10            # Linux reads at least this much for one request
-    REQUESTS_MAX = 64                   # in one system call
-    WINDOW = 8                          # extents that are requested together,
-    SLOW_NS = 2000000                   # as long as each window takes more than this
-    PIECE_BYTES = 512 << 10             # a piece is an aligned part of a table that may be read as a whole
-    PIECE_MISSES = 6                    # a piece is read at this miss
-    ARRIVAL_MISSES = 64                 # for this many misses of the directory, the piece may still be on its way
-    PAUSE_MISSES = 4096                 # after a piece was evicted, none is read for this many misses
+    COLD_READS = 512                    # A miss counts as recent during this many further reads.
+    WARM_HITS = 64                      # A store is warm after this many hits in a row.
+    RUN_PAGES = 1 << RUN_BITS
+    STRIDE_BYTES = 128 << 10            # Linux may cut a longer request short.
+    REQUESTS_MAX = 64                   # Maximum number of strides in one system call.
+    WINDOW = 8                          # A slow file system is asked for only this many extents at a time.
+    SLOW_NS = 2000000                   # A file system counts as slow if it takes longer than this for one window.
+    PIECE_BYTES = 512 << 10
+    PIECE_MISSES = 6                    # A whole piece is requested when it has had this many misses.
+    ARRIVAL_MISSES = 64                 # A requested piece may take as long to arrive as this many misses in the store.
+    PAUSE_MISSES = 4096                 # After a piece was evicted, none is requested until the store has had this many more misses.
+
+cdef struct Piece:                      # the elements of `TableData.pieces`, which only this file reads
+    uint64_t misses                     # Counting stops at PIECE_MISSES, when the piece is requested.
+    uint64_t deadline                   # A requested piece should be in memory once `Residency.misses` exceeds this.
 
 cdef uint64_t PAGE_BYTES = mmap.PAGESIZE
 cdef uint64_t EPOCH_US_PER_CHECK = 500
@@ -153,19 +164,20 @@ cdef bint allow_waits(bint allowed) noexcept nogil:
 
 # -- knowing what is in memory ----------------------------------------------------------------------------------------
 cdef PageRun* new_runs(uint64_t size, bint owned) except NULL:
+    """Allocate the bits for a file. Linux shows the page cache to the file's owner, so the others use the page table."""
     cdef uint64_t run, pages = (size + (1 << PAGE_BITS) - 1) >> PAGE_BITS
-    cdef PageRun* runs = <PageRun*>calloc(pages // 64 + 1, sizeof(PageRun))
+    cdef PageRun* runs = <PageRun*>calloc(pages // RUN_PAGES + 1, sizeof(PageRun))
     if runs == NULL:
         raise MemoryError
     if owned and ASKS_PAGE_CACHE:
-        for run in range(pages // 64 + 1):
-            runs[run].visible_pages = <uint32_t>min(pages - 64 * run, <uint64_t>64)
+        for run in range(pages // RUN_PAGES + 1):
+            runs[run].visible_pages = <uint32_t>min(pages - RUN_PAGES * run, <uint64_t>RUN_PAGES)
     return runs
 
 
 cdef int track_pages(TableData* t, bint owned) except -1:
     t.runs = new_runs(t.size, owned)
-    t.pieces = <uint64_t*>calloc(t.size // PIECE_BYTES + 1, sizeof(uint64_t))
+    t.pieces = <uint64_t*>calloc(t.size // PIECE_BYTES + 1, sizeof(Piece))
     if t.pieces == NULL:
         raise MemoryError
     return 0
@@ -202,11 +214,14 @@ cdef void end_epoch() noexcept nogil:
 
 
 cdef void check_run(PageRun* runs, const uint8_t* base, uint64_t run) noexcept nogil:
+    """Ask the kernel which pages of a run are in memory, and trust the answer for the current epoch."""
     global epoch_checks
     cdef const uint8_t* start = base + (run << RUN_BITS << PAGE_BITS)
     cdef uint64_t present = 0, known = runs[run].known
     cdef uint32_t pages = runs[run].visible_pages
-    cdef bint answered = pages != 0 and nokv_page_cache_read(start, pages, PAGE_BYTES, &present)
+    cdef bint answered = False
+    if pages:
+        answered = nokv_page_cache_read(start, pages, PAGE_BYTES, &present)
     # The page table shows only what this process has touched. It can clear bits, but must not set any.
     if not answered and known and nokv_pagemap_read(start, PAGE_BYTES, &present):
         present &= known
@@ -220,6 +235,7 @@ cdef void check_run(PageRun* runs, const uint8_t* base, uint64_t run) noexcept n
 
 
 cdef void mark_known(PageRun* runs, const uint8_t* base, uint64_t offset, uint64_t size) noexcept nogil:
+    """Set the bits of the pages that hold these bytes, which the caller has just touched."""
     cdef uint64_t page
     for page in range(offset >> PAGE_BITS, end_page(Extent(NULL, offset, size))):
         if runs[page >> RUN_BITS].epoch != epoch:
@@ -229,12 +245,13 @@ cdef void mark_known(PageRun* runs, const uint8_t* base, uint64_t offset, uint64
 
 cdef void notice_evictions() noexcept nogil:
     """End the epoch if this thread has had a major fault, which shows that a page was wrongly believed to be in memory."""
-    if nokv_look().faults:
+    if nokv_read_usage().faults:
         end_epoch()
 
 
 cdef void forget_faults() noexcept nogil:
-    nokv_look()
+    """Reset this thread's count of major faults, because the latest ones were expected."""
+    nokv_read_usage()
 
 
 cdef void begin_process() noexcept nogil:
@@ -251,48 +268,69 @@ if pthread_atfork(NULL, NULL, begin_process) != 0:
 
 
 # -- waiting for the disk ---------------------------------------------------------------------------------------------
-cdef inline Extent widened(Extent extent, int64_t more) noexcept nogil:
-    """Add bytes after an extent, or before it if `more` is negative, as far as the file has them."""
-    cdef uint64_t before = min(<uint64_t>-more, extent.offset) if more < 0 else 0
-    cdef uint64_t size = extent.size + (before if more < 0 else <uint64_t>more)
-    return Extent(extent.table, extent.offset - before, min(size, extent.table.size - (extent.offset - before)))
+cdef inline bint is_warm(const TableData* t) noexcept nogil:
+    """Return True if the latest waits in the table's store were all hits."""
+    return t.cache.residency.hits_needed == 0
+
+
+cdef inline Extent widened(Extent extent, uint64_t before, uint64_t after) noexcept nogil:
+    """Add bytes before and after an extent, as far as the file has them."""
+    cdef uint64_t start = extent.offset - min(before, extent.offset)
+    cdef uint64_t end = min(extent.offset + extent.size + after, <uint64_t>extent.table.size)
+    return Extent(extent.table, start, end - start)
+
+
+cdef inline Extent whole_pieces(Extent extent) noexcept nogil:
+    """Widen an extent, which must not be empty, to the pieces that it overlaps."""
+    cdef uint64_t last_byte = extent.offset + extent.size - 1
+    return widened(extent, extent.offset % PIECE_BYTES, PIECE_BYTES - 1 - last_byte % PIECE_BYTES)
 
 
 cdef int wait_for(TableData* t, uint64_t offset, uint64_t size, int64_t ahead) noexcept nogil:
-    cdef Extent extent = Extent(t, offset, size), requested
+    """Bring bytes of a table into memory without the GIL. Return CURSOR_OK, or CURSOR_NOT_IN_MEMORY if this thread must not wait.
+
+    `ahead` is the read-ahead of a scan in bytes. It is negative for a backward scan, and 0 for a get."""
+    cdef uint64_t before = -ahead if ahead < 0 else 0
+    cdef uint64_t after = ahead if ahead > 0 else 0
+    cdef Extent extent = Extent(t, offset, size)
     if nokv_must_not_wait:
         return CURSOR_NOT_IN_MEMORY
-    # The store is warm, so the pages around these are probably in memory too. Touching whole pieces saves their waits.
-    if t.cache.residency.hits_needed == 0:
-        extent = widened(extent, -<int64_t>(offset % PIECE_BYTES))
-        extent = widened(extent, PIECE_BYTES - 1 - <int64_t>((offset + size - 1) % PIECE_BYTES))
-    requested = widened(extent, 2 * ahead)      # the disk reads the second half while the scan works on the first
-    extent = widened(extent, ahead)
-    if bring_in(&requested, &extent, 1) and ahead == 0:
-        count_miss(extent)
+    # The pages around these are probably in memory too. Touching whole pieces saves their waits.
+    if is_warm(t):
+        extent = whole_pieces(extent)
+    # Request twice the read-ahead, so that the disk reads the second half while the scan works on the first.
+    cdef Extent requested = widened(extent, 2 * before, 2 * after)
+    cdef Extent needed = widened(extent, before, after)
+    cdef bint missed = bring_in(&requested, &needed, 1)
+    if missed and ahead == 0:           # a scan that reads ahead has no use for whole pieces
+        count_miss(needed)
     return CURSOR_OK
 
 
 cdef void wait_for_all(const Extent* extents, int count) noexcept nogil:
+    """Bring several extents into memory without the GIL. A cold store requests them together, so that their reads overlap."""
     cdef int i
-    while count and extents.table.cache.residency.hits_needed == 0:     # a warm store touches whole pieces, until one misses
+    while count and is_warm(extents.table):     # the first miss makes the store cold
         fetch(extents.table, extents.offset, extents.size)
         extents += 1
         count -= 1
-    if count and bring_in(extents, extents, count):
+    if count == 0:
+        return
+    cdef bint missed = bring_in(extents, extents, count)
+    if missed:
         for i in range(count):
             count_miss(extents[i])
 
 
 cdef bint bring_in(const Extent* requested, const Extent* needed, int count) noexcept nogil:
-    """Without the GIL, request extents from the disk and touch those that are needed. Return True if that took a wait."""
+    """Without the GIL, request extents from the disk and touch those that are needed. Return True if that was a miss."""
     cdef Residency* state = &needed[0].table.cache.residency
     cdef int i
     nokv_assert_gil()
     cdef PyThreadState* thread = PyEval_SaveThread()
-    cdef Usage before = nokv_look()
+    cdef Usage before = nokv_read_usage()
     read_extents(requested, needed, count)
-    cdef bint missed = nokv_look().waits != before.waits
+    cdef bint missed = nokv_read_usage().waits != before.waits
     PyEval_RestoreThread(thread)
     if before.faults:                   # these faults came before this wait, so they show an eviction
         end_epoch()
@@ -355,26 +393,26 @@ cdef void count_miss(Extent extent) noexcept nogil:
     t.cache.residency.misses += 1
     if extent.offset % PIECE_BYTES + extent.size > PIECE_BYTES:         # it is not known which of two pieces has missed
         return
-    if piece_is_due(&t.cache.residency, &t.pieces[extent.offset // PIECE_BYTES]):
-        extent = widened(Extent(t, extent.offset - extent.offset % PIECE_BYTES, 0), PIECE_BYTES)
+    cdef Piece* piece = <Piece*>t.pieces + extent.offset // PIECE_BYTES
+    cdef bint is_due = count_piece_miss(&t.cache.residency, piece)
+    if is_due:
+        extent = whole_pieces(extent)
         thread = PyEval_SaveThread()
         request(&extent, 1)
         PyEval_RestoreThread(thread)
 
 
-cdef inline bint piece_is_due(Residency* state, uint64_t* piece) noexcept nogil:
-    """Count a miss in a piece, and return True if the piece should be read now.
-
-    Below PIECE_MISSES, `piece` is the number of its misses. Afterwards it is the directory's count by which it has arrived."""
-    if piece[0] >= PIECE_MISSES:
-        # The piece was read and should have arrived, so it has been evicted again.
-        if state.misses > piece[0]:
+cdef inline bint count_piece_miss(Residency* state, Piece* piece) noexcept nogil:
+    """Count a miss in a piece, and return True if the whole piece should be requested now."""
+    cdef bint was_requested = piece.misses >= PIECE_MISSES
+    if was_requested:
+        if state.misses > piece.deadline:       # it has had time to arrive, so it must have been evicted again
             state.paused_until = state.misses + PAUSE_MISSES
         return False
     if state.misses < state.paused_until:
         return False
-    piece[0] += 1
-    if piece[0] < PIECE_MISSES:
+    piece.misses += 1
+    if piece.misses < PIECE_MISSES:
         return False
-    piece[0] = state.misses + ARRIVAL_MISSES
+    piece.deadline = state.misses + ARRIVAL_MISSES
     return True

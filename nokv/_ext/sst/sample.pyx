@@ -1,6 +1,7 @@
 """Reads a sample of a table's entries without the GIL, for the estimates of garbage and of sizes.
 
-An entry is returned as (family || user key, sequence, expiry in Unix ms or 0).
+Entries are returned as tuples, in which a key is family || user key. Each function names the fields of its tuples. `expiry_ms` is
+in Unix ms, and is 0 for an entry that does not expire.
 
 All functions here work in the same way, because no Python object may be touched during a walk. They encode their arguments into
 one string of bytes, walk the cursor and record entries in a buffer, and turn that buffer into a list at the end.
@@ -8,9 +9,10 @@ one string of bytes, walk the cursor and record entries in a buffer, and turn th
 
 from libc.stdint cimport UINT64_MAX, uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport free
+from libc.string cimport memcpy
 
 from nokv._ext.base.buffer cimport Buffer, append
-from nokv._ext.base.codec cimport get_fixed32, get_fixed64, put_fixed32, put_fixed64
+from nokv._ext.base.codec cimport get_fixed32, get_fixed64, put_fixed64
 from nokv._ext.base.cursor cimport (
     EXPIRY_SIZE,
     KIND_DELETE,
@@ -36,14 +38,23 @@ from nokv.errors import Corruption
 cdef double GOLDEN_RATIO = 0.6180339887498949       # its multiples modulo 1 are spread evenly and never repeat
 
 cdef enum:
-    HEAD = 20                   # of a recorded entry: sequence (8) | expiry (8) | size of the key (4)
-    HEAD_EXPIRY_AT = 8
-    HEAD_KEY_SIZE_AT = 16
-    PARTS = 1 << 16             # the resolution of a share
+    FIXED_POINT_ONE = 1 << 16   # Shares and steps are encoded as integers, after they are multiplied by this.
+
+cdef struct Recorded:           # an entry in the buffer of a walk, where its key follows it
+    uint64_t sequence
+    uint64_t expiry_ms
+    uint64_t value_size         # 0 if the walk does not measure values
+    size_t key_size             # 0 if the cursor was not on an entry
+
+cdef enum ResultShape:
+    WITH_EXPIRY                 # (key, sequence, expiry_ms)
+    WITH_VALUE_SIZE             # (key, sequence, value size)
 
 
 def sample_references(OwnedCursor source not None, uint64_t step):
-    """Return one entry for each `step` bytes that the entries refer to in value files. A larger value comes repeatedly."""
+    """Return one (key, sequence, expiry_ms) for each `step` bytes that the entries refer to in value files.
+
+    An entry whose value spans several steps is returned once for each of them."""
     cdef Cursor* c = source.c
     cdef Buffer out = Buffer(NULL, 0, 0)
     cdef uint64_t passed = step // 2        # so that each sample comes from the middle of its step
@@ -61,18 +72,18 @@ def sample_references(OwnedCursor source not None, uint64_t step):
                 enough_memory = record_entry(&out, c)
             c.ops.next(c)
         gil_back()
-    return finish(source, &out, enough_memory)
+    return finish(source, &out, enough_memory, WITH_EXPIRY)
 
 
-def sample_ranges(OwnedCursor source not None, list places not None):
-    """Return for each (low, high, share) the entry that lies at this share of the bytes with low <= key < high.
+def sample_ranges(OwnedCursor source not None, list shares not None):
+    """Return for each (low, high, share) the (key, sequence, expiry_ms) at this share of the bytes with low <= key < high.
 
-    For a range without entries, the result is the next entry, or None."""
+    A share is between 0 and 1. For a range without entries, the result is the next entry, or None."""
     cdef Cursor* c = source.c
     cdef Buffer out = Buffer(NULL, 0, 0)
     cdef bint enough_memory = True
     cdef bytes targets = b"".join(
-        [encode_bounds(low, high) + int(share * PARTS).to_bytes(4, "little") for low, high, share in places]
+        [encode_bounds(low, high) + int(share * FIXED_POINT_ONE).to_bytes(4, "little") for low, high, share in shares]
     )
     cdef const uint8_t* at = <const uint8_t*><const char*>targets
     cdef const uint8_t* end = at + len(targets)
@@ -86,15 +97,15 @@ def sample_ranges(OwnedCursor source not None, list places not None):
             at = read_key(at, &last)
             # The first walk measures the range, and the second stops at the wanted share of it.
             range_bytes = walk(c, first, last, UINT64_MAX)
-            walk(c, first, last, range_bytes * get_fixed32(at) // PARTS)
+            walk(c, first, last, range_bytes * get_fixed32(at) // FIXED_POINT_ONE)
             at += 4
             enough_memory = record_entry(&out, c)
         gil_back()
-    return finish(source, &out, enough_memory)
+    return finish(source, &out, enough_memory, WITH_EXPIRY)
 
 
 def seek_each(OwnedCursor source not None, list keys not None, uint64_t sequence):
-    """Return for each key the first entry at or after its version `sequence`, or None if there is none."""
+    """Return for each key the first (key, sequence, expiry_ms) at or after its version `sequence`, or None if there is none."""
     cdef Cursor* c = source.c
     cdef Buffer out = Buffer(NULL, 0, 0)
     cdef bint enough_memory = True
@@ -113,11 +124,11 @@ def seek_each(OwnedCursor source not None, list keys not None, uint64_t sequence
             c.ops.seek(c, target)
             enough_memory = record_entry(&out, c)
         gil_back()
-    return finish(source, &out, enough_memory)
+    return finish(source, &out, enough_memory, WITH_EXPIRY)
 
 
 def list_references(OwnedCursor source not None, uint64_t bytes_max):
-    """Return the first entries that refer to `bytes_max` of value files, each with its stored size in place of its expiry."""
+    """Return (key, sequence, stored value size) of each entry that refers to a value file, until the sizes reach `bytes_max`."""
     cdef Cursor* c = source.c
     cdef Buffer out = Buffer(NULL, 0, 0)
     cdef uint64_t size, passed = 0
@@ -133,7 +144,7 @@ def list_references(OwnedCursor source not None, uint64_t bytes_max):
                 enough_memory = record_sized(&out, c, size)
             c.ops.next(c)
         gil_back()
-    return finish(source, &out, enough_memory)
+    return finish(source, &out, enough_memory, WITH_VALUE_SIZE)
 
 
 def measure_ranges(OwnedCursor source not None, list ranges not None):
@@ -164,22 +175,26 @@ def measure_ranges(OwnedCursor source not None, list ranges not None):
     return [int.from_bytes(sizes[offset:offset + 8], "little") for offset in range(0, len(sizes), 8)]
 
 
-def sample_bytes(OwnedCursor source not None, list places not None, uint64_t sequence, double phase):
-    """Return for each (low, high, step) one entry for every `step` bytes of keys and values with low <= key < high.
+def sample_bytes(OwnedCursor source not None, list stepped_ranges not None, uint64_t sequence, double phase):
+    """Return for each (low, high, step_bytes) one (key, sequence, value size) per step of keys and values with low <= key < high.
 
-    Each entry has the size of its value in place of its expiry. Deletes, references to value files and entries
-    after `sequence` are left out.
-    The position within each step varies, from `phase` (0 to 1) on, because equal distances could meet a period of the data."""
+    Deletes, references to value files and entries after `sequence` are left out.
+
+    Samples at equal distances could fall in step with a pattern in the data. So the first one is taken at the fraction `phase`
+    of its step, and each further one at another fraction."""
     cdef Cursor* c = source.c
     cdef Buffer out = Buffer(NULL, 0, 0)
     cdef bint enough_memory = True
     cdef bytes targets = b"".join(
-        [encode_bounds(low, high) + max(int(size * PARTS), 1).to_bytes(8, "little") for low, high, size in places]
+        [
+            encode_bounds(low, high) + max(int(step_bytes * FIXED_POINT_ONE), 1).to_bytes(8, "little")
+            for low, high, step_bytes in stepped_ranges
+        ]
     )
     cdef const uint8_t* at = <const uint8_t*><const char*>targets
     cdef const uint8_t* end = at + len(targets)
     cdef double step
-    cdef double passed = 0      # in steps, since the beginning of the step of the next sample
+    cdef double passed = 0      # the position relative to the start of the step that gets the next sample, in steps
     cdef Slice first, last
     source.check()
     with nogil:
@@ -187,7 +202,7 @@ def sample_bytes(OwnedCursor source not None, list places not None, uint64_t seq
         while at < end and enough_memory and not c.status:
             at = read_key(at, &first)
             at = read_key(at, &last)
-            step = <double>get_fixed64(at) / <double>PARTS
+            step = <double>get_fixed64(at) / <double>FIXED_POINT_ONE
             at += 8
             c.ops.seek(c, first)
             while c.valid and enough_memory and compare_internal(c.key, last) < 0:
@@ -200,7 +215,7 @@ def sample_bytes(OwnedCursor source not None, list places not None, uint64_t seq
                     enough_memory = record_sized(&out, c, inline_bytes(c) - (c.key.size - TRAILER_SIZE))
                 c.ops.next(c)
         gil_back()
-    return finish(source, &out, enough_memory)
+    return finish(source, &out, enough_memory, WITH_VALUE_SIZE)
 
 
 def referenced_size(dict values not None, int kind, bytes stored not None):
@@ -273,40 +288,44 @@ cdef uint64_t referenced_bytes(Cursor* c) noexcept nogil:
     return ref.size if read_reference(&stored, &ref) else 0
 
 
-cdef bint record_entry(Buffer* out, Cursor* c) noexcept nogil:
+cdef inline bint record_entry(Buffer* out, Cursor* c) noexcept nogil:
+    """Like `record_sized`, for a walk that does not measure values."""
+    return record_sized(out, c, 0)
+
+
+cdef bint record_sized(Buffer* out, Cursor* c, uint64_t value_size) noexcept nogil:
     """Append the current entry, or an empty key if there is none. Return False if there is no memory."""
-    cdef uint8_t[HEAD] head
-    cdef size_t size = c.key.size - TRAILER_SIZE if c.valid else 0
-    cdef uint64_t packed = read_trailer(c.key.data + size) if c.valid else 0
-    cdef bint expires = c.valid and kind_expires(kind_of(packed)) and c.value.size >= EXPIRY_SIZE
-    put_fixed64(head, sequence_of(packed))
-    put_fixed64(&head[0] + HEAD_EXPIRY_AT, read_expiry(c.value.data) if expires else 0)
-    put_fixed32(&head[0] + HEAD_KEY_SIZE_AT, <uint32_t>size)
-    return append(out, head, HEAD) and append(out, c.key.data, size)
+    cdef Recorded entry = Recorded(sequence=0, expiry_ms=0, value_size=value_size, key_size=0)
+    cdef uint64_t version
+    if c.valid:
+        entry.key_size = c.key.size - TRAILER_SIZE
+        version = read_trailer(c.key.data + entry.key_size)
+        entry.sequence = sequence_of(version)
+        if kind_expires(kind_of(version)) and c.value.size >= EXPIRY_SIZE:
+            entry.expiry_ms = read_expiry(c.value.data)
+    return append(out, <uint8_t*>&entry, sizeof(entry)) and append(out, c.key.data, entry.key_size)
 
 
-cdef bint record_sized(Buffer* out, Cursor* c, uint64_t size) noexcept nogil:
-    """Like `record_entry`, with `size` in place of the expiry."""
-    cdef size_t head = out.size
-    if not record_entry(out, c):
-        return False
-    put_fixed64(out.data + head + HEAD_EXPIRY_AT, size)
-    return True
-
-
-cdef list finish(OwnedCursor source, Buffer* out, bint enough_memory):
-    """Free `out` and return its entries, or raise the error of the walk."""
+cdef list finish(OwnedCursor source, Buffer* out, bint enough_memory, ResultShape shape):
+    """Free `out` and return its entries as tuples of this shape, or raise the error of the walk."""
     cdef list entries = []
-    cdef size_t offset = 0, size
+    cdef size_t offset = 0
+    cdef Recorded entry
     try:
         source.check()
         if not enough_memory:
             raise MemoryError
         while offset < out.size:
-            size = get_fixed32(out.data + offset + HEAD_KEY_SIZE_AT)
-            key = (<const char*>out.data)[offset + HEAD:offset + HEAD + size]
-            entries.append((key, get_fixed64(out.data + offset), get_fixed64(out.data + offset + HEAD_EXPIRY_AT)) if size else None)
-            offset += HEAD + size
+            memcpy(&entry, out.data + offset, sizeof(entry))        # it may be unaligned in the buffer
+            offset += sizeof(entry)
+            key = (<const char*>out.data)[offset:offset + entry.key_size]
+            offset += entry.key_size
+            if entry.key_size == 0:
+                entries.append(None)
+            elif shape == WITH_EXPIRY:
+                entries.append((key, entry.sequence, entry.expiry_ms))
+            else:
+                entries.append((key, entry.sequence, entry.value_size))
         return entries
     finally:
         free(out.data)

@@ -22,7 +22,7 @@ the dictionary are checked on first use (tableparts.pyx), and data every time it
 cimport cython
 from cpython.buffer cimport PyBUF_SIMPLE, PyBuffer_Release, PyObject_GetBuffer
 from libc.errno cimport EIO
-from libc.stdint cimport INT32_MAX, uint8_t, uint32_t, uint64_t
+from libc.stdint cimport INT32_MAX, UINT32_MAX, uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport calloc, free, malloc
 from libc.string cimport memcpy
 
@@ -97,6 +97,19 @@ cdef Dictionary share_dictionary(BlockCache cache, bytes digest):
     return dictionary
 
 
+cdef dict bytes_by_value_file(bytes data):
+    """Parse the property "value_files", a series of varint pairs (file number, bytes). Return None if it is cut off."""
+    cdef Reader r = reader(<const uint8_t*><const char*>data, len(data))
+    cdef uint64_t file_number = 0
+    cdef uint64_t referenced_bytes = 0
+    cdef dict found = {}
+    while left(&r):
+        if not read_varint(&r, &file_number) or not read_varint(&r, &referenced_bytes):
+            return None
+        found[file_number] = referenced_bytes
+    return found
+
+
 cdef tuple rising_numbers(bytes data):
     """Parse a series of varints. Return None if it is malformed or not in rising order."""
     cdef Reader r = reader(<const uint8_t*><const char*>data, len(data))
@@ -130,12 +143,12 @@ cdef class Table:
     """One open table. `buffer` is the whole file; `meta` (a FileMeta) and `global_sequence` come from the manifest."""
 
     def __cinit__(self):
-        self.t.error_offset = -1
+        self.t.error_offset = -1        # no damage has been found
         parts_init(&self.t)
 
     def __init__(self, buffer, str path not None, BlockCache cache not None, *, meta=None, global_sequence=None):
-        # The collector clears memoryviews that are part of a garbage cycle even while their buffer is in use. Memory that it
-        # does not know counts as a reference from outside, so the buffer stays whole until __dealloc__ gives it back.
+        # The garbage collector clears a memoryview that is part of a cycle, even while its buffer is in use. So the Py_buffer is
+        # allocated where the collector cannot see it. Its reference then keeps the buffer alive until __dealloc__ releases it.
         self.view = <Py_buffer*>calloc(1, sizeof(Py_buffer))
         if self.view == NULL:
             raise MemoryError
@@ -187,7 +200,7 @@ cdef class Table:
         real cause."""
         if offset < self.t.size:
             check_read(self.t.base + offset, self.t.size - offset)
-        check_read(self.t.base, self.t.size)        # raises Unreadable if the disk cannot read a part of the file
+        check_read(self.t.base, self.t.size)
         return Corruption(reason, path=self.path, offset=offset, expected=expected, found=found)
 
     cdef int _check_place(self, uint64_t offset, uint64_t size, uint64_t end, str name) except -1:
@@ -283,7 +296,7 @@ cdef class Table:
         self.t.has_zstd = self.t.has_format_4 and self.properties["codec"] == "zstd"
         if size:
             end = self._place_before(end, size, "hash")
-            if size % SLOT_BYTES or size < WINDOW_BYTES or (size // SLOT_BYTES) >> 32:
+            if size % SLOT_BYTES or size < WINDOW_BYTES or size // SLOT_BYTES > <uint64_t>UINT32_MAX:
                 raise self._damaged(end, "the hash block has an impossible size")
             self.t.slots = self.t.base + end
             self.t.slot_count = size // SLOT_BYTES
@@ -361,14 +374,9 @@ cdef class Table:
         properties["expiries"] = rising_numbers(properties["expiries"] or b"")
         if properties["expiries"] is None:
             raise self._damaged(offset, "the moments of expiry are not a list of rising numbers")
-        bytes_by_file = {}
-        if properties["value_files"]:
-            inner = reader(<const uint8_t*><const char*>(<bytes>properties["value_files"]), len(properties["value_files"]))
-            while left(&inner):
-                if not read_varint(&inner, &tag) or not read_varint(&inner, &number):
-                    raise self._damaged(offset, "the list of value files is cut off")
-                bytes_by_file[tag] = number
-        properties["value_files"] = bytes_by_file
+        properties["value_files"] = bytes_by_value_file(properties["value_files"] or b"")
+        if properties["value_files"] is None:
+            raise self._damaged(offset, "the list of value files is cut off")
         missing = [name for name in PROPERTIES.values() if name not in properties]
         if missing:
             raise self._damaged(offset, f"the properties {', '.join(missing)} are missing")
@@ -407,7 +415,7 @@ cdef class Table:
         cdef CachedBlock* pin = NULL
         cdef const uint8_t* p = <const uint8_t*><const char*>prefix
         cdef size_t n = len(prefix)
-        cdef int found = table_get(&self.t, p, n, filter_hash(p, n), sequence, &value, &kind, &pin, NULL, False)
+        cdef int found = table_get(&self.t, p, n, filter_hash(p, n), sequence, &value, &kind, &pin, lead=NULL, passed_filter=False)
         if found < 0:
             self.raise_status(found)
         if found != 1:
@@ -420,7 +428,7 @@ cdef class Table:
 
     def cursor(self):
         """Return a cursor for reading the whole table once. It does not use the block cache."""
-        return OwnedCursor.make(table_cursor(&self.t, False), self)
+        return OwnedCursor.make(table_cursor(&self.t, cached=False), self)
 
     def dictionary(self):
         """Load and return the dictionary of the table's packed values. Return None if it has none."""
@@ -506,11 +514,15 @@ cdef uint32_t first_block(TableData* t, bytes prefix):
     return low
 
 
-cdef inline bint violates_bound(TableData* t, int order) noexcept nogil:
-    """Return True if the first or last key disagrees with the stated bound.
+cdef inline Slice without_trailer(Slice internal_key) noexcept nogil:
+    return Slice(internal_key.data, internal_key.size - TRAILER_SIZE)
 
-    `order` is positive if the key is inside the bound. That is allowed only if range deletes extend the bound beyond the
-    keys."""
+
+cdef inline bint violates_bound(TableData* t, Slice low, Slice high) noexcept nogil:
+    """Return True if (stated smallest key, first key) or (last key, stated largest key) disagree.
+
+    The two must be equal, unless the table has range deletes. Those can extend its bounds, so `low` may then be below `high`."""
+    cdef int order = compare_bytes(high.data, high.size, low.data, low.size)
     return order != 0 if t.ranges == NULL else order < 0
 
 
@@ -523,7 +535,7 @@ cdef int verify_blocks(TableData* t, bint references, uint64_t* entries) noexcep
     cdef uint8_t* room = NULL
     cdef size_t room_size = 0
     cdef int status, kind
-    c = table_cursor(t, False)
+    c = table_cursor(t, cached=False)
     if c == NULL:
         return CURSOR_NO_MEMORY
     last.data = NULL
@@ -552,7 +564,7 @@ cdef int verify_blocks(TableData* t, bint references, uint64_t* entries) noexcep
         if not filter_may_hold(t.filter, t.filter_lines, filter_hash(c.key.data, c.key.size - TRAILER_SIZE)):
             bad_entry(c, "the filter denies a key that is there")
             break
-        if last.size == 0 and violates_bound(t, compare_bytes(c.key.data, c.key.size - TRAILER_SIZE, t.smallest.data, t.smallest.size)):
+        if last.size == 0 and violates_bound(t, t.smallest, without_trailer(c.key)):
             bad_entry(c, "the first key is not the smallest that the properties state")
             break
         # Keep a copy of the key, because the next move invalidates it.
@@ -567,8 +579,7 @@ cdef int verify_blocks(TableData* t, bint references, uint64_t* entries) noexcep
         last.data = room
         last.size = c.key.size
         c.ops.next(c)
-    if c.status == CURSOR_OK and (last.size == 0 or violates_bound(t, compare_bytes(t.largest.data, t.largest.size, last.data,
-                                                                            last.size - TRAILER_SIZE))):
+    if c.status == CURSOR_OK and (last.size == 0 or violates_bound(t, without_trailer(last), t.largest)):
         bad_entry(c, "the last key is not the largest that the properties state")
     status = c.status
     free(room)

@@ -14,6 +14,9 @@ There are two layouts of data. recordwriter.pyx has that of formats 3 and 4. Tha
 `block`, a finished block waits in `raw`, and the waiting blocks are compressed and written together, so that zstd needs only
 one Python call for all of them.
 
+In the methods, `prefix` is an internal key without its trailer: family || user key. An entry's `version` is that trailer as a
+number, which holds its sequence and its kind.
+
 Readers rely on two invariants. Entries rise strictly: by key, and within a key from the newest version to the oldest. And a
 table never ends between two versions of one key, so the tables of a level are disjoint by user key.
 
@@ -89,18 +92,22 @@ from nokv._ext.sst.tableproperties import encode_properties
 from nokv.errors import Corruption, InvariantError, UsageError
 
 cdef enum:
-    PASS_ENTRIES = 128                  # the thread offers the processor to others after this many entries,
-    PASS_BLOCKS = 8                     # compressed blocks,
-    PASS_HASHES = 16384                 # or keys entered in the filter
-    PLAIN_RUN_MAX = 32                  # after this many consecutive blocks that lz4 did not shrink,
-    SAMPLE_BLOCKS = 31                  # only one block in this many is tried, until one shrinks
+    # The thread offers the processor to others after this many entries, compressed blocks, or keys entered in the filter.
+    PASS_ENTRIES = 128
+    PASS_BLOCKS = 8
+    PASS_HASHES = 16384
+    # After PLAIN_RUN_MAX blocks in a row that lz4 did not shrink, only one block in SAMPLE_BLOCKS is tried, until one shrinks.
+    PLAIN_RUN_MAX = 32
+    SAMPLE_BLOCKS = 31
     FILL_MORE = 1                       # the table is full, and the source has more
     FILL_DONE = 2                       # the source has ended
+    SEQUENCE_BITS = 56
+    FORMAT_LONG_VALUES = 4              # the first table format that packs a long value as a value file stores it
     RESTART_SIZE = 4                    # of a restart point's offset, and of their count
     EXPIRY_PARTS = 8                    # a table records when each eighth of its expiring values has expired
 
-cdef size_t CHUNK = 2 << 20             # bytes that are collected before a write that needs the GIL
-cdef size_t CHUNK_WRITTEN = 1 << 20     # the same for a write without the GIL, which ends at a multiple of this (tablefile.pyx)
+cdef size_t CHUNK = 2 << 20             # This many bytes are collected before a write that needs the GIL.
+cdef size_t CHUNK_WRITTEN = 1 << 20     # A write without the GIL ends at a multiple of this size (tablefile.pyx).
 cdef size_t BLOCK_KEYS_MAX = 1 << 20    # a block ends when its full keys take this much, because readers expand them
 _KNOBS = {"CHUNK": <size_t>&CHUNK, "CHUNK_WRITTEN": <size_t>&CHUNK_WRITTEN, "BLOCK_KEYS_MAX": <size_t>&BLOCK_KEYS_MAX}
 
@@ -130,7 +137,7 @@ cdef class TableBuilder:
     records as `deltas` if asked to. With "zstd" it compresses whole groups with `zstd_dictionary` instead of packing."""
     cdef TableFile file
     cdef RecordWriter records           # None for formats 1 and 2
-    cdef int version
+    cdef int table_format
     cdef Dictionary dictionary
     cdef bytes zstd_dictionary
     cdef PackQueue queue                # may be None
@@ -151,21 +158,21 @@ cdef class TableBuilder:
     cdef Buffer smallest                # family || user key of the first entry
     cdef Buffer raw                     # finished blocks that are not compressed yet
     cdef Buffer separators              # their index keys
-    cdef Buffer pending                 # PendingBlock each
+    cdef Buffer pending                 # a PendingBlock for each block in `raw`
     cdef Buffer index                   # the payload of the index block so far
     cdef Buffer hashes                  # a uint64_t for each distinct key
     cdef Ranges ranges
-    cdef bint block_closed              # its index key waits for the next block's first key
+    cdef bint block_closed              # the last block has no index key yet, which needs the next block's first key
     cdef readonly uint64_t entries
     cdef readonly uint64_t deletes
-    cdef Buffer expiries                # uint64_t each
+    cdef Buffer expiries                # a uint64_t for each expiring value
     cdef ValueSink sink                 # receives large values; without one, references are copied as they are
     cdef Tallies referenced             # value files that this table refers to
-    cdef int last_kind                  # the largest kind in the table; format 1 has none above KIND_PUT
+    cdef int largest_kind               # of any entry; format 1 has none above KIND_PUT
     cdef uint64_t min_sequence
     cdef uint64_t max_sequence
     cdef uint64_t raw_bytes
-    cdef uint64_t block_keys            # bytes of the keys of the block under construction, written out
+    cdef uint64_t block_keys            # the size of the open block's keys without prefix compression
     cdef uint64_t blocks
     cdef object error                   # a Python exception that waits for the C loop to stop
     cdef Slice lost                     # a value that could not be read while it was copied
@@ -203,7 +210,7 @@ cdef class TableBuilder:
             compressor = ZstdCompressor(level, zstd_dictionary) if compression == "zstd" else None
             group = GroupWriter(packer, block_bytes, restart_interval, deltas and has_format_4, compressor is not None)
             self.records = RecordWriter(self.file, group, compressor, block_bytes, has_format_4)
-        self.version = version
+        self.table_format = version
         self.dictionary = dictionary
         self.zstd_dictionary = zstd_dictionary
         self.compression = compression
@@ -216,7 +223,7 @@ cdef class TableBuilder:
         self.sink = sink
 
     def __dealloc__(self):
-        with nogil:                     # a few megabytes
+        with nogil:                     # freeing buffers of a few megabytes takes a while
             gil_away()
             free(self.referenced.items)
             free(self.block.data)
@@ -301,7 +308,8 @@ cdef class TableBuilder:
                 return CURSOR_NO_MEMORY
             put_fixed32(self.restarts.data + self.restarts.size, <uint32_t>self.block.size)
             self.restarts.size += RESTART_SIZE
-            self.since_restart = shared = 0
+            self.since_restart = 0
+            shared = 0                      # a restart point stores its whole key
         if not (append_varint(&self.block, shared) and append_varint(&self.block, key.size - shared + TRAILER_SIZE)
                 and append_varint(&self.block, value.size)
                 and append(&self.block, key.data + shared, key.size - shared)
@@ -336,6 +344,7 @@ cdef class TableBuilder:
             return CURSOR_NO_MEMORY
         self.separators.size = 0
         self.blocks += 1
+        # After the last block, which has no next key, `finish` writes the rest.
         if next_size and self.file.gathered.size >= self.chunk_bytes():
             return self.write_pending()
         return CURSOR_OK
@@ -346,10 +355,10 @@ cdef class TableBuilder:
         cdef size_t shared = self.shared_with_last(prefix, prefix_size)
         cdef bint is_new_key = (self.entries == 0 or shared != prefix_size
                                 or self.last_key.size != prefix_size + TRAILER_SIZE)
-        cdef uint64_t hash, packed, expiry
+        cdef uint64_t hash, version, expiry
         cdef int status
         if prefix_size + TRAILER_SIZE > INTERNAL_KEY_SIZE_MAX:
-            return CURSOR_IO
+            return CURSOR_IO                # `_raise` reports an oversized key if no write has failed
 
         # 1. Write the entry.
         if self.records is None:
@@ -376,38 +385,38 @@ cdef class TableBuilder:
             return CURSOR_NO_MEMORY
 
         # 3. Count it for the properties.
-        packed = read_trailer(trailer)
+        version = read_trailer(trailer)
         self.entries += 1
-        if kind_of(packed) == KIND_DELETE:
+        if kind_of(version) == KIND_DELETE:
             self.deletes += 1
-        elif kind_of(packed) != KIND_PUT:
-            if kind_expires(kind_of(packed)) and value_size >= EXPIRY_SIZE:
+        elif kind_of(version) != KIND_PUT:
+            if kind_expires(kind_of(version)) and value_size >= EXPIRY_SIZE:
                 expiry = read_expiry(value)
                 if not append(&self.expiries, <uint8_t*>&expiry, sizeof(expiry)):
                     return CURSOR_NO_MEMORY
-            if kind_of(packed) > self.last_kind:
-                self.last_kind = kind_of(packed)
-        if sequence_of(packed) < self.min_sequence:
-            self.min_sequence = sequence_of(packed)
-        if sequence_of(packed) > self.max_sequence:
-            self.max_sequence = sequence_of(packed)
+            if kind_of(version) > self.largest_kind:
+                self.largest_kind = kind_of(version)
+        if sequence_of(version) < self.min_sequence:
+            self.min_sequence = sequence_of(version)
+        if sequence_of(version) > self.max_sequence:
+            self.max_sequence = sequence_of(version)
         return CURSOR_OK
 
     cdef int write_pending(self) noexcept nogil:
         """Compress and write the collected blocks. Store a Python exception in `error`, and return CURSOR_IO."""
         cdef int status = CURSOR_OK
-        if not self.zstd:                   # else the frames are made by a Python call
+        if not self.zstd:                   # zstd needs a Python call before the blocks can be assembled
             status = self.assemble(NULL)
             if status == CURSOR_OK and not self.file.needs_gil():
                 return self.file.write_gathered(CHUNK_WRITTEN)
         if status != CURSOR_OK:
             return status
         gil_back()
-        status = self.hand_over()
+        status = self.write_with_gil()
         gil_away()
         return status
 
-    cdef int hand_over(self) noexcept with gil:
+    cdef int write_with_gil(self) noexcept with gil:
         """Take the GIL, and write what has been collected through Python. Store an exception in `error`, and return
         CURSOR_IO."""
         try:
@@ -659,14 +668,14 @@ cdef class TableBuilder:
                 return verdict
             if verdict != LEAVE_OUT:
                 # 3. Choose the stored value: none, a reference to a value file, what a writer has packed, or the value as it is.
-                as_delete = verdict == KEEP_AS_DELETE or versions.tombstones
+                as_delete = verdict == KEEP_AS_DELETE or versions.writes_only_deletes
                 if as_delete:
                     value.size = 0
                     is_packed = False
                 elif sink is not None and not is_packed and sink.wants(kind, c.key.data, &value):
                     rewritten_before = sink.rewritten_bytes
-                    if prepacked.size and self.queue.version < 4:
-                        prepacked.size = 0  # only format 4 packs a long value as a value file stores it
+                    if prepacked.size and self.queue.version < FORMAT_LONG_VALUES:
+                        prepacked.size = 0  # the sink cannot use it
                     status = sink.convert(&kind, c.key.data, prefix_size, sequence_of(version), &value, prepacked, &self.referenced)
                     if status != CURSOR_OK:
                         return status
@@ -676,15 +685,15 @@ cdef class TableBuilder:
                     is_packed = True
 
                 # 4. Append the entry, with a new trailer if its kind or its sequence changes.
-                if as_delete or is_packed or versions.export or versions.settled or kind != kind_of(version):
-                    put_trailer(new_trailer, 0 if versions.export or versions.settled else sequence_of(version),
+                if as_delete or is_packed or versions.zeroes_sequences or kind != kind_of(version):
+                    put_trailer(new_trailer, 0 if versions.zeroes_sequences else sequence_of(version),
                                 KIND_DELETE if as_delete else kind)
                     trailer = new_trailer
                 status = self.add_entry(c.key.data, prefix_size, trailer, value.data, value.size, is_packed)
                 if status != CURSOR_OK:
                     return status
                 # An entry with sequence 0 has lost its real one, so the properties must state an upper bound for that.
-                if versions.newest > self.max_sequence and (versions.settled or sequence_of(version) == 0):
+                if versions.newest > self.max_sequence and (versions.is_settled or sequence_of(version) == 0):
                     self.max_sequence = versions.newest
 
             # 5. If a reference was not copied, its value has become garbage.
@@ -721,7 +730,7 @@ cdef class TableBuilder:
         cdef Reference ref
         cdef int order
         cdef int status
-        if key_size == 0 or sequence >> 56:
+        if key_size == 0 or sequence >> SEQUENCE_BITS:
             raise UsageError("an entry needs a family byte, and a sequence below 2**56")
         if not kind_is_value(kind) or (kind_expires(kind) and value is not None and len(data) < EXPIRY_SIZE):
             raise UsageError(f"kind {kind} with a stored value of {len(data)} bytes is no entry")
@@ -828,9 +837,9 @@ cdef class TableBuilder:
             "range_block_bytes": len(range_block),
             **record_properties,
         }
-        version = self.version
-        if version == FORMAT_VERSION_BLOCKS and self.last_kind <= KIND_PUT and self.ranges is None and not self.lz4:
-            version = FORMAT_VERSION_PLAIN  # the table uses nothing that format 2 has added
+        table_format = self.table_format
+        if table_format == FORMAT_VERSION_BLOCKS and self.largest_kind <= KIND_PUT and self.ranges is None and not self.lz4:
+            table_format = FORMAT_VERSION_PLAIN  # the table uses nothing that format 2 has added
         footer = []
         if filter_payload:                  # its lines are aligned with cache lines
             offset = self.file.written + self.file.gathered.size
@@ -839,7 +848,7 @@ cdef class TableBuilder:
             offset = self.file.written + self.file.gathered.size
             self.file.gather_block(payload)
             footer += [offset, len(payload)]
-        footer_fields = struct.pack("<6QI", *footer, version)
+        footer_fields = struct.pack("<6QI", *footer, table_format)
         checksum = crc32c(0, <const uint8_t*><const char*>(<bytes>footer_fields), len(footer_fields))
         self.file.gather(footer_fields + struct.pack("<I", checksum) + MAGIC)
         self.file.write_out()

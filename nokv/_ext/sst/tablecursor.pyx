@@ -8,6 +8,9 @@ A cursor also has one of two modes. A *cached* one serves scans and iterators: i
 waits for the disk as residency.pyx describes. Any other serves a compaction or a check, which reads everything once: it runs
 without the GIL, requests the pages ahead of it, and unmaps those behind it.
 
+To *ask for* memory means to prefetch it into the processor's cache. A merge prefetches for the seeks of all its cursors in several
+rounds (CursorOps.ask), each of which reads what the round before it has prefetched.
+
 A function that finds damage records its offset in TableData and returns CURSOR_CORRUPT. `Table.raise_status` turns that into a
 Corruption error.
 """
@@ -59,11 +62,17 @@ cdef extern from "pages.h":
     void nokv_will_need(const iovec* ranges, int count) noexcept nogil
 
 cdef enum:
-    PASSED_BYTES = 256 << 10            # bytes that stay mapped behind a cursor that is not cached
+    BEHIND_BYTES = 256 << 10            # bytes that stay mapped behind a cursor that is not cached
     AHEAD_BYTES = 1 << 20               # bytes that are requested from the disk ahead of such a cursor
-    STRIDE_BYTES = 128 << 10            # bytes in one request; by default Linux reads no more
+    STRIDE_BYTES = 128 << 10            # bytes in one request; Linux may cut a longer one short
     PAGE_MAX = 65536                    # a multiple of every page size
+    SPARE_SIXTEENTHS = 2                # a block's memory is this much larger than needed, so that the next one usually fits
     FAN_OUT = 8                         # parts into which one round of a search divides the index
+
+cdef enum:                              # the first rounds of prefetching for a seek
+    ASK_FIND_BLOCK = 0
+    ASK_BLOCK = 1
+    ASK_GROUP = 2
 
 cdef size_t VALUE_ROOM_KEPT = 64 << 10  # a cursor that is reset frees a larger buffer
 _KNOBS = {"VALUE_ROOM_KEPT": <size_t>&VALUE_ROOM_KEPT}
@@ -75,12 +84,12 @@ cdef struct TableCursor:
     bint asked                          # `asked_number` is the result of find_block for the next seek
     uint32_t asked_number
     uint32_t number                     # of the current block
-    uint64_t passed                     # if not cached: the pages before this offset have been unmapped
-    uint64_t fetched                    # if not cached: the pages before this offset have been requested from the disk
+    uint64_t unmapped_end               # if not cached: the pages before this offset have been unmapped
+    uint64_t requested_end              # if not cached: the pages before this offset have been requested from the disk
     # formats 3 and 4
-    size_t kept_size_max                # see table_cursor_keep_packed
-    uint8_t[DIGEST_BYTES] kept_digest
-    bint kept_for_format_4
+    size_t kept_size_max                # a compaction keeps values of up to this size packed; 0 if it keeps none
+    uint8_t[DIGEST_BYTES] kept_digest   # the digest of the dictionary of the table that it writes
+    bint kept_for_format_4              # that table has format 4
     Walk walk
     # formats 1 and 2
     CachedBlock* block                  # the current block, or NULL
@@ -92,6 +101,7 @@ cdef struct TableCursor:
 
 
 cdef void fail(TableCursor* tc, int status) noexcept nogil:
+    """End the cursor with an error."""
     tc.base.valid = False
     tc.base.status = status
 
@@ -103,6 +113,10 @@ cdef void bad_entry(Cursor* c, const char* reason) noexcept nogil:
 
 cdef uint32_t current_block(const Cursor* c) noexcept nogil:
     return (<TableCursor*>c.impl).number
+
+
+cdef inline bint is_index_loaded(TableData* t) noexcept nogil:
+    return (nokv_parts(&t.parts) & PART_INDEX) != 0
 
 
 cdef inline void unload(TableCursor* tc) noexcept nogil:
@@ -128,25 +142,25 @@ cdef void unmap_behind(TableCursor* tc, uint64_t offset) noexcept nogil:
     (residency.pyx)."""
     if tc.table.has_readers:
         return
-    if offset < tc.passed:              # the cursor has moved backward
-        tc.passed = offset & ~<uint64_t>(PAGE_MAX - 1)
-    elif offset - tc.passed >= PASSED_BYTES:
+    if offset < tc.unmapped_end:        # the cursor has moved backward
+        tc.unmapped_end = offset & ~<uint64_t>(PAGE_MAX - 1)
+    elif offset - tc.unmapped_end >= BEHIND_BYTES:
         offset &= ~<uint64_t>(PAGE_MAX - 1)
-        nokv_unmap_pages(<void*>(tc.table.base + tc.passed), offset - tc.passed)
-        tc.passed = offset
+        nokv_unmap_pages(<void*>(tc.table.base + tc.unmapped_end), offset - tc.unmapped_end)
+        tc.unmapped_end = offset
 
 
 cdef void read_ahead(TableCursor* tc, uint64_t offset) noexcept nogil:
     """Request the next pages from the disk. Linux stops reading ahead by itself in a file in which many point reads have missed."""
     cdef iovec stride
     # After a seek, the requested pages are somewhere else, so start again at the cursor.
-    if not offset <= tc.fetched <= offset + AHEAD_BYTES + STRIDE_BYTES:
-        tc.fetched = offset & ~<uint64_t>(PAGE_MAX - 1)
-    if tc.fetched < min(offset + AHEAD_BYTES, tc.table.data_end):
-        stride.iov_base = <void*>(tc.table.base + tc.fetched)
-        stride.iov_len = min(<uint64_t>STRIDE_BYTES, tc.table.data_end - tc.fetched)
+    if not offset <= tc.requested_end <= offset + AHEAD_BYTES + STRIDE_BYTES:
+        tc.requested_end = offset & ~<uint64_t>(PAGE_MAX - 1)
+    if tc.requested_end < min(offset + AHEAD_BYTES, tc.table.data_end):
+        stride.iov_base = <void*>(tc.table.base + tc.requested_end)
+        stride.iov_len = min(<uint64_t>STRIDE_BYTES, tc.table.data_end - tc.requested_end)
         nokv_will_need(&stride, 1)
-        tc.fetched += stride.iov_len
+        tc.requested_end += stride.iov_len
 
 
 cdef bint enter_block(TableCursor* tc, uint32_t number) noexcept nogil:
@@ -253,7 +267,8 @@ cdef uint32_t find_block(const TableData* t, const uint8_t* prefix, size_t size,
     cdef uint32_t low = 0, high = 0, middle
     cdef Slice key
     cdef int order
-    if t.has_global_sequence:           # on disk the trailers say 0: find the user key, then look at its real trailer
+    # The index of an ingested table does not have the global sequence, so search by user key alone. A trailer of zeros sorts first.
+    if t.has_global_sequence:
         memset(zeros, 0, TRAILER_SIZE)
         trailer = zeros
     narrow(t, prefix, size, &low, &high)
@@ -327,17 +342,17 @@ cdef void table_ask(Cursor* self, Slice internal_key, int step) noexcept nogil:
     cdef TableData* t = tc.table
     cdef size_t size = internal_key.size - TRAILER_SIZE
     cdef const uint8_t* trailer = internal_key.data + size
-    if step == 0:
-        tc.asked = tc.cached and nokv_parts(&t.parts) & PART_INDEX
+    if step == ASK_FIND_BLOCK:
+        tc.asked = tc.cached and is_index_loaded(t)
         if tc.asked:
             tc.asked_number = find_block(t, internal_key.data, size, trailer)
             nokv_ask_for(&t.homes[min(tc.asked_number, t.blocks - 1)])
         return
     if not tc.asked or tc.asked_number == t.blocks or t.homes[tc.asked_number].block == NULL:
         return
-    if step == 1:
+    if step == ASK_BLOCK:
         ask_for_block(&t.homes[tc.asked_number])
-    elif step == 2:
+    elif step == ASK_GROUP:
         if enter_block(tc, tc.asked_number):        # it is in the cache, so this does not release the GIL
             ask_for_group(tc.block, internal_key.data, size)
     elif tc.block != NULL and tc.number == tc.asked_number:
@@ -383,7 +398,8 @@ cdef inline void show_record(TableCursor* tc, int status) noexcept nogil:
         if tc.kept_size_max and stays_packed(tc):
             # A compaction copies the packed bytes as they are.
             tc.base.value = w.item.record.stored
-            walk_key(w)[tc.base.key.size - 1] &= <uint8_t>(255 - KIND_PACKED)       # a trailer has the complement of the kind
+            # Add KIND_PACKED to the entry's kind. The trailer's last byte is the complement of the kind, so the bit is cleared.
+            walk_key(w)[tc.base.key.size - 1] &= <uint8_t>(255 - KIND_PACKED)
         elif tc.cached and w.item.record.tag & TAG_PACKED:
             # A scan may skip this entry, so leave the unpacking to load_value.
             tc.base.value = Slice(NULL, 0)
@@ -438,15 +454,15 @@ cdef void records_ask(Cursor* self, Slice internal_key, int step) noexcept nogil
     cdef TableCursor* tc = <TableCursor*>self.impl
     cdef TableData* t = tc.table
     cdef size_t size = internal_key.size - TRAILER_SIZE
-    if step == 0:
-        tc.asked = nokv_parts(&t.parts) & PART_INDEX
+    if step == ASK_FIND_BLOCK:
+        tc.asked = is_index_loaded(t)
         if tc.asked:
             tc.asked_number = find_block(t, internal_key.data, size, internal_key.data + size)
             nokv_ask_for(&t.index[tc.asked_number])
     elif tc.asked and tc.asked_number < t.blocks:
-        if step == 1:
+        if step == ASK_BLOCK:
             prefetch_directory(t, tc.asked_number)
-        elif step == 2:
+        elif step == ASK_GROUP:
             prefetch_group(&tc.walk, tc.asked_number, Slice(internal_key.data, size))
 
 
@@ -509,8 +525,9 @@ cdef Cursor* table_cursor(TableData* t, bint cached) noexcept nogil:
     if tc == NULL:
         return NULL
     tc.base.impl = tc
-    tc.cached = tc.walk.holds_gil = cached
-    tc.room.spare = 2                   # in sixteenths, so that a slightly larger block needs no new allocation
+    tc.cached = cached
+    tc.walk.holds_gil = cached
+    tc.room.spare = SPARE_SIXTEENTHS
     table_cursor_reset(&tc.base, t)
     return &tc.base
 
@@ -525,7 +542,9 @@ cdef void table_cursor_reset(Cursor* c, TableData* t) noexcept nogil:
         c.ops = &RECORD_OPS if t.has_records else &TABLE_OPS
         tc.table = tc.walk.table = t
         tc.walk.in_block = False
-        tc.passed = tc.fetched = tc.number = 0
+        tc.number = 0
+        tc.unmapped_end = 0
+        tc.requested_end = 0
 
 
 cdef void table_cursor_keep_packed(Cursor* c, const uint8_t* digest, size_t size_max, bint has_format_4) noexcept nogil:

@@ -12,6 +12,8 @@ This is the separation of keys and values of WiscKey and of RocksDB's BlobDB. A 
 value, so a compaction does not copy large values from level to level. The price is garbage: a value stays in its file after its
 last reference has gone. So the sink counts such bytes for each file, and the engine has files with much garbage rewritten.
 
+The *form* of a stored value is its compression: plain, LZ77 or zstd. All compressed values of a file have the same form.
+
 Any thread may read a ValueFile. A ValueSink belongs to one flush, compaction or export. Its C methods run without the GIL, and take
 it to write.
 """
@@ -69,18 +71,18 @@ cdef extern from "pages.h":
     void nokv_will_need(const iovec* ranges, int count) noexcept nogil
 
 cdef enum:
-    STRIDE_BYTES = 128 << 10            # Linux reads at least this much for one request
-    STRIDES_MAX = 8                     # for one value; the kernel's read-ahead does the rest
+    STRIDE_BYTES = 128 << 10            # Linux may cut a longer request short.
+    STRIDES_MAX = 8                     # Maximum number of requests for one value. The kernel's read-ahead does the rest.
     FILE_HEADER = 32
     RECORD_HEADER = 24
     PREFIX_MAX = 65537                  # the largest family || user key
     SIZE_BYTES = 4                      # a compressed value begins with its uncompressed size
-    LZ77_RATIO_MAX = 9400               # a token of 7 bytes copies at most 65,535
+    LZ77_RATIO_MAX = 9400               # a token of 7 bytes copies at most 65,535, and 65,535 / 7 is just below this
     # Values of the transaction layer's families and of local state stay in the tables.
     FAMILY_LOCK = 2
     FAMILY_LOCAL = 4
 
-cdef enum:                              # the offsets of fields; a value's CRC begins a record, and its form a reference
+cdef enum:                              # Offsets of fields. At offset 0, a record has its value's CRC, and a reference its form.
     FILE_VERSION = 8
     FILE_NUMBER = 12
     FILE_FORM = 20
@@ -108,6 +110,7 @@ cdef dict FORMS = {"none": FORM_PLAIN, "lz4": FORM_LZ77, "zstd": FORM_ZSTD}
 
 
 cdef int tally(Tallies* t, uint64_t number, uint64_t bytes) noexcept nogil:
+    """Add `bytes` to the count of the value file with this number. Return a CursorStatus."""
     cdef size_t i
     cdef Tally* larger
     # Consecutive entries mostly refer to the same file.
@@ -208,7 +211,7 @@ cdef void request(ValueFile file, const Reference* ref) noexcept:
 
 
 def request_values(dict values not None, list entries not None):
-    """Ask the disk for the values whose references end these stored entries. It is left to read_value to report damage."""
+    """Ask the disk for the values of `entries`, each of which ends with a reference. It is left to read_value to report damage."""
     cdef Reference ref
     cdef Slice stored
     cdef ValueFile file
@@ -241,7 +244,8 @@ cdef bytes read_value(dict values, const Slice* stored):
         notice_evictions()
         request(file, &ref)
         if ref.form != FORM_PLAIN:
-            with nogil:                 # this waits for all pages, before the first is read with the GIL
+            # `expanded_size` reads the value with the GIL held. Computing the checksum first loads its pages without the GIL.
+            with nogil:
                 crc = crc32c(0, data, ref.size)
     size = ref.size if ref.form == FORM_PLAIN else expanded_size(&ref, data, file.form)
     value = PyBytes_FromStringAndSize(NULL, size)
@@ -250,9 +254,10 @@ cdef bytes read_value(dict values, const Slice* stored):
         if ref.form == FORM_PLAIN:
             crc = crc32c_copy(0, out, data, size)
             status = CURSOR_OK
-        else:                           # decoding hides the cache misses for which the checksum would only wait
+        else:
+            # Decoding comes first, because it has work to do while the bytes are loaded into the processor's cache.
             status = decompress(&ref, data, out, size) if size else CURSOR_CORRUPT
-            if in_memory:
+            if in_memory:               # otherwise the checksum was computed above
                 crc = crc32c(0, data, ref.size)
     # Report a wrong checksum first, because it is the cause of any failure to decode.
     if crc != ref.crc:
@@ -334,7 +339,8 @@ cdef class ValueFile:
         self.base = &self.data[0]
         self.size = total
         if type(getattr(buffer, "obj", None)) is FileMap:
-            self.mapping, self.runs = buffer.obj, new_runs(total, buffer.obj.owned)
+            self.runs = new_runs(total, buffer.obj.owned)
+            self.mapping = buffer.obj
         with nogil:                     # the disk may have to read the header
             found = crc32c(0, self.base, FILE_CRC)
         if bytes(self.data[:FILE_VERSION]) != MAGIC or found != get_fixed32(self.base + FILE_CRC):
@@ -367,9 +373,10 @@ cdef class ValueFile:
         return {form: name for name, form in FORMS.items()}[self.form]
 
     cdef _damaged(self, uint64_t offset, str reason, expected=None, found=None):
+        """Return the Corruption error for damage at `offset`. Raise Unreadable instead if the disk has failed to read the file."""
         if offset < self.size:
             check_read(self.base + offset, self.size - offset)
-        check_read(self.base, self.size)            # raises Unreadable if the disk cannot read a part of the file
+        check_read(self.base, self.size)
         return Corruption(reason, path=self.path, offset=offset, expected=expected, found=found)
 
     def records(self, *, bint check=False, uint64_t start=FILE_HEADER):
@@ -423,14 +430,13 @@ def check_references(OwnedCursor source not None, dict values not None, bint che
     cdef Slice stored
     cdef Reference ref
     cdef ValueFile file
-    cdef uint64_t packed, count = 0, start
+    cdef uint64_t count = 0, start
     cdef size_t key_size
     cdef int kind
     source.seek_first()
     while c.valid:
         key_size = c.key.size - TRAILER_SIZE
-        packed = read_trailer(c.key.data + key_size)
-        kind = kind_of(packed)
+        kind = kind_of(read_trailer(c.key.data + key_size))
         if kind_is_reference(kind):
             stored = c.value
             if kind == KIND_EXPIRING_REFERENCE:
@@ -457,17 +463,22 @@ def check_references(OwnedCursor source not None, dict values not None, bint che
 
 
 # -- writing ----------------------------------------------------------------------------------------------------------
+cdef inline bint has_open_file(ValueSink sink) noexcept nogil:
+    """Return True if the sink has begun a file that it has not ended yet. No file has the number 0."""
+    return sink.number != 0
+
+
 cdef class ValueSink:
     """Receives the large values of a flush, a compaction or an export.
 
     threshold   values of this size or more go to a file; 0 disables that
     compression "none", "lz4" or "zstd", with `level`; only "none" writes files of version 1
     values      the files that the input may refer to
-    rewrite     numbers of those whose values move to a new file
-    inlines     references become the values themselves (external tables)
+    rewrite     the numbers of the input files whose values must be copied to a new file
+    inlines     if true, replace each reference by its value, as an exported table requires
     sync_bytes  a file is synced each time it has grown by this much; 0 syncs it only at its end
-    create      () -> (number, path, file): begin a value file
-    remove      path -> None: after `abort`
+    create      a function that begins a value file and returns (number, path, file)
+    remove      a function that removes the file at a path; `abort` calls it
     """
 
     def __cinit__(self, *args, **kwargs):
@@ -682,7 +693,7 @@ cdef class ValueSink:
         CursorStatus."""
         cdef uint8_t[RECORD_HEADER] header
         cdef int status = CURSOR_OK
-        if self.number == 0 or self.written + self.pending.size >= self.file_bytes_max:
+        if not has_open_file(self) or self.written + self.pending.size >= self.file_bytes_max:
             status = self.begin_file()
         if status != CURSOR_OK:
             return status
@@ -698,6 +709,7 @@ cdef class ValueSink:
         put_fixed32(header + RECORD_HEADER_CRC, header_crc(self.number, start, header, prefix, prefix_size))
         self.records += 1
         self.value_bytes += value.size
+        # CURSOR_OK is 0, so this stops at the first error.
         status = self.put(header, RECORD_HEADER) or self.put(prefix, prefix_size) or self.put(value.data, value.size)
         if status == CURSOR_OK and is_lost(value.data, value.size):     # the page may have been lost even if the checksum matched
             self.lost = value[0]
@@ -721,7 +733,7 @@ cdef class ValueSink:
         """End the current file, if there is one, and begin the next. Return a CursorStatus."""
         cdef uint8_t[FILE_HEADER] head
         try:
-            if self.number:
+            if has_open_file(self):
                 self._end_file()
             self.number, self.path, self.file = self.create()
             self.written = self.started = self.records = self.value_bytes = 0
@@ -741,6 +753,7 @@ cdef class ValueSink:
         try:
             self._write()
             descriptor = getattr(self.file, "descriptor", -1)
+            # `started` is the size of the file before this write. Sync if the write has passed a multiple of `sync_bytes`.
             if self.sync_bytes and self.started // self.sync_bytes < self.written // self.sync_bytes:
                 self.file.sync()
             elif descriptor >= 0:       # otherwise the disk would be idle until the final sync
@@ -767,6 +780,7 @@ cdef class ValueSink:
             self.written += done
 
     cdef _end_file(self):
+        """Write the rest of the open file, sync and close it, and add it to `finished`."""
         self._write()
         self.file.sync()
         self.file.close()
@@ -785,21 +799,22 @@ cdef class ValueSink:
                 check_read(self.lost.data, self.lost.size)
             file = self.values.get(self.bad_number) if self.bad_number else None
             if file is not None:
-                raise file._damaged(self.bad_offset, "a value cannot be decoded" if self.bad_expected == self.bad_found
-                                    else "the checksum of a value does not match", self.bad_expected, self.bad_found)
+                checksum_matches = self.bad_expected == self.bad_found
+                reason = "a value cannot be decoded" if checksum_matches else "the checksum of a value does not match"
+                raise file._damaged(self.bad_offset, reason, self.bad_expected, self.bad_found)
             if self.bad_number:
                 raise Corruption(f"a table refers to value file {self.bad_number}, which the manifest does not name")
 
     def finish(self):
         """Sync the new files, and return (number, path, size, records, bytes of values) for each."""
-        if self.number:
+        if has_open_file(self):
             self._end_file()
         return self.finished
 
     def abort(self):
         """Remove the files that were written. If one cannot be removed, the next open removes it."""
         paths = [path for _, path, _, _, _ in self.finished]
-        if self.number:
+        if has_open_file(self):
             paths.append(self.path)
             try:
                 self.file.close()

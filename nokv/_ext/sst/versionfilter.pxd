@@ -14,10 +14,11 @@ cdef enum:
 cdef class VersionFilter:
     cdef uint64_t* snapshots            # `count` distinct sequences in rising order
     cdef int count
-    cdef bint bottom                    # the class's docstring explains this and the next six fields
-    cdef bint export
-    cdef bint tombstones
-    cdef bint settled
+    cdef bint is_export                 # entries that are newer than `snapshots[0]` are ignored
+    cdef bint has_older_data_below      # the new tables may lie above older versions, which their deletes must hide
+    cdef bint writes_only_deletes       # each value that is kept is written as a delete
+    cdef bint zeroes_sequences          # entries are stored with sequence 0
+    cdef bint is_settled                # the class's docstring explains this and `newest`
     cdef uint64_t newest
     cdef uint64_t now_ms
     cdef Ranges ranges
@@ -31,5 +32,5 @@ cdef class VersionFilter:
     cdef public uint64_t read_bytes_max # once `read_bytes` reaches this, the table ends at the next key
     cdef public bint stopped            # set by another thread to end the table at the next key
     cdef int stripe(self, uint64_t sequence) noexcept nogil
-    cdef bint hidden(self, const uint8_t* prefix, size_t size, uint64_t sequence, int kind) noexcept nogil
+    cdef bint is_range_deleted(self, const uint8_t* prefix, size_t size, uint64_t sequence, int kind) noexcept nogil
     cdef int keep(self, const uint8_t* prefix, size_t size, uint64_t sequence, int kind, Slice value) noexcept nogil

@@ -34,16 +34,21 @@ from nokv.errors import UsageError
 cdef class VersionFilter:
     """Decides entry by entry, newest version first, what goes into the new tables. One per merge, across its tables.
 
-    bottom      nothing below the output can hold an older version of any key in it
-    export      the new tables are external: only what a reader at `snapshots[0]` sees, with sequence 0; deletes are left out
-    on_top      (with export) the new tables go above older ones, so the deletes are kept
-    tombstones  (with export) write a delete for every key that the reader sees, instead of its value
-    ranges      the range deletes of everything that is merged
-    newest      no sequence in what is merged is greater; only of interest where entries have lost theirs, see `settled`
+    `ranges` are the range deletes of everything that is merged. The other arguments depend on the job.
+
+    A flush or a compaction keeps what any of `snapshots`, or the present, can see:
+
+    bottom      Nothing below the output can hold an older version of any key in it.
+    newest      The greatest sequence in the input, or 0 if it is unknown.
 
     At the bottom, and if there is no snapshot, each key comes out once and is older than whatever may be written or read
-    later: it is `settled`, and is stored with sequence 0. That sequence takes no space in a table. The table's
-    properties still record the newest sequence that went into it.
+    later. Such an output is *settled*: its entries are stored with sequence 0, which takes no space in a table. The table's
+    properties record `newest` in place of the lost sequences, so it must be known.
+
+    An `export` keeps only what a reader at its one snapshot sees, and stores that with sequence 0:
+
+    on_top      The new tables go above other exported tables, so they must keep their deletes.
+    tombstones  Write a delete in place of each value, so that ingesting the tables removes these keys.
     """
 
     def __init__(self, snapshots=(), *, bint bottom=False, bint export=False, bint tombstones=False,
@@ -57,10 +62,14 @@ cdef class VersionFilter:
         self.count = <int>len(ordered)
         for i, s in enumerate(ordered):
             self.snapshots[<int>i] = s
-        self.bottom = not on_top if export else bottom
-        self.export = export
-        self.tombstones = tombstones
-        self.settled = bottom and not ordered and not export and newest != 0
+        self.is_export = export
+        self.writes_only_deletes = tombstones
+        if export:
+            self.has_older_data_below = on_top
+        else:
+            self.has_older_data_below = not bottom
+            self.is_settled = bottom and not ordered and newest != 0
+        self.zeroes_sequences = export or self.is_settled
         self.newest = newest
         self.now_ms = now_ms
         self.read_bytes_max = UINT64_MAX
@@ -89,35 +98,44 @@ cdef class VersionFilter:
                 high = middle
         return low
 
-    cdef bint hidden(self, const uint8_t* prefix, size_t size, uint64_t sequence, int kind) noexcept nogil:
-        """Return True if a range delete hides the entry from every reader that would see it. Keys must not fall between calls."""
-        cdef RangeList* list = self.ranges.list
+    cdef bint is_range_deleted(self, const uint8_t* prefix, size_t size, uint64_t sequence, int kind) noexcept nogil:
+        """Return True if a range delete hides the entry from every reader that would see it.
+
+        The caller must pass keys in ascending order, because `fragment` only moves forward."""
+        cdef RangeList* fragments = self.ranges.list
         cdef uint32_t index
         cdef uint64_t deleted_at
-        while self.fragment < list.count and compare_bytes(list.ends[self.fragment].data, list.ends[self.fragment].size,
-                                                           prefix, size) <= 0:
+        cdef Slice bound
+        # Skip the fragments that end at or before the key. The next one covers the key unless it starts after it.
+        while self.fragment < fragments.count:
+            bound = fragments.ends[self.fragment]
+            if compare_bytes(bound.data, bound.size, prefix, size) > 0:
+                break
             self.fragment += 1
-        if self.fragment == list.count or compare_bytes(list.starts[self.fragment].data, list.starts[self.fragment].size,
-                                                        prefix, size) > 0:
+        if self.fragment == fragments.count:
             return False
-        # Find the oldest range delete that is newer than the entry. A delete with the same sequence adds nothing to it.
-        index = list.first[self.fragment + 1]
-        while index > list.first[self.fragment]:
+        bound = fragments.starts[self.fragment]
+        if compare_bytes(bound.data, bound.size, prefix, size) > 0:
+            return False
+        # Find the oldest range delete that is newer than the entry. A point delete is also redundant beside a range delete with
+        # the same sequence. `TableBuilder.set_ranges` writes such a delete into a table that would otherwise have no entry.
+        index = fragments.first[self.fragment + 1]
+        while index > fragments.first[self.fragment]:
             index -= 1
-            deleted_at = list.sequences[index]
+            deleted_at = fragments.sequences[index]
             if deleted_at > sequence or (deleted_at == sequence and kind == KIND_DELETE):
-                if self.export:
+                if self.is_export:
                     return deleted_at <= self.snapshots[0]
                 return self.stripe(deleted_at) == self.stripe(sequence)
         return False
 
     cdef int keep(self, const uint8_t* prefix, size_t size, uint64_t sequence, int kind, Slice value) noexcept nogil:
-        """Return LEAVE_OUT, KEEP, KEEP_AS_DELETE or a negative CursorStatus."""
+        """Judge the next entry, whose key is `prefix`. Return LEAVE_OUT, KEEP, KEEP_AS_DELETE or a negative CursorStatus."""
         cdef bint is_same_key = self.has_last and self.last.size == size and memcmp(self.last.data, prefix, size) == 0
-        cdef uint64_t newer = self.last_sequence
+        cdef uint64_t previous_sequence = self.last_sequence
         cdef bint expired = False
         self.read_bytes += size + value.size
-        if self.export and sequence > self.snapshots[0]:
+        if self.is_export and sequence > self.snapshots[0]:
             return LEAVE_OUT            # the entry is not visible yet, so ignore it
         if not is_same_key:
             self.last.size = 0
@@ -125,11 +143,11 @@ cdef class VersionFilter:
                 return CURSOR_NO_MEMORY
             self.has_last = True
         self.last_sequence = sequence
-        if self.ranges is not None and self.hidden(prefix, size, sequence, kind):
+        if self.ranges is not None and self.is_range_deleted(prefix, size, sequence, kind):
             self.dropped += 1
             return LEAVE_OUT
         # Every reader that sees this version sees the newer one too.
-        if is_same_key and self.stripe(newer) == self.stripe(sequence):
+        if is_same_key and self.stripe(previous_sequence) == self.stripe(sequence):
             self.dropped += 1
             return LEAVE_OUT
         if not kind_is_value(kind) and kind != KIND_DELETE:
@@ -137,12 +155,15 @@ cdef class VersionFilter:
         if kind_expires(kind):
             if value.size < EXPIRY_SIZE:
                 return CURSOR_CORRUPT
-            if self.now_ms and read_expiry(value.data) <= self.now_ms and not self.tombstones:
+            # An export of tombstones must also remove expired keys from its receiver, so it treats them as live.
+            # As deletes, they could be dropped below.
+            if not self.writes_only_deletes:
+                expired = self.now_ms != 0 and read_expiry(value.data) <= self.now_ms
+            if expired:
                 kind = KIND_DELETE
-                expired = True
                 self.expired += 1
         # Every reader sees this delete, and nothing older is left for it to hide.
-        if kind == KIND_DELETE and self.bottom and self.stripe(sequence) == 0:
+        if kind == KIND_DELETE and not self.has_older_data_below and self.stripe(sequence) == 0:
             self.dropped += 1
             return LEAVE_OUT
         return KEEP_AS_DELETE if expired else KEEP
