@@ -8,6 +8,9 @@ the kernel may spend tens of milliseconds compacting memory to find one.
 A large value has a chunk of its own size. The pool keeps those too, in a second list, because the kernel takes longer to map and to
 free their small pages than a flush takes to write them.
 
+A pool thus has three stocks: `free` lists used chunks of CHUNK_BYTES, `odd` lists used chunks of other sizes, and `spares` holds
+new chunks that are prefaulted. A *block* is memory that is mapped directly, instead of coming from malloc.
+
 The GIL guards everything except `spares`, which `pool_fill` fills without it. nokv/engine sets the pool's limit and empties it.
 """
 
@@ -36,8 +39,9 @@ cdef extern from *:
     #define nokv_has_chunk(place) (__atomic_load_n(place, __ATOMIC_RELAXED) != NULL)
     #define NOKV_HUGE ((size_t)2 << 20)
     #if NOKV_LINUX
-    /* Zeros. Not from malloc: what is freed there may stay with the process, and what comes from there may not be zero. */
     #define NOKV_ROUND(size) (((size) + 65535) & ~(size_t)65535)     /* to a multiple of every page size there is */
+    /* Return zeroed memory that is aligned for huge pages, or NULL. It is mapped directly, because malloc may keep freed memory.
+       This maps one huge page too much, and unmaps the excess on both sides. */
     static void* nokv_block_new(size_t size, int huge) {
         char* p;
         size_t before;
@@ -79,7 +83,8 @@ cdef enum:
     BLOCK_MIN = 262144              # smaller blocks come from malloc
 
 
-cdef Chunk* _fresh(uint64_t size, bint huge=False) noexcept nogil:
+cdef Chunk* _new_chunk(uint64_t size, bint huge=False) noexcept nogil:
+    """Allocate a new chunk, with huge pages if asked to. Return NULL if there is no memory."""
     cdef Chunk* chunk = <Chunk*>(malloc(size) if size < BLOCK_MIN else nokv_block_new(size, huge))
     if chunk != NULL:
         chunk.size = size
@@ -101,7 +106,7 @@ cdef uint64_t _spare_bytes(Pool* pool) noexcept nogil:
     return total
 
 
-cdef Chunk* _spare(Pool* pool) noexcept nogil:
+cdef Chunk* _take_spare(Pool* pool) noexcept nogil:
     """Return a prefaulted chunk, which is all zeros after its header, or NULL."""
     cdef Chunk* chunk = NULL
     cdef int i
@@ -128,18 +133,19 @@ cdef Chunk* chunk_take(Pool* pool, uint64_t size) noexcept nogil:
     cdef Chunk* chunk
     cdef Chunk** link
     if pool == NULL:
-        return _fresh(size)
+        return _new_chunk(size)
     if size != CHUNK_BYTES:
+        # Reuse the first chunk that is large enough, and at most twice as large as needed.
         link = &pool.odd
         while link[0] != NULL and not size <= link[0].size <= 2 * size:
             link = &link[0].next
-        return _fresh(size) if link[0] == NULL else _unlink(pool, link)
+        return _new_chunk(size) if link[0] == NULL else _unlink(pool, link)
     if pool.free == NULL:
         if pool.odd != NULL:        # the values have become smaller, so make room for the chunks that they need
             _free(_unlink(pool, &pool.odd))
-        chunk = _spare(pool)
+        chunk = _take_spare(pool)
         if chunk == NULL:
-            chunk = _fresh(size)
+            chunk = _new_chunk(size)
         if chunk != NULL:
             pool.fresh += 1
         return chunk
@@ -148,7 +154,9 @@ cdef Chunk* chunk_take(Pool* pool, uint64_t size) noexcept nogil:
 
 
 cdef bint chunk_keep(Pool* pool, Chunk* chunk) noexcept nogil:
-    if pool == NULL or chunk.size <= CHUNK_BYTES // 2 or pool.free_bytes + _spare_bytes(pool) + chunk.size > pool.limit:
+    if pool == NULL or chunk.size <= CHUNK_BYTES // 2:      # a small chunk is not worth keeping
+        return False
+    if pool.free_bytes + _spare_bytes(pool) + chunk.size > pool.limit:
         return False
     cdef Chunk** first = &pool.free if chunk.size == CHUNK_BYTES else &pool.odd
     chunk.next = first[0]
@@ -170,7 +178,7 @@ cdef void chunks_free(Chunk* chunk) noexcept nogil:
 cdef void* zeros_take(Pool* pool, uint64_t size) noexcept nogil:
     cdef void* memory
     if size == CHUNK_BYTES and pool != NULL:
-        memory = _spare(pool)
+        memory = _take_spare(pool)
         if memory != NULL:
             pool.fresh += 1
             memset(memory, 0, CHUNK_HEADER)
@@ -182,7 +190,8 @@ cdef void* zeros_take(Pool* pool, uint64_t size) noexcept nogil:
     if size < BLOCK_MIN:
         return calloc(size, 1)
     memory = nokv_block_new(size, False)
-    if memory != NULL and size <= CHUNK_BYTES:      # a hash index reads each page before it writes, which is two faults
+    # A hash index reads each page before it writes to it, which would cost two faults. Populating the pages avoids both.
+    if memory != NULL and size <= CHUNK_BYTES:
         nokv_populate(memory, size)
     return memory
 
@@ -199,25 +208,26 @@ cdef void zeros_give(Pool* pool, void* memory, uint64_t size) noexcept nogil:
 
 cdef void pool_fill(Pool* pool) noexcept nogil:
     """Prefault the next chunks of the current memtable and the first one of its successor. One thread calls this, without the GIL."""
-    cdef uint64_t taken = nokv_get(&pool.taken), have = nokv_get(&pool.free_bytes) + _spare_bytes(pool)
+    cdef uint64_t taken = nokv_get(&pool.taken)
+    cdef uint64_t available = nokv_get(&pool.free_bytes) + _spare_bytes(pool)
     cdef Chunk* chunk
     cdef int i
     if taken < CHUNK_BYTES // 2:    # the memtable is still small
         return
     for i in range(SPARES_MAX):
-        if taken + have >= pool.memtable_bytes + CHUNK_BYTES or have + CHUNK_BYTES > pool.limit:
+        if taken + available >= pool.memtable_bytes + CHUNK_BYTES or available + CHUNK_BYTES > pool.limit:
             return
         if not nokv_has_chunk(&pool.spares[i]):
-            chunk = _fresh(CHUNK_BYTES, True)
-            if chunk != NULL:
-                nokv_populate(chunk, CHUNK_BYTES)
+            chunk = _new_chunk(CHUNK_BYTES, True)
             if chunk == NULL:
                 return              # the writer reports the lack of memory if it needs a chunk
+            nokv_populate(chunk, CHUNK_BYTES)
             nokv_swap_chunk(&pool.spares[i], chunk)     # no other thread fills a slot
-            have += CHUNK_BYTES
+            available += CHUNK_BYTES
 
 
 cdef void _trim(Pool* pool) noexcept nogil:
+    """Free all chunks that the pool keeps."""
     cdef Chunk* chunk
     cdef int i
     for i in range(SPARES_MAX):
@@ -272,7 +282,7 @@ cdef class ArenaPool:
         A lack of memory is left for the memtable to report."""
         cdef Chunk* chunk
         while self.pool.free_bytes + CHUNK_BYTES <= min(size, self.pool.limit):
-            chunk = _fresh(CHUNK_BYTES, True)
+            chunk = _new_chunk(CHUNK_BYTES, True)
             if chunk == NULL:
                 return
             if not chunk_keep(self.pool, chunk):
@@ -284,6 +294,7 @@ cdef class ArenaPool:
         _trim(self.pool)
 
     def close(self):
+        """Free the unused chunks, and keep none from now on."""
         self.pool.limit = 0
         _trim(self.pool)
 

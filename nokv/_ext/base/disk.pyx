@@ -165,7 +165,7 @@ cdef extern from *:
         if (fd < 0) return errno;
         failed = fsync(fd) == 0 ? 0 : errno;
         close(fd);
-        return failed == EINVAL || failed == ENOTSUP ? 0 : failed;      /* some network file systems cannot */
+        return failed == EINVAL || failed == ENOTSUP ? 0 : failed;      /* some network file systems cannot sync one */
     }
 
     /* Extend a file to `size` with zeros. Return 0, or an errno. */
@@ -197,16 +197,16 @@ cdef extern from *:
         (void)start;
         return nokv_write_zeros(fd, size);
     #else
-        /* A file system that is interrupted gives back what it has allocated: with a timer of the application it would start over
-           forever. So signals wait for the end. */
-        sigset_t later, before;
+        /* A file system undoes an allocation that a signal interrupts. If the application has a fast timer, the allocation
+           would never finish. So block all signals meanwhile, except those that report a fault. */
+        sigset_t blocked_signals, before;
         int failed, blocked;
-        sigfillset(&later);
-        sigdelset(&later, SIGBUS);
-        sigdelset(&later, SIGSEGV);
-        sigdelset(&later, SIGFPE);
-        sigdelset(&later, SIGILL);
-        blocked = pthread_sigmask(SIG_SETMASK, &later, &before) == 0;
+        sigfillset(&blocked_signals);
+        sigdelset(&blocked_signals, SIGBUS);
+        sigdelset(&blocked_signals, SIGSEGV);
+        sigdelset(&blocked_signals, SIGFPE);
+        sigdelset(&blocked_signals, SIGILL);
+        blocked = pthread_sigmask(SIG_SETMASK, &blocked_signals, &before) == 0;
         failed = posix_fallocate(fd, (off_t)start, (off_t)(size - start));
         /* Where the file system has no fallocate, glibc writes the blocks itself, and musl does not. */
         if (failed == EOPNOTSUPP || failed == ENOSYS || failed == EINVAL) failed = nokv_write_zeros(fd, size);
@@ -245,23 +245,26 @@ cdef extern from *:
     }
 
     /* See `reserve_blocks`. Return 0, or an errno. */
-    static int nokv_reserve(int fd, long long held, long long size, long long piece) {
+    static int nokv_reserve(int fd, long long old_size, long long size, long long piece) {
         int failed = 0;
-        while (held < size && !failed) {
-            do failed = nokv_reserve_piece(fd, held, held + piece); while (failed == EINTR);
-            if (!failed) held += piece;
+        while (old_size < size && !failed) {
+            do failed = nokv_reserve_piece(fd, old_size, old_size + piece); while (failed == EINTR);
+            if (!failed) old_size += piece;
         }
-        if (held != size && ftruncate(fd, (off_t)(failed ? held : size)) != 0 && !failed) failed = errno;
+        if (old_size != size && ftruncate(fd, (off_t)(failed ? old_size : size)) != 0 && !failed) failed = errno;
         return failed;
     }
 
-    /* Set FS_NOCOW_FL. The numbers are those of linux/fs.h, which is not installed everywhere. */
+    /* Turn off copy-on-write for a file. */
     static void nokv_overwrite_in_place(int fd) {
     #if NOKV_LINUX
-        int flags[2] = {0, 0};
-        if (ioctl(fd, _IOR('f', 1, long), flags) != 0) return;
-        flags[0] |= 0x00800000;
-        (void)ioctl(fd, _IOW('f', 2, long), flags);
+        /* These are FS_IOC_GETFLAGS, FS_IOC_SETFLAGS and FS_NOCOW_FL of linux/fs.h, which is not installed everywhere. */
+        const unsigned long get_flags = _IOR('f', 1, long), set_flags = _IOW('f', 2, long);
+        const int no_copy_on_write = 0x00800000;
+        int flags[2] = {0, 0};          /* the kernel uses an int, but the requests state the size of a long */
+        if (ioctl(fd, get_flags, flags) != 0) return;
+        flags[0] |= no_copy_on_write;
+        (void)ioctl(fd, set_flags, flags);
     #else
         (void)fd;
     #endif
@@ -358,12 +361,18 @@ cdef extern from *:
         /* A directory may be entered by all who may read the model: the shift turns read bits into execute bits. */
         mode = model ? (model | (model & 0444) >> 2) & all : own.st_mode & all;
         if (parent != NULL) {
-            int for_group = parent->st_mode & S_IWGRP && (parent->st_mode & S_ISGID || !(parent->st_mode & S_IWOTH));
-            if (!model) mode = ((mode & parent->st_mode) | 0700 | (for_group ? parent->st_mode & 070 : 0)) & all;
+            /* The parent is set up for a group if that may write to it, and it has the setgid bit or is closed to other writers. */
+            int for_group = (parent->st_mode & S_IWGRP) && ((parent->st_mode & S_ISGID) || !(parent->st_mode & S_IWOTH));
+            if (!model) {
+                mode = (mode & parent->st_mode) | S_IRWXU;
+                if (for_group) mode |= parent->st_mode & S_IRWXG;
+                mode &= all;
+            }
             if (S_ISDIR(own.st_mode)) mode |= parent->st_mode & S_ISGID;
             if (own.st_uid != parent->st_uid && nokv_chown(fd, parent->st_uid, parent->st_gid) == 0) own.st_gid = parent->st_gid;
             if (own.st_gid != parent->st_gid && nokv_chown(fd, (uid_t)-1, parent->st_gid) != 0)
-                mode &= ~(mode_t)070 | (mode & 07) << 3;        /* another group gets no more than everybody does */
+                /* The file keeps another group than its parent's. That group gets no more rights than all other users. */
+                mode &= ~(mode_t)S_IRWXG | (mode & S_IRWXO) << 3;
         }
         if (permissions && (own.st_mode & 07777) != mode) (void)fchmod(fd, mode);
     }
@@ -378,7 +387,9 @@ cdef extern from *:
     static int nokv_open_new(int at, const char* path, int flags) {
         struct stat parent;
         int fd, known = nokv_parent(at, path, &parent);
-        mode_t model = nokv_database_mode(at, path), mode = model ? 0600 : known ? (parent.st_mode & 0644) | 0600 : 0644;
+        mode_t model = nokv_database_mode(at, path), mode = 0644;
+        if (model) mode = 0600;         /* the file stays private until it gets the model's permissions */
+        else if (known) mode = (parent.st_mode & 0644) | 0600;
         do fd = nokv_openat(at, path, flags | O_CREAT | O_EXCL | O_CLOEXEC, mode); while (fd < 0 && errno == EINTR);
         if (fd < 0) return -errno;
         nokv_inherit(fd, known ? &parent : NULL, model, 1);
@@ -456,7 +467,7 @@ cdef extern from *:
     void nokv_fill_standard_descriptors() noexcept nogil
     bint nokv_may_chown() noexcept nogil
     int nokv_allocate(int fd, long long start, long long size) noexcept nogil
-    int nokv_reserve(int fd, long long held, long long size, long long piece) noexcept nogil
+    int nokv_reserve(int fd, long long old_size, long long size, long long piece) noexcept nogil
     void nokv_overwrite_in_place(int fd) noexcept nogil
     void nokv_touch(const char* p, size_t size) noexcept nogil
     int nokv_has_name(int fd) noexcept nogil
@@ -465,7 +476,7 @@ cdef extern from *:
     const char* nokv_next_name(void* listing, int* failed) noexcept nogil
     void nokv_end_listing(void* listing) noexcept nogil
     int nokv_store_error(int fd, long long offset) noexcept nogil
-    int nokv_stat(int at, const char* path, int follow, Identity* found) noexcept nogil
+    int nokv_stat(int at, const char* path, bint follow, Identity* found) noexcept nogil
     int nokv_open_file(int at, const char* path, long long* size) noexcept nogil
     int nokv_space(int at, const char* path, unsigned long long* free_bytes, unsigned long long* size) noexcept nogil
     int nokv_map_file(int at, const char* path, void** base, size_t* size, bint* owned) noexcept nogil
@@ -491,7 +502,8 @@ CAN_SYNC_RANGES = NOKV_LINUX
 
 
 cdef enum:
-    PIECE = 262144                  # writing this many bytes keeps the kernel busy for 0.05 ms
+    WRITEBACK_BYTES = 256 << 10     # starting the writeback of this many bytes keeps the kernel busy for 0.05 ms
+    SMALL_MAP_BYTES = 256 << 10     # a smaller file is unmapped faster than the GIL could be taken back
     HEADER_BYTES = 64               # the start of a log segment, which `zero` clears last
     READ_BYTES = 1 << 16            # `read_file` reads this much at a time if the file's size was not as stated
 
@@ -520,8 +532,8 @@ def sync_range(int fd, map not None, uint64_t start, uint64_t end):
         piece = start
         while piece < end:
             # The sync reports any errors.
-            nokv_start_writing(fd, <int64_t>piece, <int64_t>min(end - piece, <uint64_t>PIECE))
-            piece += PIECE
+            nokv_start_writing(fd, <int64_t>piece, <int64_t>min(end - piece, <uint64_t>WRITEBACK_BYTES))
+            piece += WRITEBACK_BYTES
             nokv_pass()
         failed = nokv_sync_range(base + start, <size_t>(end - start))
         if not failed and is_lost(base + start, <size_t>(end - start)):     # those pages no longer belong to the file
@@ -571,17 +583,17 @@ cdef class Directory:
     def __cinit__(self, str path=None, Directory at=None, str name=None):
         cdef bytes encoded
         cdef const char* raw
-        cdef int place = AT_FDCWD if at is None else at.fd
+        cdef int fd, dir_fd = _descriptor_of(at)
         self.fd = AT_FDCWD
         if path is None:
             return
         encoded = c_path(path if at is None else name)
         raw = encoded
         with nogil:
-            place = nokv_open_directory(place, raw)
-        if place < 0:
-            raise _error(-place, path)
-        self.fd = place
+            fd = nokv_open_directory(dir_fd, raw)
+        if fd < 0:
+            raise _error(-fd, path)
+        self.fd = fd
 
     def __dealloc__(self):
         if self.fd >= 0:
@@ -620,12 +632,12 @@ def sync_directory(str path not None, Directory at=None, str name=None):
     """Make the directory's entries durable, if the file system supports that."""
     cdef bytes encoded = c_path(path if at is None else name)
     cdef const char* raw = encoded
-    cdef int failed = EINTR, place = _descriptor_of(at)
+    cdef int failed = EINTR, dir_fd = _descriptor_of(at)
     while failed == EINTR:
         PyErr_CheckSignals()
         with nogil:
             gil_away()
-            failed = nokv_sync_directory(place, raw)
+            failed = nokv_sync_directory(dir_fd, raw)
             gil_back()
     if failed:
         raise _error(failed, path)
@@ -635,10 +647,10 @@ def create_file(str path not None, Directory at=None, str name=None):
     """Create a file and return a descriptor for writing. An existing file of this name is removed first."""
     cdef bytes encoded = c_path(path if at is None else name)
     cdef const char* raw = encoded
-    cdef int fd, place = _descriptor_of(at)
+    cdef int fd, dir_fd = _descriptor_of(at)
     with nogil:
         gil_away()
-        fd = nokv_create_file(place, raw)
+        fd = nokv_create_file(dir_fd, raw)
         gil_back()
     if fd < 0:
         raise _error(-fd, path)
@@ -672,8 +684,8 @@ def allocate(int fd, long long size):
         raise _error(failed)
 
 
-def reserve_blocks(int fd, long long held, long long size, long long piece):
-    """Shorten or extend a file without data from `held` to `size` bytes, all of which take room on the disk.
+def reserve_blocks(int fd, long long old_size, long long size, long long piece):
+    """Shorten or extend a file without data from `old_size` to `size` bytes, all of which take room on the disk.
 
     It grows by one `piece` at a time, because btrfs frees an allocation only as a whole. After an error it keeps the whole pieces."""
     cdef int failed
@@ -681,7 +693,7 @@ def reserve_blocks(int fd, long long held, long long size, long long piece):
         raise ValueError("an empty piece")
     with nogil:
         gil_away()
-        failed = nokv_reserve(fd, held, size, piece)
+        failed = nokv_reserve(fd, old_size, size, piece)
         gil_back()
     if failed:
         raise _error(failed)
@@ -734,10 +746,10 @@ def remove_file(str path not None, Directory at=None, str name=None):
     """Remove a file. This can take long, because the kernel frees the file's pages."""
     cdef bytes encoded = c_path(path if at is None else name)
     cdef const char* raw = encoded
-    cdef int failed, place = _descriptor_of(at)
+    cdef int failed, dir_fd = _descriptor_of(at)
     with nogil:
         gil_away()
-        failed = nokv_remove(place, raw)
+        failed = nokv_remove(dir_fd, raw)
         gil_back()
     if failed:
         raise _error(failed, path)
@@ -758,13 +770,13 @@ cdef class LogMap:
         cdef bytes encoded = c_path(path if at is None else name)
         cdef bytes shown = c_path(path)
         cdef const char* raw = encoded
-        cdef int failed, place = _descriptor_of(at)
+        cdef int failed, dir_fd = _descriptor_of(at)
         self.fd = -1
         if capacity == 0:
             raise ValueError("an empty log file")
         with nogil:
             gil_away()
-            failed = nokv_open_log(place, raw, fresh, capacity, &self.fd, &self.base)
+            failed = nokv_open_log(dir_fd, raw, fresh, capacity, &self.fd, &self.base)
             gil_back()
         if failed:
             raise _error(failed, path)
@@ -842,10 +854,10 @@ cdef class FileMap:
         cdef bytes encoded = c_path(path if at is None else name)
         cdef bytes shown = c_path(path)
         cdef const char* raw = encoded
-        cdef int failed, place = _descriptor_of(at)
+        cdef int failed, dir_fd = _descriptor_of(at)
         with nogil:
             gil_away()
-            failed = nokv_map_file(place, raw, &self.base, &self.size, &self.owned)
+            failed = nokv_map_file(dir_fd, raw, &self.base, &self.size, &self.owned)
             gil_back()
         if failed:
             raise _error(failed, path)
@@ -856,7 +868,7 @@ cdef class FileMap:
 
     def __dealloc__(self):
         unguard(self.guarded)
-        if self.size < PIECE:           # for a small file, getting the GIL back could take longer than unmapping
+        if self.size < SMALL_MAP_BYTES:
             nokv_unmap_file(self.base, self.size)
             return
         with nogil:                     # unmapping takes up to 0.3 ms per MiB, and also frees a file that has been removed
@@ -875,10 +887,10 @@ def list_directory(str path not None, Directory at=None, str name=None):
     cdef const char* raw = encoded
     cdef const char* entry
     cdef void* listing = NULL
-    cdef int failed, place = _descriptor_of(at)
+    cdef int failed, dir_fd = _descriptor_of(at)
     cdef list names = []
     with nogil:
-        failed = nokv_begin_listing(place, raw, &listing)
+        failed = nokv_begin_listing(dir_fd, raw, &listing)
     if failed:
         raise _error(failed, path)
     try:
@@ -898,7 +910,7 @@ def exists(str path not None, Directory at=None, str name=None):
     """Return True if the name exists, even as a dangling link. Return False if permission to look is denied."""
     cdef bytes encoded
     cdef const char* raw
-    cdef int place = _descriptor_of(at), failed
+    cdef int dir_fd = _descriptor_of(at), failed
     cdef Identity found
     try:
         encoded = c_path(path if at is None else name)
@@ -906,7 +918,7 @@ def exists(str path not None, Directory at=None, str name=None):
         return False
     raw = encoded
     with nogil:
-        failed = nokv_stat(place, raw, 0, &found)
+        failed = nokv_stat(dir_fd, raw, follow=False, found=&found)
     return failed == 0
 
 
@@ -914,10 +926,10 @@ def identity(str path not None, Directory at=None, str name=None):
     """Return a file's device, inode, number of hard links, time of the last change in ns, and size."""
     cdef bytes encoded = c_path(path if at is None else name)
     cdef const char* raw = encoded
-    cdef int place = _descriptor_of(at), failed
+    cdef int dir_fd = _descriptor_of(at), failed
     cdef Identity found
     with nogil:
-        failed = nokv_stat(place, raw, 1, &found)
+        failed = nokv_stat(dir_fd, raw, follow=True, found=&found)
     if failed:
         raise _error(failed, path)
     return <uint64_t>found.device, <uint64_t>found.inode, found.links, found.changed_ns, found.size
@@ -927,10 +939,10 @@ def space_of(str path not None, Directory at=None, str name=None):
     """Return the free bytes and the size of the file system that holds a path. This releases the GIL only once."""
     cdef bytes encoded = c_path(path if at is None else name)
     cdef const char* raw = encoded
-    cdef int place = _descriptor_of(at), failed
+    cdef int dir_fd = _descriptor_of(at), failed
     cdef unsigned long long free_bytes = 0, size = 0
     with nogil:
-        failed = nokv_space(place, raw, &free_bytes, &size)
+        failed = nokv_space(dir_fd, raw, &free_bytes, &size)
     if failed:
         raise _error(failed, path)
     return free_bytes, size
@@ -940,15 +952,15 @@ def read_file(str path not None, Directory at=None, str name=None):
     """Return the contents of a file."""
     cdef bytes encoded = c_path(path if at is None else name)
     cdef const char* raw = encoded
-    cdef int place = _descriptor_of(at)
-    cdef long long size = 0, n = 1
+    cdef int dir_fd = _descriptor_of(at)
+    cdef long long size = 0, n
     cdef Py_ssize_t room
     cdef bytes piece
     cdef list pieces = []
     cdef int fd
     cdef char* into
     with nogil:
-        fd = nokv_open_file(place, raw, &size)
+        fd = nokv_open_file(dir_fd, raw, &size)
     if fd < 0:
         raise _error(-fd, path)
     try:
@@ -961,6 +973,7 @@ def read_file(str path not None, Directory at=None, str name=None):
             if n < 0:
                 raise _error(<int>-n, path)
             pieces.append(piece[:n])
+            # Stop at the end of the file. A first read that returns exactly the stated size has reached it too.
             if n == 0 or (n == size and len(pieces) == 1):
                 break
             room = READ_BYTES

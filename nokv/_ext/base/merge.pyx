@@ -45,7 +45,7 @@ cdef extern from *:
 
 cdef enum:
     SHARED_MAX = 64                     # maximum size of the shared prefix
-    SHARED_MARGIN = 2                   # shared bytes that are left in the heads, so that keys seldom leave the prefix
+    SHARED_MARGIN = 2                   # the prefix is cut short by this many bytes, so that the next keys usually still have it
     AHEAD_BYTES = 1024                  # bytes of an upcoming value to prefetch, so that cache misses overlap
 
 cdef struct HeapItem:
@@ -64,7 +64,8 @@ cdef struct MergeCursor:
     bint sought                         # the last move was a seek, so every child is next to the current key
     size_t shared_size
     uint8_t[SHARED_MAX] shared          # the prefix that all keys in the heap have
-    uint64_t shared_head, shared_mask   # the shared prefix, if it has at most eight bytes
+    uint64_t shared_head                # a big-endian word that begins with that prefix, if it has at most eight bytes
+    uint64_t shared_mask                # the bits of that word that belong to the prefix
     uint8_t* key                        # the current key, kept while children are sought
     size_t key_room
 
@@ -212,7 +213,7 @@ cdef void merge_seek(Cursor* self, Slice internal_key) noexcept nogil:
     m.sought = True
 
 
-cdef bint turn(MergeCursor* m, bint backward) noexcept nogil:
+cdef bint change_direction(MergeCursor* m, bint backward) noexcept nogil:
     """Bring every child but the current one to the other side of the current key. Return False if there is no memory."""
     cdef Cursor* current = m.heap[0].cursor
     cdef Cursor* child
@@ -244,7 +245,8 @@ cdef bint turn(MergeCursor* m, bint backward) noexcept nogil:
                 child.ops.prev(child)
             else:
                 child.ops.seek_last(child)
-            while m.sought and child.valid and compare_internal(child.key, key) >= 0:       # it was written since the seek
+            # A memtable may have received entries at or above the key since the seek. Step over those too.
+            while m.sought and child.valid and compare_internal(child.key, key) >= 0:
                 child.ops.prev(child)
         elif child.valid and compare_internal(child.key, key) == 0:
             child.ops.next(child)
@@ -255,8 +257,10 @@ cdef bint turn(MergeCursor* m, bint backward) noexcept nogil:
 cdef inline void merge_step(MergeCursor* m, bint backward) noexcept nogil:
     """Move to the next entry in the given direction, and restore the heap."""
     cdef Cursor* current = m.heap[0].cursor
+    cdef bint turned
     if m.backward != backward:
-        if turn(m, backward):
+        turned = change_direction(m, backward)
+        if turned:
             step_child(current, backward)
             rebuild(m)
         return
@@ -288,17 +292,18 @@ cdef inline void step_child(Cursor* c, bint backward) noexcept nogil:
 
 
 cdef void merge_next(Cursor* self) noexcept nogil:
-    merge_step(<MergeCursor*>self.impl, False)
+    merge_step(<MergeCursor*>self.impl, backward=False)
 
 
 cdef void merge_prev(Cursor* self) noexcept nogil:
-    merge_step(<MergeCursor*>self.impl, True)
+    merge_step(<MergeCursor*>self.impl, backward=True)
 
 
 cdef void merge_reset(Cursor* self) noexcept nogil:
     cdef MergeCursor* m = <MergeCursor*>self.impl
     cdef int i
-    self.valid = m.defers_values = False
+    self.valid = False
+    m.defers_values = False
     m.heap_size = 0
     for i in range(m.count):
         m.children[i].ops.reset(m.children[i])
@@ -362,13 +367,16 @@ cdef void merge_defer_values(Cursor* c) noexcept nogil:
 cdef bint merge_has_newer(const Cursor* c, uint64_t sequence) noexcept nogil:
     cdef const MergeCursor* m = <const MergeCursor*>c.impl
     cdef Slice key
+    cdef bint is_same_key
     cdef int i
     if c.ops != &MERGE_OPS or not m.backward:
         return False
-    for i in range(1, min(m.heap_size, 3)):     # the next entry of the other children is in one of these two places
+    # The next entry of the other children is in one of the two elements directly below the top of the heap.
+    for i in range(1, min(m.heap_size, 3)):
         key = m.heap[i].cursor.key
-        if m.heap[i].head == m.heap[0].head and key.size == c.key.size and memcmp(key.data, c.key.data, key.size - TRAILER_SIZE) == 0 \
-                and sequence_of(read_trailer(key.data + key.size - TRAILER_SIZE)) <= sequence:
+        is_same_key = (m.heap[i].head == m.heap[0].head and key.size == c.key.size
+                       and memcmp(key.data, c.key.data, key.size - TRAILER_SIZE) == 0)
+        if is_same_key and sequence_of(read_trailer(key.data + key.size - TRAILER_SIZE)) <= sequence:
             return True
     return False
 
@@ -412,7 +420,7 @@ cdef class OwnedCursor:
 
     def __dealloc__(self):
         if self.c != NULL:
-            with nogil:                 # the cursor of a memtable holds a megabyte
+            with nogil:                 # the cursor of a memtable frees a megabyte, which takes a while
                 gil_away()
                 self.c.ops.destroy(self.c)
                 gil_back()
@@ -439,7 +447,8 @@ cdef class OwnedCursor:
             return 0
         if self.c.status == CURSOR_NO_MEMORY:
             raise MemoryError
-        for owner in self.owner if type(self.owner) is tuple else (self.owner,):
+        # An owner that reads files has recorded the details of the damage, and raises the exact error.
+        for owner in owners_of(self):
             if hasattr(owner, "raise_status"):
                 owner.raise_status(self.c.status)
         raise Corruption("damaged data under a cursor")
@@ -505,6 +514,11 @@ cdef class OwnedCursor:
         )
 
 
+cdef tuple owners_of(OwnedCursor cursor):
+    """Return the objects that a cursor keeps alive. Its `owner` is one of them, or a tuple of several."""
+    return cursor.owner if type(cursor.owner) is tuple else (cursor.owner,)
+
+
 def merge(list cursors not None):
     """Return one OwnedCursor that merges `cursors`. They cannot be used afterwards."""
     cdef int n = len(cursors)
@@ -532,5 +546,5 @@ def merge(list cursors not None):
     owners = []
     for child in cursors:
         child.c = NULL
-        owners.extend(child.owner if type(child.owner) is tuple else (child.owner,))
+        owners.extend(owners_of(child))
     return OwnedCursor.make(merged, tuple(owners))

@@ -2,6 +2,9 @@
 
 The cursor that skips the deleted entries is in read/rangetombstones.pyx.
 
+The bounds of all ranges are the *points*, and the keys between two neighbouring points are a *piece*. A *fragment* is a run of
+pieces that the same sequences cover. A list is a sorted array of fragments, which do not overlap.
+
 Overlapping ranges are cut at each other's bounds. A "stripe" is a set of sequences that the same snapshots see. Of the
 sequences that cover one piece, only the newest in each stripe matters. So n ranges make at most 2n - 1 fragments, each
 with at most one sequence per stripe. Each stripe is painted onto the pieces from its newest range to its oldest. Pieces
@@ -28,7 +31,7 @@ cdef extern from *:
 cdef uint64_t SEQUENCE_LIMIT = <uint64_t>1 << 56
 
 
-cdef struct Span:                       # an item as elementary pieces [low, high), with its stripe
+cdef struct Span:                       # a range delete that covers the pieces [low, high)
     uint64_t sequence
     uint64_t stripe
     uint32_t low
@@ -37,6 +40,11 @@ cdef struct Span:                       # an item as elementary pieces [low, hig
 cdef struct Paint:                      # the newest sequence of one stripe that covers one piece
     uint64_t sequence
     uint32_t piece
+
+cdef struct Paints:                     # a growing array
+    Paint* items
+    size_t count
+    size_t room
 
 
 # -- lists ------------------------------------------------------------------------------------------------------------
@@ -52,7 +60,7 @@ cdef void ranges_release(RangeList* list) noexcept nogil:
 
 
 cdef RangeList* new_list(size_t fragments, size_t sequences, size_t key_bytes, uint8_t** keys) noexcept nogil:
-    """Allocate a list in one piece, and set *keys to the room for its key bytes. Return NULL if there is no memory."""
+    """Allocate a list in one block, and set *keys to the room for its key bytes. Return NULL if there is no memory."""
     cdef size_t slices = fragments * sizeof(Slice)
     cdef size_t size = sizeof(RangeList) + 2 * slices + sequences * sizeof(uint64_t) + (fragments + 1) * sizeof(uint32_t) + key_bytes
     cdef uint8_t* p
@@ -161,105 +169,99 @@ cdef uint32_t distinct_points(RangeItem* items, size_t n, Slice* points) noexcep
     return points_count
 
 
-cdef RangeList* from_paints(Slice* points, uint32_t points_count, uint32_t* counts, uint32_t* follow, Paint* paints,
-                            size_t paint_count) noexcept nogil:
-    """Build a list from the covered pieces, overwriting `counts` and `follow`. Return NULL if there is no memory."""
-    cdef RangeList* list = NULL
-    cdef uint64_t* sorted_sequences
-    cdef uint32_t piece, position, count
+cdef bint add_paint(Paints* paints, uint64_t sequence, uint32_t piece) noexcept nogil:
+    """Append a Paint. Return False if there is no memory."""
+    cdef Paint* larger
+    if paints.count == paints.room:
+        larger = <Paint*>realloc(paints.items, (paints.room * 2 + 16) * sizeof(Paint))
+        if larger == NULL:
+            return False
+        paints.items = larger
+        paints.room = paints.room * 2 + 16
+    paints.items[paints.count] = Paint(sequence=sequence, piece=piece)
+    paints.count += 1
+    return True
+
+
+cdef bint paint_spans(const Span* spans, size_t n, uint32_t points_count, bint bottom, Paints* paints) noexcept nogil:
+    """Give each piece the newest sequence of each stripe. `spans` are sorted newest first. Return False if there is no memory."""
+    cdef uint32_t* follow = <uint32_t*>malloc((<size_t>points_count + 1) * sizeof(uint32_t))        # see `unpainted`
+    cdef bint enough_memory = follow != NULL
+    cdef uint32_t piece, k
     cdef size_t i
-    # Sort by piece. The counts become positions, and the sequence that was painted first (the newest) comes first.
-    sorted_sequences = <uint64_t*>malloc((paint_count + 1) * sizeof(uint64_t))
-    if sorted_sequences != NULL:
-        position = 0
+    for i in range(n):
+        if not enough_memory or (bottom and spans[i].stripe == 0):      # every snapshot sees this last stripe
+            break
+        if i == 0 or spans[i].stripe != spans[i - 1].stripe:            # a new stripe begins with all pieces unpainted
+            for k in range(points_count):
+                follow[k] = k
+        piece = unpainted(follow, spans[i].low)
+        while piece < spans[i].high and enough_memory:
+            enough_memory = add_paint(paints, spans[i].sequence, piece)
+            follow[piece] = piece + 1
+            piece = unpainted(follow, piece + 1)
+    free(follow)
+    return enough_memory
+
+
+cdef RangeList* from_paints(const Slice* points, uint32_t points_count, const Paints* paints) noexcept nogil:
+    """Build a list from the painted pieces. Return NULL if there is no memory."""
+    # One allocation holds two arrays: where the sequences of each piece begin, and how many of them are in place.
+    cdef uint32_t* begins = <uint32_t*>calloc(2 * (<size_t>points_count + 1), sizeof(uint32_t))
+    cdef uint32_t* filled
+    cdef uint64_t* sequences = <uint64_t*>malloc((paints.count + 1) * sizeof(uint64_t))
+    cdef RangeList* list = NULL
+    cdef uint32_t piece
+    cdef size_t i
+    if begins != NULL and sequences != NULL:
+        filled = begins + points_count + 1
+        # This is a counting sort by piece. It is stable, so the sequences of each piece stay newest first.
+        for i in range(paints.count):
+            begins[paints.items[i].piece + 1] += 1
         for i in range(points_count):
-            count = counts[i]
-            counts[i] = position
-            follow[i] = position            # moves on while the piece is filled
-            position += count
-        counts[points_count] = position
-        for i in range(paint_count):
-            piece = paints[i].piece
-            sorted_sequences[follow[piece]] = paints[i].sequence
-            follow[piece] += 1
-        list = from_pieces(points, points_count, counts, sorted_sequences)
-    free(sorted_sequences)
+            begins[i + 1] += begins[i]
+        for i in range(paints.count):
+            piece = paints.items[i].piece
+            sequences[begins[piece] + filled[piece]] = paints.items[i].sequence
+            filled[piece] += 1
+        list = from_pieces(points, points_count, begins, sequences)
+    free(begins)
+    free(sequences)
     return list
 
 
 cdef RangeList* ranges_build(RangeItem* items, size_t n, const uint64_t* snapshots, size_t snapshot_count, bint bottom) noexcept nogil:
-    cdef Slice* points = NULL
-    cdef Span* spans = NULL
-    cdef uint32_t* follow = NULL            # see `unpainted`
-    cdef uint32_t* counts = NULL            # sequences of each piece, then where they begin
-    cdef Paint* paints = NULL
-    cdef Paint* larger
+    cdef Paints paints = Paints(items=NULL, count=0, room=0)
     cdef RangeList* list = NULL
     cdef uint8_t* keys = NULL
-    cdef size_t paint_count = 0, paint_room = 0, i, j
-    cdef uint32_t points_count = 0, piece, k
+    cdef uint32_t points_count
+    cdef bint enough_memory
+    cdef size_t i
     if n == 0:
         return new_list(0, 0, 0, &keys)
     if n > <size_t>INT32_MAX // 2:          # each range has two points, and points are counted in 32 bits
         return NULL
-    points = <Slice*>malloc(2 * n * sizeof(Slice))
-    spans = <Span*>malloc(n * sizeof(Span))
-    follow = <uint32_t*>malloc((2 * n + 1) * sizeof(uint32_t))
-    counts = <uint32_t*>calloc(2 * n + 2, sizeof(uint32_t))
-    if points == NULL or spans == NULL or follow == NULL or counts == NULL:
-        free(points)
-        free(spans)
-        free(follow)
-        free(counts)
-        return NULL
+    cdef Slice* points = <Slice*>malloc(2 * n * sizeof(Slice))
+    cdef Span* spans = <Span*>malloc(n * sizeof(Span))
+    if points != NULL and spans != NULL:
+        # 1. Cut the key space at all bounds, and express each range as the pieces between two of these points.
+        points_count = distinct_points(items, n, points)
+        for i in range(n):
+            spans[i].sequence = items[i].sequence
+            spans[i].stripe = stripe_of(items[i].sequence, snapshots, snapshot_count)
+            spans[i].low = point_at(points, points_count, items[i].start)
+            spans[i].high = point_at(points, points_count, items[i].end)
+        qsort(spans, n, sizeof(Span), newest_first)
 
-    # 1. Cut the key space at all bounds, and express each range as the pieces between two of these points.
-    points_count = distinct_points(items, n, points)
-    for i in range(n):
-        spans[i].sequence = items[i].sequence
-        spans[i].stripe = stripe_of(items[i].sequence, snapshots, snapshot_count)
-        spans[i].low = point_at(points, points_count, items[i].start)
-        spans[i].high = point_at(points, points_count, items[i].end)
-    qsort(spans, n, sizeof(Span), newest_first)
+        # 2. Paint one stripe at a time. Within a stripe, a piece keeps the first sequence that reaches it.
+        enough_memory = paint_spans(spans, n, points_count, bottom, &paints)
 
-    # 2. Paint one stripe at a time, newest first. Within a stripe, a piece keeps the first sequence that reaches it.
-    i = 0
-    while i < n:
-        if bottom and spans[i].stripe == 0:  # every snapshot sees this last stripe
-            break
-        for k in range(points_count):
-            follow[k] = k
-        j = i
-        while j < n and spans[j].stripe == spans[i].stripe:
-            piece = unpainted(follow, spans[j].low)
-            while piece < spans[j].high:
-                if paint_count == paint_room:
-                    paint_room = paint_room * 2 + 16
-                    larger = <Paint*>realloc(paints, paint_room * sizeof(Paint))
-                    if larger == NULL:
-                        free(points)
-                        free(spans)
-                        free(follow)
-                        free(counts)
-                        free(paints)
-                        return NULL
-                    paints = larger
-                paints[paint_count].sequence = spans[j].sequence
-                paints[paint_count].piece = piece
-                paint_count += 1
-                counts[piece] += 1
-                follow[piece] = piece + 1
-                piece = unpainted(follow, piece + 1)
-            j += 1
-        i = j
-
-    # 3. Join adjacent pieces with equal sequences into fragments.
-    list = from_paints(points, points_count, counts, follow, paints, paint_count)
+        # 3. Join adjacent pieces with equal sequences into fragments.
+        if enough_memory:
+            list = from_paints(points, points_count, &paints)
     free(points)
     free(spans)
-    free(follow)
-    free(counts)
-    free(paints)
+    free(paints.items)
     return list
 
 
@@ -517,7 +519,8 @@ cdef class Ranges:
         if not self.list.count:
             return None
         end = as_bytes(self.list.ends[self.list.count - 1])
-        return end[:len(end) - 1] if end.endswith(b"\0") else end      # what is below "x\0" is at most "x"
+        # The end is exclusive. If it is "x\0", the largest key below it is "x". Any other end has no largest key below it.
+        return end[:len(end) - 1] if end.endswith(b"\0") else end
 
     @property
     def smallest_sequence(self):

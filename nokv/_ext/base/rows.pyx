@@ -2,6 +2,9 @@
 
 A row is (key, value, expires_at_ms or None), and its key begins with the id of its family. Among the entries of a run
 there are also deletes of consecutive keys, which are (first key, None, last key, number of keys).
+
+A *fingerprint* is a salted hash of a row's value and expiry, by which the next backup recognises an unchanged row. Each entry has
+an *item*, which is stored with its key: the fingerprint of a row, or DELETED and the last key of a delete.
 """
 
 from bisect import bisect_left, bisect_right
@@ -51,7 +54,8 @@ def take_rows(uint8_t family, source, list rows not None, bytes high not None, P
               Py_ssize_t bytes_max):
     """Move (key, value) or (key, value, expiry) of a family from the iterator `source` to `rows`, which have `size` bytes.
 
-    Return the first row that is not below `high` or finds `rows` full, or None at the end, and the new size."""
+    Stop at the first row whose key is not below `high`, or for which `rows` has no room. Return (that row, the new size).
+    The row is None if `source` has ended."""
     cdef bytes key, value
     cdef tuple item
     for item in source:
@@ -158,7 +162,7 @@ cdef inline bytes _fingerprint(bytes salt, bytes value, uint64_t expiry):
 def apply_entries(dict fingerprints not None, list keys not None, list items not None, bytes low not None):
     """Change `fingerprints`, which has no key below `low`, as these entries of one run's blocks do."""
     cdef bytes key, item, last
-    cdef list known = None
+    cdef list sorted_keys = None        # of `fingerprints`; made when the first delete of a range needs them
     cdef Py_ssize_t at
     for key, item in zip(keys, items):
         # An item is either a fingerprint, or DELETED and the last key of a delete.
@@ -170,10 +174,10 @@ def apply_entries(dict fingerprints not None, list keys not None, list items not
         if last == key:
             fingerprints.pop(key, None)
         else:
-            if known is None:
-                known = sorted(fingerprints)
-            for at in range(bisect_left(known, key), bisect_right(known, last)):
-                fingerprints.pop(known[at], None)
+            if sorted_keys is None:
+                sorted_keys = sorted(fingerprints)
+            for at in range(bisect_left(sorted_keys, key), bisect_right(sorted_keys, last)):
+                fingerprints.pop(sorted_keys[at], None)
 
 
 @cython.final
@@ -256,14 +260,16 @@ def add_rows(add, list ranges not None, list entries not None, Py_ssize_t start,
     size_min, average_excess, size_max = table_bytes
     for at in range(start, len(entries)):
         entry = entries[at]
-        if entry[1] is None:
+        key = entry[0]
+        value = entry[1]
+        if value is None:
             entry_bytes = _add_delete(add, ranges, entry, sequence)
         else:
             entry_bytes = _add_put(add, entry, sequence)
         size += entry_bytes
         if size >= size_max:
             return at + 1, size, True
-        if size >= size_min and _is_boundary(entry[0], entry_bytes, average_excess):
+        if size >= size_min and _is_boundary(key, entry_bytes, average_excess):
             return at + 1, size, True
     return len(entries), size, False
 
@@ -285,9 +291,9 @@ cdef inline Py_ssize_t _add_delete(add, list ranges, tuple entry, sequence) exce
     first, _, last, count = entry
     if count >= RANGE_DELETE_KEYS_MIN:
         ranges.append((first, last, sequence))
-    elif count > 1:
+    elif count > 1:             # two keys take two point deletes
         add(first, None, sequence)
-    add(last, None, sequence)   # a range excludes its end
+    add(last, None, sequence)   # the last key always needs a point delete, because a range excludes its end
     return len(first) + len(last)
 
 

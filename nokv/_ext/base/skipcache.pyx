@@ -5,7 +5,8 @@ or a compaction when a scan meets too many deletes. That costs I/O, and the read
 
 A reader records a run after walking RUN_ENTRIES_MIN entries, and the next reader walks only a few. A put inside a run
 cuts it in two, which costs memory and time. So readers earn one cut for every CREDIT_STEPS entries that they walk, and
-without credit the run is forgotten. When there are more than RUNS_MAX runs, those that save the most work are kept.
+without credit the run is forgotten: this is a token bucket. When there are more than RUNS_MAX runs, those that save the most
+work are kept.
 
 A reader may release the GIL while it walks, so a put may land in a range that it has already passed. The reader therefore
 registers a `Watch`, which remembers the smallest key that is put meanwhile, and its run ends before that key.
@@ -21,7 +22,7 @@ cdef enum:
     RUNS_MAX = 256                  # beyond this, the run with the lowest priority is evicted
     KEY_MAX = 1024                  # the longest key of a run, which bounds its memory
     CREDIT_STEPS = 8                # a reader earns one cut for this many entries that it walks
-    CREDIT_MAX = 16384
+    CREDIT_MAX = 16384              # the maximum number of cuts that can be saved up
 
 cdef uint64_t RUN_ENTRIES_MIN = 16  # the minimum number of entries that a run must save
 cdef uint64_t GROWTH = 8            # a known run is recorded again if it has grown by this many entries
@@ -110,6 +111,17 @@ cdef TombstoneRun* new_run(const uint8_t* first, size_t first_size, const uint8_
     return run
 
 
+cdef TombstoneRun* part_of(const TombstoneRun* run, const uint8_t* first, size_t first_size, const uint8_t* end,
+                           size_t end_size) noexcept nogil:
+    """Allocate a copy of a run with narrower bounds, or return NULL."""
+    cdef TombstoneRun* part = new_run(first, first_size, end, end_size)
+    if part != NULL:
+        part.sequence = run.sequence
+        part.now_ms = run.now_ms
+        part.entries = run.entries
+    return part
+
+
 cdef void insert(SkipCache* cache, int index, TombstoneRun* run) noexcept nogil:
     """Insert a run, which may be NULL after a failed allocation. A full list evicts the run with the lowest priority.
 
@@ -124,7 +136,8 @@ cdef void insert(SkipCache* cache, int index, TombstoneRun* run) noexcept nogil:
                 least = i
         cache.age = cache.runs[least].priority
         remove(cache, least, 1)
-        index -= least < index          # the runs after the evicted one have moved down
+        if least < index:               # the runs after the evicted one have moved down
+            index -= 1
     memmove(&cache.runs[index + 1], &cache.runs[index], (cache.count - index) * sizeof(TombstoneRun*))
     cache.runs[index] = run
     cache.count += 1
@@ -220,13 +233,9 @@ cdef void cut(SkipCache* cache, int index, const uint8_t* key, size_t size) noex
         memcpy(after, key, size)
         after[size] = 0                 # the smallest key above `key`
         if compare_bytes(run_first(run), run.first_size, key, size) < 0:
-            left = new_run(run_first(run), run.first_size, key, size)
+            left = part_of(run, run_first(run), run.first_size, key, size)
         if compare_bytes(after, size + 1, run_end(run), run.end_size) < 0:
-            right = new_run(after, size + 1, run_end(run), run.end_size)
-        if left != NULL:
-            left.sequence, left.now_ms, left.entries = run.sequence, run.now_ms, run.entries
-        if right != NULL:
-            right.sequence, right.now_ms, right.entries = run.sequence, run.now_ms, run.entries
+            right = part_of(run, after, size + 1, run_end(run), run.end_size)
         cache.credit -= 1
         cache.age += 1                  # among equal runs, those that were cut off longest ago are evicted first
     remove(cache, index, 1)
@@ -282,21 +291,22 @@ cdef bint put_edge(Edge* e, const uint8_t* key, size_t size, bint after) noexcep
     if not reserve(e, size + 1):
         return False
     memcpy(e.key, key, size)
-    e.key[size] = 0
-    e.size = size + after
+    e.key[size] = 0                     # the smallest key above `key` has a zero byte appended
+    e.size = size + 1 if after else size
     return True
 
 
 cdef bint begin_run(Passage* p, const uint8_t* key, size_t size, bint backward) noexcept nogil:
     """Begin an empty run next to `key`. The key itself is excluded, because it may have a value."""
-    p.walked = p.spared = 0
+    p.walked = 0
+    p.spared = 0
     p.jumps = 0
-    p.marked = put_edge(&p.low, key, size, not backward) and put_edge(&p.high, key, size, not backward)
+    p.marked = put_edge(&p.low, key, size, after=not backward) and put_edge(&p.high, key, size, after=not backward)
     return p.marked
 
 
-cdef bint jump(Passage* p, Cursor* c, const TombstoneRun* run, bint backward) noexcept nogil:
-    """Move the cursor past the run that it is in. Return True, which is the result of `pass_over`."""
+cdef void jump(Passage* p, Cursor* c, const TombstoneRun* run, bint backward) noexcept nogil:
+    """Move the cursor past the run that it is in."""
     cdef Slice target
     cdef size_t size = run.first_size if backward else run.end_size
     cdef uint8_t[KEY_MAX + TRAILER_SIZE] key         # a copy, because the run may be evicted while the cursor moves
@@ -308,7 +318,6 @@ cdef bint jump(Passage* p, Cursor* c, const TombstoneRun* run, bint backward) no
         go_below(p, c, target)
     else:
         c.ops.seek(c, target)
-    return True
 
 
 cdef void go_below(Passage* p, Cursor* c, Slice target) noexcept nogil:
@@ -338,7 +347,7 @@ cdef bint pass_over(Passage* p, Cursor* c, int64_t yielded, bint backward) noexc
             return False
     else:
         p.walked += LOOKUP_STEPS
-        if not put_edge(&p.low if backward else &p.high, key, size, backward):
+        if not put_edge(&p.low if backward else &p.high, key, size, after=backward):
             p.marked = False
             return False
 
@@ -350,12 +359,13 @@ cdef bint pass_over(Passage* p, Cursor* c, int64_t yielded, bint backward) noexc
     # 3. Make it part of the reader's own run, and jump over it.
     run.priority = p.runs.age + run.entries
     if compare_bytes(run_first(run), run.first_size, p.low.key, p.low.size) < 0:
-        p.marked = put_edge(&p.low, run_first(run), run.first_size, False)
+        p.marked = put_edge(&p.low, run_first(run), run.first_size, after=False)
     if p.marked and compare_bytes(run_end(run), run.end_size, p.high.key, p.high.size) > 0:
-        p.marked = put_edge(&p.high, run_end(run), run.end_size, False)
+        p.marked = put_edge(&p.high, run_end(run), run.end_size, after=False)
     p.spared += run.entries
     p.jumps += 1
-    return jump(p, c, run, backward)
+    jump(p, c, run, backward)
+    return True
 
 
 cdef bint find_version(Passage* p, Cursor* c, const uint8_t* key, size_t size) noexcept nogil:
@@ -383,6 +393,15 @@ cdef void leave_versions(Passage* p, Cursor* c) noexcept nogil:
     go_below(p, c, target)
 
 
+cdef inline bint is_worth_recording(const Passage* p) noexcept nogil:
+    """Return True if the reader's run is new and long enough, extends a known run enough, or joins several known runs."""
+    if p.jumps == 0:
+        return p.walked >= RUN_ENTRIES_MIN
+    if p.jumps == 1:
+        return p.walked >= GROWTH
+    return True
+
+
 cdef void pass_end(Passage* p) noexcept nogil:
     cdef Watch* w = p.watch
     cdef const uint8_t* first = p.low.key
@@ -391,14 +410,13 @@ cdef void pass_end(Passage* p) noexcept nogil:
     if not p.marked:
         return
     p.marked = False
-    # A run is worth recording if it joins known runs, if it extends one by GROWTH entries, or if it is new and long enough.
-    if w == NULL or w.broken or (p.jumps < 2 and p.walked < (GROWTH if p.jumps else RUN_ENTRIES_MIN)):
+    if w == NULL or w.broken or not is_worth_recording(p):
         return
     if w.key != NULL and compare_bytes(w.key, w.size, end, end_size) < 0:
         end = w.key                     # this key, and maybe larger ones, was put during the walk
         end_size = w.size
     if compare_bytes(first, first_size, w.lower, w.lower_size) < 0:
-        first = w.lower                 # the part below comes from a run, which may have been cut there meanwhile
+        first = w.lower                 # the watch has not seen puts below its bound, so the run must not reach there
         first_size = w.lower_size
     skip_cache_record(p.runs, first, first_size, end, end_size, p.sequence, p.now_ms, p.walked + p.spared)
     p.runs.credit = <int>min(p.runs.credit + p.walked // CREDIT_STEPS, <uint64_t>CREDIT_MAX)
