@@ -10,9 +10,10 @@ decides which of their versions can go. This module does the work, under three i
 3. The sweeps of a store share one budget, however many regions it has, so they run one at a time.
 
 The first invariant lets every replica sweep by itself, without a Raft entry, as TiKV's GC in compactions does. For the
-second, a sweep walks the commit records in steps. A background thread searches a snapshot, without the GIL, for the
-next key that has garbage, and so brings its neighbourhood into memory. The store's thread then reads from that key
-again, where no write can come in between, and deletes.
+second, a sweep walks the commit records in *steps* of bounded work, which have nothing to do with the steps of a
+transaction. In a search step, a background thread searches a snapshot, without the GIL, for the next key that has
+garbage, and loads the entries after it into memory. In the delete step that follows, the store's thread reads from that
+key again, where no write can come in between, and deletes.
 
 See docs/internals/execution.md.
 """
@@ -22,6 +23,8 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
+from enum import Enum, auto
+from functools import partial
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -48,32 +51,39 @@ from nokv.timestamps import physical_ms
 __all__ = ["GarbageCollector"]
 
 SEARCH_ENTRIES = 25_000
-"""Limits one background step to the work of reading this many entries."""
+"""A search step does at most the work of reading this many entries."""
 DELETE_ENTRIES = 5_000
-"""The same limit for a step on the store's thread. That takes about a millisecond."""
+"""A delete step does the work of reading this many entries, which takes about a millisecond.
+
+An event loop that applies large batches of writes has few iterations left for steps. There a delete step may take as
+long as the largest recent batch did. The next two constants estimate that time.
+"""
 APPLY_ENTRIES = 20
-"""Applying a write takes as long as reading this many entries."""
+"""Applying one write takes about as long as reading this many entries."""
 APPLY_WRITES_MAX = 10_000
-"""A step may take as long as the last batch of writes, up to this many of them, because an event loop that applies
-large batches has few iterations left for steps."""
+"""A batch of more writes than this does not lengthen a delete step any further."""
 WRITE_BYTES = 4096
-"""A larger write counts as several entries of this size."""
+"""Every WRITE_BYTES of written data count as one more write, so that large values cause sweeps sooner."""
 PROMOTED_TS = 1
 """The timestamp of all data from before the promotion."""
 SAMPLE_KEY_BYTES = 512
-"""A longer key is located by its beginning."""
+"""Written keys are sampled to find the sections that get garbage. A sampled key is cut off at this length."""
 WHOLE_REGION = (b"", b"")
 
 SHARE = 10
-"""Sweeps work for one part in SHARE of the time."""
+"""A step costs SHARE times its duration in the budget, so sweeps run for 1 / SHARE of the time."""
 TOMBSTONE_SHARE = 2
-"""The same for the sweeps of deleted ranges. They get more time, because the other sweeps wait for them."""
+"""Replaces SHARE for the sweeps of deleted ranges. They get more time, because the other sweeps wait for them."""
 SAVED_NS = 2_000_000_000
-"""The budget of this much time can be saved up, or spent in advance."""
+"""The capacity of the budget's time bucket, and also its largest debt."""
 PACE = 6
-"""Each write entitles the sweeps to read this many entries or promoted records, however long that takes."""
+"""Each write lets the sweeps read this many entries or promoted records, however long that takes.
+
+While a pass reads N keys, W overwrites add W entries. The pass ends when PACE * W = N + W, so W = N / (PACE - 1): at
+most about a fifth of the keys are overwritten during one pass.
+"""
 PACE_ENTRIES_MAX = 250_000
-"""At most this many entries can be saved up in that way."""
+"""The capacity of the budget's entry bucket, and also its largest debt."""
 
 
 class _StepResult(NamedTuple):
@@ -93,7 +103,9 @@ class _StepResult(NamedTuple):
 class _Budget:
     """Limits the sweeps of the whole store to a share of the time, unless they would fall behind the writes.
 
-    At the pace of the writes, all entries have been read by the time that a fifth of them has been overwritten.
+    It consists of two token buckets, and a step may run if either allows it. The time bucket fills as time passes, and
+    holds `now_ns - _cooldown_until_ns`. The entry bucket gets PACE tokens for each write, and holds `_entries`. A step
+    is charged after it has run, so either bucket can be in debt.
     """
 
     def __init__(self, now_ns: int) -> None:
@@ -107,22 +119,23 @@ class _Budget:
         self._entries = min(self._entries + PACE * writes, PACE_ENTRIES_MAX)
 
     def spend(self, entries: int, time_ns: int, now_ns: int) -> None:
-        """Charge a step to both allowances, so that the larger one applies and not their sum."""
+        """Charge a step to both buckets, so that sweeps get the larger of the two rates and not their sum."""
         self._entries = max(self._entries - entries, -PACE_ENTRIES_MAX)
         begins_ns = max(self._cooldown_until_ns, now_ns - SAVED_NS)
         self._cooldown_until_ns = min(begins_ns + time_ns, now_ns + SAVED_NS)
 
 
 @dataclass(slots=True)
-class _Region:
+class _Tracked:
     """What the collector knows about a replica."""
 
     plan: SweepPlan
     tombstones_ts: int = 0
     """The range tombstones up to this timestamp need no further sweep of their unwatched keys."""
     tombstones_due_ns: int = 0
+    """The earliest time of the next sweep of the ranges of tombstones."""
     plan_due_ns: int = 0
-    """The time of the next look at the sections, unless a safe point passes more writes."""
+    """When to look next for a section that is due. A safe point that passes more writes brings this forward."""
 
 
 class _SweptRange(NamedTuple):
@@ -133,22 +146,32 @@ class _SweptRange(NamedTuple):
     safe: int
 
 
-@dataclass(slots=True)
+class _SweepKind(Enum):
+    TOMBSTONES = auto()
+    """Covers only the ranges that old range tombstones have deleted."""
+    SECTION = auto()
+    """Covers one section of the region, which its plan has found due."""
+    ASKED = auto()
+    """Was requested with `sweep_now`. It covers the whole region, and does not wait for the budget."""
+
+
+@dataclass(slots=True, kw_only=True)
 class _Sweep:
     """A sweep in progress. It is abandoned if a split, a merge or a snapshot gives the replica another view."""
 
+    kind: _SweepKind
     peer: StorePeer
-    region: _Region
+    tracked: _Tracked
     view: RegionView
     range_safe_points: RangeSafePoints
     findings: SectionSweep | None
-    """What the sweep has learnt about its section, or None if it covers only the ranges of tombstones."""
+    """What the sweep has learnt about its section. A TOMBSTONES sweep has no section."""
     ranges: deque[_SweptRange]
     """The ranges that are still to be swept, beginning with the current one."""
     tombstones: list[bytes]
     """The keys of the tombstones that are not needed any more when all ranges are done."""
     done: Callable[[], None] | None
-    """Set if the sweep was asked for. It then covers the whole region, and ignores the budget."""
+    """The callback of an ASKED sweep."""
     paused_at: bytes | None = None
     """The key to continue at, while the sweep waits for the budget."""
 
@@ -165,10 +188,13 @@ class GarbageCollector:
         self._timestamps = timestamps
         self._runtime = runtime
         self._budget = _Budget(runtime.now_ns())
-        # A replica is in at most one of these three.
-        self._regions: dict[StorePeer, _Region] = {}  # in the order of their turns
-        self._clean: WeakKeyDictionary[StorePeer, _Region] = WeakKeyDictionary()  # large ones without garbage
-        self._unknown: dict[StorePeer, None] = {}  # those whose data was written before the statistics began
+        # A replica is in at most one of the next three collections.
+        # The replicas that every tick looks at, in the order in which they may begin a sweep.
+        self._regions: dict[StorePeer, _Tracked] = {}
+        # Replicas without garbage that have several sections, which are remembered for their next write.
+        self._clean: WeakKeyDictionary[StorePeer, _Tracked] = WeakKeyDictionary()
+        # An ordered set of the replicas that were opened with data whose writes this collector has not counted.
+        self._unknown: dict[StorePeer, None] = {}
         self._asked: deque[tuple[StorePeer, Callable[[], None]]] = deque()
         self._sweep: _Sweep | None = None
         self._writes = 0
@@ -200,109 +226,128 @@ class GarbageCollector:
         self._writes += writes
         self._largest_batch = max(self._largest_batch, commands)
         self._budget.earn(writes)
-        region = self._regions.get(peer) or self._track(peer)
-        region.plan.written(writes, sample)
+        tracked = self._regions.get(peer) or self._track(peer)
+        tracked.plan.written(writes, sample)
 
     def split(self, parent: StorePeer, child: StorePeer) -> None:
         """Give the child what is known about its keys. It has just been opened, but has brought no new garbage."""
         if parent not in self._unknown:
             self._unknown.pop(child, None)
-            self._regions[child] = _Region(self._track(parent).plan.split_off(child.region.start_key))
+            self._regions[child] = _Tracked(self._track(parent).plan.split_off(child.region.start_key))
 
     def merged(self, target: StorePeer, source: StorePeer, source_region: Region) -> None:
         """Add what is known about the source, whose last descriptor was `source_region`, to the target."""
-        lower, upper, border = self._track(target).plan, self._track(source).plan, source_region.start_key
-        if border == target.region.start_key:  # The source was the lower neighbour.
-            lower, upper, border = upper, lower, source_region.end_key
-        lower.append(upper, border)
+        target_plan = self._track(target).plan
+        source_plan = self._track(source).plan
+        if source_region.start_key == target.region.start_key:  # The source was the lower neighbour.
+            source_plan.append(target_plan, source_region.end_key)
+            self._regions[target] = _Tracked(source_plan)
+        else:
+            target_plan.append(source_plan, source_region.start_key)
+            self._regions[target] = _Tracked(target_plan)
         del self._regions[source]
-        self._regions[target] = _Region(lower)
 
     def writes_kept(self) -> int:
         """Return the number of entries written after the safe point of the unwatched keys."""
-        return sum(region.plan.writes_kept() for region in self._regions.values())
+        return sum(tracked.plan.writes_kept() for tracked in self._regions.values())
 
     def tick(self) -> None:
         """Continue a sweep that waits for the budget, count the writes below the safe points, and begin a sweep."""
         if not self._regions and not self._unknown and self._sweep is None:
             return
         now_ns = self._runtime.now_ns()
-        safe, (unwatched_safe, _) = self._timestamps.collectable()
+        collectable = self._timestamps.collectable()
+        safe, unwatched_safe = collectable.all_keys, collectable.by_key.timestamp
         if self._sweep is not None and self._sweep.paused_at is not None:
             self._search(self._sweep, self._sweep.paused_at)
         may_begin = bool(safe) and self._budget.allows(now_ns)
         if self._unknown and may_begin and self._sweep is None:
             self._track(next(iter(self._unknown)))  # one at a time, because each tracked replica costs every tick
-        for peer, region in list(self._regions.items()):
+        for peer, tracked in list(self._regions.items()):
             if not peer.hosted:
                 del self._regions[peer]
                 continue
-            region.plan.mark(peer.applied.max_ts, now_ns)
-            if region.plan.advance(safe, unwatched_safe, now_ns):
-                region.plan_due_ns = now_ns
-            if not may_begin or self._sweep is not None:
-                continue
-            if now_ns >= region.tombstones_due_ns and _has_old_tombstone(peer, region, safe, unwatched_safe):
-                self._begin(peer, region, None)
-            elif now_ns >= region.plan_due_ns:
-                self._follow_plan(peer, region, physical_ms(unwatched_safe), now_ns)
+            tracked.plan.mark(peer.applied.max_ts, now_ns)
+            has_passed_writes = tracked.plan.advance(safe, unwatched_safe, now_ns)
+            if has_passed_writes:
+                tracked.plan_due_ns = now_ns
+            if may_begin and self._sweep is None:
+                self._begin_if_due(peer, tracked, safe, unwatched_safe, now_ns)
 
-    def _track(self, peer: StorePeer) -> _Region:
+    def _begin_if_due(self, peer: StorePeer, tracked: _Tracked, safe: int, unwatched_safe: int, now_ns: int) -> None:
+        """Sweep the ranges of the replica's old tombstones if it has any, and otherwise follow its plan."""
+        if now_ns >= tracked.tombstones_due_ns:
+            if _has_old_tombstone(peer, safe, unwatched_safe, checked_ts=tracked.tombstones_ts):
+                self._begin(_SweepKind.TOMBSTONES, peer, tracked)
+                return
+            if unwatched_safe > max(safe, tracked.tombstones_ts):
+                tracked.tombstones_ts = unwatched_safe  # The next tick need not search these tombstones again.
+        if now_ns >= tracked.plan_due_ns:
+            self._follow_plan(peer, tracked, physical_ms(unwatched_safe), now_ns)
+
+    def _track(self, peer: StorePeer) -> _Tracked:
         """Return what is known about the replica, and look at it in every tick from now on."""
-        region = self._regions.get(peer) or self._clean.pop(peer, None) or _Region(SweepPlan(self._runtime.now_ns()))
-        self._regions[peer] = region
+        tracked = self._regions.get(peer) or self._clean.pop(peer, None) or _Tracked(SweepPlan(self._runtime.now_ns()))
+        self._regions[peer] = tracked
         if peer in self._unknown:
             del self._unknown[peer]
             if peer.applied.max_ts > PROMOTED_TS:  # Otherwise the cluster has never written to it.
-                region.plan.written(1, lambda _count: [])
-        return region
+                tracked.plan.written(1, lambda _count: [])  # One write without sampled keys makes a sweep due.
+        return tracked
 
-    def _follow_plan(self, peer: StorePeer, region: _Region, safe_ms: int, now_ns: int) -> None:
+    def _follow_plan(self, peer: StorePeer, tracked: _Tracked, safe_ms: int, now_ns: int) -> None:
         """Sweep the region's most urgent section. If none is due, stop tracking a region that has no garbage left."""
-        plan, expired_ms = region.plan, min(safe_ms, _time_of(peer))
+        plan = tracked.plan
+        expired_ms = min(safe_ms, _time_of(peer))
         if (section := plan.most_urgent(expired_ms, now_ns)) is not None:
-            self._begin(peer, region, section)
+            self._begin(_SweepKind.SECTION, peer, tracked, section)
             return
-        region.plan_due_ns = now_ns + MARK_NS
+        tracked.plan_due_ns = now_ns + MARK_NS
         if plan.is_clean() and not peer.applier.view.ranges.tombstones:
             del self._regions[peer]
             if len(plan.sections) > 1:  # Without its sections, the next write would cause a sweep of all of it.
-                self._clean[peer] = region
+                self._clean[peer] = tracked
         elif peer.is_leader and expired_ms < safe_ms and plan.most_urgent(safe_ms, now_ns) is not None:
             peer.pass_time()  # An idle region must advance its time before its values can go.
 
     def _begin_asked(self) -> None:
         while self._asked and self._sweep is None:
             peer, done = self._asked.popleft()
-            safe, _ = self._timestamps.collectable()
-            if safe and peer.hosted:
-                region = self._track(peer)
-                self._begin(peer, region, region.plan.join_all(), done)
+            if self._timestamps.collectable().all_keys and peer.hosted:
+                tracked = self._track(peer)
+                self._begin(_SweepKind.ASKED, peer, tracked, tracked.plan.join_all(), done)
             else:
                 done()
 
     # -- one sweep ----------------------------------------------------------------------------------------------------
     def _begin(
-        self, peer: StorePeer, region: _Region, section: Section | None, done: Callable[[], None] | None = None
+        self,
+        kind: _SweepKind,
+        peer: StorePeer,
+        tracked: _Tracked,
+        section: Section | None = None,
+        done: Callable[[], None] | None = None,
     ) -> None:
-        """Begin to sweep a section, or the ranges of the old tombstones if `section` is None."""
-        view, now_ns = peer.applier.view, self._runtime.now_ns()
-        safe, named = self._timestamps.collectable()
+        """Begin a sweep. Every kind except TOMBSTONES needs a `section`."""
+        view = peer.applier.view
+        now_ns = self._runtime.now_ns()
+        collectable = self._timestamps.collectable()
+        safe, unwatched_safe = collectable.all_keys, collectable.by_key.timestamp
 
         # 1. Divide the region into pieces with one safe point each. Watchers hold some of them back.
-        pieces = divide(peer.region.start_key, peer.region.end_key, named, RangeSafePoints(safe))
-        held_back = tuple(piece for piece in pieces if piece.after_ts < named.timestamp)
-        safe_points = RangeSafePoints(named.timestamp, held_back)
+        pieces = divide(peer.region.start_key, peer.region.end_key, collectable.by_key, RangeSafePoints(safe))
+        held_back = tuple(piece for piece in pieces if piece.after_ts < unwatched_safe)
+        safe_points = RangeSafePoints(unwatched_safe, held_back)
 
         # 2. Divide those further at the borders of range tombstones and of promoted families.
-        bounds = WHOLE_REGION if section is None else region.plan.bounds(section)
+        bounds = WHOLE_REGION if section is None else tracked.plan.bounds(section)
         ranges: deque[_SweptRange] = deque()
         for piece in pieces:
             inside = intersection(piece.low, piece.high, *bounds)
             if inside is None:
                 continue
             for low, high, floor in view.ranges.pieces(*inside, piece.after_ts):
-                if section is not None or floor:
+                if floor or kind is not _SweepKind.TOMBSTONES:
                     segments = view.promoted.joined_segments(low, high)
                     ranges.extend(_SweptRange(segment, floor, piece.after_ts) for segment in segments)
 
@@ -314,12 +359,24 @@ class GarbageCollector:
         ]
 
         findings = None
-        if section is None:
-            region.tombstones_ts = safe_points.timestamp
-        else:  # A replica that lags may still apply commits below the safe point.
+        if kind is _SweepKind.TOMBSTONES:
+            tracked.tombstones_ts = unwatched_safe
+        else:
+            assert section is not None
+            # A replica that lags may still apply commits below the safe point.
             findings = SectionSweep(section, section.unswept, now_ns, min(safe, peer.applied.max_ts))
         self._regions[peer] = self._regions.pop(peer)  # The other regions have their turns first.
-        self._sweep = _Sweep(peer, region, view, safe_points, findings, ranges, tombstones, done)
+        self._sweep = _Sweep(
+            kind=kind,
+            peer=peer,
+            tracked=tracked,
+            view=view,
+            range_safe_points=safe_points,
+            findings=findings,
+            ranges=ranges,
+            tombstones=tombstones,
+            done=done,
+        )
         self._next_range(self._sweep)
 
     def _next_range(self, run: _Sweep) -> None:
@@ -337,7 +394,7 @@ class GarbageCollector:
             self._search(run, encode_key(low) if low else b"")
             return
         if run.findings is not None:
-            run.region.plan.swept(run.findings)
+            run.tracked.plan.swept(run.findings)
         self._end(run)
 
     def _delete_promoted(self, run: _Sweep, swept: _SweptRange) -> None:
@@ -348,12 +405,13 @@ class GarbageCollector:
             self._write(run, batch, swept.floor)
 
     def _step(
-        self, run: _Sweep, sequence: int, low: bytes, now_ms: int, entries: int, batch: WriteBatch | None
+        self, run: _Sweep, sequence: int, low: bytes, now_ms: int, delete_entries: int, batch: WriteBatch | None
     ) -> _StepResult:
-        """Sweep about `entries` of the current range from `low` on.
+        """Run one step in the current range, from the encoded key `low` on. Any thread may call this.
 
-        Without a batch it only searches, and reads as many ahead so that `_delete` waits for no disk. Any thread may
-        call this.
+        With a batch it is a delete step, which reads about `delete_entries` entries and adds its deletes to the batch.
+        Without one it is a search step. That stops at the first key with garbage, and then loads the next
+        `delete_entries` entries into memory, so that the delete step does not wait for the disk.
         """
         segment, floor, safe = run.ranges[0]
         _, write_family, default_family = run.view.family_ids
@@ -366,7 +424,7 @@ class GarbageCollector:
             write_family,
             default_family,
             promoted=segment.space is not None and not floor,
-            limit=SEARCH_ENTRIES if batch is None else entries,
+            limit=SEARCH_ENTRIES if batch is None else delete_entries,
             now_ms=now_ms,
             batch=batch,
             locks=batch is not None and bool(self._storage.locked_keys),
@@ -374,7 +432,7 @@ class GarbageCollector:
             plain_family=0 if segment.space is None else segment.space.id,
             keep=segment.keep,
             skip=segment.skip,
-            read_ahead=entries,
+            read_ahead=delete_entries,
             swept_ts=0 if run.findings is None else run.findings.section.swept_ts,
         )
         return _StepResult(*result)
@@ -385,51 +443,60 @@ class GarbageCollector:
         if run.is_outdated:
             self._abandon(run)
             return
-        if run.done is None and not self._asked and not self._budget.allows(now_ns()):
+        is_awaited = run.kind is _SweepKind.ASKED or bool(self._asked)  # An asked sweep may be queued behind this one.
+        if not is_awaited and not self._budget.allows(now_ns()):
             run.paused_at = low
             return
-        entries = max(DELETE_ENTRIES, APPLY_ENTRIES * min(self._largest_batch, APPLY_WRITES_MAX))
-        run.paused_at, self._largest_batch = None, 0
-        snapshot, now_ms = self._storage.db.snapshot(), _time_of(run.peer)
+        run.paused_at = None
+        delete_entries = max(DELETE_ENTRIES, APPLY_ENTRIES * min(self._largest_batch, APPLY_WRITES_MAX))
+        self._largest_batch = 0
+        snapshot = self._storage.db.snapshot()
+        now_ms = _time_of(run.peer)
 
-        def work() -> tuple[_StepResult, int]:
+        def search() -> tuple[_StepResult, int]:
             began_ns = now_ns()
             with snapshot:
-                return self._step(run, snapshot.sequence, low, now_ms, entries, None), now_ns() - began_ns
+                found = self._step(run, snapshot.sequence, low, now_ms, delete_entries, batch=None)
+                return found, now_ns() - began_ns
 
-        def done(result: tuple[_StepResult, int] | None, error: BaseException | None) -> None:
-            if result is None or run.is_outdated:
+        self._runtime.background(search, partial(self._searched, run, delete_entries))
+
+    def _searched(
+        self, run: _Sweep, delete_entries: int, result: tuple[_StepResult, int] | None, error: BaseException | None
+    ) -> None:
+        """Take the result and the duration of a search step, on the store's thread, and delete what it has found."""
+        if result is None or run.is_outdated:
+            self._abandon(run)
+            if error is not None:
+                raise error
+            return
+        found, took_ns = result
+        self._count(run, found, took_ns)
+        next_key = found.next_key
+        if next_key is not None and found.collected_ts:
+            try:
+                next_key = self._delete(run, next_key, delete_entries)
+            except (Busy, ReadOnly):  # The engine has no room for deletes now. The next sweep finds them again.
                 self._abandon(run)
-                if error is not None:
-                    raise error
                 return
-            found, took_ns = result
-            next_key = self._count(run, found, took_ns)
-            if next_key is not None and found.collected_ts:
-                try:
-                    next_key = self._delete(run, next_key, entries)
-                except (Busy, ReadOnly):  # The engine has no room for deletes now. The next sweep finds them again.
-                    self._abandon(run)
-                    return
-            self._continue(run, next_key)
+        self._continue(run, next_key)
 
-        self._runtime.background(work, done)
-
-    def _delete(self, run: _Sweep, low: bytes, entries: int) -> bytes | None:
-        """Read and delete on the store's thread, so that a key that was written since the search is seen."""
-        batch, began_ns = WriteBatch(), self._runtime.now_ns()
-        found = self._step(run, self._storage.db.sequence, low, _time_of(run.peer), entries, batch)
+    def _delete(self, run: _Sweep, low: bytes, delete_entries: int) -> bytes | None:
+        """Run a delete step, which also sees the writes since the search. Return the key to continue at."""
+        batch = WriteBatch()
+        began_ns = self._runtime.now_ns()
+        found = self._step(run, self._storage.db.sequence, low, _time_of(run.peer), delete_entries, batch)
         if len(batch):
             self._write(run, batch, found.collected_ts)
-        return self._count(run, found, self._runtime.now_ns() - began_ns)
+        self._count(run, found, self._runtime.now_ns() - began_ns)
+        return found.next_key
 
-    def _count(self, run: _Sweep, found: _StepResult, took_ns: int) -> bytes | None:
-        """Charge a step to the budget, and note what it has found. Return the key to continue at."""
-        share = TOMBSTONE_SHARE if run.findings is None else SHARE
+    def _count(self, run: _Sweep, found: _StepResult, took_ns: int) -> None:
+        """Charge a step to the budget, and note what it has found."""
+        share = TOMBSTONE_SHARE if run.kind is _SweepKind.TOMBSTONES else SHARE
         self._budget.spend(found.entries_seen + found.promoted_lookups, share * took_ns, self._runtime.now_ns())
         if run.findings is not None:
             run.findings.note(found.entries_seen, found.expires_ms, found.entries_removed)
-        return found.next_key
 
     def _continue(self, run: _Sweep, next_key: bytes | None) -> None:
         """Take the next step at `next_key`, or in the next range. A section that has become long enough ends here."""
@@ -439,8 +506,8 @@ class GarbageCollector:
             return
         key = user_key(FAMILY_WRITE, next_key, run.view.promoted)
         if run.findings is not None and run.findings.may_cut(key):
-            run.findings = run.region.plan.cut(run.findings, key)
-            if run.done is None:  # The rest stays due, but another section may be more urgent.
+            run.findings = run.tracked.plan.cut(run.findings, key)
+            if run.kind is _SweepKind.SECTION:  # The rest stays due, but another section may be more urgent.
                 self._end(run)
                 return
         self._search(run, next_key)
@@ -449,7 +516,8 @@ class GarbageCollector:
         """Remove the tombstones whose hidden versions are all gone."""
         if not run.tombstones:
             return
-        batch, ranges = WriteBatch(), run.view.ranges
+        batch = WriteBatch()
+        ranges = run.view.ranges
         for key in run.tombstones:
             batch.delete(key, self._storage.db.family(FAMILY_LOCK))
         self._write(run, batch, max(ranges.tombstones[key].commit_ts for key in run.tombstones))
@@ -458,7 +526,8 @@ class GarbageCollector:
 
     def _write(self, run: _Sweep, batch: WriteBatch, timestamp: int) -> None:
         """Write deletes together with the new collected timestamp, so that a crash undoes both or neither."""
-        applier, region, count = run.peer.applier, run.peer.region, len(batch)
+        applier, region = run.peer.applier, run.peer.region
+        deletes = len(batch)
         before = RangeSafePoints(applier.collected_ts, applier.kept)
         swept = RangeSafePoints(timestamp, run.range_safe_points.kept)
         pieces = divide(region.start_key, region.end_key, before, swept)
@@ -468,35 +537,34 @@ class GarbageCollector:
         )
         self._storage.db.write(batch, log=False)
         applier.collected_ts, applier.kept = collected
-        self.deletes += count
+        self.deletes += deletes
 
     def _abandon(self, run: _Sweep) -> None:
         """End a sweep early. What it has not reached stays due."""
-        run.region.plan_due_ns = self._runtime.now_ns() + COOLDOWN_MIN_NS
-        run.region.tombstones_ts = 0
+        run.tracked.plan_due_ns = self._runtime.now_ns() + COOLDOWN_MIN_NS
+        run.tracked.tombstones_ts = 0
         self._end(run)
 
     def _end(self, run: _Sweep) -> None:
         self._sweep = None
         self.sweeps += 1
-        if run.findings is None:
-            run.region.tombstones_due_ns = self._runtime.now_ns() + COOLDOWN_MIN_NS
+        if run.kind is _SweepKind.TOMBSTONES:
+            run.tracked.tombstones_due_ns = self._runtime.now_ns() + COOLDOWN_MIN_NS
         if run.done is not None:
             run.done()
         self._begin_asked()
 
 
-def _has_old_tombstone(peer: StorePeer, region: _Region, safe: int, unwatched_safe: int) -> bool:
-    """Return True if the first range tombstone is at or below `safe`, or if `unwatched_safe` has just passed one.
+def _has_old_tombstone(peer: StorePeer, safe: int, unwatched_safe: int, *, checked_ts: int) -> bool:
+    """Return True if a range tombstone is at or below `safe`, or if `unwatched_safe` has passed one since `checked_ts`.
 
-    The first is the oldest, unless they were just loaded.
+    Only the first tombstone is compared with `safe`. It is the oldest, unless the tombstones were just loaded.
     """
     tombstones = peer.applier.view.ranges.tombstones.values()
     if tombstones and next(iter(tombstones)).commit_ts <= safe:
         return True
-    if unwatched_safe <= max(safe, region.tombstones_ts):
+    if unwatched_safe <= max(safe, checked_ts):
         return False
-    checked_ts, region.tombstones_ts = region.tombstones_ts, unwatched_safe
     return any(checked_ts < one.commit_ts <= unwatched_safe for one in tombstones)
 
 

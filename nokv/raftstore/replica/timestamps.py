@@ -7,6 +7,7 @@ Heartbeats bring the newest timestamp and the safe point. The timestamps of writ
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import NamedTuple
 
 from nokv._ext.cluster.mvcc import TS_MAX
 from nokv.control import RangeSafePoints
@@ -26,6 +27,15 @@ SLOWEST_RATE = 0.75
 PIN_NS = 60_000_000_000
 """How long versions are kept for a client that was told to continue a read at a timestamp."""
 _SECOND_BITS = LOGICAL_BITS + 10  # Pins are grouped by about one second of timestamps.
+
+
+class Collectable(NamedTuple):
+    """The timestamps below which a sweep may remove old versions."""
+
+    all_keys: int
+    """The safe point that holds for every key, or 0 if none is known yet."""
+    by_key: RangeSafePoints
+    """The later safe point of the unwatched keys, with the ranges that watchers keep back."""
 
 
 class HeardTimestamps:
@@ -79,7 +89,7 @@ class HeardTimestamps:
         """Keep the versions of this timestamp for a minute, because a client was told to continue reading at it."""
         self._pins[timestamp >> _SECOND_BITS] = self._clock.monotonic_ns() + PIN_NS
 
-    def collectable(self) -> tuple[int, RangeSafePoints]:
+    def collectable(self) -> Collectable:
         """Return the safe point for all keys, and the safe point of each key. Neither passes a pinned timestamp."""
         now_ns = self._clock.monotonic_ns()
         self._pins = {second: until_ns for second, until_ns in self._pins.items() if until_ns > now_ns}
@@ -87,8 +97,8 @@ class HeardTimestamps:
         safe = min(self.safe_point, pinned)
         unwatched_safe = min(self.range_safe_points.timestamp, pinned)
         if unwatched_safe > safe:
-            return safe, RangeSafePoints(unwatched_safe, self.range_safe_points.kept)
-        return safe, RangeSafePoints(safe)
+            return Collectable(safe, RangeSafePoints(unwatched_safe, self.range_safe_points.kept))
+        return Collectable(safe, RangeSafePoints(safe))
 
     def check_read(self, read_ts: int, applied_ts: int) -> None:
         """Raise UsageError or Busy if `read_ts` is too far in the future for a region that is at `applied_ts`.
