@@ -176,7 +176,7 @@ class MultiRaftHost(ReadyLoop):
         self.syncs = syncs if syncs is not None else LogSyncs()
         self._grace_of = grace_of
 
-        self._awake: dict[int, Group] = {}  # without those that the pacer has parked
+        self._awake: dict[int, Group] = {}  # the groups to tick: not quiet, and not waiting for an election slot
         self._pacer = ElectionPacer(self._awake, silent_ticks)
         self._liveness = StoreLiveness(silent_ticks=silent_ticks, store_heartbeat_ticks=store_heartbeat_ticks)
         self._shared_checks = shared_checks
@@ -271,25 +271,35 @@ class MultiRaftHost(ReadyLoop):
             self._network.send(node_id, [_between_processes(node_id, renewal)])
 
     def _fast_tick(self) -> None:
-        """Give a fast tick to the leaders that have proposed or wait for a commit.
+        """Give a fast tick to the busy leaders, so that they notice a pause in their proposals or a stalled commit.
 
-        If no group has proposed since the last one, all busy leaders get it, because the load has paused.
+        A busy leader sends new entries only to a quorum, until its proposals pause (raft/thrift.py). `_busy` holds all
+        such leaders. `_fast_ticking` holds those that have proposed since the last fast tick or wait for a commit.
+        While any group of this host proposes, the other leaders simply stay busy, so only those need a tick.
         """
-        appended, self._appended = self._appended, False
-        for group in list(self._fast_ticking if appended else self._fast_ticking | self._busy):
+        host_is_busy = self._appended
+        self._appended = False
+        due = self._fast_ticking if host_is_busy else self._fast_ticking | self._busy
+        for group in list(due):
+            if group.removed:
+                self._forget_busy(group)
+                continue
             node = group.node
-            if group.removed or not node.fast_tick(others_busy=appended):
-                # The leader is no longer busy, and has queued the entries that it had held back.
-                self._fast_ticking.pop(group, None)
-                self._busy.pop(group, None)
-                if not group.removed and node.has_ready():
+            stays_busy = node.fast_tick(others_busy=host_is_busy)
+            if not stays_busy:
+                self._forget_busy(group)
+                if node.has_ready():  # It has queued the entries that it had held back.
                     self._mark(group)
-            elif appended and node.state.log.committed == node.state.log.last_index():
-                # It stays busy with the other groups, and needs no fast tick before its next proposal or a pause.
+            elif host_is_busy and node.state.log.committed == node.state.log.last_index():
+                # It waits for no commit, so it needs no fast tick before its next proposal or a pause of the host.
                 del self._fast_ticking[group]
         self._fast_tick_is_scheduled = False
         if self._fast_ticking or self._busy:
             self._start_fast_ticks()
+
+    def _forget_busy(self, group: Group) -> None:
+        self._fast_ticking.pop(group, None)
+        self._busy.pop(group, None)
 
     def _start_fast_ticks(self) -> None:
         """Schedule the next fast tick."""
@@ -319,7 +329,7 @@ class MultiRaftHost(ReadyLoop):
         """If the node has gone quiet or woken up, stop or resume its ticks and update the store heartbeats."""
         node = group.node
         is_quiet = node.state.activity is not _AWAKE
-        if is_quiet is group.hibernating or group.removed:
+        if is_quiet == group.hibernating or group.removed:  # `hibernating` is the state that the host last acted on.
             return
         group.hibernating = is_quiet
         if not is_quiet:
@@ -466,7 +476,8 @@ class MultiRaftHost(ReadyLoop):
         if group is None or self._stopped or not (self._shared_checks and group.node.read_point()):
             return False
         checked = self._checks.add(group_id, group.node.state, done)
-        self.checked_reads += checked
+        if checked:
+            self.checked_reads += 1
         return checked
 
     def send_checks(self) -> None:
@@ -531,7 +542,8 @@ class MultiRaftHost(ReadyLoop):
         if self.on_unknown_group is not None:
             self.on_unknown_group(from_node, group_id, message)
         group = self._groups.get(group_id)
-        self.messages_rejected += group is None
+        if group is None:
+            self.messages_rejected += 1
         return group
 
     def step(self, group_id: int, message: Message) -> None:
@@ -559,7 +571,8 @@ class MultiRaftHost(ReadyLoop):
 
     def _install(self, group: Group, ready: Ready) -> bool:
         """Let the owner install the snapshot of `ready`. If it has not finished, hold the Ready and return False."""
-        group.held, group.installed = ready, False
+        group.held = ready
+        group.installed = False
         if not group.callbacks.on_snapshot(ready.snapshot):
             return False
         group.held = None
