@@ -181,7 +181,7 @@ class Admission:
 
     def _leave_backlog(self, request: WriteRequest, group: RegionCommands, refusal: NoKVError | None) -> None:
         if refusal is not None or not (self._cleanup.commits and self._write_waits_for_cleanup(request, group)):
-            self._resume(request, group, refusal=refusal)
+            self._resume(request, group, refusal=refusal, waited_for="other writes to finish")
 
     def _write_waits_for_cleanup(self, request: WriteRequest, group: RegionCommands) -> bool:
         return self._defer_write(request, self._cleanup.keys_of(request), partial(self._resume, request, group))
@@ -257,7 +257,12 @@ class Admission:
         return timestamp <= max(peer.applied.max_ts, self._timestamps.newest)
 
     def _resume(
-        self, request: ReadRequest | WriteRequest, group: RegionCommands, *, refusal: NoKVError | None = None
+        self,
+        request: ReadRequest | WriteRequest,
+        group: RegionCommands,
+        *,
+        refusal: NoKVError | None = None,
+        waited_for: str = "a coordinator or a lock",
     ) -> None:
         """Admit a request that has waited, unless there is a `refusal`. Its region may have changed meanwhile."""
         try:
@@ -265,7 +270,7 @@ class Admission:
             if refusal is not None:
                 raise refusal
             if request.deadline_ns <= self._runtime.now_ns():
-                raise DeadlineExceeded("the deadline passed while the store waited for a coordinator or a lock")
+                raise DeadlineExceeded(f"the deadline passed while the store waited for {waited_for}")
             self._queue(request, peer)
         except NoKVError as error:
             self._refuse(request, error)

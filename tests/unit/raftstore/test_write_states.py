@@ -8,6 +8,7 @@ import pytest
 import nokv
 from nokv._ext.cluster.command import pack_puts
 from nokv.cli.commands.cluster.execution import _text
+from nokv.errors import DeadlineExceeded
 from nokv.maintenance import views
 from nokv.mvcc.requests import Prewrite, encode_step
 from nokv.raftstore.kv import backlog
@@ -87,6 +88,24 @@ def test_writes_that_have_not_reached_their_region_are_listed_too(tmp_path, monk
         sim.loop.run_until(lambda: all(answers))
         assert sim.get([b"a", b"b"]) == [b"3", b"3"]
         assert WriteState.CLEANUP not in [write.state for write in node.store.admission.waiting_writes()]
+
+
+def test_a_write_that_expires_as_it_leaves_the_backlog_is_told_what_it_waited_for(tmp_path, monkeypatch):
+    monkeypatch.setattr(backlog, "ROOM_BYTES_FIRST", 1)
+    # The deadline passes after the backlog has read the clock, and before the admission reads it again.
+    monkeypatch.setattr(backlog._Waiting, "is_hopeless", lambda _waiting, _now_ns: False)
+    with contextlib.closing(Sim(tmp_path)) as sim:
+        node = sim.seed({})
+        sim.put({b"a": b"1"})
+        first, second = [sim.submit(node, write=True, commands=pack_puts([(key, b"2")])) for key in (b"a", b"b")]
+        (waiting,) = node.store.admission.backlog.waiting()
+        waiting.deadline_ns = 0
+        sim.loop.run_until(lambda: bool(first and second))
+
+        ((error, _, _),) = second
+        assert isinstance(error, DeadlineExceeded)
+        assert "waited for other writes to finish" in str(error)
+        assert sim.get([b"a", b"b"]) == [b"2", None]
 
 
 async def test_execution_shows_the_waiting_writes_of_a_store(tmp_path):
