@@ -1,13 +1,14 @@
 """A client's request while it is inside a store, the bookkeeping of its answer, and the observers of both.
 
-A request is one group of commands for one region. Each kind has a type with the fields that its path needs:
+A request holds the commands of one message for one region. Each kind has a type with the fields that its path needs:
 
     ReadRequest     gets and scans                          replica/reads.py, kv/checked_reads.py
     WatchRequest    the changes of a range                  watch/watchers.py
     WriteRequest    puts and deletes, or *plain* writes     replica/writes.py
     StepRequest     one or several steps of transactions    replica/step_queue.py
 
-A write may wait in many places, so it records its place in a `WriteState`.
+A *step* is a command of a transaction, such as a prewrite or a commit. A write may wait in many places, so it records
+its place in a `WriteState`.
 """
 
 from __future__ import annotations
@@ -124,7 +125,7 @@ class KvRequest:
     # The compiled meter (nokv/_ext/rpc/metering.pyx) cannot import these classes, and tells them apart by two flags.
     write: ClassVar[bool] = False
     watches: ClassVar[bool] = False
-    # Every answer carries these two numbers. Each is a field of one kind, and 0 for the others.
+    # Every answer carries these two numbers. `ReadRequest` makes the first a field, and `WriteRequest` the second.
     go_on_ts = 0
     waited_ms = 0
 
@@ -184,7 +185,7 @@ class WriteRequest(KvRequest):
     seen_ts: int = 0
     """The newest timestamp that the client has seen. The write commits above it."""
     count: int = 0
-    """The number of plain writes, or of the steps in a group. It is 0 for a single step."""
+    """The number of plain writes, or of the members of a `StepGroup`. Any other step has no members, so it has 0."""
     state: WriteState = WriteState.ADMISSION
     arrival: int = 0
     """The position of this write in the region's order of arrival."""

@@ -1,5 +1,9 @@
 """Checks each client request, gives it the type of its kind (request.py), and queues it at the replica of its region.
 
+A request arrives as a `RegionCommands` *message*, which holds reads, plain puts and deletes, or a *step*. A step is a
+command of a transaction, such as a prewrite, a commit or a rollback (nokv/mvcc/requests.py). A `StepGroup` packs the
+steps of several transactions into one request. A *spanning* request has keys in several regions of this store.
+
 The checks run in this order: store id, region, epoch, leader, encoding and keys, and finally the timestamp. A request
 that has passed them may have to wait before it reaches its replica:
 
@@ -9,6 +13,9 @@ that has passed them may have to wait before it reaches its replica:
 
 The region may change during such a wait, so the request is routed again afterwards. Everything runs on the store's
 thread.
+
+Requests are constructed with positional arguments, because keywords would slow down every put and get. The first eight
+are the fields of `KvRequest`, and are the same for all kinds.
 """
 
 from __future__ import annotations
@@ -89,167 +96,199 @@ class Admission:
             yield from peer.requests.waiting_writes()
 
     def submit(
-        self, group: RegionCommands, reply: Reply, stream: ReplyStream | None = None, guard: Guard | None = None
+        self, message: RegionCommands, reply: Reply, stream: ReplyStream | None = None, guard: Guard | None = None
     ) -> None:
-        """Check one group of commands and queue it at its region.
+        """Check the commands of one message, and queue them as a request at their region.
 
         This never raises a NoKVError. Every outcome, including a refusal, is passed to `reply`.
         """
         for tracer in self._runtime.tracers:
-            reply = tracer.submitted(group.region_id, reply)
+            reply = tracer.submitted(message.region_id, reply)
         request: ReadRequest | WriteRequest | None = None
         try:
-            peer = self._route(group)
-            if group.write:
-                request = self._decode_write(group, peer, reply, stream, guard)
-                self._admit_write(request, peer, group)
+            peer = self._route(message)
+            if message.write:
+                request = self._decode_write(message, peer, reply, stream, guard)
+                self._admit_write(request, peer, message)
             else:
-                request = self._decode_read(group, peer, reply, stream)
-                self._admit_read(request, peer, group)
+                request = self._decode_read(message, peer, reply, stream)
+                self._admit_read(request, peer, message)
         except NoKVError as error:
-            self._refuse(request or undecoded(group, reply), error)
+            self._refuse(request or undecoded(message, reply), error)
 
-    def _route(self, group: RegionCommands) -> StorePeer:
+    def _route(self, message: RegionCommands) -> StorePeer:
         if self._router.closed:
-            raise NotLeader("the store stops", region_id=group.region_id)
-        follower = group.follower and not group.write
-        return self._router.check(group.region_id, group.store_id, group, follower=follower)
+            raise NotLeader("the store stops", region_id=message.region_id)
+        follower = message.follower and not message.write
+        return self._router.check(message.region_id, message.store_id, message, follower=follower)
 
     # -- writes -------------------------------------------------------------------------------------------------------
     def _decode_write(
-        self, group: RegionCommands, peer: StorePeer, reply: Reply, stream: ReplyStream | None, guard: Guard | None
+        self, message: RegionCommands, peer: StorePeer, reply: Reply, stream: ReplyStream | None, guard: Guard | None
     ) -> WriteRequest:
-        commands, region = group.commands, peer.region
+        commands = message.commands
+        region = peer.region
         if len(commands) > BATCH_BYTES_MAX:
             raise UsageError(
                 f"a group of writes has at most {BATCH_BYTES_MAX:,} bytes, not {len(commands):,}",
                 hint="smaller values, or fewer at once",
             )
         if is_step(commands):
-            request = self._decode_step(group, region.start_key, region.end_key, peer.applied.max_ts, reply, stream)
+            request = self._decode_step(message, region.start_key, region.end_key, peer.applied.max_ts, reply, stream)
             request.guard = guard
             return request
+        seen_ts = message.read_ts  # In a write, this field carries the newest timestamp that the client has seen.
+        write_count = check_writes(commands, region.start_key, region.end_key)
         return WriteRequest(
-            group.request_id,
+            message.request_id,
             commands,
             reply,
-            self._runtime.deadline_ns(group.deadline_ms),
-            group.region_id,
-            group.version,
+            self._runtime.deadline_ns(message.deadline_ms),
+            message.region_id,
+            message.version,
             stream,
-            group.answer_bytes_max,
-            group.read_ts,
-            check_writes(commands, region.start_key, region.end_key),
+            message.answer_bytes_max,
+            seen_ts,
+            write_count,
         )
 
     def _decode_step(
-        self, group: RegionCommands, start: bytes, end: bytes, reached_ts: int, reply: Reply, stream: ReplyStream | None
+        self,
+        message: RegionCommands,
+        start: bytes,
+        end: bytes,
+        reached_ts: int,
+        reply: Reply,
+        stream: ReplyStream | None,
     ) -> StepRequest:
         """Decode a step for the keys in [start, end). Its timestamps may not be far beyond `reached_ts`."""
-        commands = group.commands
+        commands = message.commands
         if len(commands) > STEP_BYTES_MAX:
             raise UsageError(f"a step of a transaction has at most {STEP_BYTES_MAX:,} bytes")
         step = decode_step(commands, start, end)
-        self._timestamps.check_read(check_step(step), reached_ts)
+        largest_ts = check_step(step)
+        self._timestamps.check_read(largest_ts, reached_ts)
         self.lock_clients.note(step, stream)
+        seen_ts = message.read_ts
+        member_count = len(step.members) if isinstance(step, StepGroup) else 0  # Only a StepGroup has members.
         return StepRequest(
-            group.request_id,
+            message.request_id,
             commands,
             reply,
-            self._runtime.deadline_ns(group.deadline_ms),
-            group.region_id,
-            group.version,
+            self._runtime.deadline_ns(message.deadline_ms),
+            message.region_id,
+            message.version,
             stream,
-            group.answer_bytes_max,
-            group.read_ts,
-            len(step.members) if isinstance(step, StepGroup) else 0,
+            message.answer_bytes_max,
+            seen_ts,
+            member_count,
             step=step,
         )
 
-    def _admit_write(self, request: WriteRequest, peer: StorePeer, group: RegionCommands) -> None:
+    def _admit_write(self, request: WriteRequest, peer: StorePeer, message: RegionCommands) -> None:
         if request.seen_ts:
-            is_verified = self._timestamps.gate is None or group.ts_reached or self._has_reached(request.seen_ts, peer)
+            is_verified = (
+                self._timestamps.gate is None or message.ts_reached or self._has_reached(request.seen_ts, peer)
+            )
             if is_verified:
                 self._timestamps.check_read(request.seen_ts, peer.applied.max_ts)
             else:
                 request.seen_ts = 0  # It is only a hint, which is not worth a call to the coordinator.
-        if not self.backlog.admit(request):
-            self.backlog.hold(request, partial(self._leave_backlog, request, group))
-        elif not (self._cleanup.commits and self._write_waits_for_cleanup(request, group)):
-            peer.submit(request)
-            self._diagnostics.admit(_WRITE, _ACCEPTED, peer.region_id)
+        may_start = self.backlog.admit(request)
+        if not may_start:
+            self.backlog.hold(request, partial(self._leave_backlog, request, message))
+            return
+        if self._cleanup.commits:
+            is_deferred = self._defer_write(request, message)
+            if is_deferred:
+                return
+        peer.submit(request)
+        self._diagnostics.admit(_WRITE, _ACCEPTED, peer.region_id)
 
-    def _leave_backlog(self, request: WriteRequest, group: RegionCommands, refusal: NoKVError | None) -> None:
-        if refusal is not None or not (self._cleanup.commits and self._write_waits_for_cleanup(request, group)):
-            self._resume(request, group, refusal=refusal, waited_for="other writes to finish")
+    def _leave_backlog(self, request: WriteRequest, message: RegionCommands, refusal: NoKVError | None) -> None:
+        """Go on with a write whose turn has come, or that the backlog has refused."""
+        if refusal is None and self._cleanup.commits:
+            is_deferred = self._defer_write(request, message)
+            if is_deferred:
+                return
+        self._resume(request, message, refusal=refusal, waited_for="other writes to finish")
 
-    def _write_waits_for_cleanup(self, request: WriteRequest, group: RegionCommands) -> bool:
-        return self._defer_write(request, self._cleanup.keys_of(request), partial(self._resume, request, group))
+    def _defer_write(self, request: WriteRequest, message: RegionCommands) -> bool:
+        """Put off a write until committed transactions have released its keys. Return False if they hold none."""
+        keys = self._cleanup.keys_of(request)
+        return self._defer_until_released(request, keys, partial(self._resume, request, message))
 
-    def _defer_write(self, request: WriteRequest, keys: Collection[bytes], resume: Callable[[], None]) -> bool:
-        """Put off a write until committed transactions have released its `keys`. Return False if they hold none."""
+    def _defer_until_released(self, request: WriteRequest, keys: Collection[bytes], resume: Callable[[], None]) -> bool:
+        """Like `_defer_write`, but wait for these `keys` and then call `resume`."""
 
         def released() -> None:
             self._behind_cleanup.remove(request)
             request.state = WriteState.ADMISSION
             resume()
 
-        if not self._cleanup.defer(keys, released):
-            return False
-        request.state = WriteState.CLEANUP
-        self._behind_cleanup.add(request)
-        return True
+        is_deferred = self._cleanup.defer(keys, released)
+        if is_deferred:
+            request.state = WriteState.CLEANUP
+            self._behind_cleanup.add(request)
+        return is_deferred
 
     # -- reads --------------------------------------------------------------------------------------------------------
     def _decode_read(
-        self, group: RegionCommands, peer: StorePeer, reply: Reply, stream: ReplyStream | None
+        self, message: RegionCommands, peer: StorePeer, reply: Reply, stream: ReplyStream | None
     ) -> ReadRequest:
-        commands, region, read_ts = group.commands, peer.region, group.read_ts
+        commands = message.commands
+        region = peer.region
+        read_ts = message.read_ts
         reads, all_gets = unpack_reads(commands, region.start_key, region.end_key)
         request_type = ReadRequest if all_gets else _type_of_scans(reads)
+        passing = message.passing if read_ts else ()  # Only a read at a timestamp may ignore locks.
         return request_type(
-            group.request_id,
+            message.request_id,
             commands,
             reply,
-            self._runtime.deadline_ns(group.deadline_ms),
-            group.region_id,
-            group.version,
+            self._runtime.deadline_ns(message.deadline_ms),
+            message.region_id,
+            message.version,
             stream,
-            group.answer_bytes_max,
+            message.answer_bytes_max,
             read_ts,
             reads,
             all_gets,
-            group.passing if read_ts else (),
+            passing,
         )
 
-    def _admit_read(self, request: ReadRequest, peer: StorePeer, group: RegionCommands) -> None:
+    def _admit_read(self, request: ReadRequest, peer: StorePeer, message: RegionCommands) -> None:
         if request.read_ts:
             gate = self._timestamps.gate
-            if gate is not None and not group.ts_reached and not self._has_reached(request.read_ts, peer):
-                gate.wait(partial(self._leave_gate, request, group, gate))
+            if gate is not None and not message.ts_reached and not self._has_reached(request.read_ts, peer):
+                gate.wait(partial(self._leave_gate, request, message, gate))
                 return
             self._timestamps.check_read(request.read_ts, peer.applied.max_ts)
-        if self._cleanup.commits and self._read_waits_for_cleanup(request, group):
-            return
+        if self._cleanup.commits:
+            is_deferred = self._defer_read(request, message)
+            if is_deferred:
+                return
         if not request.read_ts and request.all_gets and self._checked.takes(peer):
-            self._checked.add(RegionRead(peer, request, self._diagnostics, partial(self._resume, request, group)))
+            self._checked.add(RegionRead(peer, request, self._diagnostics, partial(self._resume, request, message)))
         else:
             self._queue(request, peer)
 
-    def _leave_gate(self, request: ReadRequest, group: RegionCommands, gate: TimestampGate) -> None:
+    def _leave_gate(self, request: ReadRequest, message: RegionCommands, gate: TimestampGate) -> None:
         """Resume a read that has waited for the coordinator, or refuse it if its timestamp is still ahead."""
-        peer = self._router.find(group.region_id)
+        peer = self._router.find(message.region_id)
         if not self._router.closed and peer and not self._has_reached(request.read_ts, peer):
             error: NoKVError = UsageError(f"timestamp {request.read_ts} is in the future of this cluster")
             if gate.unreachable:
                 error = Busy("no coordinator answers, so this store cannot check the timestamp")
-            self._resume(request, group, refusal=error)
-        elif not self._read_waits_for_cleanup(request, group):
-            self._resume(request, group)
+            self._resume(request, message, refusal=error)
+            return
+        is_deferred = self._defer_read(request, message)
+        if not is_deferred:
+            self._resume(request, message)
 
-    def _read_waits_for_cleanup(self, request: ReadRequest, group: RegionCommands) -> bool:
+    def _defer_read(self, request: ReadRequest, message: RegionCommands) -> bool:
         """Put off a read until committed transactions have released its keys. Return False if they hold none."""
-        return self._cleanup.defer(self._cleanup.keys_of(request), partial(self._resume, request, group))
+        return self._cleanup.defer(self._cleanup.keys_of(request), partial(self._resume, request, message))
 
     # -- both ---------------------------------------------------------------------------------------------------------
     def _has_reached(self, timestamp: int, peer: StorePeer) -> bool:
@@ -259,14 +298,14 @@ class Admission:
     def _resume(
         self,
         request: ReadRequest | WriteRequest,
-        group: RegionCommands,
+        message: RegionCommands,
         *,
         refusal: NoKVError | None = None,
         waited_for: str = "a coordinator or a lock",
     ) -> None:
         """Admit a request that has waited, unless there is a `refusal`. Its region may have changed meanwhile."""
         try:
-            peer = self._route(group)
+            peer = self._route(message)
             if refusal is not None:
                 raise refusal
             if request.deadline_ns <= self._runtime.now_ns():
@@ -289,52 +328,58 @@ class Admission:
         request.reply(request, error, b"", 0)
 
     # -- requests for several regions ---------------------------------------------------------------------------------
-    def submit_spanning(self, group: RegionCommands, reply: Reply, stream: ReplyStream) -> None:
-        """Like `submit`, for gets or transaction steps in several regions, which `group.key_regions` names."""
-        regions = list(group.key_regions)
+    def submit_spanning(self, message: RegionCommands, reply: Reply, stream: ReplyStream) -> None:
+        """Like `submit`, for gets or transaction steps in several regions, which `message.key_regions` names."""
+        regions = list(message.key_regions)
         request: ReadRequest | StepRequest
         try:
-            if group.store_id != self._router.store_id:
-                raise StoreNotMatch(f"this is store {self._router.store_id}, not {group.store_id}")
-            if group.write:
-                request = self._decode_spanning_steps(group, regions, reply, stream)
+            if message.store_id != self._router.store_id:
+                raise StoreNotMatch(f"this is store {self._router.store_id}, not {message.store_id}")
+            if message.write:
+                request = self._decode_spanning_steps(message, regions, reply, stream)
             else:
-                request = self._decode_spanning_read(group, regions, reply)
+                request = self._decode_spanning_read(message, regions, reply)
         except NoKVError as error:
-            reply(undecoded(group, reply), error, b"", 0)
+            reply(undecoded(message, reply), error, b"", 0)
             return
 
         if isinstance(request, ReadRequest):
             read = SpanningRead(self._router, self._diagnostics, request, stream, regions)
             keys = cast("list[bytes]", request.reads)
-            if not (self._cleanup.commits and self._cleanup.defer(keys, partial(self._checked.add, read))):
-                self._checked.add(read)
-        elif self.backlog.admit(request):
+            if self._cleanup.commits:
+                is_deferred = self._cleanup.defer(keys, partial(self._checked.add, read))
+                if is_deferred:
+                    return
+            self._checked.add(read)
+            return
+
+        may_start = self.backlog.admit(request)
+        if may_start:
             self._begin_spanning(request, regions, None)
         else:
             self.backlog.hold(request, partial(self._begin_spanning, request, regions))
 
-    def _decode_spanning_read(self, group: RegionCommands, regions: list[int], reply: Reply) -> ReadRequest:
+    def _decode_spanning_read(self, message: RegionCommands, regions: list[int], reply: Reply) -> ReadRequest:
         if self._router.closed:
             raise NotLeader("the store stops", region_id=regions[0])
-        keys, all_gets = unpack_reads(group.commands, b"", b"")
+        keys, all_gets = unpack_reads(message.commands, b"", b"")
         if not all_gets or len(keys) != len(regions):
             raise UsageError("a read over several regions has only gets, and names the region of each")
-        deadline_ns = self._runtime.deadline_ns(group.deadline_ms)
-        request = ReadRequest(group.request_id, group.commands, reply, deadline_ns, regions[0])
-        request.answer_bytes_max = group.answer_bytes_max
+        deadline_ns = self._runtime.deadline_ns(message.deadline_ms)
+        request = ReadRequest(message.request_id, message.commands, reply, deadline_ns, regions[0])
+        request.answer_bytes_max = message.answer_bytes_max
         request.reads = keys
         return request
 
     def _decode_spanning_steps(
-        self, group: RegionCommands, regions: list[int], reply: Reply, stream: ReplyStream
+        self, message: RegionCommands, regions: list[int], reply: Reply, stream: ReplyStream
     ) -> StepRequest:
         newest_ts = self._timestamps.newest
         # As in `_admit_write`, the client's timestamp is left out if the store cannot verify it.
-        seen_ts = group.read_ts if group.ts_reached or group.read_ts <= newest_ts else 0
+        seen_ts = message.read_ts if message.ts_reached or message.read_ts <= newest_ts else 0
         self._timestamps.check_read(seen_ts, newest_ts)
-        request = self._decode_step(group, b"", b"", newest_ts, reply, stream)
-        if request.count != len(regions):  # The count of a single step is 0, and `regions` is never empty.
+        request = self._decode_step(message, b"", b"", newest_ts, reply, stream)
+        if not isinstance(request.step, StepGroup) or len(request.step.members) != len(regions):
             raise UsageError("a write over several regions is a group of steps, and names the region of each")
         request.region_id = regions[0]
         request.seen_ts = seen_ts
@@ -353,14 +398,17 @@ class Admission:
             else:
                 request.reply(request, DeadlineExceeded("the deadline passed before anything was proposed"), b"", 0)
 
-        if not (self._cleanup.commits and self._defer_write(request, request.step.keys, resume)):
-            spanning.submit()
+        if self._cleanup.commits:
+            is_deferred = self._defer_until_released(request, request.step.keys, resume)
+            if is_deferred:
+                return
+        spanning.submit()
 
 
-def undecoded(group: RegionCommands, reply: Reply) -> KvRequest:
-    """Return the request to pass to `reply` if `group` is refused before its commands are decoded."""
-    request_type = WriteRequest if group.write else ReadRequest
-    return request_type(group.request_id, group.commands, reply, 0, group.region_id)
+def undecoded(message: RegionCommands, reply: Reply) -> KvRequest:
+    """Return the request to pass to `reply` if `message` is refused before its commands are decoded."""
+    request_type = WriteRequest if message.write else ReadRequest
+    return request_type(message.request_id, message.commands, reply, deadline_ns=0, region_id=message.region_id)
 
 
 def _type_of_scans(reads: Sequence[ReadCommand]) -> type[ReadRequest]:
