@@ -72,6 +72,8 @@ logger = logging.getLogger("nokv.raftstore")
 PEER_CALL_S = 3.0
 """The time limit of a call to another store's admin service, at the default election timeout."""
 PROBLEMS_SHOWN_MAX = 5
+PAUSE_TIMEOUTS_MAX = 3
+"""A leader whose connection is open may be silent for at most this many election timeouts."""
 
 # The time limits of the steps of a stop, in their order. A step that runs out of time is left unfinished.
 CLEANUP_S = 0.2  # releasing the locks of committed transactions
@@ -171,7 +173,8 @@ class StoreNode:
         cluster: ClusterId | None = None,
         ports: StorePorts | None = None,
     ) -> None:
-        ports = self._ports = ports if ports is not None else StorePorts()
+        ports = ports if ports is not None else StorePorts()
+        self._ports = ports
         self.config = config
         self.control = control
         self.tls = config.tls
@@ -184,6 +187,7 @@ class StoreNode:
         self._rng = rng if rng is not None else random.Random()
         self._on_fatal = on_fatal
         self._failpoint = failpoint
+        self._is_built = False  # True once `start` has created all the parts
         self._stopped = False
         self._tasks = ports.tasks(f"nokv-store-{config.store_id}", self._fail)
         self._scale = timeout_scale(config.tick_interval_s, config.election_ticks)
@@ -248,6 +252,7 @@ class StoreNode:
         self._closing += [self.transport.close, kv.end_streams, self.store.close, self.host.stop]
         self._open_store()
         self._connect(record.mode)
+        self._is_built = True
         await self.link.registrar.begin()
 
         # 3. Serve. Only now does a promoted directory change its mode and lose its seed.
@@ -322,14 +327,15 @@ class StoreNode:
         )
         transport = self.transport = self._ports.transport(
             config.store_id,
-            lambda number: storage.other_stores.address_of(number) or None,
+            lambda store_id: storage.other_stores.address_of(store_id) or None,
             options=TransportOptions(snapshot_bytes_per_s=config.snapshot_bytes_per_s).scaled(self._scale),
             tls=config.tls,
             identity=lambda: (self.cluster.value, self.link.incarnation),
             accepts=self._accepts,
         )
         # A leader whose connection is still open gets extra ticks before an election, because it may only be syncing.
-        pause_ticks = min(round(options.pause_ms / 1000 / config.tick_interval_s), 3 * options.election_ticks)
+        pause_ticks = round(options.pause_ms / 1000 / config.tick_interval_s)
+        pause_ticks = min(pause_ticks, PAUSE_TIMEOUTS_MAX * options.election_ticks)
         grace_ticks = max(0, pause_ticks - options.election_ticks)
         make_host = partial(
             MultiRaftHost,
@@ -358,7 +364,7 @@ class StoreNode:
         """Start the replicas that need no control plane, and record the addresses from the configuration."""
         config, storage = self.config, self.store.storage
         self.store.open(trusted=False)
-        storage.other_stores.on_address = lambda number: self.transport.set_peer(number, None)
+        storage.other_stores.on_address = lambda store_id: self.transport.set_peer(store_id, None)
         storage.other_stores.learn_addresses(config.store_addresses)
         if config.coordinators and list(config.coordinators) != storage.meta.coordinators():
             storage.meta.save_coordinators(config.coordinators)
@@ -455,8 +461,7 @@ class StoreNode:
 
     def _flush_at_stop(self) -> None:
         """Flush after a clean stop, so that the next start has little to replay."""
-        has_started = hasattr(self, "link")
-        if has_started and self.failure is None and self.host.failure is None:
+        if self._is_built and self.failure is None and self.host.failure is None:
             with contextlib.suppress(NoKVError):  # The Raft log still has everything that was not flushed.
                 self.db.flush()
 
@@ -465,7 +470,11 @@ class StoreNode:
         with contextlib.suppress(NoKVError):
             await self.wait_until(self.store.cleanup.flush, CLEANUP_S, "locks stay here")
         reason = f"store {self.config.store_id} was stopped"
-        led = [peer for peer in self.store.leaders.led() if hand_over(peer, reason)]
+        led = []
+        for peer in self.store.leaders.led():
+            has_successor = hand_over(peer, reason)
+            if has_successor:
+                led.append(peer)
         if led:
             with contextlib.suppress(NoKVError):
                 timeout_s = HAND_OVER_S * self._scale
@@ -489,7 +498,8 @@ class StoreNode:
 
         Without that loop the store would look ready but not work. The replicas on other stores carry on.
         """
-        if self._end_serving(error):
+        if self._is_running:
+            self._end_serving(error)
             logger.critical("a background loop of the store failed", exc_info=error)
             if not isinstance(error, InvariantError):
                 wrapped = InvariantError(f"a background loop of the store failed: {type(error).__name__}: {error}")
@@ -499,18 +509,20 @@ class StoreNode:
 
     def _refused(self, error: NoKVError) -> None:
         """Stop voting and answering at once, because another process owns the store id."""
-        if self._end_serving(error):
+        if self._is_running:
+            self._end_serving(error)
             logger.critical("%s; %s", error, error.hint)
             self._on_fatal(error)
 
-    def _end_serving(self, error: BaseException) -> bool:
-        """Record a fatal error and stop the Raft host. Return False if the store has already stopped or failed."""
-        if self._stopped or self.failure is not None:
-            return False
+    @property
+    def _is_running(self) -> bool:
+        return not self._stopped and self.failure is None
+
+    def _end_serving(self, error: BaseException) -> None:
+        """Record a fatal error and stop the Raft host."""
         self.failure = error
         self.ready.clear()
         self.host.stop()
-        return True
 
     # -- while it serves ----------------------------------------------------------------------------------------------
     def _accepts(self, store_id: int, cluster_id: str, incarnation: int) -> str:

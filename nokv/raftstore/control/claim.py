@@ -1,5 +1,8 @@
 """Claims a store id in the rooted truth when the store starts, or refuses the start. One thread.
 
+The *rooted truth*, or the truth for short, is the cluster's metadata in the meta-root's log. An *incarnation* is the
+number of one start of a store, and a *token* is a random text that ties that start to one directory.
+
 This module has the order of the steps and the messages for the operator. plans/identity.py makes the decisions and
 explains why they are safe. The caller repeats `attempt` until it is done.
 
@@ -86,8 +89,10 @@ class StoreIdClaim:
         # 2. Make sure that no other process is this store, and that the store is still a member.
         if self.allowed:
             self._check_still_owner(record, verdict)
-        elif not await self._owner_is_gone(record):
-            return
+        else:
+            owner_is_gone = await self._check_former_owner(record)
+            if not owner_is_gone:
+                return
         registered = await self._control.get_store(storage.store_id)
         if registered is not None and registered.state is StoreState.TOMBSTONE:
             raise MemberRefused(
@@ -112,7 +117,8 @@ class StoreIdClaim:
             storage.meta.save_format_v3()
             server_api.set_table_format(storage.db, None)
         storage.meta.learn_formats(v4=record.v4, v5=record.v5)
-        self.done = self.allowed = True
+        self.done = True
+        self.allowed = True
         self.waits_for = ""
         for replica in lost:
             logger.warning("%s", replica.text)
@@ -264,10 +270,13 @@ class StoreIdClaim:
         """Request a new incarnation for the running process, so that an earlier copy of its directory counts as old."""
         self.done = False
 
-    async def _owner_is_gone(self, record: StoreRecord) -> bool:
-        """Return True if the process of the last recorded start has ended. Raises MemberRefused if it answers."""
+    async def _check_former_owner(self, record: StoreRecord) -> bool:
+        """Return True if the process of the last recorded start has ended. Raises MemberRefused if it answers.
+
+        If it may still run, set `waits_for` and return False.
+        """
         storage = self._storage
-        answers: bool | None = None
+        answers: bool | None = None  # None if it was not asked, or if its machine does not answer
         if record.address not in ("", storage.address):
             answers = await self._peers.is_store(record.address, storage.store_id)
         if not owner_may_live(record, storage.address, answers):

@@ -27,8 +27,9 @@ from nokv.raftstore.meta.localmeta import FAMILY_LOCAL
 __all__ = ["CommitIndex", "Fill", "IndexedRange", "delete_index", "stored_indexes"]
 
 FILL_ENTRIES = 200_000
+"""One step of a fill reads at most this many stored versions."""
 FILL_BYTES = 256 << 10
-"""One step of a fill reads at most FILL_ENTRIES stored versions, and writes about this many bytes of rows."""
+"""One step of a fill writes at most about this many bytes of rows."""
 TOUCHED_MAX = 4096
 """A batch that writes more watched keys than this wakes all watchers of its region."""
 IDLE_RANGES_MAX = 64
@@ -75,7 +76,7 @@ class IndexedRange:
     """The newest position that a watcher has asked from."""
 
     def contains(self, low: bytes, high: bytes) -> bool:
-        return self.low <= low and (not self.high or b"" < high <= self.high)
+        return self.low <= low and (not self.high or (high != b"" and high <= self.high))
 
     def will_have(self, after_ts: int) -> bool:
         """Return True if the index has all commits after `after_ts`, or will once the unfinished fill has ended."""
@@ -96,7 +97,7 @@ class CommitIndex:
         self._prefix = _prefix_of(number)
         self._lock_family, self._write_family, _ = families
         self._borders: list[bytes] = []  # the encoded keys at which the indexed keys alternately begin and end
-        self._touched: list[bytes] | None = []
+        self._touched: list[bytes] | None = []  # None if there were too many to list; see `take_touched`
         self._oldest_asked_ts = TS_MAX  # since the last `forget`
         self._has_new_rows = False  # since the last `forget`
 
@@ -118,7 +119,9 @@ class CommitIndex:
         """Add [low, high) to the indexed keys. It replaces the borders inside it, and joins adjacent ranges."""
         if high and high <= low:
             return
-        borders, start, end = self._borders, encode_key(low), encode_key(high)
+        borders = self._borders
+        start = encode_key(low)
+        end = encode_key(high)
         first = bisect_left(borders, start)
         last = bisect_right(borders, end) if high else len(borders)
         added = [] if _is_inside(first) else [start]
@@ -179,7 +182,8 @@ class CommitIndex:
             self._db.write(batch, log=False)
             self._has_new_rows = True
         if next_key is None:
-            indexed.floor, indexed.fill = fill.after_ts, None
+            indexed.floor = fill.after_ts
+            indexed.fill = None
         else:
             fill.next_key = next_key
 
@@ -229,7 +233,8 @@ class CommitIndex:
 def stored_indexes(db: DB) -> list[int]:
     """Return the numbers of the indexes that have rows in the engine, in rising order. Number 0 is no index."""
     numbers: list[int] = []
-    local, end = db.family(FAMILY_LOCAL), _prefix_of(TS_MAX)
+    local = db.family(FAMILY_LOCAL)
+    end = _prefix_of(TS_MAX)
     last = 0
     while rows := list(local.scan(_prefix_of(last + 1), end, values=False, limit=1)):  # one seek for each index
         last = int.from_bytes(rows[0][len(_PREFIX) : _TS_OFFSET], "big")

@@ -35,6 +35,11 @@ MANIFEST_BYTES_MAX = 4 << 20
 FILES_MAX = 10_000
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,60}\.sst")
 _FORMAT_OF_FIELD = {"linked": 2, "ingested": 3, "move": 4, "boundary": 5}
+"""The format of the manifest that introduced each of these optional fields."""
+_FAMILY_NAME_BYTES_MAX = 255
+_FAMILY_ID_MAX = 255
+_RESERVED_FAMILY_IDS = 16
+"""In a manifest, exactly the MVCC families have an id below this."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,8 +48,10 @@ class SnapshotFile:
     size: int
     crc32c: int
     entries: int = 0
-    linked: bool = False  # a table of the sender as it is, which only a store without entries in the range can take
-    ingested: bool = False  # a linked table that is an external one
+    linked: bool = False
+    """True if this is one of the sender's own tables, unchanged, and not a table that was written for the snapshot."""
+    ingested: bool = False
+    """True if it is a linked table that the sender had itself ingested as an external table."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,7 +149,8 @@ def decode_manifest(data: bytes, where: str = "region snapshot manifest") -> Sna
         outer = json.loads(data)
         body = outer["manifest"]
         text = json.dumps(body, sort_keys=True, separators=(",", ":"))
-        if (found := outer["format"]) != (expected := _format_of(body)):
+        found, expected = outer["format"], _format_of(body)
+        if found != expected:
             raise Corruption("unknown format of a snapshot manifest", path=where, expected=expected, found=found)
         if outer["crc32c"] != crc32c(text.encode()):
             raise Corruption("wrong checksum of a snapshot manifest", path=where)
@@ -206,8 +214,9 @@ def _manifest(body: dict[str, Any]) -> SnapshotManifest:
 
 def _families(stated: dict[str, Any]) -> dict[str, int]:
     for name, number in stated.items():
-        reserved = name in MVCC_FAMILIES  # Exactly these have an id below 16. An id has one byte.
-        if not 0 < len(name.encode()) <= 255 or "\n" in name or _natural(number) > 255 or reserved != (number < 16):
+        is_valid_name = 0 < len(name.encode()) <= _FAMILY_NAME_BYTES_MAX and "\n" not in name
+        is_reserved = name in MVCC_FAMILIES
+        if not is_valid_name or _natural(number) > _FAMILY_ID_MAX or is_reserved != (number < _RESERVED_FAMILY_IDS):
             raise ValueError(f"an impossible family: {name[:80]!r} with the id {number}")
     return dict(stated)
 

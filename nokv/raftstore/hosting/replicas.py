@@ -51,8 +51,10 @@ __all__ = ["HostingListener", "Replicas"]
 logger = logging.getLogger("nokv.raftstore")
 
 HELD_FAST_TICKS_MAX = 10
-"""A busy leader holds entries back from the members outside its quorum for this long (raft/thrift.py). They are not
-missed there, because watchers wait at the leader, and a follower read fetches what it needs."""
+"""A busy leader holds entries back from the members outside its quorum for this many fast ticks (raft/thrift.py).
+
+No client waits for them there, because watchers wait at the leader, and a follower read fetches what it needs.
+"""
 EMPTY_MAX = 1024
 """Maximum number of empty replicas. Messages for further ones are dropped, and their leaders send them again."""
 EMPTY_TICKS_MAX = 600
@@ -109,17 +111,18 @@ class Replicas:
         other members then wait until `trust` is called. So do all replicas that an earlier release has left without
         the format cluster-v3, because their first write may rule out the way back.
         """
-        storage, posture = self._storage, self._runtime.diagnostics.restart
+        storage = self._storage
+        restart_stats = self._runtime.diagnostics.restart
         self.trusted = trusted
         self._promises.open()
-        posture.raft_group_count = len(storage.raftlog.group_ids())
+        restart_stats.raft_group_count = len(storage.raftlog.group_ids())
         for region in storage.meta.all_regions():
             if region.state is RegionState.TOMBSTONE:
                 storage.removed.found(region, clear=True)
                 if storage.raftlog.has_group(region.region_id):
                     storage.raftlog.group(region.region_id).remove()
                 continue
-            posture.region_count += 1
+            restart_stats.region_count += 1
             if trusted or (len(region.peers) == 1 and storage.meta.format_v3()):
                 self.open_peer(region)
             else:
@@ -147,13 +150,14 @@ class Replicas:
         waited, self.waiting = self.waiting, []
         gone = {region.region_id: region for region in removed}
         for region in waited:
-            own, known = region.peer_on(storage.store_id), storage.lost.find(region.region_id)
+            own = region.peer_on(storage.store_id)
+            loss = storage.lost.find(region.region_id)
             if region.region_id not in gone or own is None:
                 self.open_peer(region)
                 continue
-            if known is not None and known.asked and known.peer_id == own.peer_id:
+            if loss is not None and loss.asked and loss.peer_id == own.peer_id:
                 continue  # This store has asked for the removal itself, as a step of a rebuild, which now continues.
-            if known is None:  # The region may have been split before it removed this replica.
+            if loss is None:  # The region may have been split before it removed this replica.
                 storage.gaps.add_range(region)
             self.leave(LostReplica(region.region_id, own.peer_id, LossReason.OLDER), [gone[region.region_id]])
         self.catching_up.add(self.router.all_hosted())
@@ -221,7 +225,8 @@ class Replicas:
 
     def add_empty_peer(self, region_id: int, peer_id: int) -> None:
         """Start a replica that serves nothing until its first snapshot. Raises Corruption if an old log prevents it."""
-        self._empty[self._add_peer(region_id, peer_id, None, ApplyState())] = EMPTY_TICKS_MAX
+        peer = self._add_peer(region_id, peer_id, region=None, applied=ApplyState())
+        self._empty[peer] = EMPTY_TICKS_MAX
 
     def _add_peer(self, region_id: int, peer_id: int, region: Region | None, applied: ApplyState) -> StorePeer:
         storage, options, listener = self._storage, self._runtime.options, self.listener
@@ -250,15 +255,15 @@ class Replicas:
         self._promises.configure(config)
         raw = RawNode(config, log, self._runtime.randrange)
         applier = Applier(
-            storage.db,
-            storage.meta,
-            region_id,
-            peer_id,
-            region,
-            applied,
-            raw.apply_conf_change,
-            storage.locked_keys,
-            listener.source_of,
+            db=storage.db,
+            meta=storage.meta,
+            region_id=region_id,
+            peer_id=peer_id,
+            region=region,
+            state=applied,
+            apply_conf_change=raw.apply_conf_change,
+            locked_keys=storage.locked_keys,
+            source_of=listener.source_of,
         )
         peer = StorePeer(
             raw,
@@ -400,7 +405,7 @@ class Replicas:
             return
         if region.peer(peer.peer_id) is not None and target is not None and target.hosted:
             return  # the target's log or its next snapshot will end this replica
-        self._leave_behind(peer, region, [])
+        self._leave_behind(peer, region, newer=[])
 
     def remove_if_recovered_elsewhere(self, peer: StorePeer, known: Sequence[Region]) -> None:
         """Remove a replica whose keys have all been recovered on other stores. `known` has the rooted regions."""

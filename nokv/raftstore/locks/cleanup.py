@@ -1,6 +1,8 @@
 """Removes the locks of the parallel commits whose regions this store leads, so that their clients need not.
 
-Once all its keys are locked, such a transaction is committed. The steps that are left are *piggybacked*: they share the
+A *step* is a command of a transaction, and a key's *outcome* is a record that tells readers how its transaction ended.
+
+Once all its keys are locked, a parallel commit is committed. The steps that are left are *piggybacked*: they share the
 log entry of the next steps in their region, or go alone after a few ticks. Each key is committed with an outcome of its
 own, so the keys need no order, and the outcomes are forgotten when all keys are committed. A request for a key that is
 still locked has these steps sent at once, and waits for them.
@@ -69,7 +71,7 @@ class CommitCleanup:
         self._schedule = schedule
         self._piggybacks: dict[int, list[Piggyback]] = {}  # by region id
         self._waited: dict[int, int] = {}  # by region id: the ticks for which its oldest piggyback has waited
-        self._under_way = 0
+        self._under_way = 0  # the number of piggybacks that were sent and are not answered yet
 
     # -- the life of a commit -----------------------------------------------------------------------------------------
     def begin(self, commit: LocalCommit) -> None:
@@ -147,7 +149,7 @@ class CommitCleanup:
             if isinstance(read, bytes):
                 keys.append(read)
             else:
-                low, high = read[:2]
+                low, high, _limit, _flags = read
                 keys += [key for key in self.commits if low <= key and (not high or key < high)]
         return keys
 
@@ -196,7 +198,8 @@ class CommitCleanup:
         return not self._under_way and not self._piggybacks
 
     def _send(self, region_id: int) -> None:
-        if piggybacks := self.take(region_id):
+        piggybacks = self.take(region_id)
+        if piggybacks:
             try:
                 self._submit(region_id, [step for step, _ in piggybacks], partial(self._replied, piggybacks))
             except NoKVError:

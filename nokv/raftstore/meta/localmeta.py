@@ -63,10 +63,20 @@ A peer that joins with an empty log is therefore behind, and gets a snapshot.
 _VERSION = 1
 _HEAD_BYTES = 2
 _CHECKSUM = struct.Struct("<I")
-_KIND_REGION, _KIND_APPLIED, _KIND_STORE, _KIND_ADDRESS, _KIND_EVENT = 1, 2, 3, 4, 5
-_KIND_IDENTITY, _KIND_LOST, _KIND_STARTED, _KIND_GAP = 6, 7, 8, 9
-_KIND_PROMISE, _KIND_FROZEN, _KIND_MERGED = 10, 11, 12
-_KIND_VERSIONS, _KIND_HEARTBEAT = 17, 25
+_KIND_REGION = 1
+_KIND_APPLIED = 2
+_KIND_STORE = 3
+_KIND_ADDRESS = 4
+_KIND_EVENT = 5
+_KIND_IDENTITY = 6
+_KIND_LOST = 7
+_KIND_STARTED = 8
+_KIND_GAP = 9
+_KIND_PROMISE = 10
+_KIND_FROZEN = 11
+_KIND_MERGED = 12
+_KIND_VERSIONS = 17
+_KIND_HEARTBEAT = 25
 _KIND_COORDINATORS = 30
 _RECORD_BYTES_MAX = 1 << 20
 _PEERS_MAX = 1024
@@ -83,9 +93,16 @@ _DRAINS_KEY = b"drains"
 _FORMAT_V3_KEY = b"format-v3"
 _FORMAT_V4_KEY = b"format-v4"
 _FORMAT_V5_KEY = b"format-v5"
-_REGION, _APPLIED, _ADDRESS, _EVENT = b"region/", b"applied/", b"address/", b"event/"
-_LOST, _STARTED, _GAP = b"lost/", b"started/", b"gap/"
-_FROZEN, _MERGED = b"frozen/", b"merged/"
+_REGION = b"region/"
+_APPLIED = b"applied/"
+_ADDRESS = b"address/"
+_EVENT = b"event/"
+_LOST = b"lost/"
+_STARTED = b"started/"
+_GAP = b"gap/"
+_FROZEN = b"frozen/"
+_MERGED = b"merged/"
+_VERSIONS = b"versions/"
 
 
 @dataclass(slots=True)
@@ -97,11 +114,14 @@ class ApplyState:
     max_ts: int = 0  # no later commit of the region gets a timestamp at or below it
     from_snapshot: bool = False  # True if nothing was applied since a snapshot was installed at `index`
     conf_state: ConfState = field(default_factory=ConfState)
-    undated: Spans | None = None  # unreadable timestamps (undated.py), or None if they are not recorded
+    # The periods in which the region was written without a coordinator (undated.py), or None if they are not recorded.
+    undated: Spans | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class StoreIdent:
+    """The id and address of the store. Its place in a cluster is another record, the `StoreIdentity`."""
+
     store_id: int
     address: str = ""
 
@@ -182,6 +202,7 @@ def decode_applied(data: bytes, what: str = "an apply state") -> ApplyState:
 
 
 def _decode_spans(data: bytes, what: str) -> Spans | None:
+    """Decode the optional end of an apply state: a count, and that many spans."""
     if not data:
         return None
     count, rest = divmod(len(data) - _SPAN_COUNT.size, _SPAN.size)
@@ -190,7 +211,7 @@ def _decode_spans(data: bytes, what: str) -> Spans | None:
     return tuple(_SPAN.iter_unpack(data[_SPAN_COUNT.size :]))
 
 
-_EVENT_EPOCH = struct.Struct(">II")  # the number of range changes, then conf_version
+_EVENT_EPOCH = struct.Struct(">II")  # the number of range changes, which is `version - 1`, then `conf_version`
 
 
 def event_key(region_id: int, epoch: RegionEpoch) -> bytes:
@@ -227,7 +248,8 @@ def decode_lost(region_id: int, data: bytes) -> LostReplica:
 
 def encode_identity(identity: StoreIdentity) -> bytes:
     texts = [text.encode("ascii") for text in (identity.cluster_id, identity.token, identity.next_token)]
-    head = _IDENTITY_HEAD.pack(identity.incarnation, 0, *map(len, texts))
+    unused_flag = 0
+    head = _IDENTITY_HEAD.pack(identity.incarnation, unused_flag, *map(len, texts))
     return encode_record(_KIND_IDENTITY, head + b"".join(texts))
 
 
@@ -238,7 +260,8 @@ def decode_identity(data: bytes) -> StoreIdentity:
         incarnation, unused_flag, *sizes = _IDENTITY_HEAD.unpack_from(body)
         if len(body) != _IDENTITY_HEAD.size + sum(sizes) or unused_flag > 1:
             raise ValueError("wrong size or flag")
-        texts, at = [], _IDENTITY_HEAD.size
+        texts = []
+        at = _IDENTITY_HEAD.size
         for size in sizes:
             texts.append(body[at : at + size].decode("ascii"))
             at += size
@@ -271,13 +294,13 @@ decode_promise = partial(decode_number, _KIND_PROMISE, what="promises not to vot
 
 def versions_record(region_id: int, counts: bool) -> tuple[bytes, bytes]:
     """Return the key and value of the record that says whether a region counts versions."""
-    return b"versions/" + _key_id(region_id), encode_record(_KIND_VERSIONS, bytes((counts,)))
+    return _VERSIONS + _key_id(region_id), encode_record(_KIND_VERSIONS, bytes((counts,)))
 
 
 def counts_versions(view: Any, region_id: int) -> bool:
     """Return True if the region counts versions according to `view`, a DB or a snapshot."""
-    key, counting = versions_record(region_id, True)
-    _, not_counting = versions_record(region_id, False)
+    key, counting = versions_record(region_id, counts=True)
+    _, not_counting = versions_record(region_id, counts=False)
     record = stored_record(view, key)
     if record is not None and record not in (counting, not_counting):
         raise Corruption("local metadata of counted versions is malformed", found=record[:16].hex())

@@ -165,7 +165,8 @@ def replay_logs(db: DB, store_id: int) -> Replayed:
     log, before = RaftLog.open(server_api.wal_of(db)), meta.regions()
     states = {region.region_id: meta.applied(region.region_id) for region in before}
     is_intact = all(state is not None and log_end(log, region_id, state) for region_id, state in states.items())
-    replayed = _Replay(db, log, store_id, [Region(0)]).run(before)
+    all_keys = Region(0, start_key=b"", end_key=b"")
+    replayed = _Replay(db, log, store_id, wanted=[all_keys]).run(before)
     outdated = [left.region for left in OutdatedRanges(db, meta)]
     regions = [*(region for region, _ in replayed), *outdated]
     has_others = any(region.voter_stores() != {store_id} or region.former_voters for region in (*before, *regions))
@@ -209,15 +210,15 @@ class _Replay:
         if own is None or state is None or region_id in self._appliers:
             return
         applier = self._appliers[region_id] = Applier(
-            self._db,
-            self._meta,
-            region_id,
-            own.peer_id,
-            region,
-            state,
-            lambda _: state.conf_state,
-            self._locked_keys,
-            self._source_of,
+            db=self._db,
+            meta=self._meta,
+            region_id=region_id,
+            peer_id=own.peer_id,
+            region=region,
+            state=state,
+            apply_conf_change=lambda _: state.conf_state,  # No Raft node runs that could be told.
+            locked_keys=self._locked_keys,
+            source_of=self._source_of,
         )
         last_index, _ = log_end(self._log, region_id, state) or (0, 0)
         index = state.index + 1
@@ -246,7 +247,9 @@ def _cut_range_records(db: DB, source: Region, regions: Sequence[Region]) -> Non
     borders = sorted({key for region in regions for key in (region.start_key, region.end_key) if key})
     if not borders:
         return
-    ranges, locks, batch = region_view(db, source).ranges, db.family(FAMILY_LOCK), WriteBatch()
+    ranges = region_view(db, source).ranges
+    locks = db.family(FAMILY_LOCK)
+    batch = WriteBatch()
     for border in borders:
         for key, value in ranges.cut(border):
             ranges.apply(key, value)

@@ -1,5 +1,8 @@
 """Decides when a leader copies a region to a member that is behind its log. Pure.
 
+An *export* is the set of files of one snapshot. A *part* is the largest amount of data that should be sent in one
+snapshot (`part_bytes`).
+
 Invariants, which `CatchUps.check` tests:
 
 1. A region has at most one current copy on a store, and that copy is in exactly one state.
@@ -34,14 +37,18 @@ from nokv.region import Region, RegionEpoch
 
 __all__ = ["CatchUps", "Copy", "CopyState", "Export", "SnapshotRequest"]
 
-UNSENT_MIN, UNSENT_MAX = 2, 32
-"""UNSENT_MIN exports may always wait for one store. Up to UNSENT_MAX may wait while they total less than a part."""
+UNSENT_MIN = 2
+"""This many exports may always wait for one store."""
+UNSENT_MAX = 32
+"""This many may wait for one store as long as they total less than a part."""
 MAJORITY_NS = 2_000_000_000
 """A split needs a majority. If there is none after this time, the region takes no writes, and is sent in one piece."""
 DIVIDE_NS = 30_000_000_000
 """A region that could not be divided for this long, for example without a coordinator, is copied in one piece."""
-SECOND_LEARNER_TICKS, SECOND_LEARNER_BYTES = 8, 32 << 20
-"""A larger region of two replicas waits this many ticks, so that one export also serves a second learner."""
+SECOND_LEARNER_TICKS = 8
+"""A region of two replicas waits this many ticks, so that one export also serves a second learner."""
+SECOND_LEARNER_BYTES = 32 << 20
+"""A region that is smaller than this does not wait for a second learner."""
 WAITING_TICKS_MAX = 100
 """A copy without an export ends if Raft has not asked for it for this many ticks, because its member has gone."""
 EXPORT_TICKS_MAX = 3_000
@@ -97,6 +104,7 @@ class Copy:
     age_ticks: int = 0
     idle_ticks: int = 0
     dividing_since_ns: int = 0
+    """The time of the first attempt to divide the region, or 0 if there was none since the last success."""
     is_oversized: bool = False
     cannot_be_divided: bool = False
     may_link: bool = True
@@ -157,9 +165,11 @@ class CatchUps:
             return None
         if copy.export is not None:
             copy = self._start_over(copy)
-        copy.receivers, copy.idle_ticks = request.lagging, 0
+        copy.receivers = request.lagging
+        copy.idle_ticks = 0
         if copy.epoch != region.epoch:
-            copy.epoch, copy.size_bytes = region.epoch, request.measure()
+            copy.epoch = region.epoch
+            copy.size_bytes = request.measure()
 
         # 1. Wait for a division that is under way, and for the turn of this region.
         if not _may_divide(copy, request):
@@ -180,7 +190,8 @@ class CatchUps:
         is_early = len(region.peers) == 2 and copy.age_ticks < SECOND_LEARNER_TICKS
         if is_early and copy.size_bytes >= SECOND_LEARNER_BYTES:
             return None
-        copy.state, copy.applied_index = CopyState.EXPORTING, request.applied_index
+        copy.state = CopyState.EXPORTING
+        copy.applied_index = request.applied_index
         return copy
 
     def _has_backlog(self, store_id: int) -> bool:
@@ -191,15 +202,20 @@ class CatchUps:
     def divided(self, copy: Copy) -> None:
         """Record that the region has become small enough. The regions that were split off get copies of their own."""
         if copy.state is CopyState.DIVIDING:
-            copy.state, copy.dividing_since_ns = CopyState.WAITING, 0
+            copy.state = CopyState.WAITING
+            copy.dividing_since_ns = 0
 
     def division_failed(self, copy: Copy, now_ns: int, *, may_retry: bool) -> None:
         """Record a failed split. The copy stays in the state DIVIDING if the caller should try again."""
-        if copy.state is CopyState.DIVIDING and not (may_retry and now_ns - copy.dividing_since_ns < DIVIDE_NS):
-            copy.state, copy.cannot_be_divided = CopyState.WAITING, True
+        gives_up = not may_retry or now_ns - copy.dividing_since_ns >= DIVIDE_NS
+        if copy.state is CopyState.DIVIDING and gives_up:
+            copy.state = CopyState.WAITING
+            copy.cannot_be_divided = True
 
     def exported(self, copy: Copy, export: Export) -> None:
-        copy.state, copy.export, copy.idle_ticks = CopyState.READY, export, 0
+        copy.state = CopyState.READY
+        copy.export = export
+        copy.idle_ticks = 0
 
     def export_failed(self, copy: Copy) -> None:
         self._start_over(copy)
@@ -211,10 +227,12 @@ class CatchUps:
             return None
         if copy.export.has_links and peer_id in copy.offered_to:
             # The peer has not taken the linked tables. It may be unable to renumber them, or run an earlier release.
-            self._start_over(copy).may_link = False
+            successor = self._start_over(copy)
+            successor.may_link = False
             return None
         copy.offered_to.add(peer_id)
-        copy.state, copy.idle_ticks = CopyState.SENDING, 0
+        copy.state = CopyState.SENDING
+        copy.idle_ticks = 0
         copy.transfers_running += 1
         return copy
 

@@ -3,6 +3,9 @@
 This module computes the descriptor that results from a change. The encoding is described in
 docs/internals/formats/localmeta.md, "Membership change". A change names the `conf_version` that it was planned on. If
 the region has another one when the entry is applied, every replica ignores the change.
+
+A *move* takes a region to other stores, its *destination*: it adds learners there, and then makes them the voters. A
+*swap* replaces several voters at once, through Raft's joint consensus, and so has a beginning and an end.
 """
 
 from __future__ import annotations
@@ -133,7 +136,8 @@ class MembershipChange:
 
     def _destination_of(self, changed: Region) -> tuple[int, ...]:
         """Return the destination after this change. One that leads away from the destination takes the move back."""
-        voters, store_id = changed.voter_stores(), self.peer.store_id
+        voters = changed.voter_stores()
+        store_id = self.peer.store_id
         has_learner = len(voters) < len(changed.peers)
         # The change begins a move of its own, or no move is under way any more.
         if self.destination or not changed.destination or not has_learner:
@@ -213,14 +217,17 @@ def plan_swap(region: Region, store_ids: Collection[int], leader_peer_id: int) -
             raise PreconditionFailed(f"store {store_id} has no replica of region {region.region_id}")
     if not store_ids or set(store_ids) == region.voter_stores():
         raise PreconditionFailed(f"a swap must change the voters of region {region.region_id}, and keep at least one")
-    leader, version = _member(region, leader_peer_id), region.epoch.conf_version
-    name, destination = swap_id(region.region_id, version), tuple(sorted(set(store_ids)))
+    leader = _member(region, leader_peer_id)
+    version = region.epoch.conf_version
+    name = swap_id(region.region_id, version)
+    destination = tuple(sorted(set(store_ids)))
     return MembershipChange(ChangeKind.BEGIN_SWAP, leader, version, name, destination=destination)
 
 
 def plan_swap_end(region: Region, leader_peer_id: int) -> MembershipChange:
     """Plan to leave the joint configuration. The transition keeps the id that it got one version earlier."""
-    leader, version = _member(region, leader_peer_id), region.epoch.conf_version
+    leader = _member(region, leader_peer_id)
+    version = region.epoch.conf_version
     return MembershipChange(ChangeKind.END_SWAP, leader, version, swap_id(region.region_id, version - 1))
 
 

@@ -125,14 +125,17 @@ class SweepPlan:
     def written(self, writes: int, sample: Callable[[int], list[bytes]]) -> None:
         """Count writes. `sample(count)` returns that many of their keys, and is called only now and then."""
         self._writes += writes
-        if (wanted := 1 + self._writes // SAMPLE_WRITES - len(self._keys)) > 0:
-            self._keys += sample(wanted)
+        missing_keys = 1 + self._writes // SAMPLE_WRITES - len(self._keys)
+        if missing_keys > 0:
+            self._keys += sample(missing_keys)
 
     def mark(self, timestamp: int, now_ns: int) -> None:
         """Note that the writes so far are at or below `timestamp`. This does nothing more often than every MARK_NS."""
         if self._writes and now_ns - self._marked_ns >= MARK_NS:
             self._recent = _thinned([*self._recent, _Mark(timestamp, self._writes, _fewer(self._keys))])
-            self._writes, self._keys, self._marked_ns = 0, [], now_ns
+            self._writes = 0
+            self._keys = []
+            self._marked_ns = now_ns
 
     def advance(self, safe: int, unwatched_safe: int, now_ns: int) -> bool:
         """Count the writes that these safe points have passed for their sections. Return True if there were any."""
@@ -140,12 +143,13 @@ class SweepPlan:
         while self._watched and self._watched[0].timestamp <= safe:
             passed.append(self._watched.pop(0))
         while self._recent and self._recent[0].timestamp <= unwatched_safe:
-            passed.append(self._recent.pop(0))
-            if passed[-1].timestamp > safe:
-                self._watched = _thinned([*self._watched, passed[-1]])
+            mark = self._recent.pop(0)
+            passed.append(mark)
+            if mark.timestamp > safe:  # It counts again when the safe point of all keys passes it.
+                self._watched = _thinned([*self._watched, mark])
         for _, writes, keys in passed:
             self._written_ns = now_ns
-            for key in keys or [b""]:
+            for key in keys or [b""]:  # Writes without a sample count for the first section.
                 self.sections[self._position(key)].unswept += writes / max(1, len(keys))
         return bool(passed)
 
@@ -194,14 +198,17 @@ class SweepPlan:
         cooldown_ns = 0 if was_worth_it else min(2 * section.expiry_cooldown_ns, COOLDOWN_MAX_NS)
         section.expiry_cooldown_ns = max(cooldown_ns, COOLDOWN_MIN_NS)
         section.unswept = max(0, section.unswept - found.writes)
-        section.swept_ns, section.swept_ts = found.began_ns, found.safe_ts
-        section.entries, section.expires_ms = found.entries - found.removed, found.expires_ms
+        section.swept_ns = found.began_ns
+        section.swept_ts = found.safe_ts
+        section.entries = found.entries - found.removed
+        section.expires_ms = found.expires_ms
         self._join_if_small(self._position(section.low))
 
     # -- changes of the region ----------------------------------------------------------------------------------------
     def split_off(self, key: bytes) -> SweepPlan:
         """Remove the keys from `key` on, and return their plan. A split makes no section due."""
-        upper, at = copy(self), self._position(key)
+        upper = copy(self)
+        at = self._position(key)
         upper.sections = [copy(self.sections[at]), *self.sections[at + 1 :]]
         upper.sections[0].low = b""
         self.sections = self.sections[: at if self.sections[at].low == key else at + 1]
@@ -211,11 +218,13 @@ class SweepPlan:
 
     def append(self, upper: SweepPlan, border: bytes) -> None:
         """Take over the plan of the upper neighbour, which begins at `border`."""
-        lower, higher = [one for one in self.sections if one.low < border], upper.sections[upper._position(border) :]
+        lower = [one for one in self.sections if one.low < border]
+        higher = upper.sections[upper._position(border) :]
         higher[0].low = border
         self.sections = lower + higher
         self._join_if_small(len(lower))
-        self._writes, self._keys = self._writes + upper._writes, self._keys + upper._keys
+        self._writes = self._writes + upper._writes
+        self._keys = self._keys + upper._keys
         self._recent = _thinned(sorted(self._recent + upper._recent))
         self._watched = _thinned(sorted(self._watched + upper._watched))
         self._written_ns = max(self._written_ns, upper._written_ns)
@@ -229,8 +238,11 @@ class SweepPlan:
             estimate = mark.writes * len(keys) // max(1, len(mark.keys))
             return _Mark(mark.timestamp, max(estimate, min(mark.writes, 1)), keys)
 
-        _, self._writes, self._keys = share(_Mark(0, self._writes, self._keys))
-        self._recent, self._watched = list(map(share, self._recent)), list(map(share, self._watched))
+        unmarked = share(_Mark(timestamp=0, writes=self._writes, keys=self._keys))
+        self._writes = unmarked.writes
+        self._keys = unmarked.keys
+        self._recent = list(map(share, self._recent))
+        self._watched = list(map(share, self._watched))
 
     def _position(self, key: bytes) -> int:
         return bisect_right(self.sections, key, key=attrgetter("low")) - 1
@@ -244,7 +256,8 @@ class SweepPlan:
         lower, upper = self.sections[at - 1], self.sections.pop(at)
         lower.entries += upper.entries
         lower.unswept += upper.unswept
-        lower.swept_ns, lower.swept_ts = min(lower.swept_ns, upper.swept_ns), min(lower.swept_ts, upper.swept_ts)
+        lower.swept_ns = min(lower.swept_ns, upper.swept_ns)
+        lower.swept_ts = min(lower.swept_ts, upper.swept_ts)
         lower.expires_ms = _earliest(lower.expires_ms, upper.expires_ms)
         lower.expiry_cooldown_ns = min(lower.expiry_cooldown_ns, upper.expiry_cooldown_ns)
 
@@ -254,6 +267,7 @@ def _earliest(*expiries_ms: int) -> int:
 
 
 def _fewer(keys: list[bytes]) -> list[bytes]:
+    """Return an even selection of at most MARK_KEYS_MAX of the keys."""
     return keys[:: 1 + len(keys) // MARK_KEYS_MAX]
 
 
@@ -263,4 +277,5 @@ def _thinned(marks: list[_Mark]) -> list[_Mark]:
         return marks
     pairs = zip(marks[1::2], marks[2::2], strict=False)
     joined = [_Mark(new.timestamp, old.writes + new.writes, _fewer(old.keys + new.keys)) for old, new in pairs]
-    return [marks[0], *joined, *marks[1 + 2 * len(joined) :]]
+    unpaired = marks[1 + 2 * len(joined) :]
+    return [marks[0], *joined, *unpaired]

@@ -62,7 +62,7 @@ from nokv.region import Region, RegionState
 
 __all__ = ["Applied", "AppliedChange", "AppliedMerge", "AppliedSplit", "AppliedWrites", "Applier"]
 
-_NO_KEYS = Region(0, b"", b"\0")
+_NO_KEYS = Region(0, start_key=b"", end_key=b"\0")
 """A placeholder for the region of a replica that waits for its first snapshot and serves nothing."""
 
 
@@ -154,7 +154,8 @@ class Applier:
         self.counts_versions = counts_versions(db, region_id)
         """True once a client has asked for a version in this region. From then on every write records one."""
         self.index: CommitIndex | None = None
-        """Set while the region is watched. A merge or a snapshot brings commits from outside the log, and ends it."""
+        """The index of commits for watchers, if there are any. A merge or a snapshot discards it, as it would lack
+        the commits that they bring."""
         self.rejected_entries = 0
         self._meta = meta
         self._applied_key = applied_key(region_id)
@@ -194,6 +195,7 @@ class Applier:
         part_index = self._part_index
         batch = WriteBatch()
         done = Applied([], batch)
+        # Copy the state, with `from_snapshot` cleared. Keywords or `replace` would slow down every write.
         state = ApplyState(before.index, before.term, before.max_ts, False, before.conf_state, before.undated)
 
         # 1. The compiled loop takes the leading entries that hold plain writes, which usually are all.
@@ -223,7 +225,8 @@ class Applier:
                     step = decode_merge_entry(entry.data)
                     # Apply a merge step in its own batch, as it may need a region that an earlier entry creates.
                     if step is not None:
-                        if state.index == before.index:
+                        is_first_in_batch = state.index == before.index
+                        if is_first_in_batch:
                             self._apply_merge_step(step, entry, batch, state, done)
                             state.index, state.term = entry.index, entry.term
                         done.rest = [later for later in entries if later.index > state.index]
@@ -235,7 +238,8 @@ class Applier:
 
         # 3. Write the batch, and only then advance the state in memory.
         self._write(batch, state)
-        self.state, self._part_index = state, part_index
+        self.state = state
+        self._part_index = part_index
         if done.splits or done.merges:
             self._load_view()
         return done
@@ -294,14 +298,15 @@ class Applier:
 
     def _count_versions(self, batch: WriteBatch) -> None:
         self.counts_versions = True
-        batch.put(*versions_record(self.region_id, True), self._meta.family)
+        batch.put(*versions_record(self.region_id, counts=True), self._meta.family)
 
     def _apply_counted(self, payload: bytes, batch: WriteBatch, state: ApplyState) -> tuple[int, list[int], int] | None:
-        """Apply a batch in a region that counts versions.
+        """Apply a batch in a region that counts versions, and return the same as `apply_batch`.
 
-        Each write needs the current version of its key, so all earlier writes are sent to the engine first.
+        That is the proposal id, the number of writes of each request, and the largest timestamp, or None if the entry
+        is malformed. Each write needs the current version of its key, so earlier writes are sent to the engine first.
         """
-        outcome = apply_batch(payload, WriteBatch(), self._write_family, self._default_family)
+        outcome = apply_batch(payload, WriteBatch(), self._write_family, self._default_family)  # only to validate it
         if outcome is not None:
             if len(batch):
                 self._write(batch, state)
@@ -320,9 +325,12 @@ class Applier:
             self.view.ranges.written(self._committed_keys(batch), self.state.max_ts)
 
     def _committed_keys(self, batch: WriteBatch) -> Iterator[bytes]:
-        for _, family, key, _ in decode_batch(batch.payload(1))[1]:
+        """Yield the user key of each commit record in `batch`."""
+        _, records = decode_batch(batch.payload(first_sequence=1))  # Any sequence number will do.
+        for _kind, family, versioned, _value in records:
             if family == self._write_family:
-                yield split_versioned_key(key)[0]
+                key, _commit_ts = split_versioned_key(versioned)
+                yield key
 
     def _apply_split(self, payload: bytes, batch: WriteBatch, state: ApplyState, done: Applied) -> None:
         """Give the upper part of the range to a new region. No data moves, but range records are cut in two."""
@@ -340,14 +348,21 @@ class Applier:
         self._meta.put_event(batch, parent, event)
         if self._meta.region(child.region_id) is None:  # otherwise a replayed log repeats this split
             # Commits of the child come after everything that the parent has promised to its readers.
-            first = ApplyState(RAFT_INIT_INDEX, RAFT_INIT_TERM, state.max_ts, True, members_of(child), state.undated)
+            first = ApplyState(
+                index=RAFT_INIT_INDEX,
+                term=RAFT_INIT_TERM,
+                max_ts=state.max_ts,
+                from_snapshot=True,
+                conf_state=members_of(child),
+                undated=state.undated,
+            )
             self._meta.put_region(batch, child)
             self._meta.put_applied(batch, child.region_id, first)
             self._meta.put_event(batch, child, event)  # the child's leader publishes it before any change of the child
             if self.collected_ts:
                 self._meta.put_records(batch, collected_records(child.region_id, self.collected, had_kept=False))
             if self.counts_versions:
-                batch.put(*versions_record(child.region_id, True), self._meta.family)
+                batch.put(*versions_record(child.region_id, counts=True), self._meta.family)
         done.splits += (AppliedSplit(split, parent, child, event),)
 
     def _cut_ranges(self, border: bytes, batch: WriteBatch) -> None:
@@ -412,7 +427,8 @@ class Applier:
             collected = from_pieces(collected_ts, pieces)
             self._meta.put_records(batch, collected_records(region.region_id, collected, had_kept=bool(self.kept)))
             self.collected_ts, self.kept = collected
-        batch.delete(versions_record(source_region.region_id, False)[0], self._meta.family)
+        versions_key, _ = versions_record(source_region.region_id, counts=False)
+        batch.delete(versions_key, self._meta.family)
         if source.counts_versions and not self.counts_versions:
             self._count_versions(batch)
         return whole, source_region, RegionMergeCommitted(step.transition_id, whole, source_region)
@@ -447,8 +463,10 @@ class Applier:
         """Reload the applier's state after a snapshot has replaced the region's data and records."""
         self.locked_keys.load(self.db)
         self._parts.clear()
-        self.region, self.state = region, state
-        self.frozen = self.index = None
+        self.region = region
+        self.state = state
+        self.frozen = None
+        self.index = None
         self.collected_ts = read_collected(self.db, self.region_id)
         self.kept = read_kept(self.db, self.region_id)
         self.counts_versions = counts_versions(self.db, self.region_id)

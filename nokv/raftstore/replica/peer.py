@@ -124,19 +124,20 @@ class StorePeer(GroupCallbacks):
         self.log = log
         self.applier = applier
         self.host = host
-        self.removed = self.is_leader = False
+        self.removed = False
+        self.is_leader = False
         self.last_index_at_start = log.last_index()
         self.commands_applied = 0
         """The number of writes that this replica has applied since its start. Empty entries do not count."""
         self.leader_commit = 0
-        """The answer to the first ReadIndex request of this replica, or 0."""
+        """The leader's commit index as of this replica's first ReadIndex round, or 0 before that has been answered."""
         self.requests = RequestQueue(applier, runtime, timestamps, host, self.not_leader, self._wake)
         self.requests.freeze(applier.frozen is not None)
         self._runtime = runtime
         self._rounds = rounds
         self._address_of = address_of
         self._listener = listener
-        self._soft = SoftState(0, NodeRole.FOLLOWER)
+        self._soft = SoftState(leader=0, role=NodeRole.FOLLOWER)
         self._change: PendingChange | None = None
         self._stops: list[_Stop] = []
 
@@ -244,7 +245,8 @@ class StorePeer(GroupCallbacks):
             self._finish_change(Indeterminate("the deadline passed after the change was proposed"), None)
 
     def mark_removed(self) -> None:
-        self.removed, self.is_leader = True, False
+        self.removed = True
+        self.is_leader = False
 
     def close(self, why: str) -> None:
         """Answer every pending request and change, because the replica is removed or the store stops."""
@@ -254,7 +256,8 @@ class StorePeer(GroupCallbacks):
     # -- GroupCallbacks -----------------------------------------------------------------------------------------------
     def apply(self, entries: list[Entry]) -> None:
         """Apply committed entries. One that needs the disk goes back to Raft until a thread has read its keys."""
-        if self.applier.counts_versions and (load := self.applier.first_load(entries)) is not None:
+        load = self.applier.first_load(entries) if self.applier.counts_versions else None
+        if load is not None:
             position, read_keys = load
             self.raw.put_back(entries[position].index)
             self._runtime.load_pages(read_keys, partial(self.host.resume, self.region_id))
@@ -265,7 +268,7 @@ class StorePeer(GroupCallbacks):
         """Apply committed entries, answer their requests, and then act on any changes of the region."""
         requests, tracers = self.requests, self._runtime.tracers
         while entries and not self.removed:
-            # 1. Write as many entries as may share a batch. It ends at a stop, and around a step of a merge.
+            # 1. Write as many entries as may share a batch. It ends at a `_Stop`, and around a step of a merge.
             later: Sequence[Entry] = ()
             if self._stops:
                 entries, later = self._until_stop(entries)
@@ -358,10 +361,12 @@ class StorePeer(GroupCallbacks):
 
     def defers_read_index(self, message: Message) -> bool:
         """Keep a follower's ReadIndex request from Raft until the writes in flight are settled, if there are any."""
-        if not self.is_leader or not self.requests.defer(partial(self.host.step, self.region_id, message)):
+        if not self.is_leader:
             return False
-        self._rounds.flush_soon(self)
-        return True
+        is_deferred = self.requests.defer(partial(self.host.step, self.region_id, message))
+        if is_deferred:
+            self._rounds.flush_soon(self)
+        return is_deferred
 
     def on_dropped(self, proposals: list[bytes]) -> None:
         if any(is_admin(payload) for payload in proposals):

@@ -61,7 +61,7 @@ from nokv.raftstore.meta import undated
 from nokv.raftstore.meta.range_safe_points import divide
 from nokv.raftstore.replica.applier import Applier
 from nokv.raftstore.replica.timestamps import HeardTimestamps
-from nokv.raftstore.request import ReadRequest, Replies, WriteRequest, WriteState
+from nokv.raftstore.request import ReadCommand, ReadRequest, Replies, WriteRequest, WriteState
 from nokv.raftstore.runtime import Runtime
 from nokv.region import Region
 from nokv.timestamps import physical_ms
@@ -81,6 +81,7 @@ FOLLOWER_LAG_MAX = 1_000
 CONTINUATIONS_MAX = 64
 """Maximum number of remembered timestamps at which clients were told to continue. The oldest is forgotten first."""
 UNCONFIRMED = "the read was confirmed"
+"""Completes the error message "the deadline passed before ..."."""
 
 RoundRequest = ReadRequest | WriteRequest
 """A request that takes a ReadIndex round: a read, or a write that has changed nothing."""
@@ -94,7 +95,9 @@ class _Doubtful:
 
     request: ReadRequest
     expires_ms: int
+    """The earliest time at which one of the values that it has found expires."""
     until_ns: int
+    """When the read stops waiting for the coordinator's time."""
 
 
 class ReadQueue:
@@ -128,8 +131,11 @@ class ReadQueue:
         self._rounds: dict[bytes, list[RoundRequest]] = {}  # by the context of their ReadIndex
         self._confirmed: list[tuple[int, list[RoundRequest]]] = []  # (read index, reads waiting for its apply)
         self._blocked: list[ReadRequest] = []  # confirmed reads that wait for a write
-        self._no_news_since = 0  # the newest timestamp when a read had waited needlessly for a later one
-        self._continuations: deque[int] = deque(maxlen=CONTINUATIONS_MAX)  # recent values of `go_on_ts`
+        # The coordinator's newest timestamp when a doubtful read last gave up. Until a later one arrives, the
+        # coordinator counts as silent, and reads do not wait for it.
+        self._silent_at_ts = 0
+        # The recent timestamps that this replica has chosen for clients to read the rest of a partial answer at.
+        self._continuations: deque[int] = deque(maxlen=CONTINUATIONS_MAX)
 
     def requests(self) -> Iterator[RoundRequest]:
         """Yield the requests of all queues here. A read that waits for its client or the disk is in none of them."""
@@ -174,7 +180,7 @@ class ReadQueue:
                 floor = self.newest_read_ts
                 self.queued = [request for request in self.queued if request.read_ts <= state.max_ts]
             else:
-                ahead = []
+                ahead = []  # They stay queued, and need no floor.
 
         # 2. Add the doubtful reads whose value has certainly expired, and ask for the time on behalf of the others.
         if self.doubtful:
@@ -249,12 +255,10 @@ class ReadQueue:
         """Refuse the reads whose deadline has passed, and run those that need not wait any longer."""
         expire = self._replies.expire
         self.queued = expire(self.queued, now_ns, "anything was proposed")
-        self._rounds = {
-            context: left for context, waiting in self._rounds.items() if (left := expire(waiting, now_ns, UNCONFIRMED))
-        }
-        self._confirmed = [
-            (index, left) for index, waiting in self._confirmed if (left := expire(waiting, now_ns, UNCONFIRMED))
-        ]
+        rounds = {context: expire(waiting, now_ns, UNCONFIRMED) for context, waiting in self._rounds.items()}
+        self._rounds = {context: waiting for context, waiting in rounds.items() if waiting}
+        confirmed = [(index, expire(waiting, now_ns, UNCONFIRMED)) for index, waiting in self._confirmed]
+        self._confirmed = [(index, waiting) for index, waiting in confirmed if waiting]
         self._blocked = expire(self._blocked, now_ns, "an earlier write had finished")
         if self._blocked:  # The writes that they wait for may just have expired.
             self.run_confirmed()
@@ -314,8 +318,13 @@ class ReadQueue:
                 self._send(request, results, lifetimes)
 
     def _send(self, request: ReadRequest, results: bytes, lifetimes: Lifetimes) -> None:
-        """Send the results, unless a value in them may have expired. For a read at a timestamp, that alone decides."""
-        if lifetimes.next_ms == NEVER_MS or request.read_ts or not self._doubt(request, lifetimes.next_ms):
+        """Send the results, unless a value in them may have expired.
+
+        A read at a timestamp is never in doubt, because its timestamp decides which values have expired.
+        """
+        if lifetimes.next_ms != NEVER_MS and not request.read_ts and self._may_have_expired(lifetimes.next_ms):
+            self._doubt(request, lifetimes.next_ms)
+        else:
             self._replies.send(request, None, results, request.commit_ts)
 
     def _failed(self, request: ReadRequest, error: Exception) -> None:
@@ -374,12 +383,14 @@ class ReadQueue:
         def loaded() -> None:
             is_full = request.stream is not None and request.stream.full
             if not results or is_full or self.closed or request.deadline_ns <= self._runtime.now_ns():
-                return self._retry(request)
+                self._retry(request)
+                return
             try:
                 self._check(request)  # a long scan may have missed after the region had changed
             except NoKVError as error:
-                return self._failed(request, error)
-            self._send(request, results, lifetimes)
+                self._failed(request, error)
+            else:
+                self._send(request, results, lifetimes)
 
         self._runtime.load_pages(read, loaded)
 
@@ -388,6 +399,7 @@ class ReadQueue:
         snapshot, slices = self._scan_of_snapshot(request, lifetimes)
 
         def run_slice() -> bool:
+            """Return True if another slice must follow."""
             try:
                 if self.closed:
                     raise RegionNotFound(f"region {self._region_id} has left", region_id=self._region_id)
@@ -407,29 +419,26 @@ class ReadQueue:
 
         self._runtime.in_steps(run_slice)
 
-    def _doubt(self, request: ReadRequest, expires_ms: int) -> bool:
-        """Put off a read without a timestamp if a value that it found may have expired, and return True in that case.
+    def _may_have_expired(self, expires_ms: int) -> bool:
+        """Return True if a value that is alive by the region's time may have expired by the coordinator's."""
+        if physical_ms(self.newest_read_ts) >= expires_ms:
+            return True  # A read at a timestamp may have found it absent, and it must not come back.
+        coordinator_is_silent = self._timestamps.newest == self._silent_at_ts
+        return self._timestamps.now_ms() >= expires_ms and not coordinator_is_silent
 
-        The read is repeated when the region's time has advanced.
-        """
-        seen_expired = physical_ms(self.newest_read_ts) >= expires_ms
-        if not seen_expired:  # Otherwise a read at a timestamp may have found it absent, and it must not come back.
-            is_alive = self._timestamps.now_ms() < expires_ms
-            coordinator_is_silent = self._timestamps.newest == self._no_news_since
-            if is_alive or coordinator_is_silent:
-                return False
+    def _doubt(self, request: ReadRequest, expires_ms: int) -> None:
+        """Put off a read until the region's time has advanced. A follower refuses it instead."""
         if self.leads:
             self.doubtful.append(_Doubtful(request, expires_ms, self._runtime.now_ns() + NO_TIME_NS))
         else:
             self._replies.send(request, self._not_leader())  # Only the leader can advance the region's time.
-        return True
 
     def _end_doubts(self, now_ns: int) -> None:
         """Answer the reads that waited too long for the time. Nothing expires while no coordinator answers."""
         late = [read.request for read in self.doubtful if min(read.until_ns, read.request.deadline_ns) <= now_ns]
         if late:
             self.doubtful = [read for read in self.doubtful if read.request not in late]
-            self._no_news_since = self._timestamps.newest
+            self._silent_at_ts = self._timestamps.newest
             in_time = self._replies.expire(late, now_ns, "the time was known")
             self.run(in_time)
 
@@ -486,8 +495,16 @@ def _is_kept(request: ReadRequest, region: Region, collected: RangeSafePoints) -
     """Return True if the sweeps have spared, for a watcher, every version that this read at a timestamp needs."""
     pieces = divide(region.start_key, region.end_key, collected)
     swept = [piece for piece in pieces if piece.after_ts > request.read_ts]
-    ranges = ((read, read + b"\0") if isinstance(read, bytes) else read[:2] for read in request.reads)
+    ranges = map(_range_of, request.reads)
     return not any(intersection(low, high, piece.low, piece.high) for low, high in ranges for piece in swept)
+
+
+def _range_of(command: ReadCommand) -> tuple[bytes, bytes]:
+    """Return the keys [low, high) that a get or a scan reads."""
+    if isinstance(command, bytes):
+        return command, command + b"\0"
+    low, high, _limit, _flags = command
+    return low, high
 
 
 def _answer_bytes_max(request: ReadRequest) -> int:
@@ -495,7 +512,7 @@ def _answer_bytes_max(request: ReadRequest) -> int:
 
 
 def _run_commands(view: RegionView, reader: MvccReader, request: ReadRequest, lifetimes: Lifetimes) -> _Slices:
-    """Return the packed results of a group that has a scan. It yields whenever `run_scan` does."""
+    """Return the packed results of a request that has a scan. It yields whenever `run_scan` does."""
     ts = request.read_ts or TS_MAX
     resumes = request.stream is not None and request.stream.resumes_scans
     results: list[PackedResult] = []
@@ -505,6 +522,7 @@ def _run_commands(view: RegionView, reader: MvccReader, request: ReadRequest, li
         else:
             slices = run_scan(view, reader, command, ts, request.passing, lifetimes, client_resumes=resumes)
             results.append((yield from slices))
-            if wants_versions((command,)):
-                request.commit_ts = present_token(view, command[0], lifetimes.now_ms, ts)
+            if wants_versions((command,)):  # The answer carries the version token of the scan's start key.
+                start_key, _ = _range_of(command)
+                request.commit_ts = present_token(view, start_key, lifetimes.now_ms, ts)
     return pack_results(results)

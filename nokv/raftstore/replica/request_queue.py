@@ -78,7 +78,8 @@ class RequestQueue:
         self._is_frozen = False
         self._time_passes = False  # True if the next flush must propose an entry that advances the region's time
         self._uncounted: list[ReadRequest] = []  # reads of versions that wait until the region counts versions
-        self._deferred: list[tuple[list[WriteRequest], Callable[[], None]]] = []  # see `defer`
+        # For each deferred ReadIndex request of a follower: the writes that it waits for, and its continuation.
+        self._deferred: list[tuple[list[WriteRequest], Callable[[], None]]] = []
 
     @property
     def outstanding(self) -> int:
@@ -139,6 +140,7 @@ class RequestQueue:
             writes.end_former_terms()
 
         # 1. Make sure that the writes of this flush commit above every timestamp that a read has named.
+        #    `floor_reads` must also wait for an entry that advances the region's time to `floor` (reads.py).
         floor, floor_reads = reads.take_floor_reads() if reads.queued or reads.doubtful else (0, [])
         if floor > writes.newest_ts or reads.newest_read_ts > writes.newest_ts:
             writes.newest_ts = max(reads.newest_read_ts, floor)
@@ -180,7 +182,8 @@ class RequestQueue:
         """
         # A read is left out if an earlier flush has ordered it, or if it only needs the leader to be confirmed.
         newest = [read for read in reads if not (read.read_ts or read.behind or read.results)]
-        if len(newest) < len(reads) and (in_log := self.writes.in_log()):
+        may_have_timestamps = len(newest) < len(reads)
+        if may_have_timestamps and (in_log := self.writes.in_log()):
             for read in reads:
                 if read.read_ts:
                     read.behind = [write for write in in_log if 0 < write.commit_ts <= read.read_ts]
@@ -246,7 +249,8 @@ class RequestQueue:
     # -- results from Raft --------------------------------------------------------------------------------------------
     def applied(self, done: Applied) -> None:
         """Answer the writes of these batches, and the reads that waited for them."""
-        if reads := self.writes.applied(done):
+        reads = self.writes.applied(done)
+        if reads:
             self.reads.run(reads)
 
     def snapshot_installed(self) -> None:
@@ -263,7 +267,8 @@ class RequestQueue:
     def refuse_queued(self, refusal: NoKVError | None = None) -> None:
         """Refuse every request that has not been handed to Raft yet, with NotLeader unless `refusal` is given."""
         queued = [*self.writes.take_queued(), *self.reads.take_queued(), *self._uncounted]
-        self._uncounted, self._time_passes = [], False
+        self._uncounted = []
+        self._time_passes = False
         if queued:
             self._replies.refuse(queued, refusal or self._not_leader())
 

@@ -1,5 +1,8 @@
 """The steps of transactions in one region and the plain writes beside them: which may go now, and which must wait.
 
+A *step* is a command of a transaction, such as a prewrite or a commit, and a *plain* write is a put or delete outside
+any transaction. A *flush* is the point at which a region hands its queued requests to Raft.
+
 The leader carries a step out against what it has applied (nokv/mvcc/steps.py), and the log carries the resulting
 records. Therefore nothing else on the same keys may be in flight, and requests for one key go in the order of their
 arrival. A write that has read nothing cannot conflict, so it queues behind a lock instead of being refused.
@@ -53,13 +56,15 @@ RECORDS_BYTES_MAX = 4 << 20
 """The steps of one flush share an entry up to about this size."""
 ANSWERS_BYTES_MAX = 24 << 20
 """A group of steps is refused at this size of its answers, each of which may hold a lock with a long value."""
-_FRAMING_BYTES = 8  # at most, for each record in an entry
+_FRAMING_BYTES = 8
+"""An entry needs at most this many bytes for each record, in addition to its key and value."""
 _EVERY_KEY: Any = object()
 """Stands for the keys of a step that locks ranges. Such a step runs alone in its region."""
 LOCK_WAIT_NS = 200_000_000
 """A write waits this long for one lock. Then its client is told, and checks whether the lock's owner is alive."""
 PUSHES_MAX = 2
-"""Maximum number of times that readers can push a commit. Later readers wait for it, so that it cannot starve."""
+"""A blocked reader may *push* a transaction, which must then retry its commit at a later timestamp. After this many
+retries, readers wait for the commit instead, so that it cannot starve."""
 PUSHED_MAX = 1024
 """Maximum number of transactions whose pushes are counted. The one that was pushed longest ago is forgotten."""
 _ARRIVAL = attrgetter("arrival")
@@ -169,7 +174,7 @@ class StepQueue:
         return requests
 
     # -- waiting for a lock -------------------------------------------------------------------------------------------
-    def _park(self, request: WriteRequest, key: bytes, lock_ts: int, now_ns: int) -> bool:
+    def _try_to_park(self, request: WriteRequest, key: bytes, lock_ts: int, now_ns: int) -> bool:
         """Queue a write behind a lock. Return False if it has waited long enough for this one."""
         if request.lock_ts != lock_ts:
             request.lock_ts = lock_ts
@@ -202,18 +207,19 @@ class StepQueue:
 
         `in_log` are the writes that are proposed and not applied, and `plain` the plain writes that are not proposed.
         """
-        waiting, self.waiting = sorted(self.waiting, key=_ARRIVAL), []
+        waiting = sorted(self.waiting, key=_ARRIVAL)
+        self.waiting = []
         in_flight: set[bytes] = set().union(*self._taken.values())
         for proposed in in_log:
             if not isinstance(proposed, StepRequest):  # The keys of proposed steps are in `_taken`.
                 in_flight |= proposed.touched_keys()
         first_plain = _first_arrivals(plain) if plain else {}
-        reserved: set[bytes] = set()  # by steps that must wait; later steps do not overtake them
+        reserved: set[bytes] = set()  # the keys of steps that must wait, so that later steps do not overtake them
 
         for request in waiting:
             step = request.step
             try:
-                # 1. Find the keys of the step. Those of two kinds are not in the request.
+                # 1. Find the keys of the step. A Resolve or a LockRanges does not list its keys itself.
                 busy = in_flight
                 if isinstance(step, Resolve):
                     request.keys = self._locks_of(step)
@@ -258,14 +264,17 @@ class StepQueue:
         if request.guard is not None:
             request.guard(self._applier.view.for_transaction(step.start_ts))
 
-        # 1. Compute the records and the answer. The compiled loop goes first, and leaves the unusual steps to Python.
+        # 1. Compute the records and the answer. The compiled loop goes first. It stops at an *unusual* step, such as
+        #    one that meets a lock or a conflict, and leaves that to Python. `run.results` grows by one for each step
+        #    that is done, so its length is the position of the next.
         records = Records()
         newest_ts = decided.newest_ts
         run = GroupRun(records, newest_ts)
         parts = step.parts
         is_group = isinstance(step, StepGroup)
         self._run_usual(run, parts, decided)
-        if is_group or run.results:  # Otherwise it is a single unusual step, the only kind that may be parked.
+        is_single_unusual = not is_group and not run.results  # Only such a step may be parked.
+        if not is_single_unusual:
             answers_bytes = 0
             while len(run.results) < len(parts):
                 self._run_member(run, parts[len(run.results)], decided)
@@ -273,14 +282,16 @@ class StepQueue:
                 if answers_bytes > ANSWERS_BYTES_MAX:
                     raise UsageError(f"the answers to a group of steps have at most {ANSWERS_BYTES_MAX:,} bytes")
                 self._run_usual(run, parts, decided)
-            request.results = pack_results(run.results) if is_group else run.results[0] or b""
+            request.results = pack_results(run.results) if is_group else (run.results[0] or b"")
             request.commit_ts = run.commit_ts  # the earliest one, so that a read waits if it may see any member
             newest_ts = run.newest_ts
         else:
             answer = self._answer_of(step, records, newest_ts + 1, decided.now_ms)
             may_wait = answer.outcome is Outcome.LOCKED and _waits_for_locks(step, records)
-            if may_wait and self._park(request, answer.key, answer.ts, now_ns):
-                return False
+            if may_wait:
+                is_parked = self._try_to_park(request, answer.key, answer.ts, now_ns)
+                if is_parked:
+                    return False
             request.results = encode_answer(answer)
             if records:
                 request.commit_ts = _commit_ts(step, answer)
@@ -311,17 +322,19 @@ class StepQueue:
         """Carry out the next steps of `run` in the compiled loop, which stops at a lock or a conflict."""
         applier = self._applier
         if len(run.results) < len(steps) and not self.counts and not applier.counts_versions:
-            oldest_ts, spans = applier.collected_ts, applier.state.undated
+            oldest_ts = applier.collected_ts
+            spans = applier.state.undated  # the periods of writes without a coordinator (meta/undated.py)
             if spans:  # `_answer_of` decides about the transactions that began before the last span had ended
-                oldest_ts = min(max(oldest_ts, spans[-1][1] + 1), TS_MAX)
+                _, last_end_ts = spans[-1]
+                oldest_ts = min(max(oldest_ts, last_end_ts + 1), TS_MAX)
             carry_out_usual(run, steps, applier.view, self._locked, collected_ts=oldest_ts, now_ms=decided.now_ms)
 
     def _run_member(self, run: GroupRun, step: Step, decided: Decisions) -> None:
         """Carry out the next step of a group.
 
         A step does not see the records of the earlier ones. If it shares a key with them, it is left out, and its
-        client sends it again by itself. The exception is a commit by value that follows other one-step commits: it
-        conflicts if it has read such a key, and otherwise overwrites it.
+        client sends it again by itself. The exception is a commit by value, which has `checks` of the values that it
+        has read. After other one-step commits, it conflicts if it has read such a key, and otherwise overwrites it.
         """
         keys, written = step.keys, run.written
         if not written.isdisjoint(keys):
@@ -333,7 +346,7 @@ class StepQueue:
             overwrites = checks is not None and isinstance(step, CommitAtOnce)
             # A counted write needs the version of the earlier one, which is not applied yet.
             if not overwrites or self.counts or self._applier.counts_versions or not run.exclusive.isdisjoint(keys):
-                run.results.append(None)
+                run.results.append(None)  # None tells the client that the step was left out.
                 return
 
         own = Records()
@@ -341,7 +354,8 @@ class StepQueue:
         run.results.append(encode_answer(answer))
         if own:
             run.records.extend(own)
-            written.update([key for key, _ in step.mutations] if keys else ())
+            if keys:  # A Forget has none, because no other step depends on it.
+                written.update([key for key, _ in step.mutations])
             if not isinstance(step, CommitAtOnce):
                 run.exclusive.update(keys)
             commit_ts = _commit_ts(step, answer)
@@ -385,7 +399,7 @@ class StepQueue:
                 records.count_versions()  # Raft may have dropped the entry that said so first
             self.counts = True
         elif answer.outcome is Outcome.TOO_EARLY:
-            self._pushes[step.start_ts] = self._pushes.pop(step.start_ts, 0) + 1
+            self._pushes[step.start_ts] = self._pushes.pop(step.start_ts, 0) + 1  # This also moves it to the end.
             if len(self._pushes) > PUSHED_MAX:
                 del self._pushes[next(iter(self._pushes))]
         return answer
@@ -420,7 +434,8 @@ class StepQueue:
                 free.append(request)
                 continue
             locked_key, record = lock
-            if not self._park(request, locked_key, lock_start_ts(record), now_ns):
+            is_parked = self._try_to_park(request, locked_key, lock_start_ts(record), now_ns)
+            if not is_parked:
                 request.results = pack_results([KeyLocked("the key is locked by a transaction", lock=lock)])
                 decided.unchanged.append(request)
         return free

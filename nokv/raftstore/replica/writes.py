@@ -6,6 +6,9 @@ A write commits just above the largest of three timestamps: the newest one that 
 the newest one from the coordinator, and the newest one that its client has seen. The plain writes of one flush share
 an entry. Each entry carries a proposal id, by which the leader finds its requests again when it is applied.
 
+A *flush* is the point at which a region hands its queued requests to Raft, and a *step* is a command of a transaction.
+A *ticket* is the number of a call to the coordinator, and is served once `gate.answered` has reached it.
+
 While no coordinator answers, writes go on with timestamps that the leader cannot compare with those of clients. It
 records the *span* of these *undated* writes in the log, so that reads inside the span can be refused (meta/undated.py).
 One entry without writes, a *marker*, opens the span before the first of them. Another closes it once a coordinator has
@@ -37,7 +40,7 @@ from nokv.raftstore.runtime import Runtime
 __all__ = ["WriteQueue"]
 
 ENTRY_BYTES_MAX = 4 << 20
-"""The groups of one flush are cut into entries of about this size."""
+"""The plain writes of one flush are cut into entries of about this size."""
 PARTS_AHEAD_MAX = 8
 """Maximum number of parts of a large batch that are proposed and not yet applied."""
 SUCCESSOR_NS = 1_000_000_000
@@ -45,6 +48,11 @@ SUCCESSOR_NS = 1_000_000_000
 CLOSE_PAUSE_NS = 50_000_000
 """The pause after Raft has dropped the entry that closes a span. A later request causes the next attempt."""
 UNPROPOSED = "anything was proposed"
+"""Completes the error message "the deadline passed before ..."."""
+_NO_CALL = 0
+"""A ticket that counts as answered without any call to the coordinator."""
+_NO_SPANS = ()
+"""The usual `ApplyState.undated`: the region records its spans, and has none. None means that it records none yet."""
 _SEEN_TS = attrgetter("seen_ts")
 # Module globals are faster to look up than enum members, and every write needs these.
 _TIMESTAMP, _QUEUED = WriteState.TIMESTAMP, WriteState.QUEUED
@@ -53,7 +61,7 @@ _PROPOSED, _ENDED = WriteState.PROPOSED, WriteState.ENDED
 
 @dataclass(slots=True)
 class _Proposal:
-    """The requests that wait until one batch is applied. `writes` are its groups, in the same order."""
+    """The requests that wait until one batch is applied. `writes` are in their order in the batch."""
 
     writes: list[WriteRequest] = field(default_factory=list)
     reads: list[ReadRequest] = field(default_factory=list)
@@ -93,16 +101,19 @@ class WriteQueue:
         self._parts: Iterator[bytes] | None = None  # the parts of a large batch that are not proposed yet
         self._parts_of = 0  # the proposal id of that batch
         self._parts_ahead = 0  # its parts that are proposed and not applied
-        self._close_ticket: int | None = None  # taken after the last undated write
+        # The ticket that the closing marker waits for, or None. It must be taken after the last undated write.
+        self._close_ticket: int | None = None
         self._close_from_ns = 0  # the closing marker is not proposed again before this time
 
     def submit(self, request: WriteRequest) -> None:
         """Queue a write for the next flush, or for the timestamp gate if it needs a newer timestamp first."""
-        self._arrivals = request.arrival = self._arrivals + 1
+        self._arrivals += 1
+        request.arrival = self._arrivals
         gate = self._timestamps.gate
         if gate is not None and request.is_dated:
             request.ticket = gate.ticket()
-            if request.ticket > gate.answered or self._gated:  # Even under a lease, it must not overtake the others.
+            # The gate's lease may serve the ticket at once. Even then, the write must not overtake those that wait.
+            if request.ticket > gate.answered or self._gated:
                 request.state = _TIMESTAMP
                 self._gated.append(request)
                 return
@@ -121,8 +132,7 @@ class WriteQueue:
         steps = self.steps
         if self._gated or self._plain or steps.waiting or steps.waiting_plain or self._parts is not None:
             return True
-        # Almost every region records its spans and has none, which is the empty tuple.
-        return self._applier.state.undated != () and self._wants_close()
+        return self._applier.state.undated != _NO_SPANS and self._wants_close()
 
     @property
     def has_requests(self) -> bool:
@@ -186,10 +196,12 @@ class WriteQueue:
     def propose(self, floor: int, floor_reads: list[ReadRequest]) -> list[WriteRequest]:
         """Propose every write that may go now, and return those whose answer needs no entry.
 
-        `floor_reads` wait for an entry that replicates `floor`. Call this only if `accepts_entries` is true.
+        `floor_reads` wait for an entry that advances the region's time to `floor` (reads.py). Call this only if
+        `accepts_entries` is true.
         """
         gate = self._timestamps.gate
-        if gate is not None and (self._gated or self._close_ticket is not None or self._applier.state.undated != ()):
+        spans = self._applier.state.undated
+        if gate is not None and (self._gated or self._close_ticket is not None or spans != _NO_SPANS):
             self._pass_gate(gate)
         unchanged = self._run_steps() if self.steps.concerns(self._plain) else []
         if self._plain or floor_reads:
@@ -213,7 +225,8 @@ class WriteQueue:
                 ready = len(gated)
                 self._close_ticket = None  # The call that closes the span must begin after these writes.
             else:
-                self._mark(undated.OPEN_ID, max(self._timestamps.lower_bound(), *map(_SEEN_TS, gated)))
+                opens_at_ts = max(self._timestamps.lower_bound(), *map(_SEEN_TS, gated))
+                self._propose_marker(undated.OPEN_ID, at_least_ts=opens_at_ts)
         for request in gated[:ready]:
             self._enqueue(request)
         del gated[:ready]
@@ -221,16 +234,16 @@ class WriteQueue:
         # 3. Close the span with a fresh timestamp. The marker that only begins the recording of spans needs none.
         if self._wants_close():
             if self._close_ticket is None:
-                self._close_ticket = 0 if spans is None else gate.ticket()
+                self._close_ticket = _NO_CALL if spans is None else gate.ticket()
             if self._close_ticket <= gate.answered:
-                self._mark(undated.CLOSE_ID, 0)
+                self._propose_marker(undated.CLOSE_ID, at_least_ts=0)
         if gated or self._close_ticket is not None:
             gate.watch(self._wake)
 
     def _wants_close(self) -> bool:
         """Return True if a span is open, or if the region should begin to record its spans."""
         spans = self._applier.state.undated
-        if spans is not None and not (spans and undated.is_open(spans)):
+        if spans == _NO_SPANS or (spans is not None and not undated.is_open(spans)):
             return False
         if self._timestamps.gate is None or self._applier.frozen is not None:
             return False
@@ -240,7 +253,7 @@ class WriteQueue:
         """Return True if an entry that changes the spans is under way."""
         return undated.OPEN_ID in self._proposed or undated.CLOSE_ID in self._proposed
 
-    def _mark(self, proposal_id: int, at_least_ts: int) -> None:
+    def _propose_marker(self, proposal_id: int, *, at_least_ts: int) -> None:
         """Propose the marker that opens or closes a span, as its reserved `proposal_id` says."""
         self._close_ticket = None
         self.newest_ts = max(self.newest_ts, self._timestamps.newest, at_least_ts)
@@ -312,22 +325,26 @@ class WriteQueue:
 
         while writes or floor_reads:  # The reads need an entry even if there are no writes.
             size = 0
-            groups: list[tuple[int, bytes]] = []
+            groups: list[tuple[int, bytes]] = []  # the commit timestamp and the commands of each write in the entry
             for request in writes:
                 commands = request.commands
                 if groups and size + len(commands) > ENTRY_BYTES_MAX:
                     break
-                request.commit_ts = commit_ts = commit_ts + 1
+                commit_ts += 1
+                request.commit_ts = commit_ts
                 request.state = _PROPOSED
                 groups.append((commit_ts, commands))
                 size += len(commands)
             self.newest_ts = commit_ts
             proposal_id = self._runtime.new_id()
             self._proposed[proposal_id] = _Proposal(writes[: len(groups)], floor_reads)
-            writes, floor_reads = writes[len(groups) :], []
+            writes = writes[len(groups) :]
+            floor_reads = []
             if len(groups) == 1 and size > WHOLE_BYTES_MAX:
                 # No other entry may come between the parts, so the remaining writes go back into the queue.
-                self._parts, self._parts_of = cut(proposal_id, floor, *groups[0]), proposal_id
+                ((_, large_commands),) = groups
+                self._parts = cut(proposal_id, floor, commit_ts, large_commands)
+                self._parts_of = proposal_id
                 self._plain = writes
                 self.propose_parts()
                 return
@@ -367,7 +384,9 @@ class WriteQueue:
         if self._applier.state.max_ts > self.newest_ts:
             self.newest_ts = self._applier.state.max_ts
         reads: list[ReadRequest] = []
-        for batch in done.writes if self._proposed else ():
+        if not self._proposed:
+            return reads
+        for batch in done.writes:
             proposal = self._end(batch.proposal_id)
             if proposal is not None:
                 for request in proposal.writes:
@@ -418,9 +437,11 @@ class WriteQueue:
         step, so steps are answered at once.
         """
         self.steps.clear()
-        if self._parts is not None and next(self._parts, None):  # without this part the batch will never be complete
+        unproposed_part = None if self._parts is None else next(self._parts, None)
+        if unproposed_part:  # Without this part, the large batch will never be complete.
             self._refuse(self._parts_of, not_leader)
-        self._parts, self._parts_ahead = None, 0
+        self._parts = None
+        self._parts_ahead = 0
         self.release()
         unknown = Indeterminate(f"region {self._region_id}: {why} before the write was applied")
         until_ns = self._runtime.now_ns() + SUCCESSOR_NS

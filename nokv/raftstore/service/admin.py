@@ -144,7 +144,8 @@ class AdminService(admin_pb2_grpc.AdminServicer):
     async def TransferLeader(
         self, request: admin_pb2.TransferLeaderRequest, context: Any
     ) -> admin_pb2.MembershipResponse:
-        timeout_s, transfer = _timeout_s(context), self._store.topology.transfer_leader
+        timeout_s = _timeout_s(context)
+        transfer = self._store.topology.transfer_leader
         reason = request.reason or f"{client_of(context)} asked for a transfer"
         await self._members.heard(lambda: transfer(request.region_id, request.peer_id, reason), timeout_s)
         peer = self._router.hosted(request.region_id)
@@ -229,8 +230,11 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         self, request: admin_pb2.RangeChecksumRequest, context: Any
     ) -> admin_pb2.RangeChecksumResponse:
         """Return the checksums of the range's first page. Raises Busy if the replica is behind."""
-        peer, bounds = self._router.hosted(request.region_id), (request.start_key, request.end_key)
-        region, index, collected_ts = peer.region, peer.applied.index, peer.applier.collected_ts
+        peer = self._router.hosted(request.region_id)
+        bounds = (request.start_key, request.end_key)
+        region = peer.region
+        index = peer.applied.index
+        collected_ts = peer.applier.collected_ts
         if index < request.at_least_applied_index:
             raise Busy(f"region {region.region_id} has applied {index} of {request.at_least_applied_index} entries")
         if intersection(*bounds, region.start_key, region.end_key) != bounds:
@@ -287,7 +291,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         listed = await self._in_thread(
             lambda: [expiries(self._db, *bounds, request.read_ts or TS_MAX) for bounds in ranges], ThreadPool.CLIENTS
         )
-        _, end_of_page = listed[0]
+        _, end_of_page = listed[0]  # The first listing is that of the range, and the others are of the single keys.
         response = admin_pb2.ExpiriesResponse(next_key=end_of_page, covers_more_keys=True)
         for (first, _), (found, next_key) in zip(ranges, listed, strict=True):
             self._check_kept(request.region_id, first, next_key, request.read_ts)
@@ -307,9 +311,13 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         return admin_pb2.ChangesResponse(found=listed, next_key=page.next_key, locked=page.locked)
 
     def _check_kept(self, region_id: int, low: bytes, high: bytes, timestamp: int) -> None:
-        """Refuse a listing that may lack versions. A client checks only the first key, which may be a watched one."""
+        """Refuse a listing of [low, high) at `timestamp` if garbage collection may have removed versions that it needs.
+
+        The get in `_readable` checks only the first key, whose versions may have been kept longer for a watcher.
+        """
         applier = self._router.hosted(region_id).applier
-        if 0 < timestamp < (collected_ts := highest_in(low, high, applier.collected)):
+        collected_ts = highest_in(low, high, applier.collected)
+        if 0 < timestamp < collected_ts:
             raise PreconditionFailed(f"timestamp {timestamp} is too old: versions before {collected_ts} may be gone")
 
     async def ExplainGet(self, request: admin_pb2.ExplainGetRequest, context: Any) -> admin_pb2.ExplainGetResponse:
@@ -345,7 +353,8 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         low = max(request.start_key, region.start_key)
         # An ordinary get gives that guarantee: it waits for the earlier writes, and makes later ones commit above it.
         group = commands_for(region, self._router.store_id, pack_gets([low]))
-        group.read_ts, group.answer_bytes_max = request.read_ts, 1
+        group.read_ts = request.read_ts
+        group.answer_bytes_max = 1  # The value is not needed.
         await outcome_of(
             lambda done: self._store.admission.submit(group, lambda _request, error, *_: done(error, None))
         )

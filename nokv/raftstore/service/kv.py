@@ -1,8 +1,8 @@
 """The Kv service of one store, which carries the reads and writes of clients.
 
-It has one bidirectional stream per client, and uses no task, future or thread hop per command. The groups of a message
-go to the store, the answers come back through a callback, and all answers that are ready at the end of an event-loop
-iteration are sent in one message.
+It has one bidirectional stream per client, and uses no task, future or thread hop per command. A message holds
+*groups*, each with the commands of one request (`RegionCommands`). They go to the store, the answers come back through
+a callback, and all answers that are ready at the end of an event-loop iteration are sent in one message.
 """
 
 from __future__ import annotations
@@ -40,6 +40,7 @@ UPLOAD_BYTES_MAX = 80 << 20
 LAST_READ = "nokv-last-read"
 """The trailer that holds the id of a stream's last request. Requests with a greater id never reached the store."""
 RESUMES_SCANS = "nokv-resumes-scans"
+"""The header of a client that takes a key to continue from as the result of a scan."""
 PIECES = (("nokv-pieces", "1"),)  # clients of 0.2.0 and 0.3.0 send a large group in pieces only if they see this
 
 _Batch = tuple[list[RegionCommands], list[int]]
@@ -100,7 +101,8 @@ class KvService(kv_pb2_grpc.KvServicer):
         # A replica's view also shows the range lock that covers the key. Without a replica, the engine is asked.
         views = (peer.applier.view for peer in self._store.hosted() if peer.region.contains(request.key))
         record = next(views, self._store.storage.db).family(FAMILY_LOCK).get(lock_key(request.key))
-        if record is None or (lock := decode_lock(record)).start_ts != request.start_ts:
+        lock = None if record is None else decode_lock(record)
+        if lock is None or lock.start_ts != request.start_ts:
             return kv_pb2.ClearLockResponse()
         return kv_pb2.ClearLockResponse(min_commit_ts=await self._finish_lock(request.key, lock, request.read_ts))
 
@@ -233,6 +235,6 @@ class _Uploads:
         self.drop([group.request_id])
         return b"".join(pieces)
 
-    def drop(self, numbers: Iterable[int]) -> None:
-        for number in numbers:
-            self._bytes -= sum(map(len, self.begun.pop(number, ())))
+    def drop(self, request_ids: Iterable[int]) -> None:
+        for request_id in request_ids:
+            self._bytes -= sum(map(len, self.begun.pop(request_id, ())))

@@ -1,5 +1,8 @@
 """The service `TxnKv`: reads and transaction steps as unary calls with plain protobuf fields (txn.proto).
 
+A *step* is a command of a transaction, such as a prewrite or a commit (nokv/mvcc/requests.py). Its *guard* is a check
+that the leader runs immediately before it, and that may refuse it.
+
 Each call becomes the packed commands that `Batch` carries, and takes the same path from the admission on. What this
 service adds is distrust of its callers. It checks their timestamps with a coordinator and their keys with the catalog
 of families, gives each step a guard (nokv/mvcc/guards.py), and looks up the outcomes of transactions itself.
@@ -59,6 +62,8 @@ __all__ = ["ClusterPort", "TxnKvService"]
 
 _SERVICE = pb.DESCRIPTOR.services_by_name["TxnKv"]
 _READS = ("KvGet", "KvBatchGet", "KvScan")
+_PLAIN_FAMILY_ID = 0
+"""The id that `wire.family_id_of` returns for a key outside any named family."""
 
 
 class ClusterPort(Protocol):
@@ -97,7 +102,8 @@ class TxnKvService:
     def __init__(self, store: RegionStore, cluster: ClusterPort) -> None:
         self._store = store
         self._cluster = cluster
-        self._family_ids = {0}  # It may hold dropped families, whose keys the regions refuse.
+        # A cache of the ids in the catalog. It may hold dropped families, whose keys the regions refuse.
+        self._family_ids = {_PLAIN_FAMILY_ID}
 
     def register(self, server: Server) -> None:
         for method in _SERVICE.methods:
@@ -116,7 +122,8 @@ class TxnKvService:
         stream = ReplyBuffer()  # It stands for the caller inside the store. The answers do not pass through it.
         stream.client = client_of(call)
         try:
-            return await getattr(_TxnCall(self._store, self._cluster, self._family_ids, stream), method)(request)
+            handler = getattr(_TxnCall(self._store, self._cluster, self._family_ids, stream), method)
+            return await handler(request)
         except (UsageError, NotFound) as error:
             await abort(call, error)
         except NoKVError as error:
@@ -163,7 +170,9 @@ class _TxnCall:
         if not isinstance(result, tuple):  # The scan has met a lock.
             return pb.KvScanResponse(**wire.result_fields(result))
         pairs, more = result
-        stopped_at = pairs[-1][0] if more or len(pairs) == limit else None
+        stopped_at = None
+        if more or len(pairs) == limit:
+            stopped_at, _ = pairs[-1]
         resume_key = wire.resume_key(low, high, region, stopped_at, reverse=request.reverse)
         response = pb.KvScanResponse(more=resume_key is not None, resume_key=resume_key)
         for key, value in pairs:
@@ -233,7 +242,7 @@ class _TxnCall:
         await self._check_keys(request.keys)
         await self._check_timestamps(request)
         step = RollBack(request.start_ts, wire.without_values(request.keys))
-        answer = await self._finish(request, step, partial(guards.guard_finish, step), 0)
+        answer = await self._finish(request, step, partial(guards.guard_finish, step), commit_ts=0)
         return pb.KvBatchRollbackResponse(error=wire.txn_error(answer, Outcome.ROLLED_BACK))
 
     async def KvTxnHeartBeat(self, request: pb.KvTxnHeartBeatRequest) -> pb.KvTxnHeartBeatResponse:
@@ -243,17 +252,22 @@ class _TxnCall:
         answer = await self._step(request, step, partial(guards.guard_primary, step))
         if answer.outcome is not Outcome.DONE:
             return pb.KvTxnHeartBeatResponse(error=wire.txn_error(answer))
-        return pb.KvTxnHeartBeatResponse(expires_at_ms=physical_ms(request.start_ts) + answer.ts)
+        lock_ttl_ms = answer.ts  # See `Outcome.DONE`.
+        return pb.KvTxnHeartBeatResponse(expires_at_ms=physical_ms(request.start_ts) + lock_ttl_ms)
 
     async def _finish(
         self, request: Any, step: Step, guard: Callable[[bytes | None, RegionView], None], commit_ts: int
     ) -> Answer:
-        """Run a commit, or a rollback if `commit_ts` is 0, unless that contradicts the outcome at the primary key."""
+        """Run a commit, or a rollback if `commit_ts` is 0, unless that contradicts the outcome at the primary key.
+
+        The first argument of `guard` is a primary key that is known to have this outcome, or None if none is known.
+        """
         # 1. The guard lets the step run if it includes the primary key, and so decides the transaction itself.
         try:
             return await self._step(request, step, partial(guard, None))
         except Undecided as undecided:
-            key, lock = undecided.key, undecided.lock
+            key = undecided.key
+            lock = undecided.lock
 
         # 2. Otherwise the primary key must have been decided, and in the same way.
         status = await self._cluster.status(lock, 0)
@@ -304,7 +318,7 @@ class _TxnCall:
         if status.outcome is not Outcome.ALIVE:
             step = replace(step, commit_ts=_commit_ts_of(status))
             answer = await self._step(request, step, partial(guard, lock.primary))
-            response.resolved = answer.ts
+            response.resolved = answer.ts  # The answer to a Resolve has the number of finished locks here.
         return response
 
     # -- checks -------------------------------------------------------------------------------------------------------
@@ -316,7 +330,7 @@ class _TxnCall:
             return
         catalog = await self._catalog()
         self._family_ids.clear()
-        self._family_ids.update([0], catalog.ids.values())
+        self._family_ids.update([_PLAIN_FAMILY_ID], catalog.ids.values())
         if unknown := family_ids - self._family_ids:
             raise NotFound(f"there is no family with the id {min(unknown)}", hint="KvFamily returns a family's prefix")
 

@@ -23,6 +23,7 @@ import logging
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
+from typing import NamedTuple
 
 from nokv.errors import Busy, DeadlineExceeded, Indeterminate, NoKVError, Unavailable
 from nokv.multiraft.host import MultiRaftHost
@@ -74,6 +75,14 @@ class _Run:
     """True once MERGE is in the target's log. From then on, a failure leaves the outcome unknown."""
 
 
+class _LogPosition(NamedTuple):
+    """The place of an entry in the log of a region."""
+
+    region_id: int
+    log_index: int
+    term: int
+
+
 class Merges:
     """The merges that this store drives, and its frozen regions, whoever drives their merges."""
 
@@ -86,7 +95,7 @@ class Merges:
         self._unflushed: set[int] = set()  # sources whose merge is not flushed, so a crash would undo it
         self._frozen: dict[int, int] = {}  # region id -> ticks since it was last checked
         self._running: dict[int, _Run] = {}  # by source
-        self._next_request_ns = 0
+        self._next_request_ns = 0  # the earliest time at which this store may ask again to lead a target
 
     # -- one merge, step by step --------------------------------------------------------------------------------------
     def begin(self, plan: MergePlan, deadline_ns: int, done: ChangeDone) -> None:
@@ -208,10 +217,10 @@ class Merges:
 
         A replica of the source that needs a snapshot gets none before the thaw, so waiting for it would never end.
         """
-        beside = source.region.peer_on(store_id)
+        successor = source.region.peer_on(store_id)
         caught_up = {member.peer_id for member in members_seen_by(source) if member.active and not member.behind}
-        if beside is not None and beside.peer_id in caught_up:
-            transfer_leader(source, beside.peer_id, "a merge is unfinished")
+        if successor is not None and successor.peer_id in caught_up:
+            transfer_leader(source, successor.peer_id, "a merge is unfinished")
         elif self._now_ns() >= self._next_request_ns:
             self._next_request_ns = self._now_ns() + REQUEST_COOLDOWN_NS
             target.host.transfer_leader(target.region_id, target.peer_id, "a merge is unfinished")
@@ -262,7 +271,10 @@ class Merges:
         if peer is None or not peer.hosted:
             # The replica may not exist yet, because its parent has not applied the split that creates it.
             split = self._unapplied_splits().get(region_id)
-            if split is None or self._apply_up_to(*split) is None:
+            if split is None:
+                return None
+            parent = self._apply_up_to(split.region_id, split.log_index, split.term)
+            if parent is None:
                 return None
             peer = self._router.find(region_id)
             if peer is None or not peer.hosted:
@@ -276,8 +288,8 @@ class Merges:
             peer.apply_now(log.entries(applied + 1, index + 1, ALL_BYTES))
         return None if peer.removed else peer
 
-    def _unapplied_splits(self) -> dict[int, tuple[int, int, int]]:
-        """Map each region that an unapplied split will create to the (parent id, index, term) of that split.
+    def _unapplied_splits(self) -> dict[int, _LogPosition]:
+        """Map each region that an unapplied split will create to the place of that split in the parent's log.
 
         After a crash, the engine may have gone back to before a split whose child has changed a lot since then.
         """
@@ -292,7 +304,7 @@ class Merges:
                 if entry.kind is EntryKind.NORMAL and is_admin(entry.data):
                     split = decode_split(parent_id, entry.data)
                     if split is not None:
-                        found[split.child_id] = parent_id, entry.index, entry.term
+                        found[split.child_id] = _LogPosition(parent_id, entry.index, entry.term)
         return found
 
     # -- the logs of regions that have ended --------------------------------------------------------------------------
@@ -316,10 +328,10 @@ class Merges:
         """
         found = []
         unapplied = [frozen for frozen in merged if not self._merged.has_ended(frozen.merge.source_id)]
-        ahead = self._unapplied_splits() if unapplied else {}
+        future_children = self._unapplied_splits() if unapplied else {}
         for frozen in unapplied:
             source_id = frozen.merge.source_id
-            if self._router.find(source_id) is None and source_id not in ahead:
+            if self._router.find(source_id) is None and source_id not in future_children:
                 continue  # the region was never on this store
             self._apply_up_to(source_id, frozen.index, frozen.term)
             peer = self._router.find(source_id)

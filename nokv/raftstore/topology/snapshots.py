@@ -10,6 +10,7 @@ import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from typing import NamedTuple
 
 from nokv.control import RangeSafePoints
 from nokv.coordinator.disks import Disk
@@ -82,7 +83,8 @@ class Staging:
         if file not in self._expected:
             raise Corruption(f"{file[:80]!r} is not a file of this snapshot")
         self._incoming.write(file, data)
-        before, self._log_syncs = self._log_syncs, self._raftlog.syncs
+        before = self._log_syncs
+        self._log_syncs = self._raftlog.syncs
         return self._log_syncs > before
 
     def verify(self, done: Callable[[BaseException | None], None], /) -> None:
@@ -101,10 +103,12 @@ class Staging:
     def _open_tables(self) -> list[CheckedTable]:
         """Check and sync the received files, and return their tables. Any thread may call this."""
         if self._tables is None:
-            files, tables = self._files, []
+            files = self._files
+            tables = []
             for file in self.manifest.files:
                 path = os.path.join(self._directory, file.name)
-                found, expected = self._incoming.written.get(file.name), (file.size, file.crc32c)
+                found = self._incoming.written.get(file.name)
+                expected = (file.size, file.crc32c)
                 if found != expected:
                     raise Corruption("wrong size or checksum of a file", path=path, expected=expected, found=found)
                 files.sync_file(path)
@@ -123,8 +127,22 @@ class Staging:
         self._on_end(None)
 
 
+class _SnapshotId(NamedTuple):
+    """The region of a snapshot, and the last log entry that it includes."""
+
+    region_id: int
+    log_index: int
+    term: int
+
+
+def _id_of(manifest: SnapshotManifest) -> _SnapshotId:
+    return _SnapshotId(manifest.region.region_id, manifest.applied_index, manifest.applied_term)
+
+
 @dataclass(slots=True)
 class _Staged:
+    """A snapshot that has arrived and is verified, and waits until Raft accepts it."""
+
     directory: str
     manifest: SnapshotManifest
     tables: list[CheckedTable]
@@ -132,6 +150,7 @@ class _Staged:
 
 
 STAGED_MAX = 8
+"""While this many snapshots are staged, further offers are refused with Busy."""
 STAGED_TICKS_MAX = 3_000
 """A staged snapshot that Raft did not accept is deleted after this many ticks."""
 
@@ -151,7 +170,7 @@ class RegionSnapshots:
         self._router = replicas.router
         self._merges = merges
         self._runtime = runtime
-        self._staged: dict[tuple[int, int, int], _Staged] = {}
+        self._staged: dict[_SnapshotId, _Staged] = {}
         self._arriving: dict[str, Staging] = {}  # by directory
 
     def begin(self, offer: SnapshotOffer, /) -> SnapshotStaging:
@@ -160,11 +179,7 @@ class RegionSnapshots:
             raise Corruption("the manifest is not the one that raft speaks of")
         manifest = decode_manifest(offer.manifest, f"manifest from store {offer.from_node}")
         metadata = offer.message.snapshot.metadata
-        if (manifest.region.region_id, manifest.applied_index, manifest.applied_term) != (
-            offer.group_id,
-            metadata.index,
-            metadata.term,
-        ):
+        if _id_of(manifest) != _SnapshotId(offer.group_id, metadata.index, metadata.term):
             raise Corruption("the manifest names another region or another applied index than raft does")
         if manifest.total_bytes != offer.total_bytes:
             raise Corruption("wrong size of a snapshot", expected=manifest.total_bytes, found=offer.total_bytes)
@@ -223,7 +238,7 @@ class RegionSnapshots:
         keeps_sequences = manifest.linked and not any(table.renumbered for table in tables)
         if keeps_sequences and not self._is_blank(manifest.region):
             raise PreconditionFailed(f"this store has got data of region {manifest.region.region_id} meanwhile")
-        key = (manifest.region.region_id, manifest.applied_index, manifest.applied_term)
+        key = _id_of(manifest)
         old = self._staged.pop(key, None)
         if old is not None:
             self.folder.remove_later(old.directory, old.tables.clear)
@@ -251,7 +266,7 @@ class RegionSnapshots:
         The keys that the replica has had and the snapshot does not cover become outdated ranges in the same edit.
         """
         metadata = snapshot.metadata
-        key = (peer.region_id, metadata.index, metadata.term)
+        key = _SnapshotId(peer.region_id, metadata.index, metadata.term)
         staged = self._staged.pop(key, None)
         if staged is None:
             raise Corruption(f"snapshot {metadata.index} of region {peer.region_id} was accepted but is not staged")
@@ -260,7 +275,12 @@ class RegionSnapshots:
         replaced = self._merges.replaced_by(merged)
         self.check(manifest, peer.peer_id)
         applied = ApplyState(
-            metadata.index, metadata.term, manifest.max_ts, True, metadata.conf_state, manifest.undated
+            index=metadata.index,
+            term=metadata.term,
+            max_ts=manifest.max_ts,
+            from_snapshot=True,
+            conf_state=metadata.conf_state,
+            undated=manifest.undated,
         )
 
         # 1. Work out what becomes of the keys that the old replicas had beyond the snapshot's range.
@@ -302,7 +322,7 @@ class RegionSnapshots:
         for frozen in merged:
             records += self._storage.meta.end_records(tombstones.get(frozen.merge.source_id), frozen)
         for region_id in tombstones:
-            versions_key, _ = versions_record(region_id, False)
+            versions_key, _ = versions_record(region_id, counts=False)
             records += [*removed_records(self._db, region_id), (versions_key, None)]
         return records
 

@@ -49,13 +49,16 @@ READERS_MAX = 2
 """At most this many pages are read by other threads of one store. Other requests wait."""
 PAGE_BYTES_MAX = 1 << 20
 """A page ends with the change that reaches this size, or the smaller size that its client asks for."""
-CHANGE_BYTES = 32  # what a change counts beside its key and value
+CHANGE_BYTES = 32
+"""A change counts this much towards the size of a page, in addition to its key and value."""
 PAGE_ROWS_MAX = 32_768
 """A page also ends after this many rows of the index, which may be those of other ranges."""
 AT_ONCE_ROWS_MAX = 256
 """A page of more rows than this is left to another thread."""
-STORE_LOCKS_MAX, RANGE_LOCKS_MAX = 4096, 256
-"""With more locked keys than this in the store or in its range, a request is left to another thread."""
+STORE_LOCKS_MAX = 4096
+"""If the store has more locked keys than this, a request is left to another thread."""
+RANGE_LOCKS_MAX = 256
+"""The same limit for the locked keys in the range of the request."""
 
 _READ_TS = attrgetter("request.read_ts")
 _Locks = Iterable[tuple[bytes, bytes | None]]
@@ -73,9 +76,10 @@ class _Waiter:
     since_ns: int
     with_expiries: bool
     needs: IndexedRange | None = None
-    """Set while it waits for a fill of this range."""
+    """The range of the index that must first be filled with older commits, or None if it reaches back far enough."""
     has_nothing_in: CommitIndex | None = None
-    """Set while this index is known to have no rows for it, so that it need not pass those of other ranges again."""
+    """The index that was last searched without finding a change. Until a write touches the range, it is not searched
+    again."""
 
 
 class _Row(NamedTuple):
@@ -119,8 +123,9 @@ class Watchers:
         """Serve the waiters whose range the last entries have touched."""
         index = peer.applier.index
         touched = None if index is None else index.take_touched()  # sorted keys, or None if any key may be touched
+        touches_nothing = touched is not None and not touched
         # A request with a timestamp also waits for the region's time, which any entry may advance.
-        if touched == [] and not any(map(_READ_TS, self._waiters.get(peer, ()))):
+        if touches_nothing and not any(map(_READ_TS, self._waiters.get(peer, ()))):
             return  # Idle watchers of other keys must not slow a write.
         for waiter in self._waiters.pop(peer, ()):
             is_touched = touched is None or _any_in(touched, waiter.low, waiter.high)
@@ -158,8 +163,12 @@ class Watchers:
 
     # -- one request --------------------------------------------------------------------------------------------------
     def _serve_or_keep(self, peer: StorePeer, waiter: _Waiter, *, is_due: bool = True, hurried: bool = False) -> None:
+        """Try to answer a request if it `is_due`, or else let it wait. A `hurried` one has waited long enough."""
         try:
-            if not (is_due and self._serve(peer, waiter, hurried=hurried)):
+            is_served = False
+            if is_due:
+                is_served = self._serve(peer, waiter, hurried=hurried)
+            if not is_served:
                 self._waiters.setdefault(peer, []).append(waiter)
         except NoKVError as error:
             _answer(waiter, error)
@@ -177,7 +186,8 @@ class Watchers:
             self.indexes.fill(peer, indexed, waiter.after_ts, self._filled)
             if hurried:
                 _answer(waiter, encode_page(ChangePage([], waiter.high, INDEXING)))
-            return hurried
+                return True
+            return False
         if request.read_ts > max_ts and not hurried:
             return False
 
@@ -185,13 +195,13 @@ class Watchers:
         at_once = self._page_at_once(peer, index, waiter)
         if at_once is None:
             return self._read_in_thread(peer, index, waiter)
-        page, is_full = at_once
+        page, has_more = at_once
 
         # 3. Send it if it tells the watcher what it has asked for, or if a lock has been in the way for too long.
         if page.lock is not None:
             is_ready = self._runtime.now_ns() - waiter.since_ns >= LOCK_WAIT_NS
         elif request.read_ts:
-            is_ready = is_full or page.resolved_ts >= request.read_ts
+            is_ready = has_more or page.resolved_ts >= request.read_ts
         else:
             is_ready = bool(page.changes)
         if is_ready or hurried:
@@ -207,12 +217,13 @@ class Watchers:
 
     def _check(self, peer: StorePeer, waiter: _Waiter) -> None:
         """Raise the error with which the request must be refused now, if there is one."""
-        request, collected_ts = waiter.request, peer.applier.collected_ts
+        request = waiter.request
         if not peer.is_leader:
             raise peer.not_leader()
         if peer.region.epoch.version != request.range_version:
             raise EpochNotMatch(f"the range of region {peer.region_id} has changed", regions=(peer.region,))
-        if waiter.after_ts < collected_ts:  # the sweeps may have spared this range
+        collected_ts = peer.applier.collected_ts
+        if waiter.after_ts < collected_ts:  # Garbage collection may have kept older versions of this range.
             collected_ts = highest_in(waiter.low, waiter.high, peer.applier.collected)
         if waiter.after_ts < collected_ts:
             raise PreconditionFailed(f"timestamp {waiter.after_ts} is too old: versions before {collected_ts} are gone")
@@ -221,7 +232,8 @@ class Watchers:
 
     def _page_at_once(self, peer: StorePeer, index: CommitIndex, waiter: _Waiter) -> tuple[ChangePage, bool] | None:
         """Return the page and whether more changes follow, or None if it needs the disk, many rows or many locks."""
-        view, locked, high = peer.applier.view, peer.applier.locked_keys, waiter.high
+        view, locked = peer.applier.view, peer.applier.locked_keys
+        high = waiter.high
         if len(locked) > STORE_LOCKS_MAX:
             return None
         keys = list(locked.between(encode_key(waiter.low), encode_key(high) if high else None)) if locked else []
@@ -247,7 +259,8 @@ class Watchers:
         if self._readers >= READERS_MAX:
             self._want_reader[peer] = None
             return False
-        low, high, max_ts = waiter.low, waiter.high, peer.applied.max_ts
+        low, high = waiter.low, waiter.high
+        max_ts = peer.applied.max_ts
         snapshot = peer.applier.db.snapshot()
         view = peer.applier.view.at(snapshot)
         outcome: bytes | NoKVError = Busy("the changes could not be read")
@@ -296,7 +309,8 @@ def _size_of(changes: list[RawChange]) -> int:
 
 def _find(view: RegionView, index: CommitIndex, waiter: _Waiter, rows_max: int) -> _Found:
     """Read the first puts and deletes after the waiter's position, by timestamp and then by key."""
-    low, high, room = waiter.low, waiter.high, _page_bytes(waiter)
+    low, high = waiter.low, waiter.high
+    room = _page_bytes(waiter)
     get_record = view.engine.family(FAMILY_WRITE).get
     changes: list[RawChange] = []
     for count, (commit_ts, key) in enumerate(index.rows(view.engine, waiter.after_ts, low)):
@@ -308,7 +322,8 @@ def _find(view: RegionView, index: CommitIndex, waiter: _Waiter, rows_max: int) 
                 raise Corruption(f"the commit record of {key[:64]!r} at {commit_ts} is missing")
             value = value_of(view, key, record)
             if waiter.with_expiries and value is not None:
-                value = EXPIRY.pack(write_extras(record)[0]) + value
+                expires_ms, _version = write_extras(record)
+                value = EXPIRY.pack(expires_ms) + value
             changes.append(RawChange(commit_ts, key, value, None))
             room -= CHANGE_BYTES + len(key) + len(value or b"")
     return _Found(changes, None)
@@ -343,7 +358,9 @@ def _page(view: RegionView, waiter: _Waiter, found: _Found, locks: _Locks, max_t
     watcher's position is just before it. The rest of the range is then resolved up to that position.
     """
     resolved_ts, lock = _resolved(view, waiter, locks, max_ts)
-    changes, end, until_ts = found.changes, waiter.high, max_ts
+    changes = found.changes
+    end = waiter.high
+    until_ts = max_ts
     if found.next_row is not None:
         until_ts, next_key = found.next_row
         # Rows are ordered by key within a commit. If the next is beyond the range, the page has all of that commit.
