@@ -31,12 +31,15 @@ Piece = tuple[bytes, bytes, int]
 """(low, high, floor): keys that share one floor. An empty `high` means no bound, and floor 0 means no tombstone."""
 
 REWRITES_MAX = 1024
-"""After this many keys were written under a region's tombstones, scans walk through what these hide."""
-_TAG = 1 << 4 | 9  # record version 1, kind 9
+"""Maximum number of keys in `Rewrites`. Beyond it they are forgotten, and scans read the hidden records again."""
+_TAG = 0x19
+"""The first byte of a range record. Its high four bits are the version 1, and its low four bits the kind 9."""
 _TAG_BYTE = bytes([_TAG])
-_HASH_BYTES = 10  # a key of this length is neither that of a lock nor that of an outcome
+_HASH_BYTES = 10
+"""A record's key ends with a hash. Its length keeps the key distinct from those of locks and of outcomes."""
 _VALUE = struct.Struct(">BBQQII")  # tag, kind, start_ts, commit_ts, ttl_ms, length of the upper bound
-_FAMILY_IDS = re.compile(re.escape(RESERVED) + b"(?=(....))", re.DOTALL)  # finds overlapping matches too
+_FAMILY_IDS = re.compile(re.escape(RESERVED) + b"(?=(....))", re.DOTALL)
+"""Finds the four bytes of a family's id after each RESERVED prefix. The lookahead lets matches overlap."""
 
 
 class RangeKind(IntEnum):
@@ -132,7 +135,8 @@ class _Floors:
             if not floors or floors[-1] != floor:
                 starts.append(self._starts[index])
                 floors.append(floor)
-        self._starts[first:last], self._floors[first:last] = starts, floors
+        self._starts[first:last] = starts
+        self._floors[first:last] = floors
 
     def at(self, key: bytes) -> int:
         return self._floors[bisect_right(self._starts, key) - 1]
@@ -165,8 +169,9 @@ class Rewrites:
 
     def __init__(self, unknown: Iterable[RangeRecord] = ()) -> None:
         self.keys: list[bytes] = []  # sorted
-        self._known = {tombstone.commit_ts: False for tombstone in unknown}
-        self._since: dict[tuple[int, bytes, bytes], int] = {}  # a range lock -> the region's timestamp before it
+        self._known = {tombstone.commit_ts: False for tombstone in unknown}  # for each floor, whether it is known
+        # For each range lock, as (start_ts, low, high), the region's timestamp when the lock was first noted.
+        self._since: dict[tuple[int, bytes, bytes], int] = {}
 
     @property
     def has_locks(self) -> bool:
@@ -199,7 +204,7 @@ class Rewrites:
 
     def add(self, key: bytes) -> None:
         index = bisect_left(self.keys, key)
-        if self.keys[index : index + 1] != [key]:
+        if index == len(self.keys) or self.keys[index] != key:
             self.keys.insert(index, key)
 
 
@@ -247,7 +252,8 @@ class RangeDeletes:
         `keys` are those of the batch, and no earlier commit is above `ts_before`."""
         if self._added:
             added, self._added = self._added, []
-            if not self.rewrites.has_locks and self.records.keys() <= {record.key for record in added}:
+            has_only_new_records = self.records.keys() <= {record.key for record in added}
+            if has_only_new_records and not self.rewrites.has_locks:
                 self.rewrites = Rewrites()  # the keys under earlier tombstones would only take up room
             self.rewrites.note(added, self, ts_before)
         rewrites = self.rewrites
@@ -287,7 +293,8 @@ class RangeDeletes:
             if lock.start_ts <= ts and lock.start_ts not in passing:
                 common = intersection(low, high, lock.low, lock.high)
                 if common is not None:
-                    return common[0], lock.as_lock()
+                    first_key, _ = common
+                    return first_key, lock.as_lock()
         return None
 
     def check_not_dropped(self, keys: Iterable[bytes], ts: int) -> None:

@@ -88,13 +88,15 @@ class MvccReader:
 
     def get(self, key: bytes, ts: int = TS_MAX) -> bytes | None:
         """Return the value that is visible at `ts`, or None. Raises KeyLocked if a lock is in the way."""
-        if locked := self._locked([key], ts, (), 0):
+        locked = self._locked([key], ts, (), 0)  # No transaction is passing, and the size has no limit.
+        if locked:
             raise locked[0]
         return self._value_of(key, ts, _lifetimes_at(ts))
 
     def rewritten(self, key: bytes, ts: int) -> bool:
         """Return True if a reader at `ts` sees a commit or delete of the key instead of its promoted record."""
-        return self._committed(key, ts, _lifetimes_at(ts))[0]
+        decided, _ = self._committed(key, ts, _lifetimes_at(ts))
+        return decided
 
     def get_many(
         self,
@@ -202,7 +204,7 @@ class MvccReader:
         spans = _spans(start, end, families=families)
         pairs = PackedPairs(keys_only=keys_only)
         more = False
-        stop = None
+        stop = None  # the key at which the budget ran out, if that happened before any pair
 
         # 1. Merge the commit records with the promoted data, in pieces that each lie under one range tombstone or none.
         for low, high, floor in self._pieces(spans, ts, reverse):
@@ -270,7 +272,8 @@ class MvccReader:
             found, value = resolve(key, versions, self._default.get, lifetimes)
             if found or len(versions) < count:
                 return found or floor > 0, value
-            low = versions[-1][0] + b"\x00"
+            last_key, _ = versions[-1]
+            low = last_key + b"\0"
             count = _VERSIONS_MORE
 
     def _locked(self, keys: Sequence[bytes], ts: int, passing: Container[int], bytes_max: int) -> dict[int, KeyLocked]:
@@ -279,7 +282,9 @@ class MvccReader:
         A lock may hold a long value, so the search ends with the lock that reaches `bytes_max`, unless that is 0.
         """
         locked: dict[int, KeyLocked] = {}
-        ranges, locked_keys, size = self._ranges, self._locked_keys, 0
+        ranges = self._ranges
+        locked_keys = self._locked_keys
+        size = 0
         if not ranges.locks and (not locked_keys or locked_keys.isdisjoint(map(encode_key, keys))):
             return locked
         for position, key in enumerate(keys):

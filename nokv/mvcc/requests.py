@@ -1,5 +1,8 @@
 """The requests for the steps of transactions: a class for each kind, their encoding, and the dispatch to each step.
 
+A *step* is one command of a transaction for one region, such as a prewrite, a commit or a rollback. A *commit by value*
+is one that conflicts only if the values that the transaction has read have changed (`WriteStep.checks`).
+
 A client builds a step and sends `encode_step` of it. The store passes the bytes through `decode_step` and `check_step`
 when it admits the request. Later the leader calls `carry_out`, which turns the step into `Records` for the Raft log
 and an `Answer` for the client.
@@ -177,7 +180,8 @@ class Prewrite(WriteStep):
     lock_ttl_ms: int
     """The locks expire this long after the time of `start_ts`."""
     secondaries: list[bytes] | None = None
-    """None unless the commit is parallel. The step that locks `primary` lists all other keys, and the others none."""
+    """None unless the commit is parallel. Then the step that locks `primary` lists all other keys, and any other step
+    has an empty list."""
 
     @property
     def is_parallel(self) -> bool:
@@ -515,9 +519,12 @@ def carry_out(
                 after_ts=after_ts,
                 written=written,
             )
-            return _checked(step, answer, records, reader or MvccReader(view)) if step.checks and records else answer
+            if step.checks and records:  # Without records, the step was refused or had been carried out before.
+                return _checked(step, answer, records, reader or MvccReader(view))
+            return answer
         case PutIfVersion():
-            return _put_if_version(step, view, records, max(next_ts, start_ts + 1), collected_ts, counts)
+            commit_ts = max(next_ts, start_ts + 1)
+            return _put_if_version(step, view, records, commit_ts, collected_ts, counts)
         case Prewrite():
             answer = steps.prewrite(
                 view,
@@ -533,7 +540,9 @@ def carry_out(
                 after_ts=_after_ts(step),
                 secondaries=step.secondaries,
             )
-            return _checked(step, answer, records, reader or MvccReader(view)) if step.checks and records else answer
+            if step.checks and records:  # Without records, the step was refused or had been carried out before.
+                return _checked(step, answer, records, reader or MvccReader(view))
+            return answer
         case CommitLocks():
             return steps.commit(
                 view,
@@ -550,7 +559,7 @@ def carry_out(
         case RollBack():
             return steps.roll_back(view, records, step.keys, start_ts=start_ts, collected_ts=collected_ts)
         case Resolve():
-            done, more = steps.resolve(
+            finished_locks, has_more = steps.resolve(
                 view,
                 records,
                 step.first_key(start),
@@ -560,7 +569,7 @@ def carry_out(
                 limit=LOCKS_AT_ONCE,
                 counts=counts,
             )
-            return Answer(Outcome.ALIVE if more else Outcome.DONE, done)
+            return Answer(Outcome.ALIVE if has_more else Outcome.DONE, finished_locks)
         case CheckStatus():
             return steps.check_status(
                 view,

@@ -1,4 +1,4 @@
-"""The steps of a transaction. Each one reads a view, writes to a batch, and returns an answer.
+"""The steps of a transaction, such as prewrite and commit. Each reads a view, writes to a batch, and answers.
 
 A transaction may write keys in many regions, but Raft makes only a write within one region atomic. Percolator (Peng and
 Dabek, "Large-scale incremental processing using distributed transactions and notifications", 2010) reduces the commit
@@ -18,6 +18,9 @@ The steps keep three invariants:
 2. A transaction that is rolled back on a key never locks or commits it again. The rollback leaves a record at start_ts,
    because the prewrite may still be on its way.
 3. No lock is committed below its `min_commit_ts`. A reader may therefore raise that, and then ignore the lock.
+
+A *parallel commit* (TiKV's async commit) counts as committed as soon as all its keys are locked. Its primary key then
+has a *pending outcome*, a record that lists the other keys.
 
 docs/internals/transactions.md has the whole table (state, step) -> outcome, and a test checks every cell.
 
@@ -132,7 +135,11 @@ class Outcome(Enum):
 
 @dataclass(slots=True)
 class Answer:
-    """The result of a step. The meaning of `ts` and `key` depends on the `Outcome`."""
+    """The result of a step, with the fields of the wire format. The meaning of `ts` and `key` depends on the `Outcome`.
+
+    Two kinds of step use `ts` for something else. RESOLVE answers with the number of locks that it has finished, and
+    with ALIVE if more are left. A CONFLICT of PUT_IF_VERSION has the key's version token there.
+    """
 
     outcome: Outcome
     ts: int = 0
@@ -170,7 +177,7 @@ def prewrite(
 
     In a parallel commit, the step that locks the primary key also records `secondaries` as a pending outcome.
     """
-    earliest = 0
+    earliest = 0  # the lowest timestamp at which all of these locks may commit
     overtaken: set[bytes] = set()  # the keys that others have committed since `start_ts`
     missing: list[Mutation] = []
 
@@ -184,8 +191,8 @@ def prewrite(
         if refusal is not None:
             if not blind or refusal.outcome is not Outcome.CONFLICT:
                 return refusal
-            if view.family(FAMILY_WRITE).get(versioned_key(key, start_ts)) is not None:
-                return refusal  # this commit may occupy the key of our rollback record
+            if _blocks_rollback_record(view, key, start_ts):
+                return refusal
             overtaken.add(key)
         missing.append((key, value))
 
@@ -232,8 +239,8 @@ def commit_at_once(
         if refusal is not None:
             if not blind or refusal.outcome is not Outcome.CONFLICT:
                 return refusal
-            if after_ts and view.family(FAMILY_WRITE).get(versioned_key(key, start_ts)) is not None:
-                return refusal  # this commit may occupy the key of our rollback record
+            if after_ts and _blocks_rollback_record(view, key, start_ts):
+                return refusal
             overtaken.add(key)
     for key, value in mutations:
         version = _next_version(view, key, commit_ts) if counts and value is not None else 0
@@ -268,7 +275,7 @@ def put_if_version(
         return Answer(Outcome.TOO_OLD, collected_ts, key)
 
     # 1. Look for an earlier attempt of this step, and for other commits since `start_ts`.
-    newest = 0
+    newest = 0  # the timestamp of the newest commit by another writer, or 0
     for written_ts, kind, started in _records_since(view, key, start_ts):
         if _is_own(written_ts, kind, started, start_ts):  # the step was resent, or its client has withdrawn it
             if kind == _ROLLBACK:
@@ -283,8 +290,8 @@ def put_if_version(
     is_expected = version == expected if expected_token is None else token == expected_token
     if not is_expected:
         return Answer(Outcome.CONFLICT, token, key, version=version)
-    if newest and (not expected_token or view.family(FAMILY_WRITE).get(versioned_key(key, start_ts)) is not None):
-        return Answer(Outcome.TOO_EARLY, newest, key)  # a commit at `start_ts` occupies the key of a rollback record
+    if newest and (not expected_token or _blocks_rollback_record(view, key, start_ts)):
+        return Answer(Outcome.TOO_EARLY, newest, key)
 
     # 3. Commit. A delete makes the versions start again.
     version = 0 if value is None else version + 1
@@ -414,7 +421,7 @@ def check_status(
     if lock is not None:
         has_outlived_ttl = lock.expires_ms() < physical_ms(now_ts)
         if (pending := pending_outcome(view, primary, start_ts)) is not None:
-            return Answer(Outcome.ALIVE, lock.min_commit_ts, primary, pending, has_outlived_ttl)
+            return Answer(Outcome.ALIVE, lock.min_commit_ts, primary, lock=pending, version=has_outlived_ttl)
         if has_outlived_ttl:
             _roll_back_lock(view, batch, primary, start_ts, lock)
             return Answer(Outcome.ROLLED_BACK)
@@ -427,7 +434,7 @@ def check_status(
         return fate
     if not expired:
         return Answer(Outcome.ALIVE, start_ts + 1)  # the lock on its primary may still be in flight
-    _roll_back_lock(view, batch, primary, start_ts, None)
+    _roll_back_lock(view, batch, primary, start_ts, lock=None)
     return Answer(Outcome.ROLLED_BACK)
 
 
@@ -437,7 +444,8 @@ def check_keys(view: ReadView, batch: Batch, keys: Sequence[bytes], *, start_ts:
     If a lock is missing, the answer is ALIVE. If the transaction has also `expired`, the key gets a rollback record
     instead, so that the commit can never be complete.
     """
-    earliest, missing = 0, []
+    earliest = 0
+    missing = []
     for key in keys:
         if (lock := lock_of(view, key, start_ts)) is not None:
             earliest = max(earliest, lock.min_commit_ts)
@@ -450,7 +458,7 @@ def check_keys(view: ReadView, batch: Batch, keys: Sequence[bytes], *, start_ts:
     if not expired:
         return Answer(Outcome.ALIVE, start_ts + 1)
     for key in missing:
-        _roll_back_lock(view, batch, key, start_ts, None)
+        _roll_back_lock(view, batch, key, start_ts, lock=None)
     return Answer(Outcome.ROLLED_BACK)
 
 
@@ -519,6 +527,15 @@ def _refuse(view: ReadView, key: bytes, start_ts: int, collected_ts: int, after_
             if commit_ts <= after_ts:
                 break
     return Answer(Outcome.CONFLICT, newest, key) if newest else None
+
+
+def _blocks_rollback_record(view: ReadView, key: bytes, start_ts: int) -> bool:
+    """Return True if the key has a record at exactly `start_ts`, where this transaction's rollback record belongs.
+
+    A rollback does not overwrite another writer's commit there, so the transaction may have been rolled back without a
+    trace. It must therefore not write the key.
+    """
+    return view.family(FAMILY_WRITE).get(versioned_key(key, start_ts)) is not None
 
 
 def _fate(view: ReadView, key: bytes, start_ts: int) -> Answer | None:
@@ -596,5 +613,6 @@ def _roll_back_lock(view: ReadView, batch: Batch, key: bytes, start_ts: int, loc
         if lock.kind == KIND_PUT and lock.value is None:
             batch.delete(versioned_key(key, start_ts), FAMILY_DEFAULT)
     place = versioned_key(key, start_ts)
-    if view.family(FAMILY_WRITE).get(place) is None:  # else another writer's commit there refuses a late prewrite
+    # If another writer has committed at exactly `start_ts`, its record stays, and also refuses a late prewrite.
+    if view.family(FAMILY_WRITE).get(place) is None:
         batch.put(place, encode_write(_ROLLBACK, start_ts), FAMILY_WRITE)
