@@ -8,7 +8,8 @@ and tracks the segments that hold them. It is not thread-safe. docs/internals/fo
 A shared log can only grow at its end and be freed in whole segments at its start. So a group replaces entries by
 appending others with the same indexes, and truncates its log by appending a *mark*, a record that names the entry after
 which the log starts. The invariant is that the retained segments always suffice to rebuild every group: they have its
-newest mark, its newest hard state and all of its live entries.
+newest mark, its newest hard state and all of its live entries. There are three kinds of mark: a *reset* discards the
+whole log, a *compaction* discards the entries up to its index, and a *checkpoint* begins a rewrite of the live entries.
 
 Saving: the records of all groups in one Ready cycle are written with at most one sync. Responses may be sent only after
 that.
@@ -60,14 +61,18 @@ __all__ = ["GroupLog", "LogPositionLike", "RaftLog", "SaveItem", "WalPort"]
 
 RECORD_TYPES = {RECORD_ENTRIES, RECORD_HARD_STATE, RECORD_MARK, RECORD_REMOVED}
 RETAINER = "raft"
-REWRITE_SHARE = 4  # One byte may be rewritten for this many appended bytes.
-REWRITE_CREDIT_BYTES = 1 << 20  # the initial allowance for rewrites
-REWRITE_STEP_BYTES = 4 << 20  # No more is rewritten at a time, unless a single log is longer.
+REWRITE_SHARE = 4
+"""One byte may be rewritten for this many appended bytes."""
+REWRITE_CREDIT_BYTES = 1 << 20
+"""This many bytes may be rewritten in addition to that share."""
+REWRITE_STEP_BYTES = 4 << 20
+"""No more than this is rewritten at a time, unless a single log is longer. Such a log is called *long*."""
 # The age of a long log, in multiples of `rewrite_lag_segments`, at which its owner should truncate it, and at which it
 # is rewritten if the owner has not.
 LONG_LOG_TRUNCATE_LAGS = 2
 LONG_LOG_REWRITE_LAGS = 3
-NOWHERE = -1  # in place of a segment's number
+NOWHERE = -1
+"""Takes the place of a segment's number if there is no such segment yet."""
 
 SaveItem = tuple[int, HardState | None, list[Entry], SnapshotMetadata | None]
 """The part of one Ready to persist: (group id, changed hard state, new entries, installed snapshot's metadata)."""
@@ -105,7 +110,11 @@ class _Replayed(enum.Enum):
 
 
 class GroupLog(LiveLog):
-    """The log of one group, with all live entries in memory. It is a `raft.LogStorage`, created by `RaftLog.group`."""
+    """The log of one group, with all live entries in memory. It is a `raft.LogStorage`, created by `RaftLog.group`.
+
+    The compiled base class has the fields that every append needs. `_entries` holds the live entries, and `_offset` and
+    `_term` are the index and term of the entry before them. `_runs` says which segments hold them (`record_segment`).
+    """
 
     __slots__ = (
         "_conf_state",
@@ -131,7 +140,7 @@ class GroupLog(LiveLog):
         self._hard_state = HardState()
         self._conf_state = ConfState()
         self._replayed = _Replayed.COMPLETE
-        self._newest_mark: tuple[int, int] | None = None  # (index, term) of a mark that may anchor later entries
+        self._newest_mark: SnapshotMetadata | None = None  # in recovery, a mark that later entries may follow
         self._mark_segment = 0  # the segment of the newest mark
         self._state_segment = NOWHERE  # the segment of the newest hard state
 
@@ -157,7 +166,7 @@ class GroupLog(LiveLog):
         if self.stored:
             raise UsageError(f"raft group {self.group_id} has a log already: it cannot be initialised again")
         metadata = SnapshotMetadata(index, term, conf_state)
-        self._log.save([(self.group_id, HardState(term, 0, index), [], metadata)], sync=sync)
+        self._log.save([(self.group_id, HardState(term=term, vote=0, commit=index), [], metadata)], sync=sync)
 
     def set_conf_state(self, conf_state: ConfState) -> None:
         """Set the membership as of the applied index, before the RawNode is created. The owner must persist it."""
@@ -197,7 +206,8 @@ class GroupLog(LiveLog):
                 raise self._corrupt(f"the log starts after {self._offset}, the data ends at {index}")
             metadata = SnapshotMetadata(index, term, conf_state if conf_state is not None else self._conf_state)
             old = self._hard_state
-            hard_state = HardState(max(old.term, term), old.vote if old.term >= term else 0, max(old.commit, index))
+            vote = old.vote if old.term >= term else 0
+            hard_state = HardState(term=max(old.term, term), vote=vote, commit=max(old.commit, index))
             self._log.save([(self.group_id, hard_state, [], metadata)], sync=True)
         if index > self.last_index():
             raise self._corrupt(f"the log ends at {self.last_index()}, before the applied index {index}")
@@ -281,11 +291,10 @@ class GroupLog(LiveLog):
             self._clear()
             self._replayed = _Replayed.UNANCHORED
             self._offset, self._term = first - 1, 0
-            if self._newest_mark is not None:
-                mark_index, mark_term = self._newest_mark
-                if first <= mark_index + 1:
-                    self._replayed = _Replayed.ANCHORED
-                    self._offset, self._term = mark_index, mark_term
+            mark = self._newest_mark
+            if mark is not None and first <= mark.index + 1:
+                self._replayed = _Replayed.ANCHORED
+                self._offset, self._term = mark.index, mark.term
         elif hole:
             self.damage(f"entries {self.last_index() + 1} to {first - 1} are missing")
             return
@@ -295,7 +304,7 @@ class GroupLog(LiveLog):
         """Replay a compaction mark when some of the earlier records were in freed segments."""
         index = metadata.index
         self._conf_state = metadata.conf_state
-        self._newest_mark = (index, metadata.term)
+        self._newest_mark = metadata
         if self._entries and index < self._offset:
             return  # A later mark must reach the entries. Those in between were live at the time, but no longer are.
         if self._entries and index == self._offset and self._replayed is _Replayed.UNANCHORED:
@@ -452,7 +461,9 @@ class RaftLog:
         self._rewrite_lag_segments = rewrite_lag_segments
         self._maintained_segment = NOWHERE  # the active segment when `maintain` last finished its rewrites
         self._retained: int | None = 0  # the oldest segment that the WAL was told to keep, or None for none
-        self._synced_records = -1  # `records` when a completed sync began; those of a previous process need one too
+        # The value of `records` at the start of the last completed sync. It begins below 0, because the records of a
+        # previous process may not be synced either.
+        self._synced_records = -1
         self.saves = 0
         self.syncs = 0
         self.records = 0
@@ -505,7 +516,8 @@ class RaftLog:
         After an OSError or ReadOnly, the caller must stop the process.
         """
         records_before = self.records
-        items, position = list(items), 0
+        items = list(items)
+        position = 0
         while position < len(items):
             # Compiled code saves the items that only extend a log, and stops at the first one that does more.
             position, records, size = append_plain(
@@ -531,7 +543,7 @@ class RaftLog:
         if metadata is None and not group.stored:
             # A group's first record is always a reset, by which recovery knows that no earlier record is missing.
             _, conf_state = group.initial_state()
-            metadata = SnapshotMetadata(0, 0, conf_state)
+            metadata = SnapshotMetadata(index=0, term=0, conf_state=conf_state)
         if metadata is not None:
             group.mark_at(self._append(*CODEC.encode_mark(OP_RESET, group_id, metadata)))
             group.set_mark(OP_RESET, metadata)
