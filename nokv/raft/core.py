@@ -138,7 +138,7 @@ class RaftCore:
         state, log, config = self.state, self.state.log, self.state.config
         self.changes.restore(conf_state)
 
-        # A member that may have lost data starts in the term of its floor. An earlier term's vote is void there.
+        # A member that may have lost data starts in the term of `RaftConfig.vote_floor`. An earlier vote is void there.
         _, _, floor_term = config.vote_floor
         state.term = max(hard_state.term, floor_term)
         state.vote = hard_state.vote if hard_state.term >= floor_term else NO_NODE
@@ -212,7 +212,8 @@ class RaftCore:
             self.replication.pause()
 
         # 3. A leader that goes quiet has just sent its last heartbeat.
-        if self.quiescence.tick():
+        went_quiet = self.quiescence.tick()
+        if went_quiet:
             return
 
         # 4. Heartbeats leave before they are due if a read still lacks its quorum, or if no append has carried the
@@ -243,7 +244,8 @@ class RaftCore:
             if term < state.term:
                 self._step_lower_term(message)
                 return
-            if not self._step_higher_term(message):
+            is_accepted = self._step_higher_term(message)
+            if not is_accepted:
                 return
 
         # 2. Handle the messages that mean the same in every role, and leave the others to the current role.

@@ -202,11 +202,14 @@ class RawNode:
     def fast_tick(self, *, others_busy: bool = False) -> bool:
         """With `thrifty`, call this every few milliseconds after a leader appends entries, until it returns False.
 
+        A *thrifty* leader is *busy* while proposals keep coming, and then sends them only to a quorum (thrift.py).
         `others_busy` says that other groups of the driver have had proposals since the last fast tick.
         """
         thrift = self.core.replication.thrift
-        if thrift.busy and thrift.fast_tick(others_busy=others_busy):
-            self.core.replication.pause()
+        if thrift.busy:
+            has_paused = thrift.fast_tick(others_busy=others_busy)
+            if has_paused:
+                self.core.replication.pause()
         return thrift.busy
 
     def hear_leader(self, term: int) -> bool:
@@ -279,9 +282,10 @@ class RawNode:
 
     def propose_many(self, batch: tuple[bytes, ...] | list[bytes]) -> None:
         """Propose several entries, which are accepted or dropped as a whole and are replicated together."""
-        state, entries = self.state, []
+        state = self.state
+        entries = []
         for data in batch:
-            entries.append(Entry(0, 0, _NORMAL, data))
+            entries.append(Entry(0, 0, _NORMAL, data))  # The leader fills in the term and the index.
         if state.role is _LEADER and state.activity is _AWAKE:
             self.core.replication.propose(entries, state.id)
         else:
@@ -402,7 +406,10 @@ class RawNode:
         else:
             if state.after_append:
                 for message in state.after_append:
-                    (self._on_advance if message.to == state.id else messages).append(message)
+                    if message.to == state.id:
+                        self._on_advance.append(message)
+                    else:
+                        messages.append(message)
                 state.after_append = []
             if state.own_appends:
                 self._own_appends, state.own_appends = state.own_appends, []
@@ -425,7 +432,9 @@ class RawNode:
         """
         if self._async:
             raise UsageError("advance() does not exist with async_storage_writes")
-        state, core, term = self.state, self.core, self._previous_hard_state.term
+        state = self.state
+        core = self.core
+        term = self._previous_hard_state.term  # the term in which this Ready was handed out
 
         # 1. This member's own vote, its snapshot and its own entries count now that they are durable.
         if self._on_advance:
@@ -537,7 +546,7 @@ class RawNode:
         (index, term) only in memory, which is an ABA problem.
         """
         state = self.state
-        message = Message(_STORAGE_APPEND_RESP, state.id, LOCAL_APPEND_THREAD, state.term)
+        message = Message(_STORAGE_APPEND_RESP, to=state.id, sender=LOCAL_APPEND_THREAD, term=state.term)
         message.snapshot = ready.snapshot
         if unstable := state.log.unstable.entries:
             message.log_term, message.index = unstable[-1].term, unstable[-1].index

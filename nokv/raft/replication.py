@@ -14,6 +14,9 @@ when it is durable, like any other.
 Followers must also learn the commit index. By default each advance is broadcast. With `skip_bcast_commit` it travels
 with the next entries or heartbeat, except to a member on which a caller is waiting for it (`tell_commit`).
 
+With `thrifty`, a leader is *busy* while proposals keep coming. It then sends new entries only to a quorum. The other
+members are *spared*, and get the entries in batches, each of which is a *release* (thrift.py).
+
 Leader transfer is here too, because the target must first receive the whole log.
 """
 
@@ -152,6 +155,7 @@ class Replication:
         unstable.entries += entries
         # The leader acknowledges its own entries when they are durable, as all members do.
         if state.config.async_storage_writes:
+            # The arguments are positional for speed: to, sender, term, log_term and index.
             state.send(Message(_APP_RESP, state.id, state.id, term, 0, index))
         else:
             state.own_appends.append(index)
@@ -201,7 +205,7 @@ class Replication:
     def _count_silence(self) -> bool:
         """Count a tick for each member. Return True if all take entries and were heard recently."""
         state = self._state
-        silent_ticks_max = state.config.election_ticks // 3
+        silent_ticks_max = state.config.election_ticks // 3  # Heartbeats resume well before a member would campaign.
         all_follow = True
         for node_id, progress in state.progress.items():
             if node_id != state.id:
@@ -250,8 +254,11 @@ class Replication:
         """
         if progress.flow_paused or progress.state is _SNAPSHOT:
             return False
-        state, first, inflights = self._state, progress.next, progress.inflights
-        log, pipelined = state.log, progress.state is _REPLICATE
+        state = self._state
+        first = progress.next
+        inflights = progress.inflights
+        log = state.log
+        pipelined = progress.state is _REPLICATE
 
         # 1. Read the entries. With a full window only an empty MsgApp may leave, whose response shows whether the
         # messages in flight have arrived.
@@ -271,6 +278,7 @@ class Replication:
             # The commit index advances only with each release, so a member of the quorum applies entries in batches.
             committed = min(committed, max(thrift.released, progress.sent_commit))
         progress.sent_commit = committed
+        # The arguments are positional for speed: to, sender, term, log_term, index, entries and commit.
         state.messages.append(Message(_APP, to, state.id, state.term, previous_term, first - 1, entries, committed))
 
         # 3. When pipelining, assume that the entries will arrive and go on after them (thesis, section 10.2.2). When
@@ -311,7 +319,8 @@ class Replication:
 
         # 1. Record the progress. A response that brings none is a duplicate or was overtaken, unless the member is
         # being probed: it then shows that the logs match at `match`, which ends the probing.
-        if not progress.maybe_update(index) and not (progress.match == index and progress.state is _PROBE):
+        has_advanced = progress.maybe_update(index)
+        if not has_advanced and not (progress.match == index and progress.state is _PROBE):
             return
         if progress.state is _REPLICATE:
             if sender != state.id:
@@ -330,7 +339,8 @@ class Replication:
         # 2. Advance the commit index. A membership change is always announced at once, because it takes effect on a
         # member only when that member applies it.
         send_commit_now = not state.config.skip_bcast_commit or state.pending_conf_index > log.applied
-        if index > log.committed and self._advance_commit():
+        has_committed = self._advance_commit() if index > log.committed else False
+        if has_committed:
             # This may be the first commit of the term, for which reads have been waiting.
             self._reads.start_waiting()
             if self.thrift.busy:
@@ -344,8 +354,9 @@ class Replication:
         # 3. The in-flight window has room again, so fill it. A spared member gets only what has been released.
         if progress.next <= last_index and sender != state.id:
             end = self.thrift.released if sender in self.thrift.spared else last_index
-            while progress.next <= end and self._send_append(sender, progress, even_if_empty=False):
-                pass
+            has_sent = True
+            while has_sent and progress.next <= end:
+                has_sent = self._send_append(sender, progress, even_if_empty=False)
         if self._commit_is_awaited and not send_commit_now:
             self._tell_waiting()
 
@@ -410,7 +421,8 @@ class Replication:
             # The follower has skipped its entries with higher terms. Skip the leader's entries above the term that it
             # reports.
             next_probe, _ = state.log.find_conflict_by_term(message.reject_hint, message.log_term)
-        if progress.maybe_decrease(message.index, next_probe):
+        has_gone_back = progress.maybe_decrease(message.index, next_probe)
+        if has_gone_back:
             state.logger.debug(f"member {state.id} goes back to entry {progress.next} for member {message.sender}")
             # The messages in flight follow the rejected one, so they will be rejected too.
             if progress.state is _REPLICATE:
@@ -448,7 +460,8 @@ class Replication:
         state = self._state
         self.thrift.spared = ()
         # With fewer voters, entries that were waiting may have their quorum already.
-        if self._advance_commit():
+        has_committed = self._advance_commit()
+        if has_committed:
             self._reads.start_waiting()
             self.broadcast()
         else:
@@ -521,6 +534,7 @@ class Replication:
         if last_new is not None:
             # A new commit index alone needs no response. If the leader needs one, it asks again after a heartbeat.
             if message.entries or log.committed == committed or not state.config.skip_bcast_commit:
+                # The arguments are positional for speed: to, sender, term, log_term and index.
                 state.after_append.append(Message(_APP_RESP, message.sender, state.id, state.term, 0, last_new))
             return
 
