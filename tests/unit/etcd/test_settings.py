@@ -116,6 +116,16 @@ def test_separate_certificate_files_replace_the_directory(parse: Parse, tmp_path
         parse(*flags, "--ca-file=ca/ca.crt", "--tls-dir=ca/one")
 
 
+def test_a_conflict_of_addresses_names_the_flag_and_not_a_variable(
+    parse: Parse, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("ETCD_LISTEN_CLIENT_URLS", "http://127.0.0.1:0")
+    own = ("--workdir=d", "--addr=127.0.0.1:7")
+    assert parse(*own)[0].address == "127.0.0.1:7"
+    with pytest.raises(UsageError, match=r"^--listen-peer-urls excludes --addr"):
+        parse(*own, "--listen-peer-urls=http://127.0.0.1:0")
+
+
 def test_other_values_that_etcd_takes(parse: Parse, tmp_path: Path) -> None:
     harmless = ("--strict-reconfig-check=false", "--experimental-corrupt-check-time=0m", "--quota-backend-bytes=-1")
     assert parse(*harmless)[0].quota_bytes > 1 << 60

@@ -253,8 +253,10 @@ def _uses_urls(settings: Settings, flags: dict[str, str], *, by_id: bool, workdi
     given = [name for name in ADDRESS_SETTINGS if settings.text(name)]
     if not by_id:
         return bool(given) or not workdir
-    if any(name in flags or "config-file" in flags for name in given):
-        raise UsageError(f"--{given[0]} excludes --addr, --peer, --node-id, --join and --tls-dir")
+    # Flags and the file of --config-file conflict with our own addresses. Variables are only ignored.
+    conflicting = [name for name in given if name in flags or "config-file" in flags]
+    if conflicting:
+        raise UsageError(f"--{conflicting[0]} excludes --addr, --peer, --node-id, --join and --tls-dir")
     settings.notes += [f"--{name} from the environment is ignored beside --addr or --peer" for name in given]
     return False
 
