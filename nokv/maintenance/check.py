@@ -16,6 +16,7 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Literal
 
 from nokv.control_clients.blocking import AdminClient
@@ -30,11 +31,19 @@ from nokv.rpc.tls import Tls
 __all__ = ["check_regions", "diverging_stores"]
 
 AHEAD = (0, 10, 0, 100, 1_000, 10, 100, 1_000, 0)
-"""How many entries ahead each attempt aims. 0 is repeated because the writers may have stopped meanwhile."""
+"""For each attempt, the distance of the chosen entry from the newest applied one.
+
+With 0, each replica uses the entry that it is at. That is tried repeatedly, because the writers may have stopped.
+"""
 REACH_S = 2.0
+"""Time that a replica has to reach the chosen entry."""
 PAGE_S = 60.0
-PROBE_EVERY_S, PROBE_S, READ_S = 5.0, 55.0, 86_400.0
-"""A digest reports no progress. It is awaited for up to READ_S, as long as its store answers other calls."""
+"""Timeout for the checksum of one page of keys."""
+READ_S = 86_400.0
+"""Time that a replica has to read its data. A digest reports no progress, so the store is probed meanwhile."""
+PROBE_EVERY_S = 5.0
+PROBE_S = 55.0
+"""Timeout for each of those probes."""
 CUT_OFF_MS = 5_000
 """The second comparison leaves out the values that expire within this time."""
 
@@ -43,7 +52,7 @@ def diverging_stores(digests: Mapping[int, str]) -> list[int]:
     """Return the stores whose digest differs from the majority's, or all of them if there is no majority."""
     if not digests:
         return []
-    (common, count), *_ = Counter(digests.values()).most_common()
+    common, count = Counter(digests.values()).most_common(1)[0]
     if count * 2 <= len(digests):
         return sorted(digests)
     return sorted(store_id for store_id, digest in digests.items() if digest != common)
@@ -64,8 +73,10 @@ def check_regions(
     if not regions:
         raise NotFound(f"the cluster has no region {region_id}", hint="nokv regions")
     results: list[RegionCheck] = []
-    done, total = 0, sum(facts.sizes.get(region.region_id, (0, 0))[0] for region in regions)
-    end, pending = regions[-1].end_key, deque(regions)
+    done = 0
+    total = sum(_used_bytes(facts, region) for region in regions)
+    end = regions[-1].end_key
+    pending = deque(regions)
     while pending:
         show("checked", min(done, total), total)
         region = pending.popleft()
@@ -81,8 +92,13 @@ def check_regions(
             results = [one for one in results if one["state"] != "equal" or one["id"] not in again]
         else:
             results.append(result)
-            done += facts.sizes.get(region.region_id, (0, 0))[0]
+            done += _used_bytes(facts, region)
     return {"ok": all(one["state"] == "equal" for one in results), "regions": results}
+
+
+def _used_bytes(facts: Facts, region: Region) -> int:
+    used_bytes, _keys = facts.sizes.get(region.region_id, (0, 0))
+    return used_bytes
 
 
 def _has_other_range(facts: Facts, region: Region, result: RegionCheck, tls: Tls | None) -> bool:
@@ -114,16 +130,19 @@ def _check(facts: Facts, region: Region, tls: Tls | None) -> RegionCheck:
         if not ahead and any(answer.error for answer in answers):
             break  # A store is down, so trying again will not help.
     digests = {answer.store_id: answer.digest for answer in answers if answer.digest is not None}
-    missing = len(digests) < len(region.peers) or len({digest.applied_index for digest in digests.values()}) != 1
-    odd = [] if missing else diverging_stores({store_id: digest.digest for store_id, digest in digests.items()})
-    if odd and _equal_apart_from_expiry(stores, region, tls):
-        odd = []
-    verdict: Literal["different", "equal"] = "different" if odd else "equal"
+    indexes = {digest.applied_index for digest in digests.values()}
+    is_comparable = len(digests) >= len(region.peers) and len(indexes) == 1
+    diverging = []
+    if is_comparable:
+        diverging = diverging_stores({store_id: digest.digest for store_id, digest in digests.items()})
+    if diverging and _equal_apart_from_expiry(stores, region, tls):
+        diverging = []
+    verdict: Literal["different", "equal"] = "different" if diverging else "equal"
     return {
         "id": region.region_id,
-        "state": "not compared" if missing else verdict,
-        "applied_index": None if missing else next(iter(digests.values())).applied_index,
-        "differs": odd,
+        "state": verdict if is_comparable else "not compared",
+        "applied_index": min(indexes) if is_comparable else None,
+        "differs": diverging,
         "replicas": [
             {
                 "store_id": answer.store_id,
@@ -178,8 +197,9 @@ def _equal_apart_from_expiry(stores: Mapping[int, str], region: Region, tls: Tls
         with AdminClient(address, tls=tls) as store:
             return store.execution_status().newest_timestamp
 
-    def checksum(address: str) -> int:
-        total, start = 0, region.start_key
+    def checksum(address: str, read_ts: int, cut_off_ms: int) -> int:
+        total = 0
+        start = region.start_key
         request = RangeChecksumRequest(
             region_id=region.region_id, end_key=region.end_key, read_ts=read_ts, expired_ms=cut_off_ms
         )
@@ -188,16 +208,18 @@ def _equal_apart_from_expiry(stores: Mapping[int, str], region: Region, tls: Tls
                 request.start_key = start
                 page = store.range_checksum(request)
                 total += page.visible.value
-                if not (start := page.next_key):
-                    return total % (1 << 64)
+                start = page.next_key
+                if not start:
+                    return total % (1 << 64)  # The checksum is a sum of 64 bits.
 
     with ThreadPoolExecutor(len(stores), thread_name_prefix="check") as pool:
         try:
             read_ts = max(pool.map(newest_timestamp, stores.values()))
             cut_off_ms = time.time_ns() // 1_000_000 + CUT_OFF_MS
-            return len(set(pool.map(checksum, stores.values()))) == 1
+            checksums = pool.map(partial(checksum, read_ts=read_ts, cut_off_ms=cut_off_ms), stores.values())
+            return len(set(checksums)) == 1
         except NoKVError:
-            return False  # The digests stand, for example with a store of an earlier release.
+            return False  # The digests decide, for example if a store of an earlier release has no checksums.
 
 
 def _applied(address: str, region_id: int, tls: Tls | None) -> int:

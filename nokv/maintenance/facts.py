@@ -14,6 +14,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from nokv.control import CatchUpProgress, Reach
 from nokv.control_clients.store import RegionStatus, StoreCalls
@@ -52,6 +53,7 @@ __all__ = [
     "store_status",
 ]
 
+DAY_S = 86_400
 SLOW_COORDINATOR_S = 5.0
 """The timeout of a second attempt, which is made if no coordinator has answered and no other process is known."""
 HEARTBEAT_DUE_MS = 2_500
@@ -81,18 +83,19 @@ class CoordinatorFacts:
 
     address: str
     error: str = ""  # set if it did not answer
-    wrong_cluster: WrongCluster | None = None  # that error, if it belongs to another cluster than the caller's folder
+    wrong_cluster: WrongCluster | None = None  # set as well if the error is that it serves another cluster
     holder: str = ""  # the lease holder that it knows of
     holder_address: str = ""
-    holds: bool = False
-    degraded: str = ""
+    holds: bool = False  # True if it holds the lease itself
+    degraded: str = ""  # "healthy", or one of the states in `health.DEGRADED`
     replicas: int = 0  # the target number of replicas per region; 0 turns automatic moves off
     rooted_replicas: int = 0  # the wanted number in the rooted log, or 0
     replicas_up_to: bool = False  # True if one replica on each store is enough while there are fewer stores
     operations: tuple[OperationFacts, ...] = ()  # empty except on the lease holder
     reach: Reach | None = None  # None if it does not know how many stores reach it
     advertised: str = ""  # the address at which stores and clients are told to reach it
-    client_expiries: dict[tuple[str, str], int] = field(default_factory=dict)  # Unix seconds, by name and host
+    client_expiries: dict[tuple[str, str], int] = field(default_factory=dict)
+    """The time at which each client's certificate expires, in Unix seconds, by the client's name and host."""
 
 
 @dataclass(slots=True)
@@ -108,8 +111,10 @@ class RootFacts:
     reason: str = ""  # the explanation of `standing`
 
     def update(self, answer: RootStatusResponse) -> None:
-        self.leads, self.knows_leader = answer.leader_id == answer.node_id, bool(answer.leader_id)
-        self.standing, self.reason = answer.standing, answer.reason
+        self.leads = answer.leader_id == answer.node_id
+        self.knows_leader = bool(answer.leader_id)
+        self.standing = answer.standing
+        self.reason = answer.reason
 
 
 @dataclass(slots=True)
@@ -127,8 +132,8 @@ class StoreFacts:
     zone: str = ""
     regions: dict[int, Region] = field(default_factory=dict)
     waiting: frozenset[int] = frozenset()  # the regions whose replicas it starts once a coordinator has confirmed it
-    replica_count: int = 0  # for a caller that does not fetch `regions`
-    leads: tuple[int, ...] = ()
+    replica_count: int = 0  # the number of its replicas, which is used only if `regions` is empty
+    leads: tuple[int, ...] = ()  # the ids of the regions that it leads
     problems: tuple[str, ...] = ()
     silent_ms: int | None = None  # the time since its last heartbeat, if the coordinator has measured that
     stall: str = ""  # the reason why its event loop stands still, if it has reported one
@@ -149,7 +154,8 @@ class StoreFacts:
         self.regions = {region.region_id: region for region in map(region_from_pb, answer.regions)}
         self.leads = tuple(answer.leader_region_ids)
         self.waiting = frozenset(region.region_id for region in answer.waiting)
-        self.problems, self.overloaded = tuple(answer.problems), answer.overloaded
+        self.problems = tuple(answer.problems)
+        self.overloaded = answer.overloaded
         self.unserved = tuple(map(region_from_pb, answer.unserved))
         self.catch_up = CatchUpProgress(answer.catch_up.done_bytes, answer.catch_up.left_bytes, answer.catch_up.left_s)
 
@@ -197,6 +203,13 @@ class _View:
     routes: list[Route]
 
 
+class _Answer(NamedTuple):
+    """The result of asking one coordinator. `view` is None if it has not answered."""
+
+    coordinator: CoordinatorFacts
+    view: _View | None
+
+
 def gather(
     coordinators: Iterable[str],
     stores: Mapping[int, str] | None = None,
@@ -218,21 +231,16 @@ def gather(
 
     async def work(connections: Connections) -> Facts:
         facts = await collect(connections, time_ms(), coordinators, stores, meta_roots, probe=probe)
-        if probe and await _await_heartbeats(connections, facts, stopped):
-            # Ask again, because such a store may only just have started.
+        if probe:
+            await _await_heartbeats(connections, facts, stopped)
             running = {number for number, store in facts.stores.items() if store.sends_heartbeats}
-            facts = await collect(connections, time_ms(), coordinators, stores, meta_roots, probe=True)
-            for store in facts.stores.values():
-                store.sends_heartbeats = bool(store.error) and store.store_id in running
-        for pause_s in CHANGE_POLLS_S if probe else ():
-            if not await _follow_changes(connections, facts):
-                break
-            time.sleep(pause_s)
-        if tls is not None:  # A store reports its own certificate among its problems.
-            names = {c.address: "the coordinator" for c in facts.coordinators if not c.error}
-            names |= {root.address: f"meta-root-{root.node_id}" for root in facts.meta_roots if not root.error}
-            asked = (_expiry_warning(name, address, tls, timeout_s, facts.now_ms) for address, name in names.items())
-            facts.certificates = [warning for warning in await connections.each(asked) if warning]
+            if running:  # These stores did not answer. Ask again, because they may only just have started.
+                facts = await collect(connections, time_ms(), coordinators, stores, meta_roots, probe=True)
+                for store in facts.stores.values():
+                    store.sends_heartbeats = bool(store.error) and store.store_id in running
+            await _await_changes(connections, facts)
+        if tls is not None:
+            facts.certificates = await _check_certificates(connections, facts, tls, timeout_s)
         return facts
 
     return connected(work, tls, timeout_s)
@@ -255,7 +263,8 @@ async def collect(
     )
 
     # 1. Learn the members from the coordinators.
-    await _ask_coordinators(connections, list(coordinators), facts, insist=stores is None)
+    knows_stores = stores is not None
+    await _ask_coordinators(connections, list(coordinators), facts, insist=not knows_stores)
     living = [store for store in facts.stores.values() if not store.is_removed]
     # The caller's list of coordinators may be older than the replacement of a machine. A silent coordinator is left out
     # if its host has a removed store and no member.
@@ -268,7 +277,7 @@ async def collect(
     asked += [_ask_root(connections, root) for root in facts.meta_roots]
     await connections.each(asked)
     errors = [process.error for role in (facts.coordinators, living, facts.meta_roots) for process in role]
-    if stores is None and all(errors):
+    if not knows_stores and all(errors):
         for coordinator in facts.coordinators:
             if coordinator.wrong_cluster:
                 raise coordinator.wrong_cluster
@@ -299,6 +308,15 @@ async def _probe(connections: Connections, facts: Facts) -> None:
         addresses = {number: store.address for number, store in facts.stores.items()}
         led = _led(list(facts.stores.values()))
         facts.probes = await run_probes(connections, reporter.holder, reporter.holder_address, led, addresses)
+
+
+async def _await_changes(connections: Connections, facts: Facts) -> None:
+    """Update `facts` until no region seems to be changing, or until CHANGE_POLLS_S is used up. This blocks."""
+    for pause_s in CHANGE_POLLS_S:
+        is_changing = await _follow_changes(connections, facts)
+        if not is_changing:
+            return
+        time.sleep(pause_s)
 
 
 async def _follow_changes(connections: Connections, facts: Facts) -> bool:
@@ -353,8 +371,8 @@ def _note_leader(facts: Facts, status: RegionStatus | None) -> None:
             facts.leaders[status.region.region_id] = status
 
 
-async def _await_heartbeats(connections: Connections, facts: Facts, stopped: Collection[int]) -> bool:
-    """Set `sends_heartbeats` of the stores that did not answer, and return True if it holds for any. This blocks.
+async def _await_heartbeats(connections: Connections, facts: Facts, stopped: Collection[int]) -> None:
+    """Set `sends_heartbeats` of the stores that did not answer. This blocks.
 
     A store that has just died has a recent heartbeat too, so only the next one shows that a store still runs.
     """
@@ -379,7 +397,6 @@ async def _await_heartbeats(connections: Connections, facts: Facts, stopped: Col
                 store.stall = newer.stall
                 if store.sends_heartbeats or not _has_recent_heartbeat(newer, facts.now_ms):
                     del doubtful[store.store_id]
-    return any(store.sends_heartbeats for store in facts.stores.values())
 
 
 def _has_recent_heartbeat(store: StoreFacts, now_ms: int) -> bool:
@@ -418,7 +435,7 @@ def expiring_clients(facts: Facts) -> list[str]:
             latest[client] = max(end_s, latest.get(client, 0))
     by_name: dict[str, list[tuple[float, str]]] = {}
     for (name, host), end_s in latest.items():
-        if (left_s := end_s - facts.now_ms / 1000) < RENEW_DAYS * 86400:
+        if (left_s := end_s - facts.now_ms / 1000) < RENEW_DAYS * DAY_S:
             by_name.setdefault(name, []).append((left_s, host))
     warnings = []
     for name, uses in sorted(by_name.items()):
@@ -522,10 +539,18 @@ def _led(stores: list[StoreFacts]) -> Iterator[LedRegion]:
             yield LedRegion(region_id, store.store_id, store.regions[region_id].voter_stores())
 
 
+async def _check_certificates(connections: Connections, facts: Facts, tls: Tls, timeout_s: float) -> list[str]:
+    """Check the certificates of the coordinators and meta-roots. A store reports its own among its problems."""
+    names = {c.address: "the coordinator" for c in facts.coordinators if not c.error}
+    names |= {root.address: f"meta-root-{root.node_id}" for root in facts.meta_roots if not root.error}
+    asked = (_expiry_warning(name, address, tls, timeout_s, facts.now_ms) for address, name in names.items())
+    return [warning for warning in await connections.each(asked) if warning]
+
+
 async def _expiry_warning(name: str, address: str, tls: Tls, timeout_s: float, now_ms: int) -> str:
     """Return a warning if the certificate at `address` expires within URGENT_DAYS, and otherwise ""."""
     end_s = served_expiry_s(address, tls, timeout_s)
-    if end_s is None or (left_s := end_s - now_ms / 1000) >= URGENT_DAYS * 86400:
+    if end_s is None or (left_s := end_s - now_ms / 1000) >= URGENT_DAYS * DAY_S:
         return ""
     return f"the certificate of {name} at {address} {expiry_text(left_s)}"
 
@@ -541,7 +566,7 @@ async def _ask_coordinators(connections: Connections, addresses: list[str], fact
     facts.coordinators = [coordinator for coordinator, _ in answers]
     # One view is used as a whole, because views of different ages would contradict each other. The lease holder's is
     # preferred.
-    for _, view in sorted(answers, key=lambda answer: not answer[0].holds):
+    for _, view in sorted(answers, key=lambda answer: not answer.coordinator.holds):
         if view is not None and (view.stores or view.meta_roots):
             facts.stores.update({store.store_id: store for store in view.stores})
             facts.regions = [region_from_pb(route.region) for route in view.routes]
@@ -552,21 +577,19 @@ async def _ask_coordinators(connections: Connections, addresses: list[str], fact
     facts.meta_roots = next(named, facts.meta_roots)  # A coordinator of release 0.1.0 names none.
 
 
-async def _ask_coordinator(
-    connections: Connections, address: str, timeout_s: float | None = None
-) -> tuple[CoordinatorFacts, _View | None]:
+async def _ask_coordinator(connections: Connections, address: str, timeout_s: float | None = None) -> _Answer:
     try:
         with connections.coordinator(address, timeout_s) as coordinator:
             status = await coordinator.status_message()
             stores = [store_facts(view) for view in (await coordinator.stores_message()).stores]
             routes = await coordinator.all_routes()
     except WrongCluster as error:
-        return CoordinatorFacts(address, str(error), wrong_cluster=error), None
+        return _Answer(CoordinatorFacts(address, error=str(error), wrong_cluster=error), view=None)
     except NoKVError as error:
-        return CoordinatorFacts(address, str(error)), None
+        return _Answer(CoordinatorFacts(address, error=str(error)), view=None)
     meta_roots = [RootFacts(root.node_id, root.address) for root in status.meta_roots]
     meta_roots.sort(key=lambda root: root.node_id)
-    return coordinator_facts(address, status), _View(meta_roots, stores, routes)
+    return _Answer(coordinator_facts(address, status), _View(meta_roots, stores, routes))
 
 
 def _operation(running: OperationUnderWay) -> OperationFacts:
@@ -603,7 +626,8 @@ async def _ask_store(connections: Connections, store: StoreFacts) -> None:
         with connections.store(store.address) as client:
             store.update(await store_status(client, store.store_id))
     except NoKVError as error:
-        store.error, store.timed_out = str(error), isinstance(error, DeadlineExceeded)
+        store.error = str(error)
+        store.timed_out = isinstance(error, DeadlineExceeded)
 
 
 async def _ask_replica(connections: Connections, store: StoreFacts, region_id: int) -> RegionStatus | None:

@@ -46,6 +46,7 @@ __all__ = [
     "risks",
 ]
 
+MIB = 1 << 20
 LAG_ENTRIES = 1_000
 """A replica is reported if it is more than this many entries behind its leader."""
 ALIKE_MAX = 3
@@ -61,7 +62,7 @@ DEGRADED = {
 }
 """The message for each degraded state of a coordinator (docs/internals/control_plane.md)."""
 
-_BASES = {
+_REASONS_FOR_REPLICAS = {
     Basis.OPTION: "although the coordinators ask for {wanted}",
     Basis.ROOTED: "although the cluster should have {wanted}",
     Basis.EMPTY_STORES: "while {idle} empty",
@@ -69,6 +70,8 @@ _BASES = {
     Basis.REMOVED_STORE: "after a store was removed",
     Basis.OTHER_REGIONS: "while others have {wanted}",
 }
+"""The end of the sentence "region 7 has 2 replicas ...", for each source of the wanted number of replicas."""
+
 START_IT = "start it on its machine"
 """The note of each hint that starts a server which does not answer."""
 IF_LOST = "if it is lost for good"
@@ -103,9 +106,11 @@ _SHOW_LOAD = Hint("hot", note="shows the keys and clients that cause the load")
 
 
 class Severity(IntEnum):
+    """The effect of a problem. The worst one sorts first."""
+
     STOPS = 0  # Some requests fail now.
     WEAKENS = 1  # Requests succeed, but the cluster tolerates fewer failures.
-    WARNS = 2  # Waiting does not help, and a restart does no harm.
+    WARNS = 2  # It needs an operator, so waiting does not help. It does not make the restart of a process unsafe.
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,17 +146,18 @@ def judge(facts: Facts, target: Target = NO_TARGET) -> Health:
     target = target._replace(db=target.db or ",".join(c.address for c in facts.coordinators))
     regions: list[RegionRow] = []
     of_regions: list[_RegionFinding] = []
-    voters: dict[int, list[int]] = {}
+    ids_by_voter_count: dict[int, list[int]] = {}
     for region in facts.regions:
         row, problems = _judge_region(region, facts)
         regions.append(row)
         of_regions += problems
-        voters.setdefault(sum(peer["voter"] for peer in row["peers"]), []).append(region.region_id)
+        voter_count = sum(peer["voter"] for peer in row["peers"])
+        ids_by_voter_count.setdefault(voter_count, []).append(region.region_id)
     counted = _count_regions(of_regions)
     # A region that is down explains failed reads. One that is only weak is the effect of a store's problem.
     # The sort is stable, so it keeps this order within each severity.
     findings = [finding for finding in counted if finding.severity is Severity.STOPS]
-    findings += cluster_findings(facts, voters)
+    findings += cluster_findings(facts, ids_by_voter_count)
     findings += [finding for finding in counted if finding.severity is not Severity.STOPS]
     findings.sort(key=lambda finding: (not finding.is_cause, finding.severity))
 
@@ -231,17 +237,17 @@ def _judge_meta_roots(roots: list[RootFacts]) -> Iterator[Finding]:
     if not roots:
         return
     silent = [root for root in roots if root.error]
-    idle = [root for root in roots if not root.error and not _votes(root)]
-    causes = [f"{_listed([_name(root) for root in silent])} {_do(silent)} not answer"] if silent else []
-    causes += [f"{_name(root)} does not vote ({root.reason or root.standing})" for root in idle]
+    non_voting = [root for root in roots if not root.error and not _votes(root)]
+    causes = [f"{_listed([_name(root) for root in silent])} {_does_or_do(silent)} not answer"] if silent else []
+    causes += [f"{_name(root)} does not vote ({root.reason or root.standing})" for root in non_voting]
     details = [Hint("root status")]
     starts = [Hint("meta-root --node-id {} ...", root.node_id, needs=Needs.NOTHING, note=START_IT) for root in silent]
-    spare = _spare(len(roots), len(silent) + len(idle))
+    spare = _spare(len(roots), len(silent) + len(non_voting))
     stops = "scans, snapshots and changes of the cluster"
     if spare < 0:
         text = f"{' and '.join(causes)}: without a majority of the meta-roots, {stops} fail"
         # A member that has lost its log votes only after a leader has rebuilt it. Other states end by themselves.
-        gone = len(silent) + sum(root.standing == "lost" for root in idle)
+        gone = len(silent) + sum(root.standing == "lost" for root in non_voting)
         recover = [RECOVER_ROOT] if _spare(len(roots), gone) < 0 else []
         yield Finding(Severity.STOPS, text, [*starts, *details, *recover], is_cause=True)
         return
@@ -257,7 +263,7 @@ def _judge_coordinators(facts: Facts) -> Iterator[Finding]:
     silent = [c.address for c in facts.coordinators if c.error]
     answering = [c for c in facts.coordinators if not c.error]
     has_holder = lease_reporter(facts.coordinators) is not None
-    missing = f"{_coordinators(silent)} {_do(silent)} not answer" if silent else ""
+    missing = f"{_coordinators(silent)} {_does_or_do(silent)} not answer" if silent else ""
     starts = [Hint("coordinator --addr {} ...", address, needs=Needs.NOTHING, note=START_IT) for address in silent]
     if missing and not answering:
         text = f"{missing}: without one, scans, snapshots and new clients fail"
@@ -316,7 +322,10 @@ def _answers(facts: Facts, store_id: int) -> bool:
 
 
 def _is_coming(region: Region, peer: Peer, facts: Facts) -> bool:
-    """Return True if the peer's store is about to start or to create it. A store reports a replica that it has lost."""
+    """Return True if the peer's store is about to start or to create the replica.
+
+    A store that has lost a replica reports that as a problem, so a store with problems is not expected to create one.
+    """
     store = facts.stores.get(peer.store_id)
     if store is None or store.error or store.state != "up":
         return False
@@ -364,7 +373,8 @@ def _judge_stores(facts: Facts) -> Iterator[Finding]:
             text = f"store {store.store_id} is overloaded: writes wait for their turn, and some may be refused"
             yield Finding(Severity.WARNS, text, [_SHOW_LOAD])
         if store.disk.nearly_full and not store.error:
-            free, needed = store.disk.free_bytes >> 20, store.disk.reserve_bytes >> 20
+            free = store.disk.free_bytes // MIB
+            needed = store.disk.reserve_bytes // MIB
             text = f"store {store.store_id} is nearly full: its disk has {free:,} MiB free, and should have {needed:,}"
             move = Hint("store replace {} --with NEW_ID", store.store_id, condition="if its disk cannot grow")
             yield Finding(Severity.WARNS, text, [NEW_STORE, move])
@@ -381,8 +391,11 @@ def _progress(catch_up: CatchUpProgress) -> str:
 
 
 def _may_be_slow(store: StoreFacts | None, now_ms: int) -> bool:
-    """Return True if only a timeout speaks against the store. No advice may then treat it as lost."""
-    return store is not None and store.timed_out and not (store.heard_ms and now_ms - store.heard_ms > SLOW_MS_MAX)
+    """Return True if the call to the store has merely timed out. No advice may then treat the store as lost."""
+    if store is None or not store.timed_out:
+        return False
+    is_long_silent = store.heard_ms > 0 and now_ms - store.heard_ms > SLOW_MS_MAX
+    return not is_long_silent
 
 
 def _is_silent(store: StoreFacts) -> bool:
@@ -482,13 +495,13 @@ def _judge_probes(facts: Facts) -> Iterator[Finding]:
 
 
 # -- the number of replicas -------------------------------------------------------------------------------------------
-def _judge_replicas(facts: Facts, voters: Mapping[int, Sequence[int]]) -> Iterator[Finding]:
+def _judge_replicas(facts: Facts, ids_by_voter_count: Mapping[int, Sequence[int]]) -> Iterator[Finding]:
     """Yield a warning for each number of voters that differs from the wanted one."""
-    if not voters:
+    if not ids_by_voter_count:
         return
-    wanted, reason = _wanted_replicas(facts, voters)
+    wanted, reason = _wanted_replicas(facts, ids_by_voter_count)
     moving = {operation.region_id for c in facts.coordinators for operation in c.operations}
-    for count, region_ids in sorted(voters.items()):
+    for count, region_ids in sorted(ids_by_voter_count.items()):
         if count < wanted:
             commands = [Hint("region replicate --replicas {}", wanted)]
             if sum(not store.drains for store in facts.members()) < wanted:
@@ -499,17 +512,17 @@ def _judge_replicas(facts: Facts, voters: Mapping[int, Sequence[int]]) -> Iterat
             yield Finding(Severity.WARNS, f"{_have(region_ids)} {_replicas(count)} {reason}", [move])
 
 
-def _wanted_replicas(facts: Facts, voters: Mapping[int, Sequence[int]]) -> tuple[int, str]:
+def _wanted_replicas(facts: Facts, ids_by_voter_count: Mapping[int, Sequence[int]]) -> tuple[int, str]:
     """Return the number of voters that each region should have, and the reason as the end of a sentence."""
     asked = max((c.replicas for c in facts.coordinators), default=0)
     if any(c.replicas_up_to for c in facts.coordinators):
         asked = min(asked, len(facts.stores))
     candidates = {number: store.candidate(live=not store.error) for number, store in facts.stores.items()}
     rooted = max((c.rooted_replicas for c in facts.coordinators), default=0)
-    wanted, basis = wanted_replicas(asked, rooted, voters, candidates)
+    wanted, basis = wanted_replicas(asked, rooted, ids_by_voter_count, candidates)
     empty = [str(store_id) for store_id in empty_stores(candidates)]
     idle = f"stores {_listed(empty)} are" if len(empty) > 1 else f"store {''.join(empty)} is"
-    return wanted, _BASES[basis].format(wanted=wanted, idle=idle)
+    return wanted, _REASONS_FOR_REPLICAS[basis].format(wanted=wanted, idle=idle)
 
 
 def _zone_risks(regions: Iterable[RegionRow], facts: Facts) -> list[str]:
@@ -565,12 +578,7 @@ def region_json(region: Region, leader: Peer | None = None) -> RegionRow:
 def _judge_region(region: Region, facts: Facts) -> tuple[RegionRow, list[_RegionFinding]]:
     """Return the region's row and its problems."""
     status = facts.leaders.get(region.region_id)
-    if status is not None and status.region is not None:
-        region = status.region  # The leader's descriptor is newer than the rooted log's.
-    else:  # A leader may have died before it could publish a swap of voters.
-        hosted = (store.regions.get(region.region_id) for store in facts.stores.values())
-        swapping = [replica for replica in hosted if replica and replica.former_voters]
-        region = max([region, *swapping], key=lambda known: known.epoch)
+    region = _newest_descriptor(region, status, facts)
     voters = [peer for peer in region.peers if region.may_have_voted(peer)]
     missing = [peer for peer in voters if not _is_there(region, peer, facts)]
     has_majority = region.has_majority({peer.store_id for peer in voters if peer not in missing})
@@ -598,6 +606,16 @@ def _judge_region(region: Region, facts: Facts) -> tuple[RegionRow, list[_Region
         shown["there"] = _is_there(region, peer, facts)
         shown["behind"] = behind.get(peer.peer_id)
     return row, problems
+
+
+def _newest_descriptor(region: Region, leader_status: RegionStatus | None, facts: Facts) -> Region:
+    """Return the descriptor by which to judge a region. The one from the rooted log, `region`, may be outdated."""
+    if leader_status is not None and leader_status.region is not None:
+        return leader_status.region
+    # A leader may have died before it could publish a swap of voters.
+    hosted = (store.regions.get(region.region_id) for store in facts.stores.values())
+    swapping = [replica for replica in hosted if replica and replica.former_voters]
+    return max([region, *swapping], key=lambda known: known.epoch)
 
 
 def _judge_voters(
@@ -676,7 +694,8 @@ def _is_there(region: Region, peer: Peer, facts: Facts) -> bool:
         return True  # The store runs, so its replicas must not be taken for lost.
     store = facts.stores.get(peer.store_id)
     hosted = store.regions.get(region.region_id) if store is not None and not store.error else None
-    if hosted is None or region.epoch.is_recovered_since(hosted.epoch):  # It still waits for the lost members.
+    # A replica from before a recovery still waits for the lost members, and takes no part in the recovered region.
+    if hosted is None or region.epoch.is_recovered_since(hosted.epoch):
         return False
     return hosted.peer(peer.peer_id) is not None
 
@@ -709,14 +728,16 @@ def _more_losses(count: int) -> str:
 
 def _listed(names: Sequence[str]) -> str:
     """Return "a", "a and b", "a, b and c", and so on."""
-    return " and ".join(filter(None, (", ".join(names[:-1]), names[-1])))
+    *others, last = names
+    return f"{', '.join(others)} and {last}" if others else last
 
 
-def _do(several: Sequence[object]) -> str:
-    return "does" if len(several) == 1 else "do"
+def _does_or_do(subjects: Sequence[object]) -> str:
+    return "does" if len(subjects) == 1 else "do"
 
 
 def duration(milliseconds: int) -> str:
+    """Format a time in the largest of the units s, min and h of which it has at least two."""
     seconds = max(milliseconds, 0) // 1000
     if seconds < 120:
         return f"{seconds} s"

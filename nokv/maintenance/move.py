@@ -48,14 +48,9 @@ def move_region(
 ) -> Region:
     """Move the region until it has a voter on each of `stores` and no other replica, and return it."""
     facts = gather_led(coordinators, {region_id}, waiter, tls)
-    region = whole = led_region(facts, region_id)
+    region = led_region(facts, region_id)
+    whole = _with_earlier_parts(region, stores, facts)
     address = facts.leaders[region_id].address
-    # `whole` gets the range from before the copy, so that the parts of an interrupted call are merged too.
-    for part in dropwhile(lambda one: one.start_key <= region.start_key, facts.regions):
-        if part.boundary is not Boundary.AUTOMATIC or stores not in (part.voter_stores(), set(part.destination)):
-            break
-        if part.destination:  # An interrupted call has left this part.
-            whole = replace(whole, end_key=part.end_key)
     _check_stores(facts, region, stores, tls)
     addresses = {number: store.address for number, store in facts.stores.items()}
 
@@ -97,6 +92,18 @@ def move_region(
     meter = CopyMeter(targets, len(targets) * facts.leaders[region_id].used_bytes, show, tls)
     replace(waiter, progress=meter.arrived).until(waits_for)
     return region
+
+
+def _with_earlier_parts(region: Region, stores: Set[int], facts: Facts) -> Region:
+    """Return the region with its range from before an interrupted move, so that the parts of that are merged too."""
+    whole = region
+    for part in dropwhile(lambda one: one.start_key <= region.start_key, facts.regions):
+        has_same_goal = stores in (part.voter_stores(), set(part.destination))
+        if part.boundary is not Boundary.AUTOMATIC or not has_same_goal:
+            break
+        if part.destination:  # An interrupted call has left this part.
+            whole = replace(whole, end_key=part.end_key)
+    return whole
 
 
 def take_next_step(

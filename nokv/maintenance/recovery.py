@@ -9,6 +9,8 @@ The rooted log says which regions exist, and heartbeats say which of their store
 data, because its own descriptors may be outdated: after a missed split or merge, one local replica may hold the keys of
 several regions, or the reverse. A recovery is recorded in the log first, and changes the directory afterwards. If it is
 interrupted in between, the same command completes it.
+
+Besides replicas, a directory may have outdated ranges: data that the store has kept, but no longer serves.
 """
 
 from __future__ import annotations
@@ -97,12 +99,12 @@ class Recovery:
         meta = LocalMeta.find(db)
         self._gaps = [] if meta is None else meta.gaps()
         self._rebuilt_ids = set() if meta is None else {one.region_id for one in meta.lost_replicas()}
-        self._sources: dict[KeyRange, list[RegionLeft]] = {}
-        self._by_id = {local.region.region_id: [local] for local in self.replicas if not local.is_outdated}
+        self._sources: dict[KeyRange, list[RegionLeft]] = {}  # caches the results of `sources`
+        self._by_id = {local.region.region_id: local for local in self.replicas if not local.is_outdated}
 
     def _replicas_of(self, region_id: int) -> list[RegionLeft]:
-        """Return the local replica of the region with this id, if there is one. An outdated range is no replica."""
-        return self._by_id.get(region_id, [])
+        """Return a list with the local replica of this region, or an empty one. An outdated range is no replica."""
+        return [self._by_id[region_id]] if region_id in self._by_id else []
 
     def sources(self, region: Region) -> list[RegionLeft]:
         """Return the local replicas and outdated ranges that have data of the region, in the order of their keys."""
@@ -160,7 +162,9 @@ class Recovery:
             raise NothingToRecover(f"{self._db.path} has no region that needs a recovery", hint="start this store")
         lost = {peer.store_id for region in chosen for peer in region.peers} - evidence.running - {self._store_id}
         neighbours = self._neighbours(chosen, regions, evidence)
-        return RecoveryPlan(evidence.state, chosen, neighbours, sorted(lost), skipped, gone)
+        return RecoveryPlan(
+            evidence.state, regions=chosen, neighbours=neighbours, lost_stores=sorted(lost), skipped=skipped, gone=gone
+        )
 
     def nothing_left(self, regions: Sequence[Region]) -> NoCopyLeft:
         """Return the error which says that neither this directory nor a running store has all keys of `regions`."""
@@ -170,9 +174,12 @@ class Recovery:
             lacks.append(f"{share} of region {region.region_id}")
         stores = sorted({peer.store_id for region in regions for peer in region.peers} - {self._store_id})
         others = ", ".join(map(str, stores))
-        condition = f"if the disks of the stores {others} are lost too; otherwise recover on one of them"
-        if len(stores) < 2:
-            condition = f"if the disk of store {others} is lost too; otherwise recover there" if stores else ""
+        if not stores:
+            condition = ""
+        elif len(stores) == 1:
+            condition = f"if the disk of store {others} is lost too; otherwise recover there"
+        else:
+            condition = f"if the disks of the stores {others} are lost too; otherwise recover on one of them"
         hint = Hint(
             "region recover --db {} --recreate-empty",
             self._db.path,
@@ -286,7 +293,7 @@ class Recovery:
 
     def _check_nowhere_else(self, region: Region, evidence: _Evidence) -> None:
         """Raise PreconditionFailed if a running store has data that this directory lacks for the region."""
-        missing = [Region(0, *keys) for keys in self.missing(region)]
+        missing = [Region(region.region_id, start, end) for start, end in self.missing(region)]
         for store_id, stored in sorted(evidence.stored.items()):
             if any(held.overlaps(keys) for held in stored for keys in missing):
                 raise PreconditionFailed(
@@ -330,9 +337,9 @@ class Recovery:
     async def _recovered(self, probe: LivenessProbe, plan: RecoveryPlan, region: Region) -> Region:
         """Return the region with this store as its only member, and an epoch that no other replica has reached."""
         sources = self.sources(region)
-        own = region.peer_on(self._store_id)
         # A store that starts deletes a replica whose peer id the log does not list, so the local id has priority.
-        own = next((local.peer for local in self._replicas_of(region.region_id) if local in sources), own)
+        replica = self._by_id.get(region.region_id)
+        own = replica.peer if replica is not None and replica in sources else region.peer_on(self._store_id)
         if own is None:
             with probe.connections.coordinator(plan.state.holder) as coordinator:
                 own = Peer(await coordinator.alloc_id(), self._store_id)

@@ -64,10 +64,11 @@ class Progress:
 def assess(state: ClusterState, leaving: int, request: RepairRequest) -> Progress:
     """Return the regions that have too few voters, or a replica on the store `leaving`. Pure."""
     candidates = _candidates(state, leaving)
-    progress = Progress([], {})
+    progress = Progress(possible=[], obstacles={})
     for route in state.routes:
         region = route.region
-        if region.peer_on(leaving) is None and len(region.voters()) >= request.replicas and not region.former_voters:
+        has_enough_voters = len(region.voters()) >= request.replicas
+        if has_enough_voters and region.peer_on(leaving) is None and not region.former_voters:
             continue
         try:
             used_bytes, _ = route.size
@@ -167,17 +168,18 @@ class Repair:
         self._goal = goal
         self._wait_s = wait_s
         self._say = say
-        self._show = advance  # gets the numbers of finished regions and of all
+        self._show_progress = advance  # It gets the number of finished regions, and the total.
         self._request = RepairRequest(goal.replicas, goal.successor)
-        self._sent: tuple[int, RepairRequest] | None = None  # the era of the lease, and the request that it has
+        self._sent: tuple[int, RepairRequest] | None = None  # the last request, with the era of the lease at the time
         self._renew_at = 0.0
         self._pending: set[int] = set()
         self._repaired: list[int] = []
-        self._read: set[int] = set()
+        self._readable: set[int] = set()  # the regions from which a read has succeeded
 
     async def look(self) -> tuple[ClusterState, Progress]:
         """Return what is left to do. Raises the obstacle if no region can move, even after ELECTION_S."""
-        probe, leaving = self._probe, self._goal.leaving
+        probe = self._probe
+        leaving = self._goal.leaving
         deadline = probe.monotonic() + min(self._wait_s, ELECTION_S)
         while True:
             state = await probe.state()
@@ -205,7 +207,7 @@ class Repair:
         while True:
             repaired_before = len(self._repaired)
             try:
-                waits_for = await self._advance()
+                waits_for = await self._step()
             except NotTrusted:
                 raise
             except (Unavailable, RetryError) as error:
@@ -221,11 +223,12 @@ class Repair:
                 )
             await probe.pause()
 
-    async def _advance(self) -> str:
+    async def _step(self) -> str:
         """Renew the request and report the progress. Return what the repair waits for, or "" if it has finished."""
         state, progress = await self.look()
         self._report(state, progress.region_ids)
-        await self._send_request(state, self._request if progress.possible else RepairRequest(0))
+        # A request for no replicas withdraws the earlier one.
+        await self._send_request(state, self._request if progress.possible else RepairRequest(replicas=0))
         await self._record_departure(state)
         if not progress.possible:
             return await self._read_regions(state)
@@ -238,7 +241,8 @@ class Repair:
 
     async def _send_request(self, state: ClusterState, request: RepairRequest) -> None:
         """Send the request, unless this lease holder has got the same one recently."""
-        now, era = self._probe.monotonic(), state.status.lease.era
+        now = self._probe.monotonic()
+        era = state.status.lease.era
         if self._sent != (era, request) or now >= self._renew_at:
             with self._probe.connections.coordinator(state.holder) as coordinator:
                 await coordinator.request_repair(request.replicas, request.successor)
@@ -264,7 +268,7 @@ class Repair:
             self._repaired.append(region.region_id)
             stores = ", ".join(map(str, sorted(region.voter_stores())))
             self._say(f"region {region.region_id} is on stores {stores}; {len(pending)} left")
-        self._show(len(self._repaired), len(self._repaired) + len(pending))
+        self._show_progress(len(self._repaired), len(self._repaired) + len(pending))
 
     async def _read_regions(self, state: ClusterState) -> str:
         """Read from each region as a client would. Return the first failure, or "".
@@ -274,7 +278,8 @@ class Repair:
         candidates = _candidates(state, self._goal.leaving)
         for route in state.routes:
             region_id = route.region.region_id
-            if region_id in self._read or not (region_id in self._repaired or _has_majority(route.region, candidates)):
+            should_serve = region_id in self._repaired or _has_majority(route.region, candidates)
+            if region_id in self._readable or not should_serve:
                 continue
             try:
                 await self._read_region(state, route)
@@ -282,7 +287,7 @@ class Repair:
                 raise
             except NoKVError as error:
                 return f"region {region_id} has its replicas, but cannot be read from here: {error}"
-            self._read.add(region_id)
+            self._readable.add(region_id)
         return ""
 
     async def _read_region(self, state: ClusterState, route: Route) -> None:

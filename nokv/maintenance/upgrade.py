@@ -63,8 +63,13 @@ class Upgrade:
         first = next((row for row in formats if not row["enabled"]), formats[-1])
         for process in processes:
             process["enabled"] = first["format"] in process["formats_enabled"]
-        name, enabled, blockers = first["format"], first["enabled"], first["blockers"]
-        return {"format": name, "enabled": enabled, "blockers": blockers, "formats": formats, "processes": processes}
+        return {
+            "format": first["format"],
+            "enabled": first["enabled"],
+            "blockers": first["blockers"],
+            "formats": formats,
+            "processes": processes,
+        }
 
     def _about(self, role: str, name: str, address: str) -> ReleaseRow:
         """Ask one process for its release. A coordinator that answers gets its own id as its name."""
@@ -74,7 +79,8 @@ class Upgrade:
             if role == "coordinator":
                 with CoordinatorAdmin(address, tls=self.tls) as coordinator:
                     status = coordinator.status()
-                name, since_0_2 = status.coordinator_id, bool(status.format)
+                name = status.coordinator_id
+                since_0_2 = bool(status.format)
             elif role == "meta-root":
                 with RootAdmin(address, tls=self.tls) as root:
                     status = root.status()
@@ -86,11 +92,12 @@ class Upgrade:
         except NoKVError as error:
             return {**row, "error": str(error)}
         release = _release(status.release, status.cluster_id, since_0_2=since_0_2)
-        row["formats"], row["formats_enabled"] = list(release.formats), list(release.enabled)
+        row["formats"] = list(release.formats)
+        row["formats_enabled"] = list(release.enabled)
         return {**row, "name": name, "release": release.version}
 
     def _facts(self) -> Facts:
-        return gather(self.coordinators, None, self.meta_roots, tls=self.tls)
+        return gather(self.coordinators, meta_roots=self.meta_roots, tls=self.tls)
 
     # -- one process --------------------------------------------------------------------------------------------------
     def wait_healthy(self, waiter: Waiter) -> None:
@@ -147,8 +154,11 @@ class Upgrade:
         """Move the store's leaders to other voters. Return a warning for each region that needs this store."""
         facts = self._facts()
         store = facts.stores[store_id]
-        voters = {r.region_id: sum(p.role is PeerRole.VOTER for p in r.peers) for r in store.regions.values()}
-        led = {number for number in store.leads if voters[number] > 1}
+        voter_counts = {
+            region.region_id: sum(peer.role is PeerRole.VOTER for peer in region.peers)
+            for region in store.regions.values()
+        }
+        led = {region_id for region_id in store.leads if voter_counts[region_id] > 1}
         with AdminClient(store.address, tls=self.tls) as client:
 
             def waits_for() -> str:
@@ -168,7 +178,7 @@ class Upgrade:
             if led:
                 waiter.until(waits_for)
                 waiter.sleep(SETTLE_S)
-        few = [number for number, count in voters.items() if count < 3]
+        few = [number for number, count in voter_counts.items() if count < 3]
         return [
             f"region {number} has fewer than three voters, and stops while store-{store_id} is down" for number in few
         ]
@@ -240,7 +250,7 @@ def _release(reported: meta_pb2.Release, cluster_id: str, *, since_0_2: bool) ->
         return release
     if not since_0_2:
         return Release("0.1.0")
-    return Release("0.2.0", (FORMAT_V2,), (FORMAT_V2,) if cluster_id else ())
+    return Release("0.2.0", formats=(FORMAT_V2,), enabled=(FORMAT_V2,) if cluster_id else ())
 
 
 def _refuse_earlier(processes: list[ReleaseRow]) -> None:
