@@ -40,7 +40,13 @@ def _has_replicas(state: ClusterState, node: Node) -> bool:
     return bool(state.regions_on(node.machine.number))
 
 
+def _host_in(address: str) -> str:
+    host, _port = split_address(address)
+    return host
+
+
 def _roots(state: ClusterState) -> dict[int, str]:
+    """Return the addresses of the meta-roots by their ids."""
     return {root.node_id: root.address for root in state.status.meta_roots}
 
 
@@ -76,8 +82,8 @@ class SiteCluster:
         """Return the site that has the cluster's machines. Every number that the cluster has used is taken."""
         state = self.state()
         roots = _roots(state)
-        hosts = {number: split_address(view.store.address)[0] for number, view in state.stores.items()}
-        hosts |= {number: split_address(address)[0] for number, address in roots.items()}
+        hosts = {number: _host_in(view.store.address) for number, view in state.stores.items()}
+        hosts |= {number: _host_in(address) for number, address in roots.items()}
         last = max((number for number in hosts if number < SOURCE_STORE_MIN), default=0)
         # A large site's own numbers continue without a gap into the ids of the moved directories.
         while last >= SOURCE_STORE_MIN - 1 and last + 1 in hosts:
@@ -86,8 +92,10 @@ class SiteCluster:
         for number in range(1, last + 1):
             zone = state.stores[number].labels.get("zone", "") if number in state.stores else ""
             # A number that the cluster has never seen becomes a former machine without a real host.
-            node = Node(Machine(hosts.get(number, "unknown.invalid"), "", zone, TOPOLOGY_FILE, number), number in roots)
-            node.replaced_by = 0 if node.has_meta_root or has_store(state, node) else number
+            machine = Machine(hosts.get(number, "unknown.invalid"), zone=zone, topology=TOPOLOGY_FILE, number=number)
+            node = Node(machine, has_meta_root=number in roots)
+            if not node.has_meta_root and not has_store(state, node):
+                node.replaced_by = number  # This marks a machine that was removed without a successor.
             nodes.append(node)
         return Site(FORMAT, nodes)
 
@@ -103,8 +111,10 @@ class SiteCluster:
             return
         view = state.stores.get(leaving.machine.number)
         hosts = (leaving.machine.host, leaving.machine.listen)
-        if view is not None and has_store(state, leaving) and split_address(view.store.address)[0] not in hosts:
-            raise UsageError(f"store {view.store.store_id} is at {view.store.address}, and not on {hosts[0]}")
+        if view is not None and has_store(state, leaving) and _host_in(view.store.address) not in hosts:
+            raise UsageError(
+                f"store {view.store.store_id} is at {view.store.address}, and not on {leaving.machine.host}"
+            )
         successor = site.successor_of(leaving)
         if _has_replicas(state, leaving) and (successor is None or has_store(state, successor)):
             goal = Goal(leaving=leaving.machine.number)  # The other machines must have room for its replicas.
@@ -172,7 +182,8 @@ class SiteCluster:
 
     def _awaited(self, node: Node) -> str:
         """Return "" if the machine takes part, and otherwise what is missing."""
-        state, number = self.state(), node.machine.number
+        state = self.state()
+        number = node.machine.number
         if number not in state.stores or state.stores[number].liveness != "up":
             return f"store {number} does not run on {node.machine.host}"
         if node.has_meta_root:
@@ -182,7 +193,8 @@ class SiteCluster:
         return ""
 
     def _remove_root(self, node: Node) -> None:
-        roots, number = _roots(self.state()), node.machine.number
+        roots = _roots(self.state())
+        number = node.machine.number
         if number in roots:
             # The leaving member is asked last, because it may be dead.
             addresses = sorted(roots.values(), key=lambda address: address == roots[number])
@@ -192,12 +204,16 @@ class SiteCluster:
 
     def _empty_store(self, site: Site, node: Node) -> None:
         """Rebuild the replicas of a leaving machine on the others. A successor that is still empty gets them."""
-        state, successor = self.state(), site.successor_of(node)
+        state = self.state()
+        successor = site.successor_of(node)
         running = sum(view.liveness == "up" for number, view in state.stores.items() if number != node.machine.number)
         # After a recovery the store has no replicas, and the regions get theirs back once there are enough machines.
-        if _has_replicas(state, node) or (state.routes and has_store(state, node) and running >= state.status.replicas):
-            is_empty = successor is not None and not _has_replicas(state, successor)
-            self._repair(Goal(node.machine.number, successor.machine.number if successor and is_empty else 0))
+        can_replicate = bool(state.routes) and has_store(state, node) and running >= state.status.replicas
+        if _has_replicas(state, node) or can_replicate:
+            successor_id = 0
+            if successor is not None and not _has_replicas(state, successor):
+                successor_id = successor.machine.number
+            self._repair(Goal(leaving=node.machine.number, successor=successor_id))
 
     def _replicate(self, site: Site) -> None:
         """Give regions the replicas that they lack, because the coordinators leave one with a single replica alone."""

@@ -28,7 +28,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Container, Iterator
-from dataclasses import asdict, astuple, dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -58,6 +58,7 @@ __all__ = [
     "last_error",
 ]
 
+DESCRIPTION_FILE = "cluster.json"
 STARTED_FILE = "started.json"
 PORTS = range(20000, 32000)
 Options = dict[str, list[str]]
@@ -70,8 +71,8 @@ A renewal still has 1.3 s to complete.
 """
 
 SERVER_VARIABLES = ("NOKV_SERVE_", "NOKV_COORDINATOR_", "NOKV_META_ROOT_", "NOKV_CONFIG_FILE", "NOTIFY_SOCKET")
-"""The beginnings of the variables that configure a single server. The servers of a cluster do not inherit them."""
-DROPPED = frozenset({"NOKV_COORDINATOR", "NOKV_FAILPOINT", "NOKV_TLS_DIR"})
+"""Name prefixes of the variables that configure a single server. The servers of a cluster do not inherit them."""
+CLIENT_VARIABLES = frozenset({"NOKV_COORDINATOR", "NOKV_FAILPOINT", "NOKV_TLS_DIR"})
 """Environment variables that are meant for the user's commands, and are not passed on to the servers."""
 DASHBOARD = "dashboard"
 """Name and role of the dashboard process. It starts last and stops first."""
@@ -174,10 +175,11 @@ class Machine:
     topology: str = ""
     """The file from which its processes are planned at every start. A relative path starts at the folder."""
     number: int = 0
-    """The id of all its processes, if `nokv cluster init` has made the folder."""
+    """The id of all its processes if `nokv cluster init` has made the folder, and otherwise 0."""
 
     def __post_init__(self) -> None:
-        if [type(value) for value in astuple(self)] != [str, str, str, str, int]:
+        texts = (self.host, self.listen, self.zone, self.topology)
+        if type(self.number) is not int or any(type(text) is not str for text in texts):
             raise TypeError("the number of a machine is an integer, and its other fields are strings")
 
 
@@ -235,10 +237,15 @@ class LocalCluster:
         self.machine: Machine | None = None
         self.promotion: Promotion | None = None
         self.first_counts: dict[str, int] = {}
-        """The number of processes of each role with which the cluster was created, unless release 0.7.0 did that."""
+        """The number of processes of each role when the cluster was created. Release 0.7.0 did not record it."""
         self.monotonic: Callable[[], float] = time.monotonic
         """The clock for the timeout of `wait_ready`."""
         self._probe = probe
+
+    @property
+    def _is_site_machine(self) -> bool:
+        """True for the folder of a numbered machine, which `nokv cluster init` has made."""
+        return self.machine is not None and bool(self.machine.number)
 
     @property
     def client_tls_dir(self) -> str | None:
@@ -300,22 +307,31 @@ class LocalCluster:
         With `tls_dir`, also create the CA and the certificates that are missing.
         """
         cls.prepare_directory(path)
-        ca = str(_absolute(tls_dir)) if tls_dir is not None else ""
-        cluster = cls(path, [], tls_dir=ca, options=options)
-        cluster.outside, cluster.promotion = outside, promotion
+        ca_dir = str(_absolute(tls_dir)) if tls_dir is not None else ""
+        cluster = cls(path, [], tls_dir=ca_dir, options=options)
+        cluster.outside = outside
+        cluster.promotion = promotion
         cluster.first_counts = dict(Counter(spec.role for spec in plan))
         cluster._add_records(plan)
         return cluster
 
     def _add_records(self, plan: list[ProcessSpec]) -> list[ProcessRecord]:
         """Give the processes their ports, directories, certificates and command lines, and save the description."""
+        # Each process needs up to two ports: one for its service, and one for its metrics.
         addresses = (f"127.0.0.1:{port}" for port in free_ports(2 * len(plan), self._ports()))
         added = []
         for spec in plan:
             name = f"{spec.role}-{spec.id}"
-            address = spec.address or next(addresses)
-            workdir = str(_absolute(spec.workdir) if spec.workdir else self.directory / name)
-            added.append(ProcessRecord(name, spec.role, spec.id, address, next(addresses), workdir, self.new_log(name)))
+            record = ProcessRecord(
+                name=name,
+                role=spec.role,
+                id=spec.id,
+                address=spec.address or next(addresses),
+                metrics_address=next(addresses),
+                workdir=str(_absolute(spec.workdir) if spec.workdir else self.directory / name),
+                log=self.new_log(name),
+            )
+            added.append(record)
         self.records += added
         self.issue_certificates()
         for record in added:  # A command line names the other processes, so all must be listed first.
@@ -326,7 +342,7 @@ class LocalCluster:
     @staticmethod
     def prepare_directory(path: Path) -> None:
         """Create the directory for a new cluster. Raise PreconditionFailed if it holds a cluster or a database."""
-        if (path / "cluster.json").exists():
+        if (path / DESCRIPTION_FILE).exists():
             raise PreconditionFailed(
                 f"{path} already holds a cluster", hint=f"nokv cluster status --db {shlex.quote(str(path))}"
             )
@@ -424,11 +440,15 @@ class LocalCluster:
         from nokv.rpc.roles import Role
         from nokv.rpc.tls import CA_FILE, split_address
 
-        ca, now = Path(self.tls_dir), datetime.datetime.now(datetime.UTC)
+        ca = Path(self.tls_dir)
+        now = datetime.datetime.now(datetime.UTC)
         if not (ca / CA_FILE).exists():
             init_ca(ca, now=now)
-        servers = [(record.name, [split_address(record.address)[0]]) for record in self.records]
-        for name, hosts in [(CLIENT, []), *servers]:
+        hosts_by_name: dict[str, list[str]] = {CLIENT: []}
+        for record in self.records:
+            host, _port = split_address(record.address)
+            hosts_by_name[record.name] = [host]
+        for name, hosts in hosts_by_name.items():
             if not (ca / name).exists():
                 issue(ca, name, hosts, now=now, role=Role.READER if name == DASHBOARD else None)
 
@@ -436,7 +456,7 @@ class LocalCluster:
     def load(cls, directory: str | Path) -> LocalCluster:
         """Read the description in `directory`. Raise NotFound if there is none, and UsageError if it is malformed."""
         path = _absolute(directory)
-        file = path / "cluster.json"
+        file = path / DESCRIPTION_FILE
         try:
             document = read_description(str(path))
             if "machine" in document and not document["processes"] and (path / STARTED_FILE).exists():
@@ -463,9 +483,9 @@ class LocalCluster:
 
     def save(self) -> None:
         text = json.dumps(self._document(), indent=2) + "\n"
-        if self.machine is not None and self.machine.number and self.records:
+        if self._is_site_machine and self.records:
             replace_file(str(self.directory / STARTED_FILE), text.encode(), OsFiles())
-        replace_file(str(self.directory / "cluster.json"), text.encode(), OsFiles())
+        replace_file(str(self.directory / DESCRIPTION_FILE), text.encode(), OsFiles())
 
     def _document(self) -> dict[str, object]:
         document: dict[str, object] = {
@@ -485,8 +505,12 @@ class LocalCluster:
         """Take the lock for changing the cluster, and reload its description, which another command may change."""
         with self.exclusive("cluster.lock", "another command is changing", wait=wait):
             stored = LocalCluster.load(self.directory)
-            self.records, self.options, self.tls_dir = stored.records, stored.options, stored.tls_dir
-            self.outside, self.machine, self.promotion = stored.outside, stored.machine, stored.promotion
+            self.records = stored.records
+            self.options = stored.options
+            self.tls_dir = stored.tls_dir
+            self.outside = stored.outside
+            self.machine = stored.machine
+            self.promotion = stored.promotion
             yield
 
     @contextlib.contextmanager
@@ -511,6 +535,7 @@ class LocalCluster:
         return [record for record in self.records if record.role == role]
 
     def check_has_coordinator(self) -> None:
+        """Raise UsageError unless the directory holds a whole NoKV cluster."""
         if self.outside is not None:
             hint = f"name the whole cluster: --db {','.join(self.outside.coordinators)}"
             raise UsageError(f"{self.directory} has only this machine's part of a cluster", hint=hint)
@@ -572,13 +597,14 @@ class LocalCluster:
 
         They are not recorded, because they matter only at a start, so that a change is no reason for a restart.
         """
-        if self.machine is None or not self.machine.number or self.outside is None:
+        if not self._is_site_machine or self.outside is None:
             return []
         from nokv.multiraft.membership.directory import read_member
 
         known = read_members(self.directory)
         cluster_id = known.cluster_id
-        if not cluster_id and record.role == "meta-root":  # The folder is of 0.8.0, or has been copied again.
+        if not cluster_id and record.role == "meta-root":
+            # A folder of release 0.8.0, or one that was copied again, lacks the id. The meta-root's data may have it.
             member = read_member(record.workdir, OsFiles())
             cluster_id = "" if member is None else member.cluster_id
         words = ["--cluster-id", cluster_id] if cluster_id else []
@@ -586,7 +612,8 @@ class LocalCluster:
             further = [address for address in known.coordinators if address not in self.outside.coordinators]
             return words + [f"--coordinator-addr={address}" for address in further]
         if known.standing is Standing.FOUNDS and not cluster_id:
-            return words  # A founding waits for every meta-root that it knows of, so it must know only the listed ones.
+            # To create a cluster, a meta-root waits for all the others that it knows of, so it gets no contacts.
+            return words
         if record.role == "meta-root":
             words.append("--join")
         return words + [f"--contact={number}={address}" for number, address in known.meta_roots.items()]
@@ -607,8 +634,9 @@ class LocalCluster:
         """Return True for the store of a joined directory that a service manager, for example, has taken over."""
         if self.outside is None or self.promotion is None or record.is_running:
             return False
-        # The probe returns "" if a store answers at the address, although we have started none.
-        return not _default_probe(self.client_tls_dir, needs_quorum=False)(record.role, record.address)
+        probe = _default_probe(self.client_tls_dir, needs_quorum=False)
+        waits_for = probe(record.role, record.address)
+        return not waits_for  # A store is ready at the address, although we have started none.
 
     def wait_ready(self, names: list[str], timeout_s: float = READY_TIMEOUT_S) -> None:
         """Wait until all named processes are ready.
@@ -629,8 +657,9 @@ class LocalCluster:
                     break
                 if self.monotonic() > deadline:
                     # A process that causes page faults and does not listen yet is still reading its directory.
-                    before, faults = faults, processes.page_faults(record.pid)
-                    if faults == before or _listens(record.address):
+                    faults_before = faults
+                    faults = processes.page_faults(record.pid)
+                    if faults == faults_before or _listens(record.address):
                         message = f"{record.name} is not ready after {timeout_s:g} s: {waits_for}"
                         raise Unavailable(message, hint=f"read {record.log}")
                     deadline = self.monotonic() + timeout_s
@@ -659,7 +688,10 @@ class LocalCluster:
         for role in (DASHBOARD, *STOP_ORDER):
             for record in self.role(role):
                 processes.send_signal(record.pid, record.identity, signal.SIGTERM)
-            killed += [record.name for record in self.role(role) if not self.stop(record.name)]
+            for record in self.role(role):
+                orderly = self.stop(record.name)
+                if not orderly:
+                    killed.append(record.name)
         return killed
 
     def describe(self) -> list[ProcessRow]:
@@ -688,7 +720,8 @@ def _terminate(record: ProcessRecord) -> bool:
     """End the process if it runs. Return False if it had to be killed."""
     pid, identity = record.pid, record.identity
     processes.send_signal(pid, identity, signal.SIGCONT)  # a drill may have paused it
-    if not processes.send_signal(pid, identity, signal.SIGTERM) or processes.wait_gone(pid, identity, STOP_TIMEOUT_S):
+    was_running = processes.send_signal(pid, identity, signal.SIGTERM)
+    if not was_running or processes.wait_gone(pid, identity, STOP_TIMEOUT_S):
         return True
     processes.send_signal(pid, identity, signal.SIGKILL)
     processes.wait_gone(pid, identity, STOP_TIMEOUT_S)
@@ -709,7 +742,7 @@ def _child_environment(*, is_local: bool) -> dict[str, str]:
     """Return the environment of a server, which imports the same copy of nokv as this process."""
     root = str(Path(next(iter(nokv.__path__))).parent)
     path = [root, *filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))]
-    kept = [name for name in os.environ if name not in DROPPED and not name.startswith(SERVER_VARIABLES)]
+    kept = [name for name in os.environ if name not in CLIENT_VARIABLES and not name.startswith(SERVER_VARIABLES)]
     environment = {name: os.environ[name] for name in kept}
     if is_local:
         environment[LOCAL_VARIABLE] = "1"

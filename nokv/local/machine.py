@@ -30,7 +30,10 @@ from nokv.server.addresses import check_listen, is_loopback_host, is_wildcard, l
 __all__ = ["check_own_address", "isolation_warning", "join_address", "listen_host", "machine_of", "plan_machine"]
 
 METRICS_PORTS = {"meta-root": 9380, "coordinator": 9379, "store": 9160}
-CONTACT_S, CONTACTS_MAX = 1.0, 6  # the timeout and the number of the connections that `isolation_warning` tries
+CONTACT_S = 1.0
+"""Timeout for each connection that `isolation_warning` tries."""
+CONTACTS_MAX = 6
+"""Maximum number of coordinators that it tries."""
 
 
 def machine_of(cluster: LocalCluster) -> Machine | None:
@@ -38,10 +41,10 @@ def machine_of(cluster: LocalCluster) -> Machine | None:
     if cluster.machine is not None:
         return cluster.machine if cluster.machine.topology else None
     # Release 0.7.0 recorded the file only among the options.
-    topology = dict(pairwise(cluster.options.get("store", []))).get("--config")
+    topology = _value_of("--config", cluster.options.get("store", []))
     if cluster.outside is None or topology is None or not cluster.records:
         return None
-    return Machine(split_address(cluster.records[0].address)[0], topology=topology)
+    return Machine(_host_in(cluster.records[0].address), topology=topology)
 
 
 def plan_machine(directory: str, given: Mapping[str, Any], say: Callable[[str], None]) -> LocalCluster:
@@ -68,13 +71,14 @@ def _plan(cluster: LocalCluster, given: Mapping[str, Any], say: Callable[[str], 
     machine = machine_of(cluster) or Machine("")
     if "topology" in given:
         machine = replace(machine, topology=os.path.abspath(local_path(given["topology"])))
-    cluster.machine = machine = replace(machine, host=given.get("host", machine.host))
+    machine = replace(machine, host=given.get("host", machine.host))
+    cluster.machine = machine
     topology = str(cluster.directory / machine.topology)
     everywhere = process_specs(load_topology(topology))
-    hosts = list(dict.fromkeys(split_address(spec.address)[0] for spec in everywhere))
+    hosts = list(dict.fromkeys(_host_in(spec.address) for spec in everywhere))
     if machine.host not in hosts:
         raise UsageError(f"{topology} has no process on {machine.host}", hint=f"one of: {', '.join(hosts)}")
-    specs = [spec for spec in everywhere if split_address(spec.address)[0] == machine.host]
+    specs = [spec for spec in everywhere if _host_in(spec.address) == machine.host]
     _check_same_machine(cluster, machine, specs)
 
     # 2. Decide on TLS, and on the address to listen on.
@@ -92,7 +96,7 @@ def _plan(cluster: LocalCluster, given: Mapping[str, Any], say: Callable[[str], 
         say(f"warning  {expiry}")
     has_tls = tls is not None
     listen = listen_host(machine, hosts, has_tls=has_tls, say=say)
-    check_listen(join_address(listen, split_address(specs[0].address)[1]), has_tls or insecure)
+    check_listen(join_address(listen, _port_in(specs[0].address)), has_tls or insecure)
 
     # 3. Make the command lines.
     options = with_server_options(cluster.options, given)
@@ -122,9 +126,11 @@ def listen_host(machine: Machine, hosts: Sequence[str], *, has_tls: bool, say: C
 
 def _has_only_ipv4(host: str) -> bool:
     try:
-        return all(":" not in str(info[4][0]) for info in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM))
+        found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError):  # The name service may come up later, and "::" serves both kinds.
         return False
+    addresses = [socket_address[0] for *_, socket_address in found]
+    return all(":" not in str(address) for address in addresses)
 
 
 def isolation_warning(cluster: LocalCluster) -> str:
@@ -134,7 +140,7 @@ def isolation_warning(cluster: LocalCluster) -> str:
     known = read_members(cluster.directory)
     if cluster.machine is None or (known.standing is Standing.FOUNDS and not known.cluster_id):
         return ""
-    others = [address for address in cluster.coordinator_addresses if split_address(address)[0] != cluster.machine.host]
+    others = [address for address in cluster.coordinator_addresses if _host_in(address) != cluster.machine.host]
     if not others or not all(connect_error(address, CONTACT_S) for address in others[:CONTACTS_MAX]):
         return ""
     return (
@@ -147,13 +153,28 @@ def join_address(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
+def _host_in(address: str) -> str:
+    host, _port = split_address(address)
+    return host
+
+
+def _port_in(address: str) -> int:
+    _host, port = split_address(address)
+    return port
+
+
+def _value_of(option: str, words: list[str]) -> str | None:
+    """Return the word after the last `option` in a command line, or None."""
+    return dict(pairwise(words)).get(option)
+
+
 def check_own_address(cluster: LocalCluster) -> None:
     """Raise PreconditionFailed if the processes are to listen on an address of another machine.
 
     Starting them would not show that, because the servers of that machine answer the readiness probe.
     """
-    for record in cluster.records[:1]:
-        host = split_address(dict(pairwise(record.arguments))["--addr"])[0]
+    for record in cluster.records[:1]:  # All processes of a machine listen on the same host.
+        host = _host_in(_value_of("--addr", record.arguments) or record.address)
         try:
             socket.create_server((host, 0), family=socket.AF_INET6 if ":" in host else socket.AF_INET).close()
         except OSError as error:  # The server itself reports any other reason.
@@ -173,14 +194,14 @@ def _check_same_machine(cluster: LocalCluster, machine: Machine, specs: list[Pro
             f"{cluster.directory} is the folder of machine {machine.number}, and {machine.host} is another machine",
             hint="leave out --host, and copy each folder to its own machine",
         )
-    had = {
+    with_data = {
         record.name
         for record in cluster.records
         if record.role != "coordinator"
         and any(map(_has_files, (Path(record.workdir), cluster.directory / record.name)))
     }
-    if had and had.isdisjoint(names):
-        owners = " and ".join(sorted(had))
+    if with_data and with_data.isdisjoint(names):
+        owners = " and ".join(sorted(with_data))
         raise UsageError(
             f"{cluster.directory} has the data of {owners}, and the topology gives this host neither",
             hint="check --host and --config, or name a new directory with --db",
@@ -198,7 +219,7 @@ def _record(cluster: LocalCluster, machine: Machine, spec: ProcessSpec, listen: 
     else:  # A file of the user's may put several stores on one host.
         metrics = before.metrics_address if before else f"127.0.0.1:{free_ports(1)[0]}"
     log = str(cluster.directory / Path(before.log).name) if before else cluster.new_log(name)
-    bound = join_address(listen, split_address(spec.address)[1])
+    bound = join_address(listen, _port_in(spec.address))
     address = spec.address if is_wildcard(bound) else bound  # The commands on this machine call it there.
     workdir = _workdir(spec.workdir, cluster.directory / name, before)
     record = ProcessRecord(name, spec.role, number, address, metrics, workdir, log)

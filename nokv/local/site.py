@@ -56,7 +56,9 @@ __all__ = [
 
 TOPOLOGY_FILE = "topology.json"
 FORMAT = 1
-ROOT_PORT, COORDINATOR_PORT, STORE_PORT = 2380, 2379, 20160
+ROOT_PORT = 2380
+COORDINATOR_PORT = 2379
+STORE_PORT = 20160
 META_ROOTS = 3
 NODES_MAX = 1000
 ZONE_CHARACTERS_MAX = 64
@@ -73,6 +75,15 @@ class Node(msgspec.Struct, forbid_unknown_fields=True):
     has_meta_root: bool = False
     replaced_by: int = 0
     """The number of its successor, its own number if it was removed without one, or 0 while it is a member."""
+
+    @property
+    def is_former(self) -> bool:
+        """True if the machine has been replaced or removed."""
+        return self.replaced_by != 0
+
+    @property
+    def has_successor(self) -> bool:
+        return self.is_former and self.replaced_by != self.machine.number
 
     @property
     def coordinator_address(self) -> str:
@@ -98,7 +109,7 @@ class Site(msgspec.Struct, forbid_unknown_fields=True):
 
     @property
     def active(self) -> list[Node]:
-        return [node for node in self.nodes if not node.replaced_by]
+        return [node for node in self.nodes if not node.is_former]
 
     def find(self, host: str) -> Node:
         """Return the latest machine with this name or address, even if it was replaced."""
@@ -109,12 +120,12 @@ class Site(msgspec.Struct, forbid_unknown_fields=True):
         raise UsageError(f"the site has no machine {host}", hint=f"one of: {hosts}")
 
     def successor_of(self, node: Node) -> Node | None:
-        """Return the machine that has a former one's place now. Its first successor may have been a typo."""
-        for _ in self.nodes:  # An edited file may have a circle.
-            if node.replaced_by in (0, node.machine.number):
+        """Return the machine that has a former one's place now. A successor may have been replaced too."""
+        for _ in self.nodes:  # The steps are bounded, because an edited file may have a cycle.
+            if not node.has_successor:
                 break
             node = self.nodes[node.replaced_by - 1]
-            if not node.replaced_by:
+            if not node.is_former:
                 return node
         return None
 
@@ -137,7 +148,8 @@ def parse_machine(text: str, option: str) -> Machine:
     first, *others = text.split(",")
     fields = {name: value for name, _, value in (part.partition("=") for part in others)}
     known = {"advertise"} if option == "--source" else {"zone", "advertise"}
-    if len(fields) < len(others) or not fields.keys() <= known or not all(fields.values()):
+    has_repeats = len(fields) < len(others)
+    if has_repeats or not known.issuperset(fields) or "" in fields.values():
         form = "HOST[,zone=NAME][,advertise=HOST]" if "zone" in known else "HOST[,advertise=HOST]"
         raise UsageError(f"{option} {text!r} is not {form}", hint="give each machine a --host of its own")
     return _machine(first, fields.get("advertise", first), fields.get("zone", ""))
@@ -183,7 +195,8 @@ def edit_site(
 
     left_out = ", ".join(node.machine.host for node in site.active if node not in named)
     new = [node for node in named if node.machine.number > len(before.nodes)]
-    if left_out and 0 < len(new) < len(named):  # The list was repeated with another host, perhaps to correct a typo.
+    names_new_and_known = 0 < len(new) < len(named)
+    if left_out and names_new_and_known:  # The list was repeated with another host, perhaps to correct a typo.
         say(f"warning  the site also keeps {left_out}. If that was a mistake and nothing runs yet, use a new SITE")
     return site
 
@@ -205,7 +218,8 @@ def write_site(directory: Path, site: Site, say: Callable[[str], None], *, earli
     if not (directory / CA_FILE).exists():
         init_ca(directory, resume=True, now=now, name=f"NoKV CA {now:%Y-%m-%d %H:%M:%S}" if earlier else "NoKV CA")
     if earlier is not None:  # The folders trust both authorities, so that they can be exchanged one by one.
-        own, trusted = (directory / CA_FILE).read_bytes(), (earlier / CA_FILE).read_bytes()
+        own = (directory / CA_FILE).read_bytes()
+        trusted = (earlier / CA_FILE).read_bytes()
         if trusted not in own:
             replace_file(str(directory / CA_FILE), own + trusted, OsFiles())
 
@@ -231,7 +245,7 @@ def write_site(directory: Path, site: Site, say: Callable[[str], None], *, earli
         if not (folder / CERTIFICATE_FILE).exists():
             issue(directory, name, _hosts(machine), role=role, now=now)
         else:
-            with suppress(UsageError):  # Its user reports a folder that cannot be used, which is no obstacle here.
+            with suppress(UsageError):  # An unusable certificate is reported later, by the program that loads it.
                 if expiry := Tls(folder).expiry_warning(now.timestamp()):
                     say(f"warning  {expiry}")
         if machine is not None and machine.topology:
@@ -249,20 +263,20 @@ def _members(directory: Path, before: Site, site: Site, earlier: Path | None) ->
     known = present["admin"] if earlier is None else read_members(earlier)
     cluster_id = next((folder.cluster_id for folder in (known, *present.values()) if folder.cluster_id), "")
     listed = {*known.coordinators, *(node.coordinator_address for node in before.active)}
-    replaced = (node for node in site.nodes if node.replaced_by)
+    replaced = (node for node in site.nodes if node.is_former)
     former = [node for node in replaced if node.coordinator_address in listed or not cluster_id]
     nodes = [*site.active, *former[-FORMER_MAX:]]
     coordinators = tuple(dict.fromkeys(node.coordinator_address for node in nodes))
     meta_roots = {node.machine.number: node.root_address for node in nodes if node.has_meta_root}
 
-    joining = {node.replaced_by for node in site.nodes}
+    successors = {node.replaced_by for node in site.nodes}
     members = {}
     for name, (_, machine) in site.folders.items():
-        number = machine.number if machine else 0
+        number = machine.number if machine else 0  # The folders of clients and of the source have no number.
         standing = present[name].standing
         is_new = not any((directory / name / file).exists() for file in (MEMBERS_FILE, CERTIFICATE_FILE))
         # Machine 1 may always found, in case the first call was interrupted. The others take part in its founding.
-        if number > 1 and (number in joining or (is_new and before.nodes)):
+        if number > 1 and (number in successors or (is_new and before.nodes)):
             standing = Standing.JOINS
         members[name] = Members(cluster_id, coordinators, meta_roots, standing)
     return members
@@ -295,11 +309,10 @@ def decode_site(data: bytes, path: str) -> Site:
 
 def _checked(site: Site) -> Site:
     """Return the site. Raise UsageError if it breaks one of the rules in docs/internals/formats/site.md."""
-    numbered = [(node.machine, TOPOLOGY_FILE, number) for number, node in enumerate(site.nodes, 1)]
-    for machine, topology, number in numbered + ([(site.source, "", 0)] if site.source else []):
-        parsed = _machine(machine.listen or machine.host, machine.host, machine.zone)
-        if machine != (wanted := replace(parsed, topology=topology, number=number)):
-            raise UsageError(f"{machine.host} should be {msgspec.json.encode(wanted).decode()}")
+    for number, node in enumerate(site.nodes, 1):
+        _check_machine(node.machine, topology=TOPOLOGY_FILE, number=number)
+    if site.source is not None:
+        _check_machine(site.source, topology="", number=0)
     if not all(0 <= node.replaced_by <= len(site.nodes) for node in site.nodes):
         raise UsageError("a replaced_by is not the number of a machine")
     hosts = [host for node in site.active for host in _hosts(node.machine)]
@@ -310,8 +323,19 @@ def _checked(site: Site) -> Site:
     return site
 
 
+def _check_machine(machine: Machine, *, topology: str, number: int) -> None:
+    """Raise UsageError unless the machine has this topology and number, and its hosts have their usual spelling."""
+    parsed = _machine(machine.listen or machine.host, machine.host, machine.zone)
+    wanted = replace(parsed, topology=topology, number=number)
+    if machine != wanted:
+        raise UsageError(f"{machine.host} should be {msgspec.json.encode(wanted).decode()}")
+
+
 def _add(site: Site, machines: Sequence[Machine], replaced: str | None) -> list[Node]:
-    """Add the new machines to `site`, update the known ones, and decide which have a meta-root. Return both kinds."""
+    """Add the new machines to `site`, update the known ones, and decide which have a meta-root.
+
+    Return the nodes that `machines` name, both new and known.
+    """
     named: list[Node] = []
     for machine in machines:
         if replaced in _hosts(machine):  # The user may repeat the original list of hosts.
@@ -330,7 +354,8 @@ def _add(site: Site, machines: Sequence[Machine], replaced: str | None) -> list[
         _replace(site, replaced, named)
     if not site.active:
         raise UsageError("a cluster needs a machine", hint="--host HOST, once for each")
-    for node in [node for node in site.active if not node.has_meta_root][: site.meta_roots_missing]:
+    without_meta_root = [node for node in site.active if not node.has_meta_root]
+    for node in without_meta_root[: site.meta_roots_missing]:
         node.has_meta_root = True
     _checked(site)
     return named
@@ -339,7 +364,7 @@ def _add(site: Site, machines: Sequence[Machine], replaced: str | None) -> list[
 def _replace(site: Site, host: str, named: list[Node]) -> None:
     """Let the last of the `named` machines take the place of `host`, unless an earlier call has done that."""
     old = site.find(host)
-    if old.replaced_by:
+    if old.is_former:
         if (successor := site.successor_of(old)) is None:
             raise UsageError(f"{host} has been removed already", hint="add the new machine instead")
         if named and successor not in named:
@@ -357,7 +382,7 @@ def _replace(site: Site, host: str, named: list[Node]) -> None:
 
 def _remove(site: Site, old: Node) -> None:
     """Take a machine out of `site`. Its meta-root goes to the first machine that has none."""
-    if old.replaced_by:
+    if old.is_former:
         return
     if not old.has_meta_root:
         old.replaced_by = old.machine.number

@@ -18,7 +18,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from nokv.errors import NoKVError, PreconditionFailed, Unavailable
 from nokv.local import processes
@@ -30,8 +30,9 @@ __all__ = ["Disturbed", "MachineSupervisor", "Supervisor"]
 POLL_S = 0.1
 RESTARTS_MAX = 10  # per process and window; beyond this, the process itself is assumed to be broken
 RESTARTS_WINDOW_S = 3600.0
-PAUSE_S_MIN, PAUSE_S_MAX = 0.5, 10.0
-FOLLOW_S = 1.0  # how often a machine's folder is read again, for what other commands and the cluster have changed
+PAUSE_S_MIN = 0.5  # The pause between two starts of a process doubles from here, for as long as it keeps dying.
+PAUSE_S_MAX = 10.0
+FOLLOW_S = 1.0  # the interval at which a machine's folder is checked for changes by other commands and by the cluster
 STEADY_S = 60.0  # a process that has run for this long is restarted without a pause
 AFTERMATH_S = 20.0  # operations may still fail during the election and lease change after a restart
 
@@ -59,7 +60,7 @@ class Supervisor:
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._watch, name="supervisor", daemon=True)
         self._failure: BaseException | None = None
-        self._seen = 0  # number of restarts when the current operation began
+        self._restarts_before = 0  # the number of restarts when the current operation began
         self._last_restart = float("-inf")
         self._restart_times: dict[str, list[float]] = {}
         self.restarts: list[str] = []
@@ -125,19 +126,19 @@ class Supervisor:
             time.sleep(seconds)
             return
         self.check()
-        if len(self.restarts) > self._seen:
+        if len(self.restarts) > self._restarts_before:
             raise Disturbed(f"{self.restarts[-1]} died and was started again")
         self._stop.wait(seconds)
 
     def retrying(self, operation: Callable[[], _T]) -> _T:
         """Return the result of the idempotent `operation`, repeating it after each failure that a restart explains."""
         while True:
-            self._seen = len(self.restarts)
+            self._restarts_before = len(self.restarts)
             try:
                 return operation()
             except NoKVError as error:
                 self.check()
-                disturbed = len(self.restarts) > self._seen
+                disturbed = len(self.restarts) > self._restarts_before
                 if not disturbed and time.monotonic() > self._last_restart + AFTERMATH_S:
                     raise
                 if not isinstance(error, Disturbed):
@@ -152,6 +153,16 @@ class Supervisor:
             self._failure = error
 
 
+class _Start(NamedTuple):
+    """The latest restart of a process. The next one comes no earlier than `pause_s` after it."""
+
+    time: float
+    pause_s: float
+
+
+_NEVER_RESTARTED = _Start(time=-math.inf, pause_s=0.0)
+
+
 class MachineSupervisor:
     """Keeps the processes of a machine running. One that keeps dying gets ever longer pauses, and delays no other."""
 
@@ -161,7 +172,7 @@ class MachineSupervisor:
         self._cluster = cluster
         self._say = say
         self._monotonic = monotonic
-        self._last_starts: dict[str, tuple[float, float]] = {}  # by name: its time, and the least pause after it
+        self._last_starts: dict[str, _Start] = {}  # by the name of the process
 
     def run(self) -> None:
         """Supervise until another command has stopped all processes, or the machine has left its cluster."""
@@ -201,15 +212,15 @@ class MachineSupervisor:
                     self._restart(record)
 
     def _is_due(self, record: ProcessRecord) -> bool:
-        started, pause_s = self._last_starts.get(record.name, (-math.inf, 0.0))
+        started, pause_s = self._last_starts.get(record.name, _NEVER_RESTARTED)
         is_dead = bool(record.pid) and processes.wait_gone(record.pid, record.identity, 0.0)
         return is_dead and self._monotonic() >= started + pause_s
 
     def _restart(self, record: ProcessRecord) -> None:
-        started, pause_s = self._last_starts.get(record.name, (-math.inf, 0.0))
+        started, pause_s = self._last_starts.get(record.name, _NEVER_RESTARTED)
         is_repeated = self._monotonic() - started < STEADY_S
         pause_s = min(2 * pause_s, PAUSE_S_MAX) if is_repeated else PAUSE_S_MIN
-        self._last_starts[record.name] = self._monotonic(), pause_s
+        self._last_starts[record.name] = _Start(self._monotonic(), pause_s)
         reason = f" again ({last_error(record.log)})" if is_repeated else ""
         self._say(f"{record.name} died{reason}: starting it again")
         self._cluster.start(record.name, wait=False)

@@ -180,33 +180,37 @@ def check_processes(topology: Topology, path: str) -> None:
     wrong: list[str] = []
     for address_field, directory_field in (("addr", "work_dir"), ("docker_addr", "docker_work_dir")):
         # These map a host with a port, and a host with a directory, to the first process that uses it.
-        listening: dict[tuple[str, int], str] = {}
-        keeping: dict[tuple[str, str], str] = {}
+        port_users: dict[tuple[str, int], str] = {}
+        directory_users: dict[tuple[str, str], str] = {}
         for name, section in named:
-            address, directory = getattr(section, address_field), getattr(section, directory_field)
+            address = getattr(section, address_field)
+            directory = getattr(section, directory_field)
             if not address and address_field == "docker_addr":
                 continue
             try:
                 host, port = split_address(address, f"{address_field} of {name}")
             except UsageError as error:
                 wrong.append(str(error))
-                host, port = address, 0
+                host, port = address, 0  # Only its directory can still be checked.
             host = "127.0.0.1" if host == "localhost" else host
-            if port and (other := listening.setdefault((host, port), name)) != name:
-                wrong.append(f"{other} and {name} have the same {address_field} {address}")
-            location = (host, os.path.normpath(directory))
-            if directory and (other := keeping.setdefault(location, name)) != name:
-                wrong.append(f"{other} and {name} have the same {directory_field} {directory}")
+            if port:
+                first = port_users.setdefault((host, port), name)
+                if first != name:
+                    wrong.append(f"{first} and {name} have the same {address_field} {address}")
+            if directory:
+                first = directory_users.setdefault((host, os.path.normpath(directory)), name)
+                if first != name:
+                    wrong.append(f"{first} and {name} have the same {directory_field} {directory}")
     if wrong:
         raise UsageError(f"{path}: {'; '.join(wrong)}", hint="give each process an address and a directory of its own")
 
 
 def _did_you_mean(message: str) -> str:
     """Return a hint for a msgspec error such as "Object contains unknown field `adr` - at `$.stores[0]`"."""
-    quoted = message.split("`")[1::2]
+    quoted = message.split("`")[1::2]  # the parts between backticks
     if "unknown field" in message and quoted:
         field, *paths = quoted  # The error has no path for a field of the outermost object.
-        path = re.sub(r"\[[^]]*\]", "[]", paths[0]) if paths else "$"
+        path = re.sub(r"\[[^]]*\]", "[]", paths[0]) if paths else "$"  # $.stores[0] becomes $.stores[]
         known = SECTIONS.get(path, Topology).__struct_fields__
         near = difflib.get_close_matches(field, known, n=1)
         return f"did you mean `{near[0]}`?" if near else f"known here: {', '.join(known)}"
@@ -287,7 +291,8 @@ def process_specs(topology: Topology) -> list[ProcessSpec]:
     check_processes(topology, "the topology file")
     plan = [ProcessSpec("meta-root", peer.node_id, peer.addr, peer.work_dir) for peer in topology.meta_root.peers]
     plan.append(ProcessSpec("coordinator", 1, topology.coordinator.addr, topology.coordinator.work_dir))
-    plan += [ProcessSpec("coordinator", *standby) for standby in enumerate(topology.coordinator.standbys, 2)]
+    for number, address in enumerate(topology.coordinator.standbys, start=2):
+        plan.append(ProcessSpec("coordinator", number, address))
     return plan + [ProcessSpec("store", store.store_id, store.addr, store.work_dir) for store in topology.stores]
 
 

@@ -108,8 +108,8 @@ def install_unit(cluster: LocalCluster, say: Callable[[str], None]) -> Path:
     owner = cluster.directory.stat()
     path = UNITS_FOLDER / f"nokv-node-{cluster.machine.number}.service"
     wanted = _unit(cluster, cluster.directory / path.name, owner.st_uid)
-    # `is-active` has the exit code 0 for a unit that runs.
-    if not path.exists() or path.read_bytes() != wanted or _systemctl("is-active", path.name, check=False):
+    is_current = path.exists() and path.read_bytes() == wanted
+    if not is_current or not _is_active(path.name):
         replace_file(str(path), wanted, OsFiles())
         _systemctl("daemon-reload")
         if any(record.is_running for record in cluster.records):
@@ -133,7 +133,7 @@ def is_run_by_unit(directory: str) -> bool:
 
 
 def _unit(cluster: LocalCluster, own_copy: Path, uid: int) -> bytes:
-    """Return the unit for the user `uid`. That is the folder's `own_copy` if the user has taken it over."""
+    """Return the unit for the user `uid`. If the folder's `own_copy` lacks HEADER, it was edited, and is returned."""
     assert cluster.machine is not None
     if own_copy.exists() and not (present := own_copy.read_bytes()).startswith(HEADER.encode()):
         return present
@@ -150,7 +150,8 @@ def _unit(cluster: LocalCluster, own_copy: Path, uid: int) -> bytes:
     if any(path.is_relative_to(temporary) for path in needed for temporary in TEMPORARY):
         protection = protection.replace("PrivateTmp=yes", "PrivateTmp=no")
     # Without its capabilities, root could not enter the folders of other users.
-    if uid == 0 and any(part.exists() and part.stat().st_uid for path in needed for part in (path, *path.parents)):
+    on_the_way = (part for path in needed for part in (path, *path.parents))
+    if uid == 0 and any(part.exists() and part.stat().st_uid != 0 for part in on_the_way):
         protection = protection.replace("CapabilityBoundingSet=", "CapabilityBoundingSet=CAP_DAC_OVERRIDE")
 
     text = UNIT.format(
@@ -166,6 +167,10 @@ def _unit(cluster: LocalCluster, own_copy: Path, uid: int) -> bytes:
 
 def _command(name: str, cluster: LocalCluster) -> list[str]:
     return [sys.executable, "-P", "-m", "nokv.cli", "cluster", name, "--db", os.path.abspath(cluster.directory)]
+
+
+def _is_active(unit: str) -> bool:
+    return _systemctl("is-active", unit, check=False) == 0
 
 
 def _systemctl(*words: str, check: bool = True) -> int:
@@ -194,12 +199,16 @@ def _user(uid: int) -> str:
 def _argument(word: str) -> str:
     """Return a word of a command line as systemd.service(5) reads it."""
     data = os.fsencode(word).replace(b"%", b"%%").replace(b"$", b"$$")
-    text = re.sub(rb'[^ -~]|["\\]', lambda match: b"\\x%02x" % match[0][0], data).decode()
+    # Quotes, backslashes and all bytes but printable ASCII are written in hexadecimal.
+    text = re.sub(rb'[^ -~]|["\\]', lambda match: b"\\x%02x" % ord(match.group()), data).decode()
     return text if re.fullmatch(r"[\w./-]+", text) else f'"{text}"'
 
 
 def _path(path: Path) -> str:
-    """Return a path for a list of paths, where systemd knows quotes but no escapes. Failing that, name its parent."""
+    """Format a path for one of systemd's lists of paths, which allow quotes but no escapes.
+
+    If the path would need an escape, its nearest ancestor that needs none takes its place.
+    """
     text = next(str(one) for one in (path, *path.parents) if str(one).isprintable() and not set(str(one)) & set('"\\'))
     text = text.replace("%", "%%")
     return text if re.fullmatch(r"[\w./-]+", text) else f'"{text}"'

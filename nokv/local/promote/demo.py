@@ -30,6 +30,7 @@ from nokv.local.promote.run import MigrationRun
 from nokv.local.supervisor import Supervisor
 from nokv.maintenance.leader import leader_soon
 from nokv.maintenance.split import split_region
+from nokv.promotion.init import DEFAULT_IDS
 from nokv.transfer.digest import ContentDigest
 
 __all__ = ["Ledger", "Writer", "clear", "demo", "load", "swap_across", "verify_entries"]
@@ -82,7 +83,9 @@ class Writer:
         self.coordinators = coordinators
         self.ledger = ledger
         self.promoted = promoted
-        self.acknowledged = self.failed = self.unresolved = 0
+        self.acknowledged = 0
+        self.failed = 0
+        self.unresolved = 0
         self.longest_wait_s = 0.0
         self.crash: BaseException | None = None
         self._stop = threading.Event()
@@ -128,7 +131,8 @@ class Writer:
     def _writes(self) -> Iterator[tuple[bytes, bytes | None]]:
         """Yield new keys with values of varying size, forever. A value of None is a delete.
 
-        Every 10th step also overwrites a promoted key, and every 50th deletes one. The factors scatter these keys.
+        Every 10th step also overwrites a promoted key, and every 50th deletes one. The factors 7 and 13 only spread
+        these over the promoted keys.
         """
         for number in itertools.count():
             yield b"demo-writer/%08d" % number, b"value %d " % number * (1 + number % 40)
@@ -206,7 +210,8 @@ def load(source: Path, workdir: Path, ledger: Ledger) -> dict[str, object]:
 
 def demo(source: Path, job: MigrationRun) -> None:
     """Run all stages of the demo. The cluster keeps running until the caller calls `job.stop`."""
-    ledger, summary = Ledger(), job.summary
+    ledger = Ledger()
+    summary = job.summary
     with summary.stage("load", f"fill a standalone directory from {source}") as details:
         details.update(load(source, job.workdir, ledger))
         summary.facts["source"] = cast(str, details.pop("source"))
@@ -248,7 +253,7 @@ def _beside_a_writer(job: MigrationRun, ledger: Ledger) -> None:
 
 def _kill_and_restart(job: MigrationRun, supervisor: Supervisor, writer: Writer, details: dict[str, object]) -> None:
     def leading_store() -> str:
-        status = leader_soon(job.running.get("store-1").address, 1, job.waiter)
+        status = leader_soon(job.running.get("store-1").address, DEFAULT_IDS.region_id, job.waiter)
         return f"store-{status.leader_store_id}"
 
     details["killed"] = name = job.retrying(leading_store)

@@ -11,6 +11,9 @@ no `control` and `stores`, and only it has `check` and `leave`.
 The command may be killed at any point. Each stage therefore compares what exists with what was asked for, so a repeated
 run resumes. The directory's mode, the processes and the members of the regions show what exists. The little that they
 cannot show is the `Promotion` in cluster.json.
+
+The source is the store that serves the promoted directory. The original is the directory's data as it was before that
+store first started (promotion/original.py).
 """
 
 from __future__ import annotations
@@ -65,7 +68,7 @@ from nokv.promotion.original import has_original, keep_original, open_original, 
 from nokv.promotion.parts import PART_BYTES, targets_in
 from nokv.promotion.peer_changes import PeerRequest, transfer_leader
 from nokv.promotion.plan import Plan, plan
-from nokv.promotion.reports import membership
+from nokv.promotion.reports import Member, membership
 from nokv.promotion.rollback import rollback_command
 from nokv.promotion.rollout import RolloutLog, Target
 from nokv.promotion.status import status
@@ -80,6 +83,8 @@ META_ROOTS = 3
 WAIT_S = 60.0
 POLL_S = 0.05
 RETRY_S = 0.2
+PEER_IDS_PER_STORE = 100
+"""A local cluster gives the replica on store N the peer id N * 100 + 1: 101, 201, 301 and so on."""
 _T = TypeVar("_T")
 
 
@@ -166,12 +171,12 @@ class MigrationRun:
         with _alone_in(self._describe(source)):
             try:
                 with self._pin, self._naming_the_way_back():
-                    self._begin()
+                    self._record_goal()
                     self._start()
                     yield
             except BaseException as error:
                 with uninterrupted():
-                    self._after(error)
+                    self._clean_up_after(error)
                 raise
 
     @contextmanager
@@ -189,7 +194,8 @@ class MigrationRun:
             try:
                 yield supervisor
             finally:
-                self._supervisor, self.waiter = None, unsupervised
+                self._supervisor = None
+                self.waiter = unsupervised
 
     def retrying(self, operation: Callable[[], _T]) -> _T:
         """Run a repeatable operation until it succeeds, or until the stage has not advanced for the time to wait."""
@@ -272,7 +278,7 @@ class MigrationRun:
 
     @property
     def begins(self) -> bool:
-        """True if the directory is not a store of the described cluster yet, or no longer after a rollback."""
+        """True if the run starts at its first stage, because the directory has not served yet or was rolled back."""
         if self.cluster is None:
             return True
         mode = self._mode()
@@ -298,7 +304,7 @@ class MigrationRun:
             return None
         goal = self.goal
         source = None
-        LocalCluster.resized([], {"meta-root": self._meta_roots, "coordinator": 1})  # This refuses a wrong number.
+        self._check_meta_roots()
         if goal.destination is not None:
             with self._stage("check", "can the cluster take the directory? (read-only)") as details:
                 with self._naming_the_way_back():
@@ -325,6 +331,10 @@ class MigrationRun:
                 details.update(outcome=result.outcome, mode=result.mode, snapshot_files=result.snapshot_files)
         return source
 
+    def _check_meta_roots(self) -> None:
+        """Raise UsageError for a number of meta-roots that no cluster can have, by planning such a cluster."""
+        LocalCluster.resized([], {"meta-root": self._meta_roots, "coordinator": 1})
+
     def _check_plan(self) -> None:
         with self._stage("plan", "may the directory be promoted? (read-only)") as details:
             planned = self.plan = self.plan or plan(str(self.workdir), leave_behind=self.goal.leave_behind)
@@ -346,7 +356,8 @@ class MigrationRun:
                     (self.directory / "cluster.json").unlink()
             self.cluster = source.describe(self.directory, self.workdir)
         elif self.cluster is None:
-            goal, replicas = self.goal, self.goal.replicas or USUAL_REPLICAS
+            goal = self.goal
+            replicas = goal.replicas or USUAL_REPLICAS
             self.cluster = LocalCluster.create(
                 self.directory,
                 meta_roots=self._meta_roots,
@@ -357,7 +368,7 @@ class MigrationRun:
             )
         return self.cluster
 
-    def _begin(self) -> None:
+    def _record_goal(self) -> None:
         """Record what is asked for, and add the stores that are missing for it."""
         cluster = self.running
         with cluster.locked(wait=True):
@@ -391,29 +402,31 @@ class MigrationRun:
                     self._start_processes(cluster.role(role))
                     details[role] = len(cluster.role(role))
                 details["coordinator_address"] = cluster.coordinator_addresses[0]
-        is_new = self._mode() == SEEDED
+        is_seed = self._mode() == SEEDED
         with self._stage("serve", f"store-{self._source_id} serves the promoted directory") as details:
-            details.update(self._serve(is_new=is_new))
+            details.update(self._serve(is_seed=is_seed))
         if others := [record for record in cluster.role("store") if record.id != self._source_id]:
             with self._stage("stores", "start the other stores") as details:
-                self._start_processes(others, is_new=is_new)
+                self._start_processes(others, await_formats=is_seed)
                 details["started"] = ", ".join(record.name for record in others)
 
-    def _serve(self, *, is_new: bool) -> dict[str, object]:
+    def _serve(self, *, is_seed: bool) -> dict[str, object]:
         """Start the directory's store, and return the stage's details once a client can read.
 
-        `is_new` is true if the directory is still a seed, which no store has served.
+        `is_seed` is true if no store has served the directory yet.
         """
         cluster, source = self.running, self._source
         assert source is not None
         # The store will change the directory, so the data and the timestamp for `verify` are secured before it starts.
-        if is_new and not source.is_running:
+        if is_seed and not source.is_running:
             keep_original(str(self.workdir))
         pinned_ts = self.retrying(lambda: self.control.pin(self._promotion.pinned_ts))
         self._pin.enter_context(self.control.pinned(pinned_ts))
         self._record(replace(self._promotion, pinned_ts=pinned_ts))
-        # A region that has other voters already needs their stores.
-        self._start_processes([source] if is_new else cluster.role("store"), is_new=is_new and cluster.outside is None)
+        if is_seed:
+            self._start_processes([source], await_formats=cluster.outside is None)
+        else:  # The region may have other voters already, and then needs their stores.
+            self._start_processes(cluster.role("store"))
         leader, region = self.retrying(self._first_region)
         self.summary.facts["membership_before"] = membership(region)
         self.retrying(self._read_as_client)
@@ -425,17 +438,22 @@ class MigrationRun:
         )
         return {"address": source.address, "leader_peer": leader.leader_peer_id}
 
-    def _start_processes(self, records: list[ProcessRecord], *, is_new: bool = False) -> None:
-        """Start those that do not run, and wait for all. The stores of a new cluster must also use all formats."""
-        cluster, tls = self.running, self.control.tls
+    def _start_processes(self, records: list[ProcessRecord], *, await_formats: bool = False) -> None:
+        """Start the processes that do not run, and wait until all are ready.
+
+        With `await_formats`, which is for the stores of a new cluster, also wait until they use all formats.
+        """
+        cluster = self.running
+        tls = self.control.tls
         names = [record.name for record in records if not cluster.is_run_by_others(record)]
         with cluster.locked(wait=True):
             for name in names:
                 if not cluster.get(name).is_running:
                     cluster.start(name, wait=False)
         cluster.wait_ready(names, max(self.waiter.wait_s, WAIT_S))
-        for record in records if is_new else ():
-            self.waiter.until(partial(awaited_format, record.name, record.address, tls))
+        if await_formats:
+            for record in records:
+                self.waiter.until(partial(awaited_format, record.name, record.address, tls))
 
     def _read_as_client(self) -> None:
         with nokv.connect(self.control.coordinators, tls_dir=self.running.client_tls_dir) as db:
@@ -449,11 +467,13 @@ class MigrationRun:
         if replicas == 1 and not self.goal.leave:
             return
         with self._stage("expand", f"copy the data until it has {replicas} replicas") as details:
-            while self.retrying(lambda: self._expand_next(details)):
-                pass
-            self.summary.facts["membership_after"] = membership(self.retrying(self._first_region)[1])
+            has_expanded = True
+            while has_expanded:
+                has_expanded = self.retrying(lambda: self._expand_next(details))
+            self.summary.facts["membership_after"] = self._membership()
             details["replicas"] = replicas
-            if 0 < (placed := self.retrying(self.control.state).status.replicas) < replicas:
+            placed = self.retrying(self.control.state).status.replicas  # 0 if the coordinators move no replicas
+            if 0 < placed < replicas:
                 self.summary.announce(f"warning: the coordinators run with --replicas {placed}, and remove the others")
 
     def _expand_next(self, details: dict[str, object]) -> bool:
@@ -490,8 +510,8 @@ class MigrationRun:
         """Return the stores that are to get a vote in the region. Those that have a learner come first."""
         voting = region.voter_stores()
         if self.running.outside is None:
-            # A local cluster numbers its peers 101, 201, 301 and so on.
-            targets = [Target(store.id, store.id * 100 + 1, store.address) for store in self.running.role("store")]
+            stores = self.running.role("store")
+            targets = [Target(store.id, store.id * PEER_IDS_PER_STORE + 1, store.address) for store in stores]
         else:
             source_stays = self._source_id in voting and not self.goal.leave
             count = self._promotion.replicas - (1 if source_stays else 0)
@@ -508,7 +528,7 @@ class MigrationRun:
         """Let a local store lead the first region, if it has a replica of it."""
         record = self.running.get(f"store-{store_id}")
 
-        def transfer(details: dict[str, object]) -> None:
+        def attempt(details: dict[str, object]) -> None:
             leader, region = self._first_region()
             if (peer := region.peer_on(store_id)) is not None:
                 request = PeerRequest(
@@ -526,7 +546,7 @@ class MigrationRun:
                 details.update(leader_before=result["leader_before"], leader=result["leader"])
 
         with self._stage("transfer-leader", f"to {record.name}") as details:
-            self.retrying(lambda: transfer(details))
+            self.retrying(lambda: attempt(details))
 
     def verify(self, also: Callable[[dict[str, object]], None] = lambda _details: None) -> None:
         """Compare every replica with the original, and run the caller's own check. Raises PreconditionFailed."""
@@ -560,16 +580,17 @@ class MigrationRun:
         if not has_original(str(self.workdir), OsFiles()):
             yield None
             return
-        digest, cancelled = ContentDigest(), threading.Event()
+        digest = ContentDigest()
+        cancelled = threading.Event()
 
-        def compute() -> None:
+        def compute(db: nokv.DB) -> None:
             for _ in digest.add_directory(db, ["plain", *promoted_families(db)], ALL_EXPIRED_MS):
                 if cancelled.is_set():
                     return
 
         with open_original(str(self.workdir)) as db, ThreadPoolExecutor(1, "nokv-digest") as thread:
             try:
-                computed = thread.submit(compute)
+                computed = thread.submit(compute, db)
                 yield db
                 self.summary.progress("digest of the original", 0, 0)
                 computed.result()
@@ -579,7 +600,8 @@ class MigrationRun:
 
     def _leave(self) -> None:
         """Move the replicas off the directory's store, stop it, and remove it from the cluster."""
-        control, store_id = self.control, self._source_id
+        control = self.control
+        store_id = self._source_id
 
         def drain() -> None:
             goal = Goal(leaving=store_id, replicas=self._promotion.replicas)
@@ -598,11 +620,14 @@ class MigrationRun:
                 self.running.records = []
                 self.running.save()
             self.retrying(retire)
-            self.summary.facts["membership_after"] = membership(self.retrying(self._first_region)[1])
+            self.summary.facts["membership_after"] = self._membership()
 
     # -- the end ------------------------------------------------------------------------------------------------------
     def finish(self) -> None:
-        """Record that the goal is reached. The original stays only in a directory that has nothing else left."""
+        """Record that the goal is reached, and remove the original.
+
+        If the directory's store has left the cluster, the original stays, because the directory has no other data.
+        """
         if self._promotion.leaves:
             RolloutLog(str(self.workdir)).write(Rollout(Stage.REMOVAL_FINISHED, 0, self.command, last_finished=LEFT))
         else:
@@ -617,7 +642,7 @@ class MigrationRun:
             ):
                 details["killed"] = ", ".join(self.cluster.stop_all()) or "none"
 
-    def _after(self, error: BaseException) -> None:
+    def _clean_up_after(self, error: BaseException) -> None:
         """Clean up after an error, and add notes to it that say what still runs and how to resume."""
         if self.is_disposable:
             self.stop()
@@ -679,10 +704,16 @@ class MigrationRun:
         return next((record for record in self.running.role("store") if record.id == self._source_id), None)
 
     def _first_region(self) -> tuple[RegionStatus, Region]:
+        """Return the status of the first region's leader, and the region."""
         state = self.control.state()
         if not state.routes:
             raise Unavailable("the coordinator does not know the directory's region yet")
         return self.control.leader(state, state.routes[0].region)
+
+    def _membership(self) -> list[Member]:
+        """Return the members of the first region, for the summary."""
+        _leader, region = self.retrying(self._first_region)
+        return membership(region)
 
     def running_names(self) -> list[str]:
         records = () if self.cluster is None else self.cluster.records

@@ -40,7 +40,11 @@ CATCH_UP_POLL_S = 0.02
 
 @dataclass(slots=True)
 class Reading:
-    """The checksums of a range in one place. The other fields are those of the store's last answer."""
+    """The checksums of a range on one replica, or in the original.
+
+    `promoted` covers the records from before the promotion, and `visible` the values that a client reads. The other
+    fields come from the store's last answer.
+    """
 
     promoted: Checksum = field(default_factory=Checksum)
     visible: Checksum = field(default_factory=Checksum)
@@ -86,16 +90,19 @@ class Verification:
         self._original = original
         self._wait_s = wait_s
         self._show = show
-        self._next_key: bytes | None = b""
+        self._next_key: bytes | None = b""  # None once the last region is verified
         self._cancelled = threading.Event()
         # Progress is counted in bytes on disk, because only their total is known.
-        self._done_bytes = self._total_bytes = 0
-        self._region_bytes = self._region_keys = 0
+        self._done_bytes = 0
+        self._total_bytes = 0
+        self._region_bytes = 0  # the size of the region that is being read
+        self._region_keys = 0
 
     def run(self) -> None:
         """Compare the remaining regions. Raises PreconditionFailed if a replica differs."""
         while self._next_key is not None:
-            self._next_key = self._verify_region(self._next_key).end_key or None
+            region = self._verify_region(self._next_key)
+            self._next_key = region.end_key or None
 
     def _verify_region(self, start: bytes) -> Region:
         """Compare the keys from `start` to the end of their region, and return that region."""
@@ -107,8 +114,10 @@ class Verification:
         leader, region = self._control.leader(state, routes[0].region)
         if not region.contains(start):
             raise EpochNotMatch(f"region {region.region_id} has just changed its range")
-        self._region_bytes, self._region_keys = leader.used_bytes, leader.keys
-        self._total_bytes = self._done_bytes + leader.used_bytes + sum(route.size[0] for route in routes[1:])
+        self._region_bytes = leader.used_bytes
+        self._region_keys = leader.keys
+        later_sizes = (route.size for route in routes[1:])
+        self._total_bytes = self._done_bytes + leader.used_bytes + sum(used_bytes for used_bytes, _keys in later_sizes)
         request = RangeChecksumRequest(
             region_id=region.region_id,
             start_key=start,
@@ -117,7 +126,8 @@ class Verification:
             at_least_applied_index=leader.commit_index,
         )
         addresses = {peer.store_id: state.store(peer.store_id).store.address for peer in region.voters()}
-        self._count(*self._compare(addresses, request))
+        replicas, original = self._compare(addresses, request)
+        self._count(replicas, original)
         return region
 
     def _compare(
@@ -126,7 +136,8 @@ class Verification:
         """Read the range until all agree, and return the readings. Raise if the same difference appears twice."""
         before = None
         while True:
-            began, request.expired_ms = time.monotonic(), self.cut_off_ms
+            began = time.monotonic()
+            request.expired_ms = self.cut_off_ms
             replicas, original = self._read_all(addresses, request)
             if not (mismatch := difference(replicas, original)):
                 return replicas, original
@@ -134,7 +145,8 @@ class Verification:
                 raise Busy(f"region {request.region_id} has dropped versions while they were compared")
             latest_ms = max(physical_ms(request.read_ts), *(replica.time_ms for replica in replicas.values()))
             if latest_ms > self.cut_off_ms:
-                # Values may have expired during the reading. The new cut-off leaves time for two more, and a reserve.
+                # Values may have expired during the reading. A difference must be seen twice, so the new cut-off leaves
+                # time for two more readings, and for a third as a reserve.
                 reading_ms = 1000 * (time.monotonic() - began)
                 self.cut_off_ms = latest_ms + CUT_OFF_MARGIN_MS + round(3 * reading_ms)
             elif replicas == before:
@@ -161,7 +173,9 @@ class Verification:
                 self._cancelled.set()
 
     def _read_replica(self, address: str, whole: RangeChecksumRequest, *, shows: bool) -> Reading:
-        reading, request = Reading(), RangeChecksumRequest()
+        """Add up the checksums of all pages of one replica. Only one of the threads `shows` its progress."""
+        reading = Reading()
+        request = RangeChecksumRequest()
         request.CopyFrom(whole)
         with AdminClient(address, timeout_s=self._wait_s, tls=self._control.tls) as store:
             self._await_index(store, request.region_id, request.at_least_applied_index)
@@ -169,11 +183,11 @@ class Verification:
                 page = store.range_checksum(request)
                 promoted, visible = (Checksum(one.value, one.keys, one.size) for one in (page.promoted, page.visible))
                 reading = Reading(
-                    reading.promoted + promoted,
-                    reading.visible + visible,
-                    page.applied_index,
-                    page.collected_ts,
-                    page.time_ms,
+                    promoted=reading.promoted + promoted,
+                    visible=reading.visible + visible,
+                    applied_index=page.applied_index,
+                    collected_ts=page.collected_ts,
+                    time_ms=page.time_ms,
                 )
                 if shows:
                     share = min(reading.visible.keys / max(self._region_keys, 1), 1.0)
@@ -187,12 +201,14 @@ class Verification:
 
     def _await_index(self, store: AdminClient, region_id: int, index: int) -> None:
         """Wait until the replica has applied `index`. Raise Busy if it stops advancing."""
-        seen, deadline = -1, 0.0
+        seen = -1  # The first answer therefore counts as progress, and sets the deadline.
+        deadline = 0.0
         while (status := store.region_status(region_id)).applied_index < index:
             if status.merged_into:
                 raise EpochNotMatch(f"region {region_id} has just joined its neighbour")
             if status.applied_index > seen:
-                seen, deadline = status.applied_index, time.monotonic() + self._wait_s
+                seen = status.applied_index
+                deadline = time.monotonic() + self._wait_s
             if time.monotonic() > deadline or self._cancelled.wait(CATCH_UP_POLL_S):
                 raise Busy(f"the store at {store.address} is behind in region {region_id}")
 
@@ -215,11 +231,13 @@ class Verification:
 def _read_original(db: DB, request: RangeChecksumRequest) -> Reading:
     view = region_view(db, Region(request.region_id))
     reader = ChecksumReader(db, db.sequence, view, request.read_ts, request.expired_ms)
-    reading, start = Reading(), request.start_key
+    reading = Reading()
+    start = request.start_key
     while True:
         page = reader.page(start, request.end_key)
         unmap_pages(db)
         reading.promoted += page.promoted
         reading.visible += page.visible
-        if not (start := page.next_key):
+        start = page.next_key
+        if not start:
             return reading
