@@ -38,6 +38,7 @@ __all__ = [
 ]
 
 CHECKPOINT_NAME = "MIGRATION.json"
+# The first two fields of every checkpoint, with any white space.
 _START = re.compile(rb'"format":\s*\d+,\s*"crc32c":')
 FORMAT = 1
 SIZE_MAX = 1 << 20
@@ -139,6 +140,8 @@ def decode_checkpoint(data: bytes, path: str) -> Checkpoint:
 
 
 def _from_body(body: dict[str, Any], path: str, hint: str) -> Checkpoint:
+    """Check the fields of a decoded checkpoint, and return it."""
+
     def take(cls: type, source: dict[str, Any], kinds: dict[str, type]) -> dict[str, Any]:
         """Return a copy of `source`, after checking that it has the fields of `cls`, with the types in `kinds`."""
         wanted = {f.name for f in fields(cls)}

@@ -64,6 +64,14 @@ class _Effect(Enum):
     NONE = "already"
 
 
+class _Outcome(Enum):
+    """The result for a target, unless it is a dry run."""
+
+    STARTED = "started"  # With `--wait 0`, the command does not wait for the data.
+    HOSTED = "hosted"
+    ALREADY = "already"
+
+
 @dataclass(slots=True)
 class ExpandResult:
     region_id: int
@@ -135,25 +143,21 @@ def expand(
         name = format_target(batch[-1])
         log.advance(Stage.TARGET_PENDING, current=name, completed=len(result.targets))
         if parts is None:
-            expansion = _Expansion(address, region_id, batch, waiter, say, tls)
-            is_changed = expansion.add_learners()
-            is_finished = bool(waiter.wait_s)
-            if is_finished:
-                expansion.wait_for_data()
-                if not before.format_v4:
-                    expansion.give_votes()
-                elif batch is batches[-1]:  # With cluster-v4, all targets get their votes in one joint change.
-                    replace(expansion, targets=targets).give_votes()
+            voters = batch
+            if before.format_v4:  # With cluster-v4, all targets get their votes at the end, in one joint change.
+                voters = targets if batch is batches[-1] else []
+            outcome = _replicate_whole(_Expansion(address, region_id, batch, waiter, say, tls), voters)
         else:
             _replicate_parts(parts, batch, result, waiter, say, tls)
-            is_changed = result.parts > 0
-            is_finished = bool(waiter.wait_s) or not is_changed
-        outcome = "started"
-        if is_finished:
-            outcome = "hosted" if is_changed else "already"
+            if not result.parts:
+                outcome = _Outcome.ALREADY
+            else:
+                outcome = _Outcome.HOSTED if waiter.wait_s else _Outcome.STARTED
+        if outcome is not _Outcome.STARTED:
             completed = len(result.targets) + len(batch)
             log.advance(Stage.TARGET_HOSTED, completed=completed, last_finished=f"expand {name}")
-        result.targets += [{"store_id": new.store_id, "peer_id": new.peer_id, "outcome": outcome} for new in batch]
+        for target in batch:
+            result.targets.append({"store_id": target.store_id, "peer_id": target.peer_id, "outcome": outcome.value})
     result.membership_after = membership(leader_soon(address, region_id, waiter, tls).region)
     return result
 
@@ -234,7 +238,8 @@ class _Expansion:
         for _ in range(len(self.targets) + 1):  # Each target needs at most one step. The caller checks the result.
             assert status.region is not None
             stores = status.region.voter_stores() | {target.store_id for target in self.targets}
-            if take_next_step(leader, status, stores, self.waiter.left(), not_a_member, keeps_learners=True) is None:
+            step = take_next_step(leader, status, stores, self.waiter.left(), not_a_member, keeps_learners=True)
+            if step is None:
                 return
             status = leader.region_status(self.region_id)
 
@@ -256,6 +261,17 @@ class _Expansion:
             if peer is None or peer.role is not PeerRole.VOTER:
                 return f"the {side} does not show peer {target.peer_id} as a voter"
         return ""
+
+
+def _replicate_whole(expansion: _Expansion, voters: Sequence[Target]) -> _Outcome:
+    """Copy a region in one piece to the targets of `expansion`, and then give votes to `voters`, if there are any."""
+    is_changed = expansion.add_learners()
+    if not expansion.waiter.wait_s:
+        return _Outcome.STARTED
+    expansion.wait_for_data()
+    if voters:
+        replace(expansion, targets=voters).give_votes()
+    return _Outcome.HOSTED if is_changed else _Outcome.ALREADY
 
 
 def _replicate_parts(
@@ -283,7 +299,8 @@ def _replicate_parts(
             expansion.add_learners()
             begun.append((part, expansion))
             if not waiter.wait_s:  # `--wait 0` only starts the first part.
-                result.parts, result.bytes = 1, parts.size(part)
+                result.parts = 1
+                result.bytes = parts.size(part)
                 return
             if len(begun) > 1:
                 finish_oldest()

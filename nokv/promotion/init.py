@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, replace
 from shlex import quote
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from nokv.engine.directory.contents import require_directory
 from nokv.engine.directory.mode import (
@@ -48,7 +48,14 @@ if TYPE_CHECKING:
 
 __all__ = ["DEFAULT_IDS", "InitResult", "check_left_behind", "init", "seed_region", "validate"]
 
-DEFAULT_IDS = (1, 1, 101)  # store, region, peer
+
+class _Ids(NamedTuple):
+    store_id: int
+    region_id: int
+    peer_id: int
+
+
+DEFAULT_IDS = _Ids(store_id=1, region_id=1, peer_id=101)
 
 
 @dataclass(slots=True, frozen=True)
@@ -89,7 +96,7 @@ def init(
     files = files if files is not None else OsFiles()
     require_directory(files, workdir)
     found = read_mode(workdir, files)
-    record = _ids(workdir, found, store_id, region_id, peer_id)
+    record = _preparing_record(workdir, found, store_id, region_id, peer_id)
     if found.mode == STANDALONE:
         _refuse_blockers(workdir, files, leave_behind, planned)
     elif found.mode not in (PREPARING, SEEDED):
@@ -120,13 +127,15 @@ def init(
     )
 
 
-def _ids(workdir: str, found: ModeRecord, store: int | None, region: int | None, peer: int | None) -> ModeRecord:
+def _preparing_record(
+    workdir: str, found: ModeRecord, store: int | None, region: int | None, peer: int | None
+) -> ModeRecord:
     """Return the mode record for the promotion. Raises PreconditionFailed if an earlier run has used other ids."""
-    before = DEFAULT_IDS if found.mode == STANDALONE else (found.store_id, found.region_id, found.peer_id)
-    store_id, region_id, peer_id = wanted = tuple(
-        old if new is None else new for new, old in zip((store, region, peer), before, strict=True)
-    )
-    if found.mode != STANDALONE and wanted != before:
+    before = DEFAULT_IDS if found.mode == STANDALONE else _Ids(found.store_id, found.region_id, found.peer_id)
+    store_id = before.store_id if store is None else store
+    region_id = before.region_id if region is None else region
+    peer_id = before.peer_id if peer is None else peer
+    if found.mode != STANDALONE and _Ids(store_id, region_id, peer_id) != before:
         options = f"--store {found.store_id} --region {found.region_id} --peer {found.peer_id}"
         raise PreconditionFailed(
             f"{workdir} was promoted as store {found.store_id}, region {found.region_id}, peer {found.peer_id}, "

@@ -102,9 +102,9 @@ class OverlayFiles:
     def __init__(self, base: Files) -> None:
         self._base = base
         self._mutex = threading.RLock()
-        self._files: dict[str, _Node] = {}
-        self._folders: set[str] = set()
-        self._gone: set[str] = set()
+        self._files: dict[str, _Node] = {}  # the files that were created, renamed or linked here
+        self._folders: set[str] = set()  # the folders that were created here
+        self._gone: set[str] = set()  # the removed paths, which are hidden in the base
 
     # -- looking up ---------------------------------------------------------------------------------------------------
     def _find(self, path: str) -> _Node | None:
@@ -130,6 +130,7 @@ class OverlayFiles:
         folder = posixpath.normpath(path)
         with self._mutex:
             names: set[str] = set()
+            # The base is also asked about a folder that exists nowhere, so that it raises its usual error.
             if folder not in self._folders or (folder not in self._gone and self._base.exists(folder)):
                 names = {n for n in self._base.listdir(folder) if posixpath.join(folder, n) not in self._gone}
             for known in (*self._files, *self._folders):

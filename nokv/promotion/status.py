@@ -58,7 +58,7 @@ def status(workdir: str, *, files: Files | None = None) -> Status:
     files = files if files is not None else OsFiles()
     require_directory(files, workdir)
     mode = read_mode(workdir, files)
-    checkpoint = _agree(mode.mode, load_checkpoint(workdir, files) or Checkpoint())
+    checkpoint = _advanced_to_mode(mode.mode, load_checkpoint(workdir, files) or Checkpoint())
     rollout = checkpoint.rollout
     hint = resume_hint(workdir, mode.mode, checkpoint, (mode.store_id, mode.region_id, mode.peer_id))
     if rollout and rollout.last_finished == LEFT:
@@ -69,7 +69,9 @@ def status(workdir: str, *, files: Files | None = None) -> Status:
         # A whole promotion removes its copy of the original data last, so it has stopped between two steps.
         command = f"`{rollout.command}`" if rollout else "the command that began it"
         hint = f"the promotion is not finished: unless it still runs, run {command} again"
-    shown = rollout and {**asdict(rollout), "stage": rollout.stage.value, "pending": rollout.pending}
+    shown = None
+    if rollout is not None:
+        shown = {**asdict(rollout), "stage": rollout.stage.value, "pending": rollout.pending}
     return Status(
         workdir=workdir,
         mode=mode.mode,
@@ -82,7 +84,7 @@ def status(workdir: str, *, files: Files | None = None) -> Status:
     )
 
 
-def _agree(mode: str, checkpoint: Checkpoint) -> Checkpoint:
+def _advanced_to_mode(mode: str, checkpoint: Checkpoint) -> Checkpoint:
     """Return the checkpoint, advanced to the milestone that the mode file proves."""
     if mode == PREPARING and not checkpoint.milestone:
         return replace(checkpoint, milestone=MILESTONES[0])
@@ -126,7 +128,7 @@ def status_of_cluster(coordinators: list[str], address: str | None, region_id: i
         view = view_through(coordinators, region_id, tls)
     if view.error == NO_REGION:
         hint = f"{NO_REGION}; move a directory into it: nokv migrate run --db DIRECTORY --to {name}"
-        return Status("", CLUSTER, "", 0, 0, 0, hint)
+        return _without_directory(hint)
     if view.error and view.address == name:
         # No coordinator has answered, so the address may be that of a store.
         as_store = view_at(coordinators[0], region_id or 1, "", "COORDINATOR", tls)
@@ -141,7 +143,21 @@ def status_of_cluster(coordinators: list[str], address: str | None, region_id: i
         hint = "the data has one replica: if a move has begun and no longer runs, repeat its command"
     elif view.error:
         hint = f"find the stores that are down: nokv stores --db {name}"
-    return with_view(Status("", CLUSTER, "", store_id, view.region_id, view.local_peer, hint), view)
+    now = _without_directory(hint, store_id=store_id, region_id=view.region_id, peer_id=view.local_peer)
+    return with_view(now, view)
+
+
+def _without_directory(hint: str, *, store_id: int = 0, region_id: int = 0, peer_id: int = 0) -> Status:
+    """Return the status of a cluster that was named by an address. Only a directory has a path and a milestone."""
+    return Status(
+        workdir="",
+        mode=CLUSTER,
+        milestone="",
+        store_id=store_id,
+        region_id=region_id,
+        peer_id=peer_id,
+        resume_hint=hint,
+    )
 
 
 def with_view(now: Status, view: ClusterView | None) -> Status:
@@ -179,9 +195,14 @@ def _has_taken_effect(rollout: RolloutStatus, view: ClusterView, own_peer_id: in
         return current not in roles and (bool(roles) or current == str(own_peer_id))
     if stage is Stage.TRANSFER_STARTED:
         return current == str(view.leader_peer)
-    # A target is STORE:PEER@ADDRESS.
-    peer_ids = [target.partition("@")[0].partition(":")[2] for target in rollout["targets"]]
-    return all(roles.get(peer_id) == "voter" for peer_id in peer_ids)
+    return all(roles.get(_peer_id_in(target)) == "voter" for target in rollout["targets"])
+
+
+def _peer_id_in(target: str) -> str:
+    """Return the PEER of STORE:PEER@ADDRESS."""
+    ids, _, _address = target.partition("@")
+    _store_id, _, peer_id = ids.partition(":")
+    return peer_id
 
 
 @dataclass(slots=True, frozen=True)
@@ -217,13 +238,16 @@ def report(now: Status, *, files: Files | None = None) -> Report:
         summary = "a standalone directory, ready for init" if planned.eligible else f"cannot be promoted: {blockers}"
         steps = [planned.next]
     elif now.mode == PREPARING:
-        stage, summary = "seed-preparing", f"promotion interrupted after {now.milestone}"
+        stage = "seed-preparing"
+        summary = f"promotion interrupted after {now.milestone}"
         if now.milestone == ROLLBACK_STARTED:
             summary = "rollback interrupted"
     elif now.mode == SEEDED:
-        stage, summary = "seed-ready", f"a valid seed of region {now.region_id} on store {now.store_id}"
+        stage = "seed-ready"
+        summary = f"a valid seed of region {now.region_id} on store {now.store_id}"
     else:
-        stage, summary = "cluster-active", f"store {now.store_id} of a cluster" if now.store_id else "a cluster"
+        stage = "cluster-active"
+        summary = f"store {now.store_id} of a cluster" if now.store_id else "a cluster"
         if has_left:
             summary = f"store {now.store_id}, which has left its cluster"
         elif cluster is None and workdir:
