@@ -71,7 +71,7 @@ class LazyGroup(click.Group):
         self.sections = sections or {}
         # A group without an example of its own shows that of its first subcommand that has one.
         if self.epilog is None and "Example" not in (self.help or "") and not self.invoke_without_command:
-            examples = (epilog_of(lazy[name][0]) for name in self.summaries())
+            examples = (epilog_of(location) for name, (location, _) in lazy.items() if name not in hidden)
             self.epilog = next(filter(None, examples), None)
 
     def summaries(self) -> dict[str, str]:
@@ -120,16 +120,17 @@ class LazyGroup(click.Group):
         """Complete from `lazy`. Click's own method would import every candidate to get its line of help."""
         from click.shell_completion import CompletionItem
 
-        names = [name for name in self.summaries() if name.startswith(incomplete)]
-        options = click.Command.shell_complete(self, ctx, incomplete)
-        return [*(CompletionItem(name, help=self.lazy[name][1]) for name in names), *options]
+        summaries = self.summaries()
+        commands = [CompletionItem(name, help=summaries[name]) for name in summaries if name.startswith(incomplete)]
+        return commands + click.Command.shell_complete(self, ctx, incomplete)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """List the commands under their headings, and those that belong to no section under "Commands"."""
         unlisted = self.summaries()
         width = max(map(len, unlisted), default=0)
         for heading, names in [*self.sections.items(), ("Commands", list(unlisted))]:
-            if rows := [(name.ljust(width), unlisted.pop(name)) for name in names if name in unlisted]:
+            rows = [(name.ljust(width), unlisted.pop(name)) for name in names if name in unlisted]
+            if rows:
                 with formatter.section(heading):
                     formatter.write_dl(rows)
 
@@ -362,6 +363,35 @@ def run_command(
         return _run_command(command, argv, name, report)
 
 
+class _Termination:
+    """A signal handler that raises KeyboardInterrupt once, and makes sure that the exception is not lost."""
+
+    def __init__(self) -> None:
+        self.first_signal: int | None = None
+        self.previous_hook = sys.unraisablehook
+        self._unwinding: KeyboardInterrupt | None = None
+
+    def on_signal(self, number: int, _frame: object) -> None:
+        if self.first_signal is None:
+            self.first_signal = number
+        if self._unwinding is None:  # `timeout` sends the signal twice, and the second one must not stop the cleanup.
+            self._unwinding = KeyboardInterrupt()
+            raise self._unwinding
+
+    def on_unraisable(self, lost: sys.UnraisableHookArgs) -> None:
+        """Send the signal again if Python has dropped our exception, which it does inside a finalizer."""
+        if self._unwinding is not None and lost.exc_value is self._unwinding:
+            _thread.start_new_thread(self._send_again, (threading.get_ident(),))
+        else:
+            self.previous_hook(lost)
+
+    def _send_again(self, thread: int) -> None:
+        assert self.first_signal is not None
+        time.sleep(0.01)  # Let `on_unraisable` return first.
+        self._unwinding = None
+        signal.pthread_kill(thread, self.first_signal)
+
+
 @contextmanager
 def _terminating_cleanly() -> Iterator[None]:
     """SIGTERM and SIGHUP unwind the command as Ctrl-C does, and then end the process by that signal.
@@ -369,28 +399,10 @@ def _terminating_cleanly() -> Iterator[None]:
     By default these signals end a process at once, which would leave temporary files and child processes behind. A
     signal that is ignored, as under `nohup`, or that has a handler already is left alone.
     """
-    received: list[int] = []  # the numbers of the signals that have arrived
-    raised: list[KeyboardInterrupt] = []  # the exception that is unwinding the command, if there is one
-    report_unraisable = sys.unraisablehook
-
-    def interrupt(number: int, _frame: object) -> None:
-        received.append(number)
-        if not raised:  # `timeout` sends it twice, and the second one must not stop the cleanup
-            raised.append(KeyboardInterrupt())
-            raise raised[0]
-
-    def unraisable(lost: sys.UnraisableHookArgs) -> None:
-        """Python drops an exception that a handler raises inside a finalizer, so the signal is sent again."""
-        if lost.exc_value in raised:
-            _thread.start_new_thread(send_again, (threading.get_ident(),))
-        else:
-            report_unraisable(lost)
-
-    def send_again(thread: int) -> None:
-        time.sleep(0.01)  # until the hook above has returned
-        raised.clear()
-        signal.pthread_kill(thread, received[0])
-
+    termination = _Termination()
+    # Each access to a method makes a new object, so these two are kept for the comparisons below.
+    interrupt = termination.on_signal
+    unraisable = termination.on_unraisable
     numbers = [number for number in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(number) is signal.SIG_DFL]
     if threading.current_thread() is not threading.main_thread():
         numbers = []  # Only the main thread may install handlers.
@@ -403,12 +415,12 @@ def _terminating_cleanly() -> Iterator[None]:
     finally:
         # Remove only our own handlers, because a command such as a server may have installed others.
         if sys.unraisablehook is unraisable:
-            sys.unraisablehook = report_unraisable
+            sys.unraisablehook = termination.previous_hook
         for number in numbers:
             if signal.getsignal(number) is interrupt:
                 signal.signal(number, signal.SIG_DFL)
-        if received:
-            signal.raise_signal(received[0])
+        if termination.first_signal is not None:
+            signal.raise_signal(termination.first_signal)
 
 
 def _run_command(
@@ -428,10 +440,12 @@ def _run_command(
         return 0
     except (BrokenPipeError, SystemExit) as stop:
         # Click turns a broken pipe into SystemExit(1), and wraps stdout to ignore further errors.
-        if isinstance(stop, SystemExit) and "PacifyFlush" not in type(sys.stdout).__name__:
+        click_saw_broken_pipe = "PacifyFlush" in type(sys.stdout).__name__
+        if isinstance(stop, SystemExit) and not click_saw_broken_pipe:
             raise
         # The reader closed the pipe. Exit silently like other filters, and discard the buffered output.
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.__stdout__.fileno() if sys.__stdout__ is not None else 1)
+        stdout_fd = 1 if sys.__stdout__ is None else sys.__stdout__.fileno()
+        os.dup2(os.open(os.devnull, os.O_WRONLY), stdout_fd)
         return 0
     except (Exception, KeyboardInterrupt) as error:  # the top level reports every error
         words = sys.argv[1:] if argv is None else argv
@@ -470,7 +484,8 @@ def explained(error: BaseException, words: list[str]) -> tuple[NoKVError, str]:
     if isinstance(error, ModuleNotFoundError):
         package = (error.name or "").partition(".")[0]
         if package == "nokv":
-            what, hint = f"this build of nokv has no module {error.name}", "reinstall nokv, or build its extensions"
+            what = f"this build of nokv has no module {error.name}"
+            hint = "reinstall nokv, or build its extensions"
         else:
             what = f"this command needs the package {error.name}"
             hint = f"in a clone of NoKV, run: pip install '.[{_EXTRAS.get(package, 'server')}]'"

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import filterfalse, islice
 from typing import Any, TypeVar
@@ -42,7 +42,7 @@ COUNTED_MAX = 100_000
 PREVIEWED = 5
 """Number of keys that are shown before a range is deleted."""
 PREFIX_KEYS_MAX = 10_000
-"""Maximum number of keys under a text prefix that are examined. A deletion counts only those that are not text."""
+"""Maximum number of keys that are examined under a text prefix. For a deletion, text keys do not count towards it."""
 CHECK_TIMEOUT_S = 2.0
 """A put waits this long for its neighbours, which may be in a region that is unavailable."""
 INT_TAGS = (b"\x7f", b"\x80")
@@ -99,14 +99,27 @@ def _first_if_mostly_typed(keys: Sequence[bytes]) -> bytes | None:
     return typed[0] if 2 * len(typed) > len(keys) else None
 
 
+def _is_taken_as_text(word: Word, key: bytes) -> bool:
+    """Return True if `word` was written as text, or if it looks typed but its meaning, `key`, is its text."""
+    return word.is_text or (bool(word.typed) and key == word.plain)
+
+
+def _is_typing_off() -> bool:
+    """Return True if --no-typed was given, which turns the refusals and most warnings off."""
+    return typed_choice() is False
+
+
 def _writable(word: Word, key: bytes) -> bytes:
-    """Return `key`, the meaning of `word`, unless another tool must write it. A script may still name it by bytes."""
+    """Return `key`, the meaning of `word`. Raise PreconditionFailed if it is a row that another tool must write.
+
+    A script that names the row by its bytes gets only a warning.
+    """
     if (owner := owner_of(key)) is not None:
         name, tool = owner
         problem = f"{format_key(key, limit=80)} belongs to {name}, whose data a direct write damages"
-        if key == word.typed or (at_prompt() and typed_choice() is not False):
+        if key == word.typed or (at_prompt() and not _is_typing_off()):
             raise PreconditionFailed(problem, hint=f"use {tool}")
-        if typed_choice() is not False:
+        if not _is_typing_off():
             note(f"warning  {problem}; use {tool}")
     return key
 
@@ -135,7 +148,7 @@ class Selection:
         self.store = store
         self.family = None if family == PLAIN_NAME else family
         self._transaction = transaction
-        # `_committed` is the family outside the transaction.
+        # `_committed` reads the family outside the transaction.
         try:
             self._committed = store if self.family is None else store.family(family)
         except NotFound as error:
@@ -146,7 +159,7 @@ class Selection:
         """Return this family as a transaction or a batch sees it."""
         return writer if self.family is None else _InFamily(writer, self.family)
 
-    # -- words. What these methods read cannot make the transaction conflict. -----------------------------------------
+    # -- arguments. These methods read outside the transaction, so they cannot make it conflict. ----------------------
     def key(self, text: str, what: str = "key") -> bytes:
         """Return the key that an argument names."""
         return self.meaning(key_word(text, self.family, what))
@@ -192,13 +205,12 @@ class Selection:
             bounds[name] = _writable(word, key)
         if "end" in bounds and bounds.get("start", b"") > bounds["end"]:
             raise UsageError("--start is after --end", hint="keys are ordered by their bytes, as `scan` lists them")
-        if prefix is not None or not bounds or typed_choice() is False:
+        if prefix is not None or not bounds or _is_typing_off():
             return bounds
 
         # Harmless bounds may still enclose rows that the user does not mean.
         self._check_owners(bounds.get("start", b""), bounds.get("end"))
-        # A bound is text if it was written so, or if it looks typed but the stored keys have decided otherwise.
-        if any(word.is_text or (word.typed and word.plain == bounds[name]) for name, word in words.items()):
+        if any(_is_taken_as_text(word, bounds[name]) for name, word in words.items()):
             self._check_text_range(bounds)
         return bounds
 
@@ -219,7 +231,8 @@ class Selection:
         """Return the key and the value of a put."""
         word = key_word(text, self.family)
         key = _writable(word, self.meaning(word))
-        if typed_choice() is not False and word.typed not in (None, key) and not is_uuid(text):
+        only_looks_typed = word.typed is not None and word.typed != key
+        if only_looks_typed and not _is_typing_off() and not is_uuid(text):
             note(f"warning  {text[:80]} is stored as text, because no key here has such a type: --typed changes that")
         return key, self.value(key, value)
 
@@ -232,7 +245,7 @@ class Selection:
         options = {} if is_directory else {"timeout_s": CHECK_TIMEOUT_S}
         doubts: list[str] = []
         try:
-            if typed_choice() is False:
+            if _is_typing_off():
                 self._warn_of_text_key(key, options)
             elif at_prompt():
                 doubts = self._neighbours(key, **options).doubts(value)
@@ -259,7 +272,8 @@ class Selection:
 
     def check_text_prefix(self, prefix: bytes, *, deletes: bool) -> None:
         """Raise UsageError if the keys under this prefix that are not text are mostly typed."""
-        if (typed := self._typed_key_in({"prefix": prefix}, None if deletes else PREFIX_KEYS_MAX)) is not None:
+        typed = self._typed_key_in({"prefix": prefix}, limit=None if deletes else PREFIX_KEYS_MAX)
+        if typed is not None:
             text = quote_text(prefix.decode("utf-8", "replace"))
             raise UsageError(
                 f"the bytes of the prefix {text} also begin typed keys such as {format_key(typed, limit=60)}",
@@ -270,7 +284,8 @@ class Selection:
         """Raise PreconditionFailed if a range has rows of the Redis server or a cache, which follow most other keys."""
         for mark in (REDIS_MARK, CACHE_MARK):
             # The part of the range in which the keys begin with this mark.
-            low, high = max(start, mark), min(filter(None, [end, successor(mark)]))
+            low = max(start, mark)
+            high = min(bound for bound in (end, successor(mark)) if bound)  # `end` is None for an open range.
             with suppress(Corruption):  # Damaged keys can still be deleted.
                 found = list(self._committed.scan(low, high, limit=1, values=False)) if low < high else []
                 if found and (owner := owner_of(found[0])) is not None:
@@ -283,7 +298,7 @@ class Selection:
         shared = os.path.commonprefix([bounds.get("start", b""), bounds.get("end", b"")])  # noqa: RUF071 - no paths
         if shared and not Word(shared, is_text=True).may_match_a_tag:
             return  # Every key in the range begins with this text, which does not begin typed keys.
-        if (typed := self._typed_key_in(bounds, None)) is not None:
+        if (typed := self._typed_key_in(bounds, limit=None)) is not None:
             raise UsageError(
                 f"a bound is text, but the range has typed keys such as {format_key(typed, limit=60)}",
                 hint="write the bounds like this key; --no-typed means their bytes",
@@ -312,10 +327,13 @@ class Selection:
 
     def delete(self, keys: list[bytes]) -> None:
         """Delete the keys atomically."""
-        needs_batch = self._transaction is None and len(keys) > 1
-        with self.store.write_batch() if needs_batch else nullcontext() as batch:
+        if self._transaction is None and len(keys) > 1:
+            with self.store.write_batch() as batch:
+                for key in keys:
+                    self.within(batch).delete(key)
+        else:
             for key in keys:
-                (self.within(batch) if needs_batch else self.data).delete(key)
+                self.data.delete(key)
 
     def preview(self, **bounds: bytes) -> str:
         """Return the number of keys within `bounds`, and a line for each of the first few, or "" if there is none."""

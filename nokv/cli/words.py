@@ -30,11 +30,19 @@ __all__ = [
 ]
 
 _TOKEN = re.compile(
-    r"""(?P<blank>\s+)|(?P<option>--[a-z][a-z0-9-]*=?)|(?P<single>'[^']*'(?=\s|\Z))
-    |(?P<quoted>[b@]?"(?:[^"\\]|\\.)*+")|(?P<open>'.*|b?".*)|(?P<bare>[^\s"]+)""",
+    r"""
+      (?P<blank>  \s+ )
+    | (?P<option> --[a-z][a-z0-9-]* =? )
+    | (?P<single> '[^']*' (?=\s|\Z) )            # single quotes, without escapes, up to the end of a word
+    | (?P<quoted> [b@]? " (?:[^"\\]|\\.)*+ " )   # double quotes, with backslash escapes
+    | (?P<open>   '.* | b?".* )                  # any other quote takes the rest of the text
+    | (?P<bare>   [^\s"]+ )
+    """,
     re.DOTALL | re.VERBOSE,
 )
+# A redirection: |, > or >>, a space, and the rest of the line, which must not begin like an option.
 _ONWARD = re.compile(r"(?:\||>>?)\s+[^\s-].*", re.DOTALL)
+# An opening bracket, followed by a character that JSON allows there, or by the end of the line.
 _JSON_BEGINS = re.compile(r"""\{\s*(?:["}]|\Z)|\[\s*(?:[-"\[\]{\dtfn]|\Z)""")
 # Unclosed JSON continues on the next line only if it begins like this. `[1` may just as well be a key.
 _JSON_GOES_ON = re.compile(r'\{\s*"|\[\s*[{"]|.\s*\n')
@@ -50,9 +58,20 @@ READABLE_JSON_BYTES_MAX = 1 << 16
 
 
 class Token(NamedTuple):
-    """One word as it was typed, with its offset in the line."""
+    """One word as it was typed, with its offset in the line. `kind` is one of these:
 
-    kind: str  # option, bare, quoted, single, json, typed, onward (| or >), open (a quote), unfinished (JSON)
+    option       --name
+    bare         a word without quotes
+    quoted       "text", b"bytes" or @"file"
+    single       'text'
+    json         a JSON object or list
+    typed        a typed key, such as ("ada", 450)
+    onward       a redirection, with the rest of the line
+    open         a quote that is not closed
+    unfinished   JSON that is not closed
+    """
+
+    kind: str
     text: str
     start: int
 
@@ -73,8 +92,9 @@ class Token(NamedTuple):
     def argument(self, *, is_value: bool = False, forms: bool = True, prompt: bool = False) -> str:
         """Return the argument of `nokv` that means the same as this key or value.
 
-        Scripts use words such as `(1,2)` as text. Except at a `prompt`, the stored data therefore decides about values,
-        and about keys without spaces and double quotes."""
+        A word that is certainly typed gets the prefix `typed:`. For any other typed word, the stored data decides,
+        because scripts use words such as `(1,2)` as text. A key is certain at a `prompt`, or if it has a space or a
+        double quote. A value is certain only if it is `int(...)` at a `prompt`."""
         text = self.text
         if self.kind == "typed":
             if is_value:
@@ -106,7 +126,8 @@ class Token(NamedTuple):
 def tokenize(line: str) -> list[Token]:
     """Split any text into tokens. An unclosed quote extends to the end of the text."""
     tokens: list[Token] = []
-    position, tries = 0, 0
+    position = 0
+    tries = 0
     while position < len(line):
         match = _TOKEN.match(line, position)
         assert match is not None, "the pattern covers every character"
@@ -115,7 +136,7 @@ def tokenize(line: str) -> list[Token]:
             is_put_argument = tokens[0].text.lower() in _PUT and len(tokens) <= 2  # It may be the word | or >.
             if _ONWARD.match(line, position) and not is_put_argument:
                 kind, end = "onward", len(line)
-            elif (typed := typed_end(line, position)) and not line[typed : typed + 1].strip():
+            elif (typed := typed_end(line, position)) and _ends_word(line, typed):
                 kind, end = "typed", typed
             elif tries < JSON_TRIES_MAX and _JSON_BEGINS.match(line, position):
                 tries += 1
@@ -135,14 +156,22 @@ def _json_word(line: str, start: int) -> tuple[str, int] | None:
         json.loads(line[start:end], parse_int=str)
     except (ValueError, RecursionError):
         return None
-    return None if line[end : end + 1].strip() else ("json", end)
+    return ("json", end) if _ends_word(line, end) else None
+
+
+def _ends_word(line: str, position: int) -> bool:
+    """Return True if the line ends at `position`, or has white space there."""
+    return position >= len(line) or line[position].isspace()
 
 
 def _brackets_end(text: str, start: int) -> int | None:
     """Return the offset after the bracket that closes the one at `start`, or None if there is none."""
     depth = 0
     for part in _JSON_PART.finditer(text, start):
-        depth += (part[0] in "{[") - (part[0] in "}]")
+        if part.group() in ("{", "["):
+            depth += 1
+        elif part.group() in ("}", "]"):
+            depth -= 1
         if depth == 0:
             return part.end()
     return None
@@ -153,7 +182,8 @@ def comment_start(line: str) -> int | None:
 
     A program after `|` gets its own comment, which the system's shell understands."""
     for token in tokenize(line)[1:]:
-        if token.kind == "bare" and not token.text.strip("#") and line[token.start + len(token.text) :].strip():
+        is_hashes = token.kind == "bare" and not token.text.strip("#")
+        if is_hashes and line[token.start + len(token.text) :].strip():
             return token.start
         if token.kind == "onward" and token.text[0] == ">" and (inner := comment_start(token.text)) is not None:
             return token.start + inner
@@ -172,19 +202,19 @@ def is_complete(line: str) -> bool:
 def commands_of(text: str) -> list[str]:
     """Split multi-line text into commands. A line with an open quote or unfinished JSON continues on the next line."""
     commands: list[str] = []
-    begin = 0  # where the current command begins
-    reached = 0  # it ends at the first line break from here on at which it is complete
+    begin = 0  # the offset of the current command
+    search_from = 0  # No line break before this offset can end the current command.
     while begin <= len(text):
-        end = text.find("\n", reached)
+        end = text.find("\n", search_from)
         line = text[begin:] if end < 0 else text[begin:end]
         if end < 0 or is_complete(line):
             commands.append(line)
-            begin = reached = begin + len(line) + 1
+            begin = search_from = begin + len(line) + 1
             continue
         # Skip to the end of the open word, because checking the command again after each line takes quadratic time.
         opened = begin + tokenize(line)[-1].start
         closed = _brackets_end(text, opened) if text[opened] in "{[" else next(_TOKEN.finditer(text, opened)).end()
-        reached = max(closed or len(text), end + 1)
+        search_from = max(closed or len(text), end + 1)
     return commands
 
 

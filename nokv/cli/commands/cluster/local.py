@@ -178,7 +178,8 @@ def up(
 
     # 1. The folder of a machine takes a path of its own.
     _check_not_missing(directory, given, only_machine=only_machine)
-    if (machine := _machine(directory, given, dashboard=dashboard)) is not None:
+    machine = _prepare_machine(directory, given, dashboard=dashboard)
+    if machine is not None:
         _run_machine(machine, output, detach=detach)
         return
     from nokv.local.plan import check_unchanged, plan_cluster
@@ -207,7 +208,7 @@ def up(
             _start_new(local, members, int(options["etcd"] or 0), seeded=options["seed"] is not None)
         else:
             _start_missing(local, given)
-            _replicate(local, given.get("replicas", 1))
+            _replicate(local, replicas=given.get("replicas", 1))
 
         # 4. Report the status, and stay in the foreground unless the cluster is detached.
         page = _dashboard(local, start=dashboard, drills=drills)
@@ -230,7 +231,8 @@ def up(
 def _check_not_missing(directory: str, given: dict[str, Any], *, only_machine: bool) -> None:
     """Raise NotFound instead of starting a local cluster in the place of a machine's folder.
 
-    The units of release 0.8.0 and an operator in the wrong directory give no --machine, so the name counts too.
+    A unit says with --machine that it expects such a folder. The units of release 0.8.0 do not, and nor does an
+    operator in the wrong directory, so a name such as node-1, or a unit that runs the directory, counts too.
     """
     from nokv.local.units import is_run_by_unit
 
@@ -262,16 +264,18 @@ def _promote(local: LocalCluster, seed: str, *, detach: bool) -> None:
         MigrationRun(Path(seed), local.directory, summary, MigrationGoal(only_resumes=True), command=command).run()
 
 
-def _machine(directory: str, given: dict[str, Any], *, dashboard: bool) -> LocalCluster | None:
-    """Return this machine's part of a larger cluster, or None if the command is about a local cluster."""
+def _prepare_machine(directory: str, given: dict[str, Any], *, dashboard: bool) -> LocalCluster | None:
+    """Plan and return this machine's part of a larger cluster. Return None if the command is about a local cluster."""
     local = LocalCluster.load(directory) if _is_described(directory) else None
     if "host" not in given and (local is None or local.outside is None):
         if "insecure_listen" in given:
             raise UsageError("--insecure-listen needs --host")
         return None
-    refused = min(given.keys() & LOCAL_ONLY, default="dashboard" if dashboard else None)
-    if refused is not None:
-        raise UsageError(f"{_flag(refused)} is for a whole cluster on this machine")
+    refused = sorted(given.keys() & LOCAL_ONLY)
+    if dashboard:
+        refused.append("dashboard")
+    if refused:
+        raise UsageError(f"{_flag(refused[0])} is for a whole cluster on this machine")
     if local is not None and local.outside is None:
         raise UsageError(f"{directory} holds a whole cluster", hint="leave out --host, or name a new directory")
     if local is None and "topology" not in given:
@@ -305,8 +309,9 @@ def _run_machine(local: LocalCluster, output: str, *, detach: bool) -> None:
         return
     check_own_address(local)
     supervisor = MachineSupervisor(local, note)
-    has_terminal = os.isatty(0) or os.isatty(2)
-    if not detach and not has_terminal and threading.current_thread() is threading.main_thread():
+    has_terminal = os.isatty(0) or os.isatty(2)  # standard input, or standard error
+    may_handle_signals = threading.current_thread() is threading.main_thread()
+    if not detach and not has_terminal and may_handle_signals:
         signal.signal(signal.SIGHUP, supervisor.reload)  # On a terminal, the signal means that it was closed.
     try:
         with local.locked(wait=True):  # A supervisor may be restarting the processes that got new options.
@@ -320,7 +325,9 @@ def _run_machine(local: LocalCluster, output: str, *, detach: bool) -> None:
             note(f"warning  {failure}; {failure.hint}")
         if isolation := isolation_warning(local):
             note(f"waiting  {isolation}")
-        if refresh_unit(local) is not None and "INVOCATION_ID" not in os.environ:  # systemd sets that
+        unit = refresh_unit(local)
+        runs_under_systemd = "INVOCATION_ID" in os.environ
+        if unit is not None and not runs_under_systemd:
             install = Hint("cluster install --db {}", local.directory, needs=Needs.NOTHING, note="as root")
             note(f"\nto run it at boot:  {install}\n")
         if not detach:
@@ -411,7 +418,8 @@ def _dashboard(local: LocalCluster, *, start: bool, drills: bool) -> dict[str, s
         return {}
     with local.locked():  # An existing dashboard keeps its options, and follows a new --tls-dir.
         start_dashboard(local, drills=drills if start else "--drills" in local.get(DASHBOARD).arguments)
-    record, tokens = local.get(DASHBOARD), load_tokens(tokens_file(local))
+    record = local.get(DASHBOARD)
+    tokens = load_tokens(tokens_file(local))
     return links(f"http://{record.address}", tokens, drills="--drills" in record.arguments)
 
 
@@ -518,7 +526,9 @@ def stop(name: str, directory: str) -> None:
     """Stop the process NAME in order. It is not restarted, until `nokv cluster start` or `up`."""
     local = LocalCluster.load(directory)
     with local.locked(wait=True):  # A supervisor may be restarting another process.
-        _say_killed([] if local.stop(name) else [name])
+        orderly = local.stop(name)
+        if not orderly:
+            _say_killed([name])
     click.echo(f"stopped {name}")
 
 

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, redirect_stdout
 from io import StringIO
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import click
 
@@ -103,14 +103,15 @@ def _recover(machine: LocalCluster, confirm: str, *, recreate_empty: bool, dry_r
     from nokv.local.changes import SiteCluster
 
     # 1. Only a working meta-root can say which regions are lost, so without one their part of the plan is general.
-    cluster_id, keeps, loses = _root_plan(machine)
-    needs_root = bool(keeps)
-    result: dict[str, Any] = {"plan": [], "not_recovered": [], "fill": []}
+    root_plan = _root_plan(machine)
+    needs_root = root_plan is not None
+    result = _nothing_recovered()
     if needs_root and recreate_empty:
         raise UsageError("it is not known yet which keys are lost", hint="run this without --recreate-empty first")
-    if needs_root:
-        keeps.append("this machine's replica of each region without a majority")
-        loses.append("the writes to those regions that only the lost machines had")
+    if root_plan is not None:
+        cluster_id = root_plan.cluster_id
+        keeps = [*root_plan.keeps, "this machine's replica of each region without a majority"]
+        loses = [*root_plan.loses, "the writes to those regions that only the lost machines had"]
     else:
         cluster_id = SiteCluster(machine.directory).state().status.cluster_id
         result = _recover_regions(machine, recreate_empty=recreate_empty, dry_run=True)
@@ -166,8 +167,16 @@ def _stopped(machine: LocalCluster, *records: ProcessRecord, restarts: bool = Tr
                     machine.start(name)
 
 
-def _root_plan(machine: LocalCluster) -> tuple[str, list[str], list[str]]:
-    """Return the cluster's id and what a recovery of the meta-root keeps and loses, or nothing if it needs none."""
+class _RootPlan(NamedTuple):
+    """The effects of a recovery of the meta-root, as lines for the operator."""
+
+    cluster_id: str
+    keeps: list[str]
+    loses: list[str]
+
+
+def _root_plan(machine: LocalCluster) -> _RootPlan | None:
+    """Return the plan for recovering the meta-root, or None if it needs no recovery."""
     from nokv.control_clients.blocking import RootAdmin
     from nokv.local.changes import root_answers
     from nokv.maintenance.lost_truth import plan_from_directory
@@ -184,8 +193,8 @@ def _root_plan(machine: LocalCluster) -> tuple[str, list[str], list[str]]:
         if is_half_done or (status.last_index and not has_majority):
             with _stopped(machine, own):  # It has no majority, so nothing depends on it.
                 plan = plan_from_directory(own.workdir)
-            return plan["cluster_id"], plan["keeps"], plan["loses"]
-    return "", [], []
+            return _RootPlan(plan["cluster_id"], plan["keeps"], plan["loses"])
+    return None
 
 
 def _recover_root(machine: LocalCluster) -> None:
@@ -207,14 +216,13 @@ def _recover_regions(machine: LocalCluster, *, recreate_empty: bool, dry_run: bo
     from nokv.local.changes import SiteCluster
     from nokv.maintenance.recovery import NoCopyLeft, NothingToRecover
 
-    nothing: dict[str, Any] = {"plan": [], "not_recovered": [], "fill": []}
     cluster = SiteCluster(machine.directory)
     (store,) = machine.role("store")
     was_running = store.is_running
     if was_running and cluster.has_majorities():
-        return nothing  # Stopping the store for nothing could take a majority away.
+        return _nothing_recovered()  # Stopping the store needlessly could take a majority away.
     words = ["--workdir", store.workdir, "--all", "--coordinator-addr", cluster.state().holder, "--json"]
-    words += ["--recreate-empty"] * recreate_empty
+    words += ["--recreate-empty"] if recreate_empty else []
     words += ["--dry-run"] if dry_run else ["--confirm", "recreate all" if recreate_empty else "recover all"]
     words += ["--tls-dir", machine.client_tls_dir] if machine.client_tls_dir else []
     note(f"{'examining' if dry_run else 'recovering'} the regions of {store.name}")
@@ -222,7 +230,7 @@ def _recover_regions(machine: LocalCluster, *, recreate_empty: bool, dry_run: bo
         with _stopped(machine, store, restarts=dry_run), redirect_stdout(StringIO()) as printed:
             region_recover.main(words, standalone_mode=False)
     except NothingToRecover:
-        return nothing
+        return _nothing_recovered()
     except PreconditionFailed as refusal:
         with machine.locked(wait=True):
             machine.start_all(without=() if was_running else [store.name])  # A refusal comes before any change.
@@ -230,6 +238,11 @@ def _recover_regions(machine: LocalCluster, *, recreate_empty: bool, dry_run: bo
             raise PreconditionFailed(str(refusal), hint=_recreate_hint(machine)) from None
         raise
     return dict(json.loads(printed.getvalue()))
+
+
+def _nothing_recovered() -> dict[str, Any]:
+    """Return the result of `_recover_regions` when no region needs a recovery."""
+    return {"plan": [], "not_recovered": [], "fill": []}
 
 
 def _recreate_hint(machine: LocalCluster) -> Hint:

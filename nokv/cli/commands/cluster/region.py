@@ -73,10 +73,15 @@ def split(
     from nokv.maintenance.leader import Waiter
     from nokv.maintenance.split import split_region
 
-    # An empty key means the middle of the region. Without --key and --region, a family splits off at its first key.
-    split_key = _raw_key(coordinators, family, key or "") if key is not None or region_id is None else b""
-    if key is not None and not split_key:
-        raise UsageError("--key is empty: no region begins before it")
+    # An empty `split_key` means the middle of the region.
+    if key is not None:
+        split_key = _raw_key(coordinators, family, key)
+        if not split_key:
+            raise UsageError("--key is empty: no region begins before it")
+    elif region_id is None:
+        split_key = _raw_key(coordinators, family, "")  # the beginning of the family, or empty without one
+    else:
+        split_key = b""
     payload = split_region(coordinators, split_key, region_id or 0, Waiter(wait_s), current_tls())
     text = f"{_range_text(payload['region'])}\n{_range_text(payload['child'])}"
     emit("region-split", payload, output, lambda _: text)

@@ -133,17 +133,17 @@ def recover(
             )
 
         def make_plan() -> RecoveryPlan:
-            plan = partial(recovery.plan, region_ids=region_ids, recreate_empty=recreate_empty)
-            return with_probe(coordinators, current_tls(), plan)
+            work = partial(recovery.plan, region_ids=region_ids, recreate_empty=recreate_empty)
+            return with_probe(coordinators, current_tls(), work)
 
         # 2. Show the plan. With JSON, it goes to stderr, and only if the prompt is about to refer to it.
         chosen = make_plan()
-        plan = [_describe(region, recovery, record.store_id) for region in chosen.regions]
+        descriptions = [_describe(region, recovery, record.store_id) for region in chosen.regions]
         emptied = [keys for region in chosen.regions for keys in recovery.missing(region)]
         for reason in chosen.skipped:
             note(f"left out, because {reason}: {reason.hint}")
         if output == "table" or not (dry_run or confirm):
-            click.echo("\n".join(line for item in plan for line in _plan_lines(item)), err=output != "table")
+            click.echo("\n".join(line for item in descriptions for line in _plan_lines(item)), err=output != "table")
 
         # 3. Have it confirmed, and carry it out.
         if not dry_run:
@@ -151,7 +151,8 @@ def recover(
             warning = _EMPTY_WARNING if emptied else _WARNING
             ask_name(words, confirm, "" if confirm else warning)
             if not confirm:  # The prompt may have been open for a long time.
-                shown, chosen = chosen.regions, make_plan()
+                shown = chosen.regions
+                chosen = make_plan()
                 if chosen.regions != shown:
                     raise PreconditionFailed("the cluster has changed since this plan was made", hint="run this again")
             with_probe(coordinators, current_tls(), lambda probe: recovery.carry_out(probe, chosen))
@@ -159,7 +160,7 @@ def recover(
     # 4. Say what remains to be done.
     start = f"start the store again: nokv serve --workdir {quoted(workdir)} --store-id {record.store_id} ..."
     result = {
-        "plan": plan,
+        "plan": descriptions,
         "next": None if dry_run else start,
         "not_recovered": [_not_recovered(region, recovery) for region in chosen.gone],
         "recreate": recovery.nothing_left(chosen.gone).hint if chosen.gone else None,
@@ -188,7 +189,8 @@ def _named_regions(
 
 def _describe(lost: Region, recovery: Recovery, store_id: int) -> dict[str, Any]:
     """Describe what the recovery of one region keeps and loses."""
-    sources, missing = recovery.sources(lost), recovery.missing(lost)
+    sources = recovery.sources(lost)
+    missing = recovery.missing(lost)
     replicas = [source for source in sources if not source.is_outdated]
     outdated_ts = min((source.outdated_ts for source in sources if source.outdated_ts is not None), default=None)
     peers = [peer for peer in lost.peers if peer.store_id != store_id]
@@ -271,8 +273,10 @@ def _lost_in_families(emptied: list[KeyRange]) -> list[tuple[str, KeyRange]]:
     lost_catalog = any(map(_has_catalog, emptied))
     id_max = FIRST_CREATED_ID - 1 if lost_catalog else ID_MAX  # Only the promoted families outlive the catalog.
     lost = []
-    for first, last, keys in (part for raw in emptied for part in _family_ranges(raw)):
-        first, last = max(first, FIRST_PROMOTED_ID), min(last, id_max)
+    family_ranges = [part for raw in emptied for part in _family_ranges(raw)]
+    for first_id, last_id, keys in family_ranges:
+        first = max(first_id, FIRST_PROMOTED_ID)
+        last = min(last_id, id_max)
         if first == last:
             lost.append((f"for the family with the id {first} in db.families()", keys))
         elif first < last:
@@ -319,7 +323,8 @@ def _plain_keys(keys: KeyRange) -> list[KeyRange]:
     parts = outside_area(*keys)
     if not parts:
         return []
-    (start, _), (_, end) = parts[0], parts[-1]
+    start, _ = parts[0]
+    _, end = parts[-1]
     return [(start, end)]
 
 

@@ -194,12 +194,14 @@ def replace(
     if wants_name(confirm):
         ask_name(f"store-{store_id}", confirm, effect)
     repaired = run_repair(coordinators, goal, wait_s)
-    runs = runs or not with_probe(coordinators, tls, lambda probe: retire_unless_back(probe, store_id))
-    if runs:
-        text = f"store {store_id} is empty. Stop it, then: nokv store remove {store_id}"
-    else:
+    removed = False
+    if not runs:
+        removed = with_probe(coordinators, tls, lambda probe: retire_unless_back(probe, store_id))
+    if removed:
         text = f"store {store_id} has left the cluster, and every region has {counted(repaired['replicas'], 'replica')}"
-    emit("store-replace", {"store_id": store_id, "removed": not runs, **repaired}, output, lambda _: text)
+    else:
+        text = f"store {store_id} is empty. Stop it, then: nokv store remove {store_id}"
+    emit("store-replace", {"store_id": store_id, "removed": removed, **repaired}, output, lambda _: text)
 
 
 @click.command()

@@ -15,7 +15,7 @@ import sys
 import time
 from collections.abc import Iterable, Iterator
 from datetime import datetime
-from typing import Any
+from typing import Any, NamedTuple
 
 import click
 
@@ -211,7 +211,8 @@ def delete(
     in JSON, the answer says how many keys were there. * is not a wildcard. --prefix, --start and --end select the same
     keys as in `scan`, and ask first at the shell's prompt.
     """
-    if bool(key) == any(text is not None for text in where.values()):
+    has_bounds = any(text is not None for text in where.values())
+    if (key and has_bounds) or not (key or has_bounds):
         hint = "del KEY..., del --prefix PREFIX, or del --start KEY --end KEY"
         raise UsageError("del takes either keys, a prefix or a range", hint=hint)
     reports = output != "table" or sys.stdout.isatty()
@@ -222,28 +223,32 @@ def delete(
         if dry_run and output == "table":
             click.echo(f"would delete {counted(db.count(**bounds), 'key')}" if bounds else _dry_run_text(db, wanted))
             return
-        if bounds and not dry_run and current_host() is not None and at_prompt() and at_terminal():
+        if bounds and not dry_run and _is_at_shell_prompt():
             _confirm_deletion(selection, bounds)
 
         # A deletion reads nothing. The keys are looked up first only for the report, or for a hint about a *.
         patterns = list(filter(is_pattern, wanted or [bounds.get("prefix", b"")]))
-        deleted, missing = _present(db, wanted, bounds) if reports or patterns else (None, [])
-        if bounds and not dry_run:
-            db.delete_range(**bounds)
-        elif not dry_run:
-            selection.delete(wanted)
+        found = _look_up(db, wanted, bounds) if reports or patterns else _Found(total=None, missing=[])
+        if not dry_run:
+            if bounds:
+                db.delete_range(**bounds)
+            else:
+                selection.delete(wanted)
 
         if reports:
-            more = deleted is not None and bool(bounds) and deleted > COUNTED_MAX
-            payload = {"deleted": COUNTED_MAX if more else deleted, "more": more, "missing": missing}
-            emit("del", {**payload, "dry_run": dry_run}, output, _deleted_text)
+            payload = {"deleted": found.total, "more": found.has_more, "missing": found.missing, "dry_run": dry_run}
+            emit("del", payload, output, _deleted_text)
 
         # Explain a pattern that has matched nothing, or else a command that has deleted nothing at all.
-        unmatched = [pattern for pattern in patterns if pattern in missing]
-        if not unmatched and deleted == 0:
-            unmatched = missing
+        unmatched = [pattern for pattern in patterns if pattern in found.missing]
+        if not unmatched and found.total == 0:
+            unmatched = found.missing
         if unmatched and output == "table":
             _note_hint(selection, unmatched[0], "del --prefix")
+
+
+def _is_at_shell_prompt() -> bool:
+    return current_host() is not None and at_prompt() and at_terminal()
 
 
 def _confirm_deletion(selection: Selection, bounds: dict[str, bytes]) -> None:
@@ -257,19 +262,26 @@ def _confirm_deletion(selection: Selection, bounds: dict[str, bytes]) -> None:
         ask_yes("Delete them?")
 
 
-def _present(db: Any, wanted: list[bytes], bounds: dict[str, bytes]) -> tuple[int | None, list[bytes]]:
-    """Return the number of keys that a deletion will remove, and the given keys or the prefix that match nothing.
+class _Found(NamedTuple):
+    """The keys that a deletion will remove."""
 
-    The count of a range stops just above COUNTED_MAX."""
+    total: int | None  # None if they were not read, or could not be
+    missing: list[bytes]  # the given keys that do not exist, or the prefix if no key has it
+    has_more: bool = False  # True if a range has more than COUNTED_MAX keys, at which `total` stops
+
+
+def _look_up(db: Any, wanted: list[bytes], bounds: dict[str, bytes]) -> _Found:
+    """Count the keys within `bounds`, or without bounds those of `wanted` that exist."""
     try:
         if bounds:
             total = sum(1 for _ in db.scan(**bounds, limit=COUNTED_MAX + 1, values=False))
-            return total, [bounds["prefix"]] if "prefix" in bounds and not total else []
+            missing = [bounds["prefix"]] if "prefix" in bounds and not total else []
+            return _Found(min(total, COUNTED_MAX), missing, has_more=total > COUNTED_MAX)
         values = dict(zip(wanted, db.get_many(wanted), strict=True))
     except Corruption:  # Damaged keys can still be deleted. Their number is unknown.
-        return None, []
+        return _Found(total=None, missing=[])
     missing = [key for key, value in values.items() if value is None]
-    return len(values) - len(missing), missing
+    return _Found(len(values) - len(missing), missing)
 
 
 def _deleted_text(payload: dict[str, Any]) -> str:
@@ -344,7 +356,8 @@ def _print_ttl(key: bytes, left_ms: int | None, output: str) -> None:
 def _ttl_text(payload: dict[str, Any]) -> str:
     if payload["ttl_ms"] is None:
         if (owner := owner_of(payload["key"])) is not None:
-            return "unknown, because {} keeps the expiry in its own format: use {}".format(*owner)
+            name, tool = owner
+            return f"unknown, because {name} keeps the expiry in its own format: use {tool}"
         return "no expiry"
     left = f"{payload['ttl_ms'] / 1000:.1f}s"
     try:
@@ -384,7 +397,8 @@ def scan(
     with select(target, write=False, timeout_s=timeout_s) as selection:
         bounds = _bounds(selection, **where)
         pairs = selection.data.scan(**bounds, reverse=reverse, limit=limit + 1 if limit else None)
-        if not _print_entries(pairs, limit, output, keys_only=keys_only) and output == "table":
+        found = _print_entries(pairs, limit, output, keys_only=keys_only)
+        if not found and output == "table":
             _note_hint(selection, bounds.get("prefix", b""), "scan")
 
 
@@ -411,15 +425,18 @@ def keys(pattern: str, target: Target, limit: int, timeout_s: float, output: str
             prefix = re.split(rb"[*?\[]", glob)[0]  # the bytes before the first wildcard
             if glob == prefix + b"*":  # This means the same as `scan PREFIX`, so it gets the same check.
                 prefix = common_prefix([selection], word._replace(plain=prefix, typed=None))
-            pairs = (pair for pair in selection.data.scan(prefix=prefix or None) if fnmatch.fnmatchcase(pair[0], glob))
-        if not _print_entries(pairs, limit, output, keys_only=True) and output == "table":
+            candidates = selection.data.scan(prefix=prefix or None)
+            pairs = ((key, value) for key, value in candidates if fnmatch.fnmatchcase(key, glob))
+        found = _print_entries(pairs, limit, output, keys_only=True)
+        if not found and output == "table":
             _note_hint(selection, wanted.partition(b"*")[0])
 
 
 def _print_entries(pairs: Iterable[tuple[bytes, bytes]], limit: int, output: str, *, keys_only: bool) -> bool:
     """Print up to `limit` pairs (all of them if it is 0), and whether more follow. Return False if there are none."""
     tail = {"more": False}  # `emit_rows` reads this after the last row.
-    fields, formatted = key_fields(), key_formatter()
+    fields = key_fields()
+    formatted = key_formatter()
     found = False
 
     def rows() -> Iterator[dict[str, Any]]:
@@ -478,7 +495,8 @@ def compact(target: Target, start: str | None, end: str | None, timeout_s: float
     from nokv.cli.compaction import compact_with_progress
 
     with select(target, write=True, timeout_s=timeout_s) as selection:
-        db, bounds = selection.data, selection.bounds(start=start, end=end)
+        db = selection.data
+        bounds = selection.bounds(start=start, end=end)
         measured = target.workdir is not None and target.family is None
         before = None
         if measured:

@@ -42,7 +42,7 @@ def families(target: Target, exact: bool, timeout_s: float, output: str) -> None
     Small families are counted, and large ones are estimated. The family "plain" is the default one.
     """
     with select(target, write=False, timeout_s=timeout_s) as selection:
-        usages = _measure(target, selection, b"", 0, timeout_s, exact=exact)
+        usages = _measure(target, selection, prefix=b"", largest=0, timeout_s=timeout_s, exact=exact)
     emit("families", {"families": list(map(_family_row, usages))}, output, _families_text)
 
 
@@ -125,7 +125,8 @@ def _family_row(usage: FamilyUsage) -> Row:
 def _prefix_rows(usage: FamilyUsage, known: int, limit: int) -> list[Row]:
     """Return the largest prefixes. Single keys that do not stand out, as in a family keyed by UUID, are left out."""
     rows: list[Row] = []
-    for prefix, (size, keys) in sorted(_joined(usage, known).items(), key=lambda item: (-item[1][0], item[0])):
+    joined = [(prefix, size, keys) for prefix, (size, keys) in _joined(usage, known).items()]
+    for prefix, size, keys in sorted(joined, key=_largest_first):
         if len(rows) == limit or (not usage.exact and size < SHARE_MIN * usage.size):
             break
         stands_out = size > 2 * usage.size / usage.keys  # It has over twice the size of an average key.
@@ -134,11 +135,16 @@ def _prefix_rows(usage: FamilyUsage, known: int, limit: int) -> list[Row]:
     return rows
 
 
+def _largest_first(entry: tuple[bytes, float, float]) -> tuple[float, bytes]:
+    prefix, size, _keys = entry
+    return -size, prefix
+
+
 def _joined(usage: FamilyUsage, known: int) -> dict[bytes, tuple[float, float]]:
     """Return the prefixes with `user1:`, `user2:` and so on joined to `user`, unless one of them stands out.
 
     The first `known` bytes are the prefix that the user has asked about, and are not examined."""
-    word = re.compile(rb"[A-Za-z][-_.A-Za-z]*+(?=[0-9])")
+    word = re.compile(rb"[A-Za-z][-_.A-Za-z]*+(?=[0-9])")  # a word that is followed by a digit
     stems = {}
     for prefix in usage.prefixes:
         numbered = word.match(prefix, known)

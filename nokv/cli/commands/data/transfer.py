@@ -5,7 +5,7 @@ The formats and the file handling are in `nokv.transfer`. Export writes exactly 
 An import checks its options and its source first, so that a mistake creates no directory. A reader for the format
 then yields batches of rows, and `_Loader` stores each batch as it arrives. The import is not atomic, because a file may
 be larger than memory. An error therefore says how many rows were stored. A dry run takes the same path, with `_DryRun`
-in the place of the target.
+in the place of the target. A foreign source is the directory of another engine: LevelDB or RocksDB.
 """
 
 from __future__ import annotations
@@ -109,7 +109,9 @@ def _columns(value: str | None, *, keyed: bool) -> tuple[str, ...] | None:
     hint = "for example key,value; - stands for a column to leave out: -,key,value"
     if not kept or "" in kept or len(set(kept)) != len(kept):
         raise UsageError(f"--columns {value}: each column needs a name of its own", hint=hint)
-    if not keyed and not {"key", "value"} <= set(kept) <= set(COLUMNS):
+    has_key_and_value = "key" in kept and "value" in kept
+    are_all_known = all(name in COLUMNS for name in kept)
+    if not keyed and not (has_key_and_value and are_all_known):
         raise UsageError(
             f"--columns {value}: it names key and value once each, and may name expires_at_ms",
             hint=f"{hint}; other names need --key-column or --number-rows",
@@ -139,6 +141,11 @@ class _Source:
     partition_types: dict[str, str]
 
 
+def _stores_objects(layout: Layout) -> bool:
+    """Return True if each row is stored whole, as a JSON object, which --key-column and --number-rows ask for."""
+    return layout.keys() is not None
+
+
 def _warn(text: str) -> None:
     note(f"warning  {text}")
 
@@ -158,7 +165,8 @@ def _check_source(file: str | None, foreign: dict[str, str], *, ignore_log: bool
     """Check that exactly one source was given and that it exists, before the target is opened.
 
     Return its files if it is a directory of Parquet files."""
-    if (file is not None) + len(foreign) != 1:
+    source_count = len(foreign) + (0 if file is None else 1)
+    if source_count != 1:
         raise UsageError("import takes one source", hint="a FILE (- for standard input), or --from-leveldb DIR")
     if file is None or file == "-":
         return None
@@ -198,7 +206,10 @@ class _DryRun:
 
     def put_many(self, rows: list[Row]) -> None:
         if self._db is not None:
-            self.replaced += sum(self._db.get(key) not in (None, value) for key, value, _ in rows)
+            for key, value, _expiry_ms in rows:
+                stored = self._db.get(key)
+                if stored is not None and stored != value:
+                    self.replaced += 1
 
     def sync(self) -> None:
         """Do nothing, because nothing was written."""
@@ -215,7 +226,8 @@ class _Loader:
         self.rows = 0
         self.expired = 0
         self._db = db
-        self._file, self._size = file, size
+        self._file = file
+        self._size = size
         self._repeats = repeats
 
     def store(self, batches: Iterable[list[Row]]) -> None:
@@ -387,7 +399,7 @@ def import_(
         number_rows=number_rows,
         pad_rows=pad_rows,
     )
-    if layout.keys() is not None and foreign:
+    if foreign and _stores_objects(layout):
         raise UsageError("--key-column and --number-rows are for a file", hint="leave them out")
     if foreign and (kind or encoding or layout != Layout()):
         raise UsageError("--format, --encoding, --columns and the like are for a file", hint="leave them out")
@@ -400,7 +412,7 @@ def import_(
         repeats = opened.enter_context(closing(RepeatedKeys()))
         pairs = None
         if foreign:
-            kind, file = foreign.popitem()
+            ((kind, file),) = foreign.items()  # The report names the engine as the format, and its path as the file.
             scratch = None if target.workdir is None else _existing_folder(target.workdir)
             pairs = opened.enter_context(open_foreign(kind, file, scratch, column_family))
         db = _DryRun(opened, target, timeout_s) if dry_run else _destination(opened, target, timeout_s, confirm)
@@ -411,16 +423,31 @@ def import_(
                 rows = _import_pairs(db, pairs, repeats)
             else:
                 assert file is not None
-                rows, kind = _import_file(db, _Source(file, folder, kind, encoding, layout, partition_types), repeats)
+                source = _Source(
+                    path=file,
+                    folder=folder,
+                    kind=kind,
+                    encoding=encoding,
+                    layout=layout,
+                    partition_types=partition_types,
+                )
+                rows, kind = _import_file(db, source, repeats)
         finally:
             db.sync()  # An error reports the rows before it as stored, so they must be durable too.
 
     # 3. Report the result.
+    _report_import(file, kind, rows, repeats, db if isinstance(db, _DryRun) else None, output)
+
+
+def _report_import(
+    file: str | None, kind: str | None, rows: int, repeats: RepeatedKeys, dry_run: _DryRun | None, output: str
+) -> None:
+    """Print how many rows were imported, or would be, and how many of them have replaced others."""
     payload: dict[str, Any] = {"file": file, "format": kind, "rows": rows}
     text = f"{rows} rows imported"
-    if isinstance(db, _DryRun):
-        payload |= {"dry_run": True, "replaced": db.replaced}
-        text = f"would import {rows} rows; {db.replaced} of them differ from a stored value, which would be lost"
+    if dry_run is not None:
+        payload |= {"dry_run": True, "replaced": dry_run.replaced}
+        text = f"would import {rows} rows; {dry_run.replaced} of them differ from a stored value, which would be lost"
     payload |= {"keys": rows - repeats.count, "repeated": repeats.count, "repeated_key": repeats.example}
     if repeats.example is not None:
         text += (
@@ -452,6 +479,7 @@ def _import_file(db: BulkRows | _DryRun, source: _Source, repeats: RepeatedKeys)
     """Import a file or a directory of Parquet files, and return the number of rows and the detected format."""
     file, layout = source.path, source.layout
     is_folder = source.folder is not None
+    # A directory has no single stream, and no size by which to show the progress.
     with nullcontext((None, None)) if is_folder else reading(file) as (raw, size):
         loader = _Loader(db, repeats, raw, size)
         left_out: set[str] = set()
@@ -459,7 +487,7 @@ def _import_file(db: BulkRows | _DryRun, source: _Source, repeats: RepeatedKeys)
         try:
             with _noting_progress(loader), packed_errors(file):
                 kind, batches = _file_batches(raw, source, left_out)
-                if kind in ("csv", "tsv") and layout.keys() is not None:
+                if kind in ("csv", "tsv") and _stores_objects(layout):
                     batches = odd_rows.watch(batches)
                 loader.store(batches)
         except MemoryError:
@@ -474,7 +502,7 @@ def _import_file(db: BulkRows | _DryRun, source: _Source, repeats: RepeatedKeys)
     for warning in odd_rows.warnings():
         _warn(warning)
     path_columns = ", ".join(map(shown, partition_of(file if is_folder else os.path.dirname(file))))
-    if path_columns and kind == "parquet" and layout.keys() is not None:
+    if path_columns and kind == "parquet" and _stores_objects(layout):
         _warn(f"the path names the column {path_columns}; only an import of the whole table stores that")
     if left_out:
         _warn(f"these fields are not stored: {', '.join(sorted(left_out))}; --key-column stores whole objects")

@@ -30,7 +30,7 @@ from nokv.promotion.plan import plan
 __all__ = ["run"]
 
 # The options that need --to, and those that it excludes.
-WITH_TO = ("leave", "addr", "advertise_addr", "insecure_listen")
+WITH_TO = ("leave", "addr", "advertise_addr", "insecure_listen", "tls_dir")
 WITHOUT_TO = ("meta_roots", "foreground")
 
 
@@ -77,7 +77,8 @@ def run(ctx: click.Context, /, workdir: str, directory: str | None, dry_run: boo
     again.
     """
     sigterm_is_interrupt()
-    path, folder = Path(os.path.abspath(workdir)), Path(options["artifacts"])
+    path = Path(os.path.abspath(workdir))
+    folder = Path(options["artifacts"])
     cluster_dir = Path(directory).absolute() if directory else path.with_name(path.name + ".cluster")
     line = ProgressLine()
     summary = Summary("nokv migrate run", line.say, line.update)
@@ -110,7 +111,7 @@ def _promote(job: MigrationRun, *, keep: bool) -> None:
     """Run the promotion, and stop its cluster afterwards unless `keep` is set or the cluster is in use."""
     if not keep and job.recall_finished():
         return
-    # A running cluster that no unfinished promotion has left behind is in use.
+    # A cluster that was running already is in use, unless an interrupted promotion has left it running.
     earlier = None if job.cluster is None else job.cluster.promotion
     is_in_use = job.was_running and (earlier is None or earlier.finished)
     job.run()
@@ -122,7 +123,8 @@ def _promote(job: MigrationRun, *, keep: bool) -> None:
 def _goal(ctx: click.Context, options: dict[str, Any]) -> MigrationGoal:
     """Return the goal that the options describe. Raise UsageError for one that does not go with the others."""
     to = options["to"]
-    refused, problem = ((*WITH_TO, "tls_dir"), "needs") if to is None else (WITHOUT_TO, "cannot be combined with")
+    refused = WITH_TO if to is None else WITHOUT_TO
+    problem = "needs" if to is None else "cannot be combined with"
     for name in refused:
         if _is_given(ctx, name):
             raise UsageError(f"--{name.replace('_', '-')} {problem} --to")
@@ -210,9 +212,11 @@ def _planned_steps(job: MigrationRun) -> list[str]:
             f"serve it, expand it to {counted(goal.replicas or 3, 'replica')}, and verify them",
         ]
     source = job.check_destination()
-    return [
+    steps = [
         f"promote it as store {source.store_id}, and serve it on {source.advertised}",
         *(f"copy it to store {number}, which has room and can call this machine" for number in source.targets),
         "verify every replica",
-        *[f"drain and remove store {source.store_id}"] * goal.leave,
     ]
+    if goal.leave:
+        steps.append(f"drain and remove store {source.store_id}")
+    return steps

@@ -43,7 +43,10 @@ COMMANDS = {
 
 
 class _EtcdGroup(LazyGroup):
-    """Removes etcd's flags from the command line before click parses it. The declared ones only serve --help."""
+    """Removes etcd's flags from the command line before click parses it.
+
+    Some of them, such as --name, are also declared as options below, but only so that --help lists them.
+    """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -166,7 +169,10 @@ def etcd(**options: Any) -> None:
     flags = context.meta["etcd.flags"]
     settings = gather(flags, os.environ)
     options |= _options_in_file(context, settings)
-    workdir, addr, node_id, peers = options["workdir"], options["addr"], options["node_id"], options["peers"]
+    workdir = options["workdir"]
+    addr = options["addr"]
+    node_id = options["node_id"]
+    peers = options["peers"]
     if options["ca_file"]:
         settings.values["trusted-ca-file"] = options["ca_file"]
 
@@ -185,7 +191,8 @@ def etcd(**options: Any) -> None:
     config.keep_revisions = options["keep_revisions"]
     config.engine_options["table_format"] = options["table_format"] or 0
     configure(config, settings)
-    client_tls, peer_tls = tls_of(settings, ""), tls_of(settings, "peer-")
+    client_tls = tls_of(settings, "")
+    peer_tls = tls_of(settings, "peer-")
     if by_url:
         config.name = config.name or "default"
         config.urls, peer_tls = urls_of(settings, client_tls, peer_tls, restored_members(workdir))
@@ -252,7 +259,7 @@ def _uses_urls(settings: Settings, flags: dict[str, str], *, by_id: bool, workdi
 
     given = [name for name in ADDRESS_SETTINGS if settings.text(name)]
     if not by_id:
-        return bool(given) or not workdir
+        return bool(given) or not workdir  # Without --workdir either, etcd's default URLs apply.
     # Flags and the file of --config-file conflict with our own addresses. Variables are only ignored.
     conflicting = [name for name in given if name in flags or "config-file" in flags]
     if conflicting:

@@ -25,7 +25,8 @@ ADDRESS_SETTINGS = (
     "initial-cluster",
     "initial-cluster-state",
 )
-CLIENT_URL, PEER_URL = "http://localhost:2379", "http://localhost:2380"
+CLIENT_URL = "http://localhost:2379"
+PEER_URL = "http://localhost:2380"
 _VERSIONS = {"TLS1.2": ssl.TLSVersion.TLSv1_2, "TLS1.3": ssl.TLSVersion.TLSv1_3}
 _NO_QUOTA = 1 << 62
 REVISION_COMPACTION_S = 300.0
@@ -96,7 +97,7 @@ def _web_tokens(settings: Settings) -> WebTokens | None:
 class _RestrictedTls(Tls):
     """Serves only the given TLS versions and, below TLS 1.3, cipher suites."""
 
-    versions = ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3
+    versions = ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3  # the lowest and the highest
     ciphers = ""
     _restricted: ssl.SSLContext | None = None
 
@@ -138,7 +139,7 @@ def tls_of(settings: Settings, prefix: str) -> Tls | None:
         raise settings.invalid("cipher-suites", "a list of names such as TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256")
     tls.ciphers = ":".join(_openssl_name(suite) for suite in settings.items("cipher-suites") if "_WITH_" in suite)
     if settings.items("cipher-suites") and not tls.ciphers:  # the list names only suites of TLS 1.3
-        tls.versions = ssl.TLSVersion.TLSv1_3, tls.versions[1]
+        tls.versions = ssl.TLSVersion.TLSv1_3, _VERSIONS[highest]
     try:
         tls.server_context()
     except ssl.SSLError:
@@ -181,10 +182,11 @@ def urls_of(
     """Return where the member listens and is reached, and its certificates if its own peer URL is https://.
 
     As in etcd, the (name, URL) pairs of a `restored` directory replace --initial-cluster."""
-    # A member that is alone ignores --initial-cluster. `dict` counts the names, since a member may have several URLs.
-    alone = settings.switch("force-new-cluster") or len(dict(restored)) == 1
+    restored_names = {name for name, _url in restored}  # A member may have several URLs.
+    # A member that is alone ignores --initial-cluster.
+    alone = settings.switch("force-new-cluster") or len(restored_names) == 1
     if restored and not alone:
-        settings.values["initial-cluster"] = ",".join(map("=".join, restored))
+        settings.values["initial-cluster"] = ",".join(f"{name}={url}" for name, url in restored)
 
     # 1. The listeners, and the URLs that clients are told.
     clients = listeners_of(settings, "listen-client-urls", CLIENT_URL, client_tls)
@@ -195,7 +197,8 @@ def urls_of(
         raise UsageError("a list of URLs is empty")
     for url in advertised:
         _split("advertise-client-urls", url)
-    name, state = settings.text("name", "default"), settings.text("initial-cluster-state", "new")
+    name = settings.text("name", "default")
+    state = settings.text("initial-cluster-state", "new")
     if state not in ("new", "existing"):
         raise settings.invalid("initial-cluster-state", "new or existing")
 
@@ -209,7 +212,7 @@ def urls_of(
             listed = [url for _, url in restored]
         own_urls = [url.replace("http:", "https:") if peers[0].tls else url for url in listed or [PEER_URL]]
     setting = "initial-advertise-peer-urls" if given else "initial-cluster"
-    own = dict(_split(setting, url) for url in own_urls)  # whether each address uses TLS
+    own_uses_tls = dict(_split(setting, url) for url in own_urls)  # by address
 
     # 3. The addresses of all members.
     if alone or not entries:
@@ -221,16 +224,25 @@ def urls_of(
         address, secure = _split("initial-cluster", url)
         members.setdefault(member, []).append(address)
         schemes[address] = "https" if secure else "http"
-    if peer_tls is None and (any(own.values()) or "https" in schemes.values()):
+    if peer_tls is None and (any(own_uses_tls.values()) or "https" in schemes.values()):
         raise UsageError("a peer URL with https:// needs --peer-cert-file and --peer-key-file")
     if any(len(addresses) > 1 for addresses in members.values()):
         settings.notes.append("members reach each other only at the first peer URL of each")
 
     # 4. Choose one address for each. For this member, prefer one that the cluster's list has too.
-    address = next((known for known in members.get(name, ()) if known in own), next(iter(own)))
+    address = next((known for known in members.get(name, ()) if known in own_uses_tls), next(iter(own_uses_tls)))
     initial = {member: addresses[0] for member, addresses in members.items()}
     if name in initial:
         initial[name] = address
-    existing = state == "existing" and not (alone or restored)
-    urls = Urls(clients, peers, advertised, address, initial, existing, not given, peer_tls, schemes)
-    return urls, peer_tls if own[address] else None
+    urls = Urls(
+        clients=clients,
+        peers=peers,
+        client_urls=advertised,
+        peer_address=address,
+        initial=initial,
+        existing=state == "existing" and not (alone or restored),
+        keeps_address=not given,
+        peer_tls=peer_tls,
+        schemes=schemes,
+    )
+    return urls, peer_tls if own_uses_tls[address] else None

@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import click
+from click.core import ParameterSource
 
 from nokv.cli.commands.servers.options import (
     certificate_options,
@@ -57,7 +58,10 @@ __all__ = ["coordinator", "meta_root", "serve"]
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 
-DEFAULT = click.core.ParameterSource.DEFAULT
+Settle = Callable[[str, str | None], DaemonOptions]
+"""The function `settle(addr, workdir)` that a server's command receives. See `server_options`."""
+
+MIB = 1 << 20
 EARLIER_LEASE_TTL_S = 10.0
 """The default of release 0.3.0. It still applies if --lease-renew-before alone needs a longer lease."""
 ZONE_CHARACTERS_MAX = 64
@@ -120,8 +124,6 @@ def server_options(function: _F) -> _F:
     return cast(_F, add_options(collect))
 
 
-Settle = Callable[[str, str | None], DaemonOptions]
-
 contact_option = click.option(
     "--contact",
     "contacts",
@@ -176,7 +178,8 @@ def meta_root(
         from nokv.local.topology import root_peer
 
         listed = root_peer(topology, node_id)
-        addr, workdir = addr or listed.addr, workdir or listed.work_dir
+        addr = addr or listed.addr
+        workdir = workdir or listed.work_dir
         if not members:
             members = {peer.node_id: peer.addr for peer in topology.meta_root.peers}
             members[node_id] = listed.addr if is_wildcard(addr) else addr
@@ -188,23 +191,25 @@ def meta_root(
         raise UsageError(f"--peer does not name this node: {node_id}", hint=f"add --peer {node_id}={addr}")
 
     # 2. Decide whether this member may found a cluster. A cluster id or a contact shows that one exists already.
-    if joins and len(members) == 1 and not (cluster_id or contacts or _has_been_member(workdir)):
+    cluster_exists = bool(cluster_id or contacts)
+    if joins and len(members) == 1 and not cluster_exists and not _has_been_member(workdir):
         raise UsageError("--join needs a member to ask", hint="--peer ID=HOST:PORT of one that runs")
-    joins = joins or bool(cluster_id or contacts)
+    joins = joins or cluster_exists
     if len(members) not in (1, 3, 5) and not joins:
         if not _has_been_member(workdir):
             raise UsageError(f"a meta-root has 1, 3 or 5 members, not {len(members)}")
-        joins = True  # The number matters only for a founding.
+        joins = True  # Only a new meta-root needs 1, 3 or 5 members. An existing one may be changing its size.
 
     # 3. Run it, under an address that the other members can call.
     daemon = settle(addr, workdir)
     others = [address for number, address in members.items() if number != node_id]
     members[node_id] = advertised_address(members[node_id], advertise_addr, others)
     config = RootConfig(node_id, addr, workdir, members, tick_interval_s=tick_ms / 1000, joins=joins)
-    run_loop(_meta_root(config, f"meta-root node={node_id} addr={addr}", daemon, cluster_id))
+    run_loop(_run_meta_root(config, f"meta-root node={node_id} addr={addr}", daemon, cluster_id))
 
 
 def _has_been_member(workdir: str) -> bool:
+    """Return True if the directory records that it was a member of a meta-root in an earlier run."""
     from nokv.env.files import OsFiles
     from nokv.multiraft.membership.directory import read_member
 
@@ -212,7 +217,7 @@ def _has_been_member(workdir: str) -> bool:
     return record is not None and bool(record.peer_id)
 
 
-async def _meta_root(config: RootConfig, ready: str, daemon: DaemonOptions, cluster_id: str) -> None:
+async def _run_meta_root(config: RootConfig, ready: str, daemon: DaemonOptions, cluster_id: str) -> None:
     from nokv.metaroot.server import RootServer, ServerPorts
 
     server = RootServer(config, ports=ServerPorts.over(daemon.tls, daemon.limits, cluster_id))
@@ -354,7 +359,8 @@ def coordinator(
     has_own_root = workdir is not None
     is_temporary = bool(addr) and not roots and not has_own_root
     addr = addr or "127.0.0.1:2379"
-    if bool(roots) == has_own_root and not is_temporary:
+    has_exactly_one_root = [bool(roots), has_own_root, is_temporary].count(True) == 1
+    if not has_exactly_one_root:
         raise UsageError(
             "a coordinator needs a meta-root",
             hint="--root-peer ID=HOST:PORT, or --workdir DIR for one inside this process, or only --addr HOST:PORT "
@@ -362,7 +368,8 @@ def coordinator(
         )
 
     # 3. The lease must be renewed before it ends.
-    if renew_s >= lease_ttl_s and click.get_current_context().get_parameter_source("lease_ttl_s") is DEFAULT:
+    is_ttl_default = click.get_current_context().get_parameter_source("lease_ttl_s") is ParameterSource.DEFAULT
+    if renew_s >= lease_ttl_s and is_ttl_default:
         lease_ttl_s = EARLIER_LEASE_TTL_S
     if renew_s >= lease_ttl_s:
         raise UsageError("--lease-renew-before must be smaller than --lease-ttl")
@@ -395,7 +402,7 @@ def coordinator(
             spread_leaders=spread_leaders,
             watch_retention_s=watch_retention_s,
         )
-        run_loop(_coordinator(config, daemon, cluster_id))
+        run_loop(_run_coordinator(config, daemon, cluster_id))
 
 
 def _instead_of_wildcard(addr: str | None, listed: str) -> str | None:
@@ -403,7 +410,7 @@ def _instead_of_wildcard(addr: str | None, listed: str) -> str | None:
     return listed if addr and is_wildcard(addr) and not is_wildcard(listed) else None
 
 
-async def _coordinator(config: CoordinatorConfig, daemon: DaemonOptions, cluster_id: str) -> None:
+async def _run_coordinator(config: CoordinatorConfig, daemon: DaemonOptions, cluster_id: str) -> None:
     from nokv.cli.commands.servers.readiness import coordinator_readiness
     from nokv.cli.commands.servers.upgrading import UpgradingCoordinator
     from nokv.metaroot.server import ServerPorts
@@ -557,7 +564,8 @@ def serve(
 
         listed = store_section(topology, store_id)
         advertise_addr = advertise_addr or _instead_of_wildcard(addr, listed.addr)
-        addr, workdir = addr or listed.addr, workdir or listed.work_dir
+        addr = addr or listed.addr
+        workdir = workdir or listed.work_dir
         coordinator_addrs = coordinator_addrs or [topology.coordinator.addr]
         peers = {other.store_id: other.addr for other in topology.stores if other.store_id != store_id} | peers
     addr = addr or "127.0.0.1:20160"
@@ -583,10 +591,10 @@ def serve(
         "merge_after_s": merge_s,
         "join_after_s": join_s,
         "split_above_ops": split_ops or 0,
-        "split_above_bytes": None if split_mib is None else split_mib << 20,
+        "split_above_bytes": None if split_mib is None else split_mib * MIB,
     }
     sizes_mib = {"block_cache_bytes": cache_mib, "write_buffer_bytes": write_buffer_mib}
-    engine_options = {name: mib << 20 for name, mib in sizes_mib.items() if mib is not None}
+    engine_options = {name: mib * MIB for name, mib in sizes_mib.items() if mib is not None}
     for name, value in _limits_for_tests({field.name for field in fields(StoreOptions)}).items():
         limits = engine_options if name in ENGINE_LIMITS else store_limits
         limits[name] = value
@@ -605,12 +613,12 @@ def serve(
         heartbeat_ticks=heartbeat_tick,
         read_lease=read_lease,
         labels=store_labels,
-        snapshot_bytes_per_s=(rate_mib or 0) << 20,
+        snapshot_bytes_per_s=(rate_mib or 0) * MIB,
         options=StoreOptions(**store_limits),
         engine_options=engine_options,
         tls=daemon.tls,
     )
-    run_loop(_serve(config, daemon, cluster_id))
+    run_loop(_run_store(config, daemon, cluster_id))
 
 
 def _parse_labels(texts: tuple[str, ...]) -> dict[str, str]:
@@ -635,7 +643,7 @@ def _limits_for_tests(store_names: Collection[str]) -> dict[str, int]:
     return limits
 
 
-async def _serve(config: StoreConfig, daemon: DaemonOptions, cluster_id: str) -> None:
+async def _run_store(config: StoreConfig, daemon: DaemonOptions, cluster_id: str) -> None:
     from nokv.client.unlocking import Unlocker
     from nokv.control_clients.coordinator import CoordinatorClient
     from nokv.env.processor import BusyClock

@@ -26,6 +26,9 @@ if TYPE_CHECKING:
 
 __all__ = ["commands", "open_database", "redis"]
 
+KIB = 1 << 10
+MIB = 1 << 20
+TIB = 1 << 40
 CLUSTER_TIMEOUT_S = 15.0
 SUBCOMMANDS = {
     "import": (".servers.redis_transfer:import_", "Import an RDB file, or all data of a running Redis."),
@@ -174,7 +177,8 @@ def redis(
     tls = listening_context(options.tls, checks_clients=not no_client_certificates) if options.tls else None
 
     settings = Settings(os.fsencode(requirepass or ""), appendfsync, letters, options.limits.connections_max)
-    settings.disk_bytes_max, settings.eviction_policy = disk_bytes_max, maxmemory_policy
+    settings.disk_bytes_max = disk_bytes_max
+    settings.eviction_policy = maxmemory_policy
     settings.sentinel_name = os.fsencode(sentinel_name)
     settings.announced_address = split_address(announce_addr, "--announce-addr") if announce_addr else None
 
@@ -225,18 +229,21 @@ def open_database(target: Target, *, tls_dir: str | Tls | None = None, cache_mib
     from nokv.transfer.directory import require_readable
 
     require_readable(target.workdir, write=True)
-    disk_bytes = _disk_bytes(target.workdir) or 1 << 40  # A file system that reports no size is taken to be large.
+    disk_bytes = _disk_bytes(target.workdir) or TIB  # A file system that reports no size is taken to be large.
     db = nokv.open(
         target.workdir,
         sync_interval_ms=1000,
-        block_cache_bytes=cache_mib << 20,
-        compression="lz4",  # matters only for table format 2, where a get unpacks 48 KiB of zstd
-        bloom_bits=24,  # so only the newest version of a key is fetched from the disk
-        file_sync_bytes=4 << 20,  # a client's read can wait at the disk behind a whole sync
-        # A write reads first and asks each table of level 0, so these are few and large. On a small disk, both sizes
-        # shrink to fit into the reserve for a full disk.
-        write_buffer_bytes=min(max(disk_bytes // 16, 1 << 20), 48 << 20),
-        wal_segment_bytes=min(max(disk_bytes // 64, 256 << 10), 16 << 20),
+        block_cache_bytes=cache_mib * MIB,
+        # This matters only for table format 2, where a get would otherwise unpack 48 KiB of zstd.
+        compression="lz4",
+        # With few false positives, a get rarely reads a table that lacks its key.
+        bloom_bits=24,
+        # A client's read can wait at the disk behind a whole sync, so each sync is kept small.
+        file_sync_bytes=4 * MIB,
+        # A Redis write reads its key first, which consults each table of level 0, so those are few and large. On a
+        # small disk, both sizes shrink to fit into the space that is reserved for a full disk.
+        write_buffer_bytes=min(max(disk_bytes // 16, MIB), 48 * MIB),
+        wal_segment_bytes=min(max(disk_bytes // 64, 256 * KIB), 16 * MIB),
         l0_files_trigger=8,
         l0_files_slow=16,
     )

@@ -52,7 +52,7 @@ __all__ = ["export", "import_"]
 SILENCE_S = 60.0
 """Timeout for each reply of a running Redis."""
 NEARLY_FULL = 0.9
-"""A move warns if it fills its target beyond this share of `maxmemory`."""
+"""An import or an export warns if it fills its target beyond this share of `maxmemory`."""
 ETCD_STEP_BYTES = 16 << 10
 """A transaction of etcd has at most 128 operations, so an import into etcd takes smaller steps."""
 GZIP_MAGIC = b"\x1f\x8b"
@@ -164,14 +164,14 @@ class _Source:
     def __init__(self, opened: ExitStack, file: str, remote: Remote | None, scratch: str | None) -> None:
         self.name = file if remote is None else f"the copy of {remote.name}"
         self._file: IO[bytes]
-        if remote is None:
-            self._file, size = opened.enter_context(reading(file))
-            pieces = iter(partial(self._file.read, PIECE_BYTES), b"")
+        if remote is not None:
+            self._file = _spooled(opened, _fetch(remote), scratch)
         else:
-            size, pieces = None, _fetch(remote)
-        if size is None:
-            self._file = opened.enter_context(tempfile.TemporaryFile(dir=scratch))  # noqa: SIM115
-            self._file.writelines(pieces)
+            stream, size = opened.enter_context(reading(file))
+            if size is None:  # a pipe or standard input
+                self._file = _spooled(opened, iter(partial(stream.read, PIECE_BYTES), b""), scratch)
+            else:
+                self._file = stream
         self._size = self._file.seek(0, os.SEEK_END)
 
     def reader(self) -> RdbReader:
@@ -195,6 +195,13 @@ class _Source:
             if line.shown:
                 line.update(label, self._file.tell(), self._size)
         line.clear()
+
+
+def _spooled(opened: ExitStack, pieces: Iterable[bytes], scratch: str | None) -> IO[bytes]:
+    """Write the pieces to a temporary file, which is removed when `opened` closes."""
+    file = opened.enter_context(tempfile.TemporaryFile(dir=scratch))  # noqa: SIM115
+    file.writelines(pieces)
+    return file
 
 
 def _fetch(remote: Remote) -> Iterator[bytes]:
@@ -238,7 +245,7 @@ def _load(target: Target, steps: Iterator[list[loading.Part]], confirm: str) -> 
             name = name_of(target.workdir or target.directory or "cluster")
             question = f"{name} has {counted(existing, 'Redis key')}: those of the same name are replaced."
             ask_name(name, confirm, question)
-        before = runner.run(database.run(read_usage, writes=False)) if database.state.has_peers else None
+        usage_before = runner.run(database.run(read_usage, writes=False)) if database.state.has_peers else None
         done = 0
         try:
             for parts in steps:
@@ -247,8 +254,8 @@ def _load(target: Target, steps: Iterator[list[loading.Part]], confirm: str) -> 
         except BaseException:
             note(f"stopped after {counted(done, 'key')}, each of them whole; the import can be repeated")
             raise
-        if before is not None and isinstance(database, ClusterDatabase):
-            _warn_if_full(before.quota, before.used_bytes + database.grown_bytes)
+        if usage_before is not None and isinstance(database, ClusterDatabase):
+            _warn_if_full(usage_before.quota, usage_before.used_bytes + database.grown_bytes)
 
 
 def _live_keys(call: Call) -> int:
@@ -256,9 +263,14 @@ def _live_keys(call: Call) -> int:
     return sum(keys for keys, _expiring in map(call.counts, call.spaces))
 
 
+def _is_nearly_full(used_bytes: int, maxmemory: int) -> bool:
+    """Return True if more than NEARLY_FULL of the limit is used. A `maxmemory` of 0 means that there is no limit."""
+    return maxmemory > 0 and used_bytes > maxmemory * NEARLY_FULL
+
+
 def _warn_if_full(quota: Quota, expected_bytes: int) -> None:
     """Warn about a cluster's limit. `expected_bytes` is the size that its keys would have without an eviction."""
-    if 0 < quota.bytes_max * NEARLY_FULL < expected_bytes:
+    if _is_nearly_full(expected_bytes, quota.bytes_max):
         effect = "refuse writes" if quota.policy == "noeviction" else "evict keys, which may include imported ones"
         note(
             f"warning  the keys take {expected_bytes / quota.bytes_max:.0%} of the cluster's maxmemory. "
@@ -303,7 +315,7 @@ def _send(remote: Remote, info: dict[str, str], keys: Iterable[Key], snapshot: C
                 hint="raise its maxmemory, and export again with --force",
             )
         note(f"warning  {remote.name} has reached its maxmemory, and has evicted other keys during the export")
-    elif 0 < _number(after, "maxmemory") * NEARLY_FULL < _number(after, "used_memory"):
+    elif _is_nearly_full(_number(after, "used_memory"), _number(after, "maxmemory")):
         note(f"warning  {remote.name} is close to its maxmemory, where it evicts keys or refuses writes")
 
 
