@@ -41,7 +41,9 @@ PAUSE_FACTOR = 10
 """After reading many regions, pause this many times as long as the read took, to bound the coordinator's load."""
 PAUSE_S_MAX = 15.0
 FEW_REGIONS = 100
+"""Up to this number of regions, the view is read without that pause."""
 KEY_CHARACTERS = 48
+"""The bounds of a region are shortened to this length."""
 logger = logging.getLogger("nokv.dashboard")
 
 _C = TypeVar("_C", RootAdmin, CoordinatorAdmin, AdminClient)
@@ -60,9 +62,13 @@ class Watcher:
         self._family_prefixes: set[bytes] = set()  # of the families in which a region begins
 
     def expect(self, role: str, number: int, address: str, name: str = "") -> None:
-        """Start polling a process, or update its address if it is known."""
-        known = Process(role, number, address, name or (f"{role}-{number}" if number else address))
-        self._responses.processes.setdefault((role, number or address), known).address = address
+        """Start polling a process, or update its address if it is known.
+
+        A coordinator has no number. It is passed as 0, and the address then identifies the process.
+        """
+        new = Process(role, number, address, name or (f"{role}-{number}" if number else address))
+        process = self._responses.processes.setdefault((role, number or address), new)
+        process.address = address
 
     async def run(self) -> None:
         """Poll until the task is cancelled."""
@@ -90,9 +96,11 @@ class Watcher:
             while True:
                 try:
                     process.answer = await ask[process.role](process, connection)
-                    process.answered_ms, process.error = self._now_ms(), ""
+                    process.answered_ms = self._now_ms()
+                    process.error = ""
                 except NoKVError as error:
-                    process.error, process.timed_out = str(error), isinstance(error, DeadlineExceeded)
+                    process.error = str(error)
+                    process.timed_out = isinstance(error, DeadlineExceeded)
                 await asyncio.sleep(POLL_S)
 
     async def _ask_root(self, process: Process, connection: _Connection) -> Any:
@@ -143,12 +151,13 @@ class Watcher:
             work = partial(
                 run_probes, holder=reporter.holder, address=reporter.holder_address, regions=led, stores=addresses
             )
-            for pause_s in (*CHANGE_POLLS_S, None):
-                probes = await asyncio.to_thread(connected, work, self._tls, TIMEOUT_S)
-                if not probes.met_busy or pause_s is None:
-                    responses.probes = probes
+            probes = await asyncio.to_thread(connected, work, self._tls, TIMEOUT_S)
+            for pause_s in CHANGE_POLLS_S:  # A busy region may only be changing, so it is probed again.
+                if not probes.met_busy:
                     break
                 await asyncio.sleep(pause_s)
+                probes = await asyncio.to_thread(connected, work, self._tls, TIMEOUT_S)
+            responses.probes = probes
             await asyncio.sleep(POLL_S if responses.probes.failed else PROBE_S)
 
     # -- the view and the log -----------------------------------------------------------------------------------------
@@ -170,7 +179,8 @@ class Watcher:
         return self._responses.lease_holder() or next(iter(self._responses.answering("coordinator")), None)
 
     async def _read_view(self, connection: _Connection) -> None:
-        responses, source = self._responses, self._source()
+        responses = self._responses
+        source = self._source()
         if source is None:
             return
         listed = await connection.call(CoordinatorAdmin, source.address, CoordinatorAdmin.stores)
@@ -194,7 +204,8 @@ class Watcher:
         """Read the catalog whenever a bound lies in a new family. The name that belongs to an id never changes."""
         looked_up: set[bytes] = set()
         while True:
-            source, wanted = self._source(), self._family_prefixes - looked_up
+            source = self._source()
+            wanted = self._family_prefixes - looked_up
             if wanted and source is not None:
                 try:
                     async with AsyncClusterClient(source.address, timeout_s=SILENT_S, tls_dir=self._tls) as client:
@@ -209,7 +220,8 @@ class Watcher:
         leader = self._responses.root_leader()
         if leader is None or leader.answer.last.revision <= self._revision:
             return
-        first = max(self._revision + 1, leader.answer.last.revision - EVENTS_PER_READ + 1, leader.answer.first_revision)
+        # Read only the newest events, and none that were read before or that the log no longer has.
+        first = max(leader.answer.last.revision - EVENTS_PER_READ + 1, self._revision + 1, leader.answer.first_revision)
         answer = await connection.call(RootAdmin, leader.address, lambda root: root.read(first, EVENTS_PER_READ))
         for event in answer.events:
             self._responses.root_events.append(message_values(event))

@@ -97,9 +97,11 @@ class DashboardService:
 
     # -- access checks ------------------------------------------------------------------------------------------------
     async def _guard(self, handler: Callable[[Request], Awaitable[Response]], request: Request) -> Response:
-        host, origin = request.headers.get("host", "").lower(), request.headers.get("origin")
+        host = request.headers.get("host", "").lower()
+        origin = request.headers.get("origin")
         name, _, port = host.rpartition(":")
-        if (name if port.isdigit() else host).strip("[]") not in self._hosts:
+        without_port = name if port.isdigit() else host
+        if without_port.strip("[]") not in self._hosts:
             response = _refusal(400, "the dashboard does not answer to this host name", "see --allow-host")
         elif origin not in (None, f"http://{host}", f"https://{host}"):
             response = _refusal(403, "the dashboard does not answer other sites")
@@ -115,7 +117,8 @@ class DashboardService:
             response = _refusal(401, "this needs a valid token", "open the address that `nokv dashboard` printed")
             response.headers["WWW-Authenticate"] = "Bearer"
             return response
-        request.state.act, outcome = name.replace("_", " "), "done"
+        request.state.act = name.replace("_", " ")  # for the audit log; `_plan` adds the details of a drill
+        outcome = "done"
         if not token.role.includes(rule.role):
             outcome = f"this needs the role {rule.role}"
             response = _refusal(403, outcome)
@@ -169,7 +172,8 @@ class DashboardService:
         return _json({})
 
     async def _plan(self, request: Request, token: Token) -> Drill:
-        runner, body = self._runner(), b""
+        runner = self._runner()
+        body = b""
         try:
             async for piece in request.stream():
                 body += piece
