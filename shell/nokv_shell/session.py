@@ -71,7 +71,7 @@ class Session:
         self.terminal = False  # `write` goes to a terminal
         self.interactive = False  # the user sees each result before typing the next line
         self.reads_input = False  # standard input is free for commands, because it is not the script
-        self.forms = True  # interpret hex:, b64:, text: and @file
+        self.forms = True  # the forms hex:, b64:, text: and @file are decoded, instead of being taken literally
         self.family: str | None = None  # selected by `use`; None is the plain one
         self.transaction: Transaction | None = None
         self.writes = 0  # number of writes in the open transaction
@@ -79,7 +79,7 @@ class Session:
         self.just_failed = False  # that error is from the latest line
         self._spoiled = False  # a line of a script's transaction has failed
         self._write = write
-        self._own: dict[str, Callable[..., str]] = {
+        self._own_commands: dict[str, Callable[..., str]] = {
             "use": self._use,
             "begin": self._begin,
             "commit": self._commit,
@@ -106,14 +106,14 @@ class Session:
                     raise UsageError("clear empties the screen, and only at the prompt", hint="help lists the commands")
                 self._write(CLEAR_SCREEN)
                 return True
-            if not self.interactive and "#" in line and line.lstrip()[0] != "#" and comment_start(line) is not None:
+            if not self.interactive and "#" in line and _has_trailing_comment(line):
                 note("warning  in a script, # and the words after it are arguments; put a comment on a line of its own")
             command = parse(line, prompt=self.interactive)
             if command is None:
                 return True
             if command.name == "exit" and "--help" not in command.given:
                 return False
-            self._run(self._expanded(command))
+            self._dispatch(self._expanded(command))
         except BrokenPipeError:
             raise  # the session's own output is closed
         except Exception as raised:  # a failing command must not end the session
@@ -127,6 +127,11 @@ class Session:
         if self.transaction is not None:
             self._rollback()
         self.target.close()
+
+    @property
+    def _is_on_directory(self) -> bool:
+        """True if the target is a directory. The name of any other target is a URL."""
+        return "://" not in self.target.name
 
     def _record_failure(self, line: str, command: Command | None, raised: Exception) -> NoKVError:
         """Remember why a line has failed, and return the error to report. `command` is None if it did not parse."""
@@ -145,7 +150,7 @@ class Session:
 
     def _expanded(self, command: Command) -> Command:
         """Return the command that a shorthand stands for, or `command` itself."""
-        if command.name == "migrate" and not command.parts and self.interactive and "://" not in self.target.name:
+        if command.name == "migrate" and not command.parts and self.interactive and self._is_on_directory:
             return parse("migrate guide") or command
         if command.name == "root-log" and "--help" not in command.given:
             with command.definition.make_context("root-log", command.words()) as context:
@@ -155,33 +160,33 @@ class Session:
             return parse(f"{line} {command.onward}") or command
         return command
 
-    def _run(self, command: Command) -> None:
+    def _dispatch(self, command: Command) -> None:
         """Admit a command, run it in the place that suits it, and close its sink."""
         lacks_subcommand = isinstance(command.definition, click.Group) and not command.definition.invoke_without_command
         wants_help = "--help" in command.given or lacks_subcommand
         in_process = wants_help or command.name in QUICK or command.name in OWN
-        changes = not wants_help and self._admit(command.inner or command)
+        changes_data = False if wants_help else self._admit(command.inner or command)
         asks = command.name == "edit" or (self.interactive and _may_ask(command))
         sink = self._sink(command, paged=in_process and not asks)
         succeeded = False
         try:
             if wants_help:
                 _on_thread(sink, lambda: _print(help_text(command.path)))
-            elif asks or (_is_point(command) and "://" not in self.target.name):
+            elif asks or (_is_point(command) and self._is_on_directory):
                 # An abandoned thread that asks would keep the terminal, and one key of a directory cannot block.
-                routed(sink, lambda: self._quick(command, sink))
+                routed(sink, lambda: self._run_quick(command, sink))
             elif command.name in OWN:
-                _on_thread(sink, lambda: self._own_command(command))
+                _on_thread(sink, lambda: self._run_own(command))
             elif in_process:
-                _on_thread(sink, lambda: self._quick(command, sink))
+                _on_thread(sink, lambda: self._run_quick(command, sink))
             else:
-                self._in_child(command, sink)
+                self._run_in_child(command, sink)
             succeeded = True
         except ReaderGone:  # The pager or the program after | has read all that it wants.
             succeeded = True
         except KeyboardInterrupt as stop:
             # An interrupted write may still take effect, unless it belongs to a transaction that is still open.
-            if not str(stop) and self.transaction is None and (changes or command.name == "commit"):
+            if not str(stop) and self.transaction is None and (changes_data or command.name == "commit"):
                 raise KeyboardInterrupt("uncertain, it may have happened or may happen yet") from None
             raise
         finally:
@@ -265,7 +270,7 @@ class Session:
         note(f"warning  {problem}")
         return False
 
-    def _quick(self, command: Command, sink: Sink) -> None:
+    def _run_quick(self, command: Command, sink: Sink) -> None:
         """Run a `nokv` command in this process, with the session as its host."""
         # 1. Lend the open database to the command. If it writes through its own handle, ours must not hold the lock.
         store = None
@@ -275,7 +280,7 @@ class Session:
             self._check_data(command, writes=writes)
         elif writes:
             self.target.release()
-        # `--output json` is the shell's own released format, whereas `--json` is that of `nokv`.
+        # For compatibility, `--output json` prints the JSON of earlier shells, and `--json` prints that of `nokv`.
         released = "--json" not in command.given and command.option("--output", self.settings["output"]) == "json"
         host = Results(
             sink,
@@ -289,10 +294,12 @@ class Session:
         # 2. Run it. A script's command for one key of the plain family skips click.
         in_script = not (self.interactive or sink.terminal)
         is_direct = in_script and self.family is None and _is_point(command) and self.settings["output"] != "jsonl"
-        row = [token.value(forms=self.forms) for token, _ in command.parts] if is_direct else []  # key and value
-        if store is not None and row and not (writes and owner_of(row[0])):  # `nokv` warns of another tool's row
+        if is_direct:
+            key, *value = [token.value(forms=self.forms) for token, _ in command.parts]  # Only a put has a value.
+            is_direct = not (writes and owner_of(key))  # The full command warns of a write to another tool's row.
+        if is_direct and store is not None:
             data = store if self.transaction is None else self.transaction
-            _point(command.name, data, host, *row)
+            _point(command.name, data, host, key, *value)
         else:
             defaults = {"limit": 0 if sink.whole else SCAN_LIMIT} if command.name in ("scan", "keys") else None
             words = self._words(command)
@@ -311,7 +318,7 @@ class Session:
     def _check_data(self, command: Command, *, writes: bool) -> None:
         """Refuse a write to a directory that belongs to a cluster, and warn of words that may be misread."""
         name, mode = self.target.name, self.target.mode
-        if "://" not in name and mode != "standalone":
+        if self._is_on_directory and mode != "standalone":
             from nokv.cli.commands.directory.migrate import cluster_beside
 
             hint = f"\\connect {cluster_beside(name) if os.path.isdir(cluster_beside(name)) else 'nokv://COORDINATOR'}"
@@ -327,7 +334,7 @@ class Session:
                 why = "names no file" if token.text[0] == "@" else "is not well-formed"
                 note(f"warning  {token.text[:80]!r} {why}, so it is taken as text")
 
-    def _in_child(self, command: Command, sink: Sink) -> None:
+    def _run_in_child(self, command: Command, sink: Sink) -> None:
         """Run a `nokv` command in a child process. After `migrate guide`, follow the data into its new cluster."""
         from nokv_shell.child import run_child
 
@@ -346,16 +353,17 @@ class Session:
             self.writable, self.family = writable, family
 
     # -- the session's own commands ------------------------------------------------------------------------------------
-    def _own_command(self, command: Command) -> None:
+    def _run_own(self, command: Command) -> None:
         with command.definition.make_context(command.name, command.words()) as context:
-            _print(self._own[command.name](**context.params))
+            _print(self._own_commands[command.name](**context.params))
 
     def _use(self, family: str | None) -> str:
         self.family = Selection(self.target.data(), family).family
         return f"using the family {self.family or PLAIN_NAME}"
 
     def _begin(self) -> str:
-        self.transaction, self.writes = self.target.begin(), 0
+        self.transaction = self.target.begin()
+        self.writes = 0
         return "transaction begun"
 
     def _commit(self) -> str:
@@ -413,6 +421,10 @@ def _on_thread(sink: Sink, work: Callable[[], _T]) -> _T:
     return run_interruptibly(lambda: routed(sink, work))
 
 
+def _has_trailing_comment(line: str) -> bool:
+    return not line.lstrip().startswith("#") and comment_start(line) is not None
+
+
 def _uses_open_store(command: Command) -> bool:
     """Return True if a command works on the session's open database. Another target or timeout needs a new handle."""
     return command.name in DATA and not names_target(command) and "--timeout" not in command.given
@@ -428,7 +440,8 @@ def _is_point(command: Command) -> bool:
     """Return True for a get, put or del of exactly one key, without options. No word is typed or a pattern."""
     if POINT_ARGUMENTS.get(command.name) != command.arguments or command.given:
         return False
-    return "*" not in command.parts[0][0].text and all(token.kind != "typed" for token, _ in command.parts)
+    key, _parameter = command.parts[0]
+    return "*" not in key.text and all(token.kind != "typed" for token, _ in command.parts)
 
 
 def _point(name: str, data: Data, host: Results, key: bytes, value: bytes = b"") -> None:
