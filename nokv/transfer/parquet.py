@@ -28,7 +28,15 @@ from nokv.errors import PreconditionFailed, UsageError
 from nokv.transfer.bad_rows import BadRow, shown
 from nokv.transfer.key_columns import KeyColumns
 from nokv.transfer.partitions import Folder, partition_values
-from nokv.transfer.rows import COLUMNS, KEY_COLUMN_HINT, LEFT_OUT_MAX, SKIPPED, check_sizes, columns_option, expiry_of
+from nokv.transfer.reading import (
+    COLUMNS,
+    KEY_COLUMN_HINT,
+    LEFT_OUT_MAX,
+    SKIPPED,
+    check_sizes,
+    columns_option,
+    expiry_of,
+)
 
 try:
     import pyarrow

@@ -182,11 +182,11 @@ def test_how_a_file_is_cut_into_batches_changes_nothing(lines: list[str], kind: 
     text = "\n".join(["key,value", *lines] if kind == "csv" else lines) + "\n"
     data = text.encode("utf-8", "surrogateescape")
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("nokv.transfer.rows._csv_in_bulk", lambda *_: None)
-        patch.setattr("nokv.transfer.rows._json_in_bulk", lambda *_: None)
+        patch.setattr("nokv.transfer.csv_rows._csv_in_bulk", lambda *_: None)
+        patch.setattr("nokv.transfer.json_rows._json_in_bulk", lambda *_: None)
         one_by_one = outcome(data, f"x.{kind}")
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("nokv.transfer.rows.BATCH_CHARACTERS", size)
+        patch.setattr("nokv.transfer.reading.BATCH_CHARACTERS", size)
         assert outcome(data, f"x.{kind}") == one_by_one
 
 

@@ -14,7 +14,8 @@ import nokv
 from nokv.cli.hints import completed
 from nokv.cli.main import cli
 from nokv.cli.output import fitted, table, to_json
-from nokv.transfer.rows import KINDS, LONG_LINE_CHARACTERS, Layout, read_rows, write_rows
+from nokv.transfer.reading import LONG_LINE_CHARACTERS
+from nokv.transfer.rows import KINDS, Layout, read_rows, write_rows
 from tests.e2e.helpers.commands import call, follow_hint, ok
 
 HOSTILE = "\x1b[2J\x1b]0;title\x07\x9b2J\u202e\x7f"

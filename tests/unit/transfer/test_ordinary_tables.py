@@ -18,7 +18,7 @@ import pytest
 
 import nokv
 from nokv._platform import LINUX
-from nokv.transfer import long_lines, parquet, parquet_sizes, rows
+from nokv.transfer import long_lines, parquet, parquet_sizes, reading
 from nokv.transfer.key_columns import KeyColumns
 from nokv.transfer.rows import KINDS, Layout, read_rows, write_rows
 from tests.e2e.helpers.commands import call, ok
@@ -264,8 +264,8 @@ def test_batches_are_small_however_well_the_rows_are_packed(name, monkeypatch):
 
 @pytest.fixture
 def small_limits(monkeypatch):
-    monkeypatch.setattr(rows, "BATCH_CHARACTERS", 30)
-    monkeypatch.setattr(rows, "LONG_LINE_CHARACTERS", 50)
+    monkeypatch.setattr(reading, "BATCH_CHARACTERS", 30)
+    monkeypatch.setattr(reading, "LONG_LINE_CHARACTERS", 50)
     monkeypatch.setattr("nokv.transfer.json_array.CHUNK_CHARACTERS", 50)
     monkeypatch.setattr(long_lines, "PIECE_CHARACTERS", 50)
     monkeypatch.setattr(long_lines, "IN_MEMORY_BYTES_MAX", 500)

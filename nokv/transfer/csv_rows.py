@@ -1,0 +1,246 @@
+"""Reads the rows of a CSV or TSV file. reading.py explains the paths "in bulk" and "by row"."""
+
+from __future__ import annotations
+
+import csv
+import json
+from collections.abc import Iterator
+from itertools import chain
+from operator import itemgetter
+from typing import TextIO
+
+from nokv.api.types import Row
+from nokv.transfer.bad_rows import BadRow, shown
+from nokv.transfer.cells import ODD_KEY, ODD_VALUE, from_cell
+from nokv.transfer.csv_header import (
+    SEPARATOR_NAMES,
+    SEPARATORS,
+    TableShape,
+    may_be_header,
+    read_table_header,
+    refuse_title,
+    top_lines,
+)
+from nokv.transfer.long_lines import finish_line
+from nokv.transfer.reading import (
+    KEY_BYTES_MAX,
+    SKIPPED,
+    TITLE_LINES_MAX,
+    VALUE_BYTES_MAX,
+    Layout,
+    check_sizes,
+    expiry_of,
+    is_cut,
+    located_error,
+    next_lines,
+)
+
+__all__ = ["csv_batches"]
+
+FIELD_CHARACTERS_MAX = 2**31 - 1
+BULK_LINE_CHARACTERS_MAX = KEY_BYTES_MAX // 4  # a line of this length cannot hold a key that is too long
+_QUOTES_HINT = "--verbatim takes quotes as text, as awk and cut write them; --quoted reads them as a spreadsheet does"
+
+
+def csv_batches(stream: TextIO, kind: str, name: str, layout: Layout) -> Iterator[list[Row]]:
+    """Read a CSV or TSV file."""
+    csv.field_size_limit(FIELD_CHARACTERS_MAX)
+    lines_before = 0
+    long_line = 0  # the number of the last very long line
+    try:
+        # 1. Read the header. If there is none, the first row has been read in its place.
+        table = read_table_header(top_lines(stream, name, layout), kind, name, layout)
+        lines_before = table.lines_before
+        if not table.columns:
+            return
+        lines = table.lines
+        if lines and is_cut(lines[0]):
+            lines = finish_line(lines[0], stream)
+
+        def check_long(beginning: str, index: int) -> None:
+            """Refuse a very long line that has far too many cells, as a file without line breaks does."""
+            nonlocal long_line
+            long_line = lines_before + index + 1
+            cells = beginning.rstrip(f"{table.separator} \r").count(table.separator) + 1
+            if cells > BULK_LINE_CHARACTERS_MAX + len(table.columns) and not index and '"' not in beginning:
+                raise BadRow(f"at least {cells} columns instead of {len(table.columns)}", "write one row on each line")
+
+        # 2. With key columns, almost any line passes as a header. So the rows below it must confirm that it is one.
+        if table.keys is not None and not (layout.separator or layout.columns):
+            lines = next_lines(stream, check_long)
+            # A line that has the names of the key columns is the header, unless a line below it has them too.
+            if not table.keys.names or any(may_be_header(line, table.keys) for line in lines[:TITLE_LINES_MAX]):
+                refuse_title(table, lines, name)
+
+        # 3. Convert the rows, beginning with the lines that were read above.
+        while lines := lines or next_lines(stream, check_long):
+            batch, taken = _csv_in_bulk(lines, table, layout), len(lines)
+            if batch is None:
+                batch, taken = _csv_by_row(lines, stream, table, layout, lines_before, name, kind)
+            lines_before += taken
+            lines = []
+            yield batch
+    except (UnicodeDecodeError, BadRow, MemoryError) as error:
+        raise located_error(name, max(lines_before + 1, long_line), kind, error) from None
+
+
+def _csv_in_bulk(lines: list[str], table: TableShape, layout: Layout) -> list[Row] | None:
+    """Convert lines of two unquoted text cells each, all at once. Return None for any other lines."""
+    if table.keys is not None or table.columns != ["key", "value"]:
+        return None
+    text = "".join(lines)
+    if '"' in text or max(map(len, lines)) > BULK_LINE_CHARACTERS_MAX:
+        return None
+    # Apart from an empty key, every cell that needs `from_cell` contains one of these.
+    if not layout.verbatim and any(part in text for part in ("text:", "b64:", "E+", "\ufeff")):
+        return None
+    reader = csv.reader(lines, delimiter=table.separator, skipinitialspace=table.spaced)
+    try:
+        batch: list[Row] = [(key.encode(), value.encode(), None) for key, value in reader]
+    except (ValueError, csv.Error):
+        return None
+    return batch if all(map(itemgetter(0), batch)) else None  # An empty key needs an error.
+
+
+def _csv_by_row(
+    lines: list[str], stream: TextIO, table: TableShape, layout: Layout, lines_before: int, name: str, kind: str
+) -> tuple[list[Row], int]:
+    """Parse `lines` row by row. Return the rows and the number of lines used, as the last may continue in `stream`."""
+    lines_done = 0  # the lines of the rows that are complete
+    row_source: list[str] = []  # the lines of the row that is being read
+
+    def row_lines() -> Iterator[str]:
+        """Yield lines for the parser, and stop a row whose open quote would swallow the rest of the file."""
+        continued_characters = 0  # in the lines of the row after its first
+        further = iter(lambda: stream.readline(layout.cell_characters_max + 1), "")
+        for index, text in enumerate(chain(lines, further)):
+            if index == lines_done:
+                row_source.clear()
+                continued_characters = 0
+            else:
+                continued_characters += len(text)
+            row_source.append(text)
+            if continued_characters > layout.cell_characters_max:
+                raise BadRow(
+                    f"a quote that opens here is not closed within {layout.cell_characters_max >> 20} MiB",
+                    "close it; --cell-mib allows longer cells",
+                )
+            yield text
+
+    # Unix tools write tab-separated files without quoting, and spreadsheets write them with it. If neither the header
+    # nor an option tells which it is, quotes enclose cells, and a row that could be read both ways is an error.
+    maybe_unquoted = table.separator == "\t" and not (layout.quoted or table.quoted)
+    unquoted = maybe_unquoted and layout.verbatim
+
+    # The loop below runs for each row, so the positions of the cells are found here, and it calls few functions.
+    columns, keys = table.columns, table.keys
+    width = len(columns)
+    if keys is None:
+        key_columns = [columns.index("key")]
+        value_at = columns.index("value")
+        expiry_at = columns.index("expires_at_ms") if "expires_at_ms" in columns else None
+    else:  # The value is the whole row, which has no expiry.
+        key_columns = [columns.index(column) for column in keys.names]
+        value_at, expiry_at = 0, None
+    key_at = key_columns[0] if key_columns else 0
+
+    batch: list[Row] = []
+    reader = csv.reader(
+        row_lines(),
+        delimiter=table.separator,
+        strict=True,
+        skipinitialspace=table.spaced,
+        quotechar=None if unquoted else '"',
+        quoting=csv.QUOTE_NONE if unquoted else csv.QUOTE_MINIMAL,
+    )
+    try:
+        while lines_done < len(lines) and (cells := next(reader, None)) is not None:
+            # 1. Check the shape of the row.
+            if maybe_unquoted and not unquoted and _reads_both_ways(row_source, cells, table):
+                raise BadRow(
+                    "a cell begins with a quote, which may enclose the cell or be part of its text", _QUOTES_HINT
+                )
+            if len(cells) != width or not cells[key_at]:
+                if not any(cell.strip() for cell in cells):
+                    lines_done = reader.line_num
+                    continue  # an empty row of a spreadsheet
+                _fit(cells, columns, table.separator, pad=layout.pad_rows)
+
+            # 2. Take the texts of the key and the value.
+            key_text, value_text = cells[key_at], cells[value_at]
+            if keys is not None:
+                fields = dict(zip(columns, cells, strict=True))
+                if layout.columns:
+                    fields.pop(SKIPPED, None)
+                value_text = json.dumps(fields, ensure_ascii=False)
+
+            # 3. Turn them into bytes.
+            if keys is not None and not keys.is_text:
+                parts = [cells[at] for at in key_columns]
+                if not layout.verbatim:
+                    parts = [from_cell(part).decode() if ODD_VALUE.match(part) else part for part in parts]
+                key, value = keys.key(parts), value_text.encode()
+            elif layout.verbatim:
+                key, value = key_text.encode(), value_text.encode()
+            else:
+                key = from_cell(key_text) if ODD_KEY.match(key_text) else key_text.encode()
+                value = from_cell(value_text) if ODD_VALUE.match(value_text) else value_text.encode()
+            if len(key) > KEY_BYTES_MAX or len(value) > VALUE_BYTES_MAX:
+                check_sizes(key, value)
+            batch.append((key, value, None if expiry_at is None else expiry_of(cells[expiry_at])))
+            lines_done = reader.line_num
+    except csv.Error as error:
+        bad = _quote_error(str(error))
+        if maybe_unquoted and bad.hint:
+            bad.hint += "; --verbatim takes quotes as text"
+        raise located_error(name, lines_before + lines_done + 1, kind, bad) from None
+    except (BadRow, UnicodeError) as error:
+        raise located_error(name, lines_before + lines_done + 1, kind, error) from None
+    return batch, reader.line_num
+
+
+def _reads_both_ways(source: list[str], cells: list[str], table: TableShape) -> bool:
+    """Return True if the lines of a tab-separated row are also valid, and different, with quotes taken as text.
+
+    Doubled quotes inside a cell on one line settle it: only a writer that quotes cells produces them.
+    """
+    if '"' not in source[0]:
+        return False
+    split = [text.rstrip("\r\n").split("\t") for text in source]
+    if len(source) > 1:  # Without quoting, each of these lines would be a row.
+        return all(len(row) == len(table.columns) or row == [""] for row in split)
+    [literal_cells] = split
+    if len(literal_cells) != len(table.columns):  # Only the reading with quotes can be valid.
+        return False
+    if len(cells) != len(table.columns):  # Only the literal reading is valid, which the user must ask for.
+        return True
+    return any(text.startswith('"') and '"' not in cell for text, cell in zip(literal_cells, cells, strict=True))
+
+
+def _fit(cells: list[str], columns: list[str], separator: str, *, pad: bool) -> None:
+    """Fit a row to the number of columns, or raise an error. Spreadsheets add and drop empty cells at the end."""
+    width = len(columns)
+    while len(cells) > width and not cells[-1].strip():
+        cells.pop()
+    if pad or (len(cells) == width - 1 and columns[-1] == "expires_at_ms"):
+        cells += [""] * (width - len(cells))
+    if len(cells) < width:
+        other = next((other for other in SEPARATORS if other != separator and other in cells[0]), None)
+        question = f"is the separator another one? --separator {SEPARATOR_NAMES[other]}; " if other else ""
+        raise BadRow(
+            f"{len(cells)} columns instead of {width}: the row is shorter than the header, and ends before "
+            + shown(columns[len(cells)]),
+            question + "is the file complete? --pad-rows takes the missing cells as empty",
+        )
+    if len(cells) != width:
+        hint = f"a {SEPARATOR_NAMES.get(separator, repr(separator))} inside a cell needs quotes around the cell"
+        raise BadRow(f"{len(cells)} columns instead of {width}", hint)
+
+
+def _quote_error(message: str) -> BadRow:
+    """Translate a message of the `csv` module."""
+    if "unexpected end of data" in message:
+        return BadRow("a quote that opens here is not closed", "close it")
+    if "expected after" in message:
+        return BadRow("a quote ends before its cell does", 'a cell with quotes is written "5"" pipe"')
+    return BadRow(message)
