@@ -28,9 +28,17 @@ _SIGNED_NUMBER = re.compile(r"[+-]\.?[0-9][0-9.,]*(?:[eE][+-]?[0-9]+)?")  # It n
 # The cells that the reader cannot take as they are, and passes to `from_cell`. A key must also not be empty.
 ODD_VALUE = re.compile(r"b64:|text:|" + _SHORTENED)
 ODD_KEY = re.compile(r"b64:|text:|\ufeff|\Z|" + _SHORTENED)
+
 # A spreadsheet may be set to split at other separators than the file's. Quotes do not prevent that, because they count
-# only at the start of a cell. A negative number, as in a JSON list, is no formula.
-_FORMULA = r"""(?:[ "]*[=＝]|"*[@＠]|"*[+\-＋－](?![0-9.]*(?:[eE][+-]?[0-9]+)?[\]}]*(?:[,;\t]|\Z)))"""
+# only at the start of a cell. So the text after a separator inside a cell must not begin like a formula either.
+# Spreadsheets also accept the full-width forms of the signs.
+_EQUALS_FORMULA = r'[ "]*[=＝]'
+_AT_FORMULA = r'"*[@＠]'
+# A sign begins no formula if only a number and closing brackets follow it up to the next separator, as in [1,-2.5e3].
+_REST_OF_NUMBER = r"[0-9.]*(?:[eE][+-]?[0-9]+)?[\]}]*(?:[,;\t]|\Z)"
+_SIGN_FORMULA = rf'"*[+\-＋－](?!{_REST_OF_NUMBER})'
+_FORMULA = f"(?:{_EQUALS_FORMULA}|{_AT_FORMULA}|{_SIGN_FORMULA})"
+# By format: a formula after a separator, or a line that begins with a single `=`.
 _INNER_FORMULA = {
     "csv": re.compile(rf"[;\t]{_FORMULA}|\n=[^=]"),
     "tsv": re.compile(rf"[,;\t]{_FORMULA}|\n=[^=]"),

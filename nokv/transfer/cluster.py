@@ -30,7 +30,8 @@ EXPIRING_AT_ONCE = 1024
 EXPIRING_BYTES = 1 << 20
 """Values that expire are written in transactions, each of which ends at this many rows or bytes."""
 ESTIMATE_S = 5.0
-LISTING_S = 60.0  # for the expiry times of one part of a region, which a store may have to read from its disk
+LISTING_S = 60.0
+"""Timeout for listing the expiry times of one part of a region, which a store may have to read from its disk."""
 
 
 class ClusterRows(BulkRows):
@@ -176,7 +177,9 @@ class AsyncClusterRows:
         size = 0
         for key, value, at_ms in rows:
             if at_ms is not None:
-                writes[wrap(key)], expiries[wrap(key)] = value, at_ms
+                raw = wrap(key)
+                writes[raw] = value
+                expiries[raw] = at_ms
                 size += len(key) + len(value)
             if len(writes) >= EXPIRING_AT_ONCE or size >= EXPIRING_BYTES:
                 await self._commit(writes, expiries)

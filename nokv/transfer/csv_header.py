@@ -48,7 +48,9 @@ HEADER_LINES_MAX = 200
 """Maximum number of lines of a header whose quoted names have line breaks."""
 SEPARATOR_NAMES = {"\t": "tab", ",": "comma", ";": "semicolon", "|": "pipe"}
 _SEPARATOR_LINE = re.compile(r'"?sep=(.)"?\s*', re.IGNORECASE)  # a spreadsheet's own first line
-_QUOTED_CELL = re.compile(rf'(?<![^{SEPARATORS}\r\n]) ?(?:"[^"]*"?)+')  # with any separator; it may be unclosed
+# A quoted cell, which may be unclosed: at the start of a line or after any separator, an optional blank and then one
+# or more quoted pieces. A doubled quote ends one piece and begins the next.
+_QUOTED_CELL = re.compile(rf'(?<![^{SEPARATORS}\r\n]) ?(?:"[^"]*"?)+')
 _LINE_END = re.compile(r"\r\n?|\n")
 
 
@@ -111,7 +113,7 @@ def read_table_header(lines: Iterator[str], kind: str, name: str, layout: Layout
         lines_before += 1
         first = next(lines, "")
     if not first:
-        return TableShape([], lines_before, separators[0], [])
+        return TableShape([], lines_before, separators[0], columns=[])
     if keys is not None:
         if kind == "tsv":  # Of two separators that give as many columns, the first one counts.
             separators = "".join(sorted(separators, key=lambda separator: separator != "\t"))
@@ -121,7 +123,7 @@ def read_table_header(lines: Iterator[str], kind: str, name: str, layout: Layout
         raise _no_header(first, lines, lines_before, separators, name)
     separator, names = parsed
     _check_key_value_columns(names, separator, name, lines_before + 1)
-    return TableShape([], lines_before + 1, separator, names, _is_spaced(first, separator), '"' in first)
+    return TableShape([], lines_before + 1, separator, names, spaced=_is_spaced(first, separator), quoted='"' in first)
 
 
 def _check_key_value_columns(names: list[str], separator: str, name: str, line: int) -> None:
@@ -184,7 +186,7 @@ def _keyed_table(header: str, line: int, separators: str, name: str, keys: KeyCo
     if len(set(names)) != len(names):
         hint = f"to rename them: --skip-lines {line} {columns_option(names)}{_separator_option(separator)}{otherwise}"
         raise UsageError(f"{name}:{line}: two columns have the same name", hint=hint)
-    return TableShape([], line, separator, names, _is_spaced(header, separator), '"' in header, keys)
+    return TableShape([], line, separator, names, spaced=_is_spaced(header, separator), quoted='"' in header, keys=keys)
 
 
 def _find_key_columns(keys: KeyColumns, names: list[str], where: str, otherwise: str = "") -> None:
@@ -192,8 +194,8 @@ def _find_key_columns(keys: KeyColumns, names: list[str], where: str, otherwise:
     for at, column in enumerate(keys.names):
         alike = [name for name in names if name.casefold() == column.casefold()]
         if len(alike) == 1:
-            column = keys.names[at] = alike[0]
-        if column not in names:
+            keys.names[at] = alike[0]
+        elif column not in names:
             hint = "--key-column takes one of: " + ", ".join(map(shown, names[:LEFT_OUT_MAX]))
             raise UsageError(f"{where}: there is no column {shown(column)}", hint=hint + otherwise)
 
@@ -235,7 +237,8 @@ def refuse_title(table: TableShape, below: list[str], name: str) -> None:
         return
 
     # 2. Compare the header with the first row of the usual width.
-    [(usual, _)] = Counter(widths.values()).most_common(1)
+    counts = Counter(widths.values())
+    usual = max(counts, key=lambda width: counts[width])
     at = next(at for at, width in widths.items() if width == usual)
     if len(table.columns) == 1 or table.separator not in rows[at]:
         # If the header is right after all, its separator must be one that does not split the rows.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import csv
 import json
 from collections.abc import Iterator
+from enum import Enum, auto
 from itertools import chain
 from operator import itemgetter
 from typing import TextIO
@@ -21,6 +22,7 @@ from nokv.transfer.csv_header import (
     refuse_title,
     top_lines,
 )
+from nokv.transfer.key_columns import KeyColumns
 from nokv.transfer.long_lines import finish_line
 from nokv.transfer.reading import (
     KEY_BYTES_MAX,
@@ -39,6 +41,7 @@ __all__ = ["csv_batches"]
 
 FIELD_CHARACTERS_MAX = 2**31 - 1
 BULK_LINE_CHARACTERS_MAX = KEY_BYTES_MAX // 4  # a line of this length cannot hold a key that is too long
+_MIB = 1 << 20
 _QUOTES_HINT = "--verbatim takes quotes as text, as awk and cut write them; --quoted reads them as a spreadsheet does"
 
 
@@ -62,7 +65,9 @@ def csv_batches(stream: TextIO, kind: str, name: str, layout: Layout) -> Iterato
             nonlocal long_line
             long_line = lines_before + index + 1
             cells = beginning.rstrip(f"{table.separator} \r").count(table.separator) + 1
-            if cells > BULK_LINE_CHARACTERS_MAX + len(table.columns) and not index and '"' not in beginning:
+            # Separators may be inside a quoted cell, which opens on this line or on an earlier one of the part.
+            may_be_quoted = index > 0 or '"' in beginning
+            if cells > BULK_LINE_CHARACTERS_MAX + len(table.columns) and not may_be_quoted:
                 raise BadRow(f"at least {cells} columns instead of {len(table.columns)}", "write one row on each line")
 
         # 2. With key columns, almost any line passes as a header. So the rows below it must confirm that it is one.
@@ -74,7 +79,8 @@ def csv_batches(stream: TextIO, kind: str, name: str, layout: Layout) -> Iterato
 
         # 3. Convert the rows, beginning with the lines that were read above.
         while lines := lines or next_lines(stream, check_long):
-            batch, taken = _csv_in_bulk(lines, table, layout), len(lines)
+            batch = _csv_in_bulk(lines, table, layout)
+            taken = len(lines)
             if batch is None:
                 batch, taken = _csv_by_row(lines, stream, table, layout, lines_before, name, kind)
             lines_before += taken
@@ -106,97 +112,139 @@ def _csv_by_row(
     lines: list[str], stream: TextIO, table: TableShape, layout: Layout, lines_before: int, name: str, kind: str
 ) -> tuple[list[Row], int]:
     """Parse `lines` row by row. Return the rows and the number of lines used, as the last may continue in `stream`."""
-    lines_done = 0  # the lines of the rows that are complete
-    row_source: list[str] = []  # the lines of the row that is being read
+    parser = _RowParser(lines, stream, table, layout)
+    try:
+        if table.keys is None:
+            batch = _key_value_rows(parser, table.columns, layout)
+        else:
+            batch = _keyed_rows(parser, table.columns, table.keys, layout)
+    except (BadRow, UnicodeError) as error:
+        raise located_error(name, lines_before + parser.lines_done + 1, kind, error) from None
+    return batch, parser.lines_done
 
-    def row_lines() -> Iterator[str]:
-        """Yield lines for the parser, and stop a row whose open quote would swallow the rest of the file."""
+
+def _key_value_rows(parser: _RowParser, columns: list[str], layout: Layout) -> list[Row]:
+    """Convert the rows of a table that has the columns `key` and `value`."""
+    key_at, value_at = columns.index("key"), columns.index("value")
+    expiry_at = columns.index("expires_at_ms") if "expires_at_ms" in columns else None
+    batch: list[Row] = []
+    for cells in parser.rows(key_at):
+        key_text, value_text = cells[key_at], cells[value_at]
+        if layout.verbatim:
+            key, value = key_text.encode(), value_text.encode()
+        else:
+            key = from_cell(key_text) if ODD_KEY.match(key_text) else key_text.encode()
+            value = from_cell(value_text) if ODD_VALUE.match(value_text) else value_text.encode()
+        if len(key) > KEY_BYTES_MAX or len(value) > VALUE_BYTES_MAX:  # This test saves a call for each valid row.
+            check_sizes(key, value)
+        batch.append((key, value, None if expiry_at is None else expiry_of(cells[expiry_at])))
+    return batch
+
+
+def _keyed_rows(parser: _RowParser, columns: list[str], keys: KeyColumns, layout: Layout) -> list[Row]:
+    """Convert rows whose key is made of some of their cells. The value is the whole row as JSON, and never expires."""
+    key_columns = [columns.index(column) for column in keys.names]
+    key_at = key_columns[0] if key_columns else 0  # Numbered rows may have no key column.
+    batch: list[Row] = []
+    for cells in parser.rows(key_at):
+        if keys.is_text:
+            text = cells[key_at]
+            key = from_cell(text) if not layout.verbatim and ODD_KEY.match(text) else text.encode()
+        else:
+            parts = [cells[at] for at in key_columns]
+            if not layout.verbatim:
+                parts = [from_cell(part).decode() if ODD_VALUE.match(part) else part for part in parts]
+            key = keys.key(parts)
+        fields = dict(zip(columns, cells, strict=True))
+        if layout.columns:
+            fields.pop(SKIPPED, None)
+        value = json.dumps(fields, ensure_ascii=False).encode()
+        if len(key) > KEY_BYTES_MAX or len(value) > VALUE_BYTES_MAX:
+            check_sizes(key, value)
+        batch.append((key, value, None))
+    return batch
+
+
+class _RowParser:
+    """Splits the lines of one part of a file into rows of cells. The last row may continue in `stream`."""
+
+    def __init__(self, lines: list[str], stream: TextIO, table: TableShape, layout: Layout) -> None:
+        self._lines = lines
+        self._stream = stream
+        self._table = table
+        self._layout = layout
+        self._row_source: list[str] = []  # the lines of the current row
+        self.lines_done = 0
+        """The number of lines before the current row, which locates an error in that row."""
+
+    def rows(self, key_at: int) -> Iterator[list[str]]:
+        """Yield the cells of each row, one for each column. Skip empty rows, and raise BadRow for a malformed one.
+
+        Only a row of the wrong width, or without text in the column `key_at`, is tested for being empty."""
+        table, layout = self._table, self._layout
+        width, line_count = len(table.columns), len(self._lines)
+        quotes = _meaning_of_quotes(table, layout)
+        is_ambiguous = quotes is _Quotes.UNKNOWN
+        reader = csv.reader(
+            self._source_lines(),
+            delimiter=table.separator,
+            strict=True,
+            skipinitialspace=table.spaced,
+            quotechar=None if quotes is _Quotes.TEXT else '"',
+            quoting=csv.QUOTE_NONE if quotes is _Quotes.TEXT else csv.QUOTE_MINIMAL,
+        )
+        try:
+            for cells in reader:
+                if is_ambiguous and _reads_both_ways(self._row_source, cells, table):
+                    problem = "a cell begins with a quote, which may enclose the cell or be part of its text"
+                    raise BadRow(problem, _QUOTES_HINT)
+                if len(cells) == width and cells[key_at]:
+                    yield cells
+                elif any(cell.strip() for cell in cells):
+                    _fit(cells, table.columns, table.separator, pad=layout.pad_rows)
+                    yield cells
+                self.lines_done = reader.line_num
+                if self.lines_done >= line_count:
+                    return
+        except csv.Error as error:
+            bad = _quote_error(str(error))
+            if quotes is not _Quotes.ENCLOSE and bad.hint:
+                bad.hint += "; --verbatim takes quotes as text"
+            raise bad from None
+
+    def _source_lines(self) -> Iterator[str]:
+        """Yield lines for the `csv` module, and stop a row whose open quote would swallow the rest of the file."""
+        characters_max = self._layout.cell_characters_max
         continued_characters = 0  # in the lines of the row after its first
-        further = iter(lambda: stream.readline(layout.cell_characters_max + 1), "")
-        for index, text in enumerate(chain(lines, further)):
-            if index == lines_done:
-                row_source.clear()
+        further = iter(lambda: self._stream.readline(characters_max + 1), "")
+        for index, text in enumerate(chain(self._lines, further)):
+            if index == self.lines_done:  # This line begins a row.
+                self._row_source.clear()
                 continued_characters = 0
             else:
                 continued_characters += len(text)
-            row_source.append(text)
-            if continued_characters > layout.cell_characters_max:
+            self._row_source.append(text)
+            if continued_characters > characters_max:
                 raise BadRow(
-                    f"a quote that opens here is not closed within {layout.cell_characters_max >> 20} MiB",
+                    f"a quote that opens here is not closed within {characters_max // _MIB} MiB",
                     "close it; --cell-mib allows longer cells",
                 )
             yield text
 
-    # Unix tools write tab-separated files without quoting, and spreadsheets write them with it. If neither the header
-    # nor an option tells which it is, quotes enclose cells, and a row that could be read both ways is an error.
-    maybe_unquoted = table.separator == "\t" and not (layout.quoted or table.quoted)
-    unquoted = maybe_unquoted and layout.verbatim
 
-    # The loop below runs for each row, so the positions of the cells are found here, and it calls few functions.
-    columns, keys = table.columns, table.keys
-    width = len(columns)
-    if keys is None:
-        key_columns = [columns.index("key")]
-        value_at = columns.index("value")
-        expiry_at = columns.index("expires_at_ms") if "expires_at_ms" in columns else None
-    else:  # The value is the whole row, which has no expiry.
-        key_columns = [columns.index(column) for column in keys.names]
-        value_at, expiry_at = 0, None
-    key_at = key_columns[0] if key_columns else 0
+class _Quotes(Enum):
+    """The meaning of a quote at the start of a cell."""
 
-    batch: list[Row] = []
-    reader = csv.reader(
-        row_lines(),
-        delimiter=table.separator,
-        strict=True,
-        skipinitialspace=table.spaced,
-        quotechar=None if unquoted else '"',
-        quoting=csv.QUOTE_NONE if unquoted else csv.QUOTE_MINIMAL,
-    )
-    try:
-        while lines_done < len(lines) and (cells := next(reader, None)) is not None:
-            # 1. Check the shape of the row.
-            if maybe_unquoted and not unquoted and _reads_both_ways(row_source, cells, table):
-                raise BadRow(
-                    "a cell begins with a quote, which may enclose the cell or be part of its text", _QUOTES_HINT
-                )
-            if len(cells) != width or not cells[key_at]:
-                if not any(cell.strip() for cell in cells):
-                    lines_done = reader.line_num
-                    continue  # an empty row of a spreadsheet
-                _fit(cells, columns, table.separator, pad=layout.pad_rows)
+    ENCLOSE = auto()  # It encloses the cell.
+    TEXT = auto()  # It is part of the cell's text.
+    UNKNOWN = auto()  # It is taken to enclose the cell, but a row that could be read both ways is an error.
 
-            # 2. Take the texts of the key and the value.
-            key_text, value_text = cells[key_at], cells[value_at]
-            if keys is not None:
-                fields = dict(zip(columns, cells, strict=True))
-                if layout.columns:
-                    fields.pop(SKIPPED, None)
-                value_text = json.dumps(fields, ensure_ascii=False)
 
-            # 3. Turn them into bytes.
-            if keys is not None and not keys.is_text:
-                parts = [cells[at] for at in key_columns]
-                if not layout.verbatim:
-                    parts = [from_cell(part).decode() if ODD_VALUE.match(part) else part for part in parts]
-                key, value = keys.key(parts), value_text.encode()
-            elif layout.verbatim:
-                key, value = key_text.encode(), value_text.encode()
-            else:
-                key = from_cell(key_text) if ODD_KEY.match(key_text) else key_text.encode()
-                value = from_cell(value_text) if ODD_VALUE.match(value_text) else value_text.encode()
-            if len(key) > KEY_BYTES_MAX or len(value) > VALUE_BYTES_MAX:
-                check_sizes(key, value)
-            batch.append((key, value, None if expiry_at is None else expiry_of(cells[expiry_at])))
-            lines_done = reader.line_num
-    except csv.Error as error:
-        bad = _quote_error(str(error))
-        if maybe_unquoted and bad.hint:
-            bad.hint += "; --verbatim takes quotes as text"
-        raise located_error(name, lines_before + lines_done + 1, kind, bad) from None
-    except (BadRow, UnicodeError) as error:
-        raise located_error(name, lines_before + lines_done + 1, kind, error) from None
-    return batch, reader.line_num
+def _meaning_of_quotes(table: TableShape, layout: Layout) -> _Quotes:
+    """Decide from the header and the options. Unix tools write TSV without quoting, and spreadsheets with it."""
+    if table.separator != "\t" or layout.quoted or table.quoted:
+        return _Quotes.ENCLOSE
+    return _Quotes.TEXT if layout.verbatim else _Quotes.UNKNOWN
 
 
 def _reads_both_ways(source: list[str], cells: list[str], table: TableShape) -> bool:

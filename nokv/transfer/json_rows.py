@@ -46,6 +46,18 @@ _JSON_NAME = re.compile(r'\s*[{,]\s*("(?:[^"\\]|\\.)*+")\s*:\s*')
 _STRING_OR_SPACE = re.compile(r'("(?:[^"\\]|\\.)*+")|[ \t\r\n]+')
 
 
+class _WrongShape(BadRow):
+    """A JSON value that is not an object with the fields `key` and `value`."""
+
+    def __init__(self, text: str) -> None:
+        super().__init__('expected {"key": ..., "value": ...}')
+        self._text = text
+
+    def in_first_row(self, name: str, line: int) -> NotRows:
+        """Return the error for a file whose very first row is wrong. It is probably a table of another kind."""
+        return NotRows(f"{name}:{line}: {self}", hint=json_hint(self._text) or KEY_COLUMN_HINT)
+
+
 def _object_without_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     """Return a JSON object as a dict. The `json` module would silently keep the last of two fields with one name."""
     fields = dict(pairs)
@@ -123,16 +135,14 @@ def _keyed_json_row(row: Any, text: str, keys: KeyColumns) -> Row:
     return key or keys.key(cells), text.strip().encode(), None
 
 
-def _any_json_row(row: Any, text: str, keys: KeyColumns | None, left_out: set[str], first_at: str) -> Row:
-    """Convert one parsed row. `first_at` is the file and line if this is the first row, and is empty otherwise."""
+def _any_json_row(row: Any, text: str, keys: KeyColumns | None, left_out: set[str]) -> Row:
+    """Convert one row, which was parsed from `text`."""
     if keys is not None:
         key, value, expiry = _keyed_json_row(row, text, keys)
     elif type(row) is dict and "key" in row and "value" in row:
         key, value, expiry = _json_row(row, text, left_out)
-    elif first_at:  # If not even the first row has this shape, the file is probably a table of another kind.
-        raise NotRows(f'{first_at}: expected {{"key": ..., "value": ...}}', hint=json_hint(text) or KEY_COLUMN_HINT)
     else:
-        raise BadRow('expected {"key": ..., "value": ...}')
+        raise _WrongShape(text)
     check_sizes(key, value)
     return key, value, expiry
 
@@ -164,7 +174,7 @@ def json_batches(
         long_line = lines_before + index + 1
         if not _begins_like_a_row(beginning.removeprefix("\ufeff"), keys):
             field = keys.names[0] if keys and keys.names else "key"
-            error_type = UsageError if has_rows or index else NotRows
+            error_type = NotRows if index == 0 and not has_rows else UsageError
             raise error_type(
                 f"{name}:{long_line}: this long line does not begin like a row: {shown(beginning)}",
                 hint=json_hint(beginning) or f"write one object on each line, with its field {shown(field)} first",
@@ -189,7 +199,7 @@ def array_batches(
     array = JsonArray(stream, _DECODER, skipped)
     batch: list[Row] = []
     size = 0
-    first = True
+    has_rows = False
     try:
         while array.advance():
             # The bulk path must wait until the rows in `batch` have been yielded, or it would overtake them.
@@ -199,15 +209,17 @@ def array_batches(
                 row, text = array.take()
                 if "\n" in text:  # indentation would take much of the space
                     text = _STRING_OR_SPACE.sub(r"\1", text)
-                batch.append(_any_json_row(row, text, keys, left_out, f"{name}:{array.line}" if first else ""))
+                batch.append(_any_json_row(row, text, keys, left_out))
                 size += len(text)
                 if size >= reading.BATCH_CHARACTERS:
                     yield batch
                     batch, size = [], 0
-            first = False
+            has_rows = True
     except UsageError:
         raise
     except (ValueError, RecursionError, MemoryError) as error:
+        if isinstance(error, _WrongShape) and not has_rows:
+            raise error.in_first_row(name, array.line) from None
         raise located_error(name, array.line, "json", error) from None
     yield batch
 
@@ -217,7 +229,7 @@ def _json_in_bulk(text: str, lines: int | None = None) -> list[Row] | None:
 
     Return None for any other text, or if there is not one object for each of the `lines`."""
     count = text.count('"key"')
-    if lines not in (None, count) or text.count('"value"') != count or '"expires_at_ms"' in text:
+    if (lines is not None and lines != count) or text.count('"value"') != count or '"expires_at_ms"' in text:
         return None
     if (
         len(text) > reading.BATCH_CHARACTERS + reading.LONG_LINE_CHARACTERS
@@ -242,24 +254,27 @@ def _json_by_row(
     line = lines_before
     text = ""
     try:
-        for line, text in enumerate(lines, lines_before + 1):
+        for text in lines:
+            line += 1
             if text.isspace():
                 continue
             text = text.removeprefix("\ufeff")  # concatenated files may each have a byte order mark
-            first_at = "" if has_rows or batch else f"{name}:{line}"
-            batch.append(_any_json_row(_DECODER.decode(text), text, keys, left_out, first_at))
+            batch.append(_any_json_row(_DECODER.decode(text), text, keys, left_out))
+            has_rows = True
     except json.JSONDecodeError as error:
         if invalid := INVALID_BYTE.search(text):  # the encoding may be the only problem
             encoding = UnicodeEncodeError("utf-8", text, invalid.start(), invalid.end(), "")
             raise located_error(name, line, "jsonl", encoding, text) from None
         hint = ""
-        if not has_rows and not batch:  # Before the first row, the line may be a title, or the format another one.
+        if not has_rows:  # Before the first row, the line may be a title, or the format another one.
             hint = skip_hint(lines[line - lines_before :], line, text) or json_hint(text)
         broken = BadRow(f"{error.msg} at column {error.colno}", hint)
         raise located_error(name, line, "jsonl", broken) from None
     except UsageError:
         raise
     except (ValueError, RecursionError) as error:  # UnicodeError too
+        if isinstance(error, _WrongShape) and not has_rows:
+            raise error.in_first_row(name, line) from None
         raise located_error(name, line, "jsonl", error, text) from None
     return batch
 

@@ -91,12 +91,13 @@ def read_parquet(raw: BinaryIO, name: str, options: ReadOptions) -> Iterator[lis
     """Yield batches of rows. A UsageError names the file and the row. A pipe is first copied to a temporary file."""
     with contextlib.ExitStack() as stack:
         if not raw.seekable():  # the index of the file is at its end
-            piped, raw = raw, stack.enter_context(tempfile.TemporaryFile())
-            shutil.copyfileobj(piped, raw)
+            copy = stack.enter_context(tempfile.TemporaryFile())
+            shutil.copyfileobj(raw, copy)
+            raw = copy
         with _as_usage_error(name):
             file = _File(raw, name, options.columns)
             names = _wanted_columns(file.names, file.index_names, name, options)
-            yield from file.rows(names, {}, options.keys)
+            yield from file.rows(names, constants={}, keys=options.keys)
 
 
 def read_parquet_folder(folder: Folder, options: ReadOptions) -> Iterator[list[Row]]:
@@ -118,7 +119,9 @@ def read_parquet_folder(folder: Folder, options: ReadOptions) -> Iterator[list[R
         recorded |= file.pandas_types()
         for name, text in part.cells.items():
             if name not in file.names:
-                partitions.setdefault(name, set()).update([] if text is None else [text])
+                seen = partitions.setdefault(name, set())
+                if text is not None:
+                    seen.add(text)
 
     # 2. Choose the columns to read, and one type for each partition column.
     names = _wanted_columns(list(all_names), index_names, folder.path, options)
@@ -160,8 +163,9 @@ class _File:
     """One Parquet file. `names` are its columns, and `index_names` are those that hold an index of pandas."""
 
     def __init__(self, raw: BinaryIO, name: str, columns: tuple[str, ...] | None) -> None:
-        self._raw, self._name = raw, name
-        self._file = self._open("us")
+        self._raw = raw
+        self._name = name
+        self._file = self._open(int96_unit="us")
         schema = self._file.schema_arrow
         self.stored_names: list[str] = schema.names
         if columns is not None and len(columns) != len(schema):
@@ -250,7 +254,8 @@ class _File:
 
         Arrow reads these either in microseconds, which loses digits, or in nanoseconds, which wrap around outside the
         years 1677 to 2262. So such a file is read twice, and `_with_nanoseconds` combines the two."""
-        file_in_ns = self._open("ns") if any(column.has_int96() for column in self._columns.values()) else None
+        has_int96 = any(column.has_int96() for column in self._columns.values())
+        file_in_ns = self._open(int96_unit="ns") if has_int96 else None
         for group in range(self._file.num_row_groups):
             count = rows_per_read(self._raw, self._file.metadata, group, READ_ROWS_MAX)
             in_ns = iter(()) if file_in_ns is None else file_in_ns.iter_batches(count, [group], use_threads=False)

@@ -46,8 +46,9 @@ __all__ = [
 
 FORMATS = ("jsonl", "csv")
 KINDS = (*FORMATS, "tsv", "json")
-_KINDS = {".csv": "csv", ".tsv": "tsv", ".tab": "tsv", ".jsonl": "jsonl", ".ndjson": "jsonl", ".json": "json"}
-ENDINGS = tuple(_KINDS)
+_KIND_BY_ENDING = {".csv": "csv", ".tsv": "tsv", ".tab": "tsv", ".jsonl": "jsonl", ".ndjson": "jsonl", ".json": "json"}
+ENDINGS = tuple(_KIND_BY_ENDING)
+_NO_OPTIONS = Layout()
 
 
 def kind_of(path: str, beginning: str | None = None) -> str:
@@ -55,7 +56,7 @@ def kind_of(path: str, beginning: str | None = None) -> str:
 
     Both kinds of JSON are found under the names of either, so `beginning` decides between them."""
     name = path.lower().removesuffix(".gz")
-    kind = next((kind for ending, kind in _KINDS.items() if name.endswith(ending)), None)
+    kind = next((kind for ending, kind in _KIND_BY_ENDING.items() if name.endswith(ending)), None)
     if beginning is None or kind in ("csv", "tsv"):
         return kind or "jsonl"
     if beginning.startswith("["):
@@ -63,7 +64,7 @@ def kind_of(path: str, beginning: str | None = None) -> str:
     return "csv" if beginning and kind is None and beginning[0] != "{" else "jsonl"
 
 
-def read_rows(stream: TextIO, kind: str, name: str, layout: Layout = Layout()) -> Iterator[Row]:
+def read_rows(stream: TextIO, kind: str, name: str, layout: Layout = _NO_OPTIONS) -> Iterator[Row]:
     """Yield (key, value, expiry or None) for each row. The stream must not translate line endings.
 
     A UsageError names the file and the line.
@@ -72,7 +73,7 @@ def read_rows(stream: TextIO, kind: str, name: str, layout: Layout = Layout()) -
 
 
 def read_batches(
-    stream: TextIO, kind: str, name: str, layout: Layout = Layout(), left_out: set[str] | None = None
+    stream: TextIO, kind: str, name: str, layout: Layout = _NO_OPTIONS, left_out: set[str] | None = None
 ) -> Iterator[list[Row]]:
     """Like `read_rows`, but yield batches of some thousand short rows or a few long ones.
 

@@ -41,19 +41,20 @@ def write_rows(
 
 
 def _write_json(rows: Iterable[Row], stream: Writable, *, as_array: bool, terminal: bool) -> Iterator[Row]:
-    # The text before the first row, before each further one, and after each row.
-    before, between, after = ("[\n", ",\n", "") if as_array else ("", "", "\n")
+    before, after = ("[\n", "") if as_array else ("", "\n")  # the text around the next row
     encode = json.JSONEncoder(ensure_ascii=False).encode
+    has_rows = False
     for row in rows:
         key, value, expiry = row
         fields = {"key": _to_json(key), "value": _to_json(value)}
         if expiry is not None:
             fields["expires_at_ms"] = expiry
         stream.write(before + (printable_json(encode(fields)) if terminal else encode(fields)) + after)
-        before = between
+        has_rows = True
+        if as_array:
+            before = ",\n"
         yield row
     if as_array:
-        has_rows = before == between
         stream.write("\n]\n" if has_rows else "[]\n")
 
 
@@ -72,7 +73,7 @@ def _write_csv(
     quoting_writer = csv.writer(stream, lineterminator="\n", delimiter=separator, quoting=csv.QUOTE_ALL)
     # Without quotes in the header, a verbatim import would take the quotes around tab-separated cells for text.
     header_writer = quoting_writer if encoder.verbatim and kind == "tsv" else writer
-    header_writer.writerow(COLUMNS if expiring else COLUMNS[:2])
+    header_writer.writerow(COLUMNS if expiring else ("key", "value"))
     for row in rows:
         key, value, expiry = row
         cells = [encoder.cell(key, kind, terminal) or encoder.empty_key(), encoder.cell(value, kind, terminal)]
