@@ -11,6 +11,7 @@ refuses, and the user has to name the backup to restore.
 from __future__ import annotations
 
 import hashlib
+import heapq
 import os
 import re
 import shlex
@@ -52,8 +53,11 @@ PRUNED = "PRUNED"  # the backup is removed, but its files stay as long as other 
 MARKERS = frozenset({STARTED, COMMITTED, RUNNING, ABANDONED, PRUNED})
 FOLLOWED = "FOLLOWED-"  # a chain follows this backup. The name ends with the seconds that its follower keeps, or 0
 _FOLLOWED = re.compile(rf"{FOLLOWED}([0-9]{{1,12}})", re.ASCII)
-_TAG_DIGITS = _RANDOM_DIGITS = 4  # the hexadecimal digits that follow the time in an id
-CHAINS_WATCHED = 3  # the newest chains of a source, among which `freshness` looks for the one that reaches furthest
+# An id is a time, a hyphen, the hexadecimal digits of the source's tag, and random ones.
+_TAG_DIGITS = 4
+_RANDOM_DIGITS = 4
+CHAINS_WATCHED = 3
+"""`freshness` reads this many of a source's newest chains to find the one that reaches furthest."""
 
 
 @dataclass(slots=True)
@@ -101,7 +105,8 @@ class Catalog:
 
     def chain(self, backup: Backup) -> list[Backup]:
         """Return the backups that wrote the runs of this one, oldest first."""
-        return [*(self.known[link.path.partition("/")[0]] for link in backup.links), backup][: backup.runs]
+        ancestors = [self.known[_folder_of(link.path)] for link in backup.links]
+        return [*ancestors, backup][: backup.runs]  # The slice leaves out a backup that has added no run.
 
     def sources(self, backups: Iterable[Backup] | None = None) -> dict[str, list[Backup]]:
         """Return the complete backups, or these, by the name of their source. Each list has the oldest data first."""
@@ -113,6 +118,7 @@ class Catalog:
     def find_source(self, text: str) -> str:
         """Return the source with this name, this path or this last part of its path."""
         names = list(self.sources(self.committed()))
+        # The first kind of match that has a result decides. The path of a source is the part of its name after a colon.
         for matches in (
             [name for name in names if name == text],
             [name for name in names if name.partition(":")[2] in (text, os.path.realpath(text))],
@@ -123,6 +129,11 @@ class Catalog:
             if matches:
                 raise UsageError(f"{text} fits several sources: {', '.join(matches)}", hint="give its full name")
         raise NotFound(f"there is no backup of {text}", hint=f"the sources are: {', '.join(names) or 'none'}")
+
+
+def _folder_of(path: str) -> str:
+    """Return the folder, which is the id of a backup, of a path such as ID/NAME."""
+    return path.partition("/")[0]
 
 
 def is_marker(name: str) -> bool:
@@ -144,7 +155,7 @@ def next_id_ms(storage: Storage, name: str, now_ms: int) -> int:
 
     The ids of a source therefore record the order of its backups, even of those whose lists cannot be read."""
     try:
-        folders = {stored.path.partition("/")[0] for stored in list_backups(storage)}
+        folders = {_folder_of(stored.path) for stored in list_backups(storage)}
     except NotFound:  # the first backup creates the repository
         return now_ms
     tags = ("", source_tag(name))
@@ -171,12 +182,13 @@ def read_catalog(storage: Storage, earlier: Catalog | None = None) -> Catalog:
             catalog.archived[folder] = str(error)
         except Corruption as error:
             catalog.damaged[folder] = str(error)
-    # Sources are interleaved by time, and each keeps its own order.
-    queues = list(catalog.sources().values())
-    catalog.backups = []
-    while queues := [queue for queue in queues if queue]:
-        catalog.backups.append(min(queues, key=lambda queue: queue[0].data_ms).pop(0))
+    catalog.backups = _interleaved(catalog.sources().values())
     return catalog
+
+
+def _interleaved(sources: Iterable[list[Backup]]) -> list[Backup]:
+    """Merge the backups of several sources by the time of their data. Those of one source keep their order."""
+    return list(heapq.merge(*sources, key=lambda backup: backup.data_ms))
 
 
 def newest(place: Repository) -> dict[str, int]:
@@ -231,8 +243,8 @@ def _has_runs(names: Iterable[str]) -> bool:
 
 def _list_again(catalog: Catalog, storage: Storage, folder: str) -> None:
     """List a backup's folder again, after the other folders in which it has missed a file."""
-    missing = _missing(catalog, catalog.known[folder]) if folder in catalog.known else []
-    others = {file.path.partition("/")[0] for file in missing} - {folder}
+    missing = _missing_files(catalog, catalog.known[folder]) if folder in catalog.known else []
+    others = {_folder_of(file.path) for file in missing} - {folder}
     for listed in [*others, folder]:
         catalog.folders[listed] = {stored.path.partition("/")[2]: stored for stored in storage.list(listed)}
 
@@ -243,7 +255,8 @@ def _add(catalog: Catalog, storage: Storage, folder: str) -> None:
     if PRUNED in names or not names:
         catalog.pruned.add(folder)
         return
-    if not (names.keys() & {*MARKERS, BACKUP_FILE} or _has_runs(names) or _tag_of(folder)):
+    has_marker_or_list = not names.keys().isdisjoint({*MARKERS, BACKUP_FILE})
+    if not has_marker_or_list and not _has_runs(names) and not _tag_of(folder):
         catalog.unfinished[folder] = "it was interrupted, or is still running"  # release 0.2.0 wrote no markers
         return
     if names.keys() == {COMMITTED, ABANDONED}:
@@ -261,19 +274,19 @@ def _add(catalog: Catalog, storage: Storage, folder: str) -> None:
         backup = None
     if backup is None or (backup.format > 2 and COMMITTED not in names):
         catalog.unfinished[folder] = "it was interrupted, or is still running"
-    elif missing := _missing(catalog, backup):
+    elif missing := _missing_files(catalog, backup):
         raise _Missing(f"{missing[0].name} of a backup is missing or cut off", path=f"{storage.name}/{missing[0].path}")
     else:
         catalog.backups.append(backup)
 
 
-def _missing(catalog: Catalog, backup: Backup) -> list[BackupFile]:
+def _missing_files(catalog: Catalog, backup: Backup) -> list[BackupFile]:
     """Return the files of the backup that the listing lacks, or has with another size."""
 
-    def size(path: str) -> int:
+    def size(path: str) -> int | None:
         folder, _, name = path.partition("/")
         stored = catalog.folders.get(folder, {}).get(name)
-        return -1 if stored is None else stored.size
+        return None if stored is None else stored.size
 
     return [file for file in backup.files if size(file.path) != file.size]
 
@@ -289,7 +302,7 @@ def _load(catalog: Catalog, storage: Storage, folder: str, link: BackupFile | No
         for parent in backup.links:
             if link is not None and parent.run != (link.run or 0) - 1:  # this also bounds the recursion
                 raise Corruption("the runs of a backup are not consecutive", path=path)
-            inherited = _load(catalog, storage, parent.path.partition("/")[0], parent).files
+            inherited = _load(catalog, storage, _folder_of(parent.path), parent).files
             backup = replace(backup, files=(*(file for file in inherited if file.run is not None), *backup.files))
         catalog.known[folder] = backup
         catalog.lists[folder] = BackupFile("", f"{folder}/{BACKUP_FILE}", len(data), hashlib.sha256(data).hexdigest())
@@ -341,7 +354,8 @@ def choose(catalog: Catalog, place: str, backup_id: str | None, source: str | No
     # 1. Decide on the source. Backups of release 0.2.0 have no name, and count as those of any source of their kind.
     sources = catalog.sources()
     if source is not None and sources:
-        sources = {name: sources[name] for name in [catalog.find_source(source)] if name in sources}
+        name = catalog.find_source(source)
+        sources = {name: sources[name]} if name in sources else {}
     named = {backups[0].name for backups in sources.values()} - {""}
     if len(named) > 1 or len({backups[-1].source for backups in sources.values()}) > 1:
         raise UsageError(f"{place} holds backups of {', '.join(sources)}", hint="choose one with --source NAME")

@@ -53,7 +53,8 @@ _PREFIX = struct.Struct("<8sI")  # magic, checksum of the rest
 _HEADER = struct.Struct("<BQQQH")  # version, the positions before and after, size of the body, size of the path
 _ENTRY = struct.Struct("<BQI")  # kind, timestamp, size
 END = "END"  # an empty file that follows the last object of a chain, so that its loss can be noticed
-_FAMILIES, _BATCH = 1, 2
+_FAMILIES, _BATCH = 1, 2  # the kinds of entries
+# The name of an object, as `Link.path` writes it: its number, `since`, `until`, and the ending of a last object.
 _NAME = re.compile(r"([0-9]{8})-([0-9]{19})-([0-9]{19})(?:-([a-z]{1,20}))?", re.ASCII)
 
 
@@ -116,6 +117,7 @@ class Span(NamedTuple):
 
     @property
     def until_ms(self) -> int:
+        """The last Unix millisecond that the span covers to its end, but at least `since_ms`."""
         return max(physical_ms(self.until + 1) - 1, self.since_ms)
 
     def covers(self, timestamp: int) -> bool:
@@ -133,7 +135,7 @@ class Chain:
 
     base: Backup
     links: list[Link]
-    has_end: bool = False
+    has_end: bool = False  # the file END is there
 
     @property
     def since(self) -> int:
@@ -191,7 +193,8 @@ def _list_chain(storage: Storage, base: Backup) -> Chain:
     chain = Chain(base, [])
     for stored in storage.list(f"{CHANGES}/{base.id}"):
         name = stored.path.rpartition("/")[2]
-        chain.has_end |= name == END
+        if name == END:
+            chain.has_end = True
         if match := _NAME.fullmatch(name):
             number, since, until, reason = match.groups()
             # A later release may know further reasons.
@@ -208,7 +211,7 @@ def delete_chain(storage: Storage, base_id: str) -> int:
         for stored in storage.list(f"{CHANGES}/{base_id}")
         if (name := stored.path.rpartition("/")[2].removesuffix(UNFINISHED_SUFFIX)) == END or _NAME.fullmatch(name)
     ]
-    deque(in_parallel(storage.delete, [stored.path for stored in objects]), 0)
+    deque(in_parallel(storage.delete, [stored.path for stored in objects]), maxlen=0)  # runs all deletes
     return sum(stored.size for stored in objects)
 
 
@@ -246,7 +249,8 @@ def _decompress(data: memoryview, size: int) -> bytes:
     import zstandard
 
     # One byte more than expected is asked for, which reveals a body that is too long.
-    pieces, left = [], min(size, BODY_BYTES_MAX) + 1
+    pieces = []
+    left = min(size, BODY_BYTES_MAX) + 1
     try:
         with zstandard.ZstdDecompressor().stream_reader(data) as reader:
             while left and (piece := reader.read(min(left, 8 << 20))):
@@ -263,7 +267,8 @@ def _entries(body: bytes) -> Iterator[Entry]:
     offset = 0
     while offset < len(body):
         kind, timestamp, size = _ENTRY.unpack_from(body, offset)
-        start, offset = offset + _ENTRY.size, offset + _ENTRY.size + size
+        start = offset + _ENTRY.size
+        offset = start + size
         if offset > len(body) or kind not in (_FAMILIES, _BATCH):
             raise ValueError("an entry is cut off, or of an unknown kind")
         yield Entry(timestamp, body[start:offset] if kind == _BATCH else _families(body[start:offset]))

@@ -36,8 +36,11 @@ Page = tuple[int, Iterable[tuple[bytes, bytes] | Row]]
 RUNS_MAX = 32  # at this bound the newest runs are replaced by one
 GROWTH_MAX = 2  # if a restore would read more than this many times the live data, a new base is written
 SAMPLE_BLOCKS = 16
-SCATTERED_DELETE_COST = 2  # in entries. When a quarter of the keys are replaced, the changes take as long as a base
+SCATTERED_DELETE_COST = 2
+"""The cost, in entries, of each place where deleted and remaining keys alternate. When a quarter of the keys are
+replaced, storing the changes takes as long as storing a base."""
 LIVE_BYTES_SHARE = 0.75
+"""Runs whose unchanged rows have at least this share of the bytes are kept, however many entries are stale."""
 RANGE_ROWS_MAX = 2048  # a range that grows beyond either bound is cut in half
 RANGE_BYTES_MAX = 2 << 20
 DIGEST_BYTES = SALT_BYTES = 16
@@ -102,12 +105,17 @@ def is_mostly_stale(parent: Backup, runs: list[RunKeys], source: Source) -> bool
             key = keys[index]
             row = source.row(key[0], key[1:]) if key else None
             present.append(row is not None)
-            if row is not None and changed_rows([row], {}, salt)[1] == [items[index]]:
+            if row is not None and _fingerprint(row, salt) == items[index]:
                 live_entries += weight
                 live_bytes += weight * (len(key) + len(row[1]))
         # Deleted keys between remaining rows each need an entry in the new run, unlike consecutive ones.
         entries += weight * (count + SCATTERED_DELETE_COST * sum(a != b for a, b in pairwise(present)))
     return live_entries * GROWTH_MAX < entries and live_bytes < LIVE_BYTES_SHARE * parent.row_bytes
+
+
+def _fingerprint(row: Row, salt: bytes) -> bytes:
+    _, fingerprints = changed_rows([row], {}, salt)  # Without old fingerprints, every row counts as changed.
+    return fingerprints[0]
 
 
 def _spread(total: int, count: int, *, seed: int) -> list[int]:
@@ -127,10 +135,11 @@ def store_run(
     """Store the difference between `parent` and `pages`, which are sorted by family and key. If there is none, nothing
     is stored. `runs` are those of `parent`, and `progress` gets the bytes of the rows so far. Raises Corruption if the
     parent's files are damaged."""
-    number, files = (parent.runs, {file.name: file for file in parent.files}) if parent else (0, {})
+    number = parent.runs if parent else 0
     run = Run(parent.salt if parent else secrets.token_hex(SALT_BYTES))
     earlier: Iterable[tuple[bytes, bytes]] = ()
     if parent is not None:
+        files = {file.name: file for file in parent.files}
         file = files[run_file(number - 1, "digests")]
         earlier = read_frames(b"".join(read_checked(storage, file)), file.path, DIGEST_BYTES)
     writer, digests = RunWriter(number, store), FrameWriter()
@@ -168,7 +177,8 @@ def _ranges(
     """Cut the rows into consecutive ranges that cover all keys. Yield the bounds of each, its rows, their size, and the
     digest of the earlier backup if that had the same range. Count the rows of each family in `keys`."""
     bounds = chain(earlier, [(END, None)])
-    low, (high, digest) = b"", next(bounds)
+    low = b""
+    high, digest = next(bounds)
     rows: list[Row] = []
     size = 0
     for family, page in pages:
@@ -184,20 +194,28 @@ def _ranges(
             # empty.
             while key >= high:
                 yield low, high, rows, size, digest
-                low, rows, size, (high, digest) = high, [], 0, next(bounds)
+                rows, size = [], 0
+                low = high
+                high, digest = next(bounds)
             # A range that has grown too large is halved. The earlier backup has no digest for the halves.
             while len(rows) >= RANGE_ROWS_MAX or size >= RANGE_BYTES_MAX:
                 count = (len(rows) + 1) // 2
                 half, rows = rows[:count], rows[count:]
-                middle, half_size = _between(half[-1][0], rows[0][0] if rows else key), rows_size(half)
+                last_key = half[-1][0]
+                next_key = rows[0][0] if rows else key
+                middle = _between(last_key, next_key)
+                half_size = rows_size(half)
                 yield low, middle, half, half_size, None
-                low, size, digest = middle, size - half_size, None
+                low = middle
+                size -= half_size
+                digest = None
             rows.append(row)
             size += len(key) + len(row[1])
     yield low, high, rows, size, digest
     # The earlier backup's ranges beyond the last row are empty now.
     while high < END:
-        low, (high, digest) = high, next(bounds)
+        low = high
+        high, digest = next(bounds)
         if high <= low:
             raise Corruption("the key ranges of a backup do not rise")
         yield low, high, [], 0, digest
@@ -212,7 +230,9 @@ class _Difference:
     """Writes the changed rows of rising ranges. Deleted keys that no remaining row separates become one delete."""
 
     def __init__(self, runs: list[RunKeys], writer: RunWriter, salt: bytes) -> None:
-        self._runs, self._writer, self._salt = runs, writer, salt
+        self._runs = runs
+        self._writer = writer
+        self._salt = salt
         self._pending: Delete | None = None
 
     def compare(self, low: bytes, high: bytes, rows: list[Row]) -> None:
@@ -230,5 +250,6 @@ class _Difference:
 
     def end_deletes(self) -> None:
         if self._pending is not None:
-            self._writer.add([self._pending], [delete_item(self._pending[2])])
+            _, _, last_key, _ = self._pending
+            self._writer.add([self._pending], [delete_item(last_key)])
             self._pending = None

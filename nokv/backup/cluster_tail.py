@@ -1,4 +1,4 @@
-"""Reads all changes of a cluster for a follower, with the requests and the holds of a watcher.
+"""Reads all changes of a cluster for a follower, with the requests and the GC pins of a watcher.
 
 A watcher keeps a request waiting at each region, so every batch of writes costs its store an answer. This tail instead
 takes a timestamp once a second, and asks each region for everything up to it.
@@ -28,11 +28,11 @@ from nokv.engine.tree.versions import FIRST_FREE_FAMILY, RESERVED_FAMILIES
 from nokv.errors import NotSupported, PreconditionFailed, WrongCluster
 from nokv.keyspace import (
     AREA_END,
-    AREA_START,
     CATALOG_KEY,
     PLAIN,
     PLAIN_NAME,
     PREFIX_BYTES,
+    RESERVED,
     Catalog,
     KeyRange,
     decode_catalog,
@@ -48,13 +48,19 @@ POLL_S = 1.0
 TIMEOUT_S = 5.0
 BASE_TIMEOUT_S = 30.0
 ALL_KEYS: list[KeyRange] = [(b"", b"")]
+_CATALOG_RANGE = (CATALOG_KEY, CATALOG_KEY + b"\0")  # holds only that key
+_FAMILY_ID = slice(len(RESERVED), PREFIX_BYTES)  # the place of the id in the raw key of a named family
+_PLAIN_NUMBER = 0  # the id of the plain family in a directory
+_PLACEHOLDER_SEQUENCE = 1  # An encoded batch needs a sequence number, which a restore ignores.
 
 
 class ClusterTail:
     """Implements `Tail`. A change has the timestamp of its commit, however late it is read."""
 
     def __init__(self, coordinators: Sequence[str], tls_dir: str | None, say: Say) -> None:
-        self._coordinators, self._tls_dir, self._say = coordinators, tls_dir, say
+        self._coordinators = coordinators
+        self._tls_dir = tls_dir
+        self._say = say
         self._run = LoopThread.shared().run
         client = connect_async(coordinators, timeout_s=TIMEOUT_S, tls_dir=tls_dir)
         with ExitStack() as stack:
@@ -64,15 +70,20 @@ class ClusterTail:
             self._backend = client.backend
             self._run(self._connect())
             self._resources = stack.pop_all()
-        self.name, self.private, self.poll_s = name_of_cluster(client), True, POLL_S
+        self.name = name_of_cluster(client)
+        self.private = True
+        self.poll_s = POLL_S
         self._lister = ChangeLister(self._backend.sender, with_expiries=True)
-        self._released: list[RawChange] = []  # they stay here if a later request of the same read fails
+        # The changes that `ChangeOrder` has released, in commit order. If a read fails, they wait for the next one.
+        self._released: list[RawChange] = []
         self._released_bytes = 0
-        self._is_behind = False
+        # True after a fetch that stopped early or failed, because `_now` pins only the changes after its timestamp.
+        self._pin_needs_renewal = False
 
     def begin(self) -> Start:
         reader = ClusterReader(self._coordinators, at=0, timeout_s=BASE_TIMEOUT_S, tls_dir=self._tls_dir)
-        self._reader, self._base_resources = reader, self._resources.enter_context(ExitStack())
+        self._reader = reader
+        self._base_resources = self._resources.enter_context(ExitStack())
         self._base_resources.enter_context(closing(reader))
         self._order = ChangeOrder(ALL_KEYS, reader.timestamp)
         self._translator = Translator(reader.catalog, reader.families)
@@ -84,14 +95,16 @@ class ClusterTail:
 
     def read(self) -> Reading:
         try:
-            self._run(self._fetch())
+            is_current = self._run(self._fetch())
         except WrongCluster as error:
             raise Broken(Ending.REPLACED, error) from error
         except PreconditionFailed as error:
             raise Broken(Ending.MISSED, error) from error
-        changes, self._released, self._released_bytes = self._released, [], 0
+        changes = self._released
+        self._released = []
+        self._released_bytes = 0
         until = self._order.released_ts
-        return Reading(self._translator.entries(changes), until, until, is_current=not self._is_behind)
+        return Reading(self._translator.entries(changes), until, until, is_current=is_current)
 
     def close(self) -> None:
         self._resources.close()
@@ -107,28 +120,31 @@ class ClusterTail:
         """Return a new timestamp, after which the cluster keeps all changes as long as it does for a watcher."""
         return (await self._backend.begin_watch(ALL_KEYS, self._deadline())).timestamp
 
-    async def _fetch(self) -> None:
-        """Collect the changes up to the present, or about READ_BYTES of them."""
-        if self._is_behind:  # otherwise the previous call of `_now` holds the position
+    async def _fetch(self) -> bool:
+        """Collect the changes up to the present and return True, or stop at about READ_BYTES and return False."""
+        if self._pin_needs_renewal:
             await self._backend.renew_watch(self._order.released_ts, ALL_KEYS, RENEW_S)
-        self._is_behind = True
+        self._pin_needs_renewal = True  # It stays set if this fetch does not reach `now`.
         now = await self._now()
         while self._order.released_ts < now:
             if self._released_bytes >= READ_BYTES:
-                return
+                return False
             parts = [part for bounds in self._order.next_ranges(now) for part in self._backend.known_parts(*bounds)]
-            parts = parts[:1] if self._order.is_within_large_commit else parts
+            if self._order.is_within_large_commit:  # Such a commit is fetched in key order, one part at a time.
+                parts = parts[:1]
             page_bytes = max(PAGE_BYTES_MIN, PAGES_BYTES // len(self._backend.known_parts(b"", b"")))
             requests = (self._fetch_page(low, high, now, page_bytes) for low, high in parts)
             for outcome in await asyncio.gather(*requests, return_exceptions=True):  # none may outlive this read
                 if outcome is not None:
                     raise outcome
-        self._is_behind = False
+        self._pin_needs_renewal = False
+        return True
 
     async def _fetch_page(self, low: bytes, high: bytes, until_ts: int, page_bytes: int) -> None:
         page = await self._lister.page(low, high, self._order.resolved_ts(low, high), until_ts, page_bytes)
         if page.end != high and not page.resolved_ts:
-            # The range spans regions. The rest must be looked up now, because the first part may never be behind.
+            # The range spans regions, so the page is empty and only says where the first region ends. Fetch that region
+            # and then the rest. This also caches their routes, so that later rounds can ask all regions at once.
             await self._fetch_page(low, page.end, until_ts, page_bytes)
             if not self._order.is_within_large_commit:
                 await self._fetch_page(page.end, high, until_ts, page_bytes)
@@ -145,7 +161,7 @@ class Translator:
     """Turns a cluster's raw changes into the write batches of a directory, one for each commit.
 
     Each raw value begins with its expiry time. The catalog of families is a key like any other, so its changes arrive
-    in order with the rest."""
+    in order with the rest. A family has one id in the cluster, and another in a directory, here called its *number*."""
 
     def __init__(self, catalog: Catalog, families: dict[str, int]) -> None:
         self._catalog = catalog
@@ -161,38 +177,46 @@ class Translator:
                 elif change.key != CATALOG_KEY:
                     self._write(batch, change)
                 else:  # the writes so far use the ids of the previous catalog, so they end their batch
-                    entries += [Entry(commit_ts, batch.payload(1))] if len(batch) else []
+                    if len(batch):
+                        entries.append(Entry(commit_ts, batch.payload(_PLACEHOLDER_SEQUENCE)))
                     catalog = decode_catalog(change.value and change.value[EXPIRY.size :])
                     entries.append(Entry(commit_ts, self._change_families(catalog)))
                     batch = WriteBatch()
             if len(batch):
-                entries.append(Entry(commit_ts, batch.payload(1)))
+                entries.append(Entry(commit_ts, batch.payload(_PLACEHOLDER_SEQUENCE)))
         return entries
 
     def _write(self, batch: WriteBatch, change: RawChange) -> None:
-        _, raw, value, _ = change
+        raw, value = change.key, change.value
         if in_area(raw):
-            key, number = raw[PREFIX_BYTES:], self._numbers.get(int.from_bytes(raw[PREFIX_BYTES - 4 : PREFIX_BYTES]))
+            key = raw[PREFIX_BYTES:]
+            number = self._numbers.get(int.from_bytes(raw[_FAMILY_ID]))
             if number is None:
                 return  # no reader sees a write to a family that has been dropped
         else:
-            key, number = PLAIN.unwrap(raw), 0
+            key = PLAIN.unwrap(raw)
+            number = _PLAIN_NUMBER
         if value is None:
             batch.delete(key, number)
         else:
-            batch.put(key, value[EXPIRY.size :], number, expires_at_ms=EXPIRY.unpack_from(value)[0] or None)
+            (expires_at_ms,) = EXPIRY.unpack_from(value)  # 0 if the value never expires
+            batch.put(key, value[EXPIRY.size :], number, expires_at_ms=expires_at_ms or None)
 
     def _delete_range(self, batch: WriteBatch, low: bytes, high: bytes) -> None:
-        if outside_area(low, high):  # the named families lie between plain keys, and a plain range leaves them out
+        """Add a delete of the raw range [low, high) to `batch`, for each family that it applies to."""
+        if outside_area(low, high):
             batch.delete_range(_plain_bound(low), _plain_bound(high) if high else None)
-            if intersection(low, high, AREA_START, AREA_START + b"\0"):
+            # The catalog and the named families are stored between plain keys (nokv/keyspace.py). No family's range
+            # includes the catalog, so a range that does is one of plain keys, which skips the families inside it.
+            if intersection(low, high, *_CATALOG_RANGE):
                 return
         for name, family in self._catalog.ids.items():
             space = self._catalog.find(name)
-            first, last = space.bounds(b"", b"")
-            if common := intersection(low, high, first, last):
-                end = None if common[1] == last else space.unwrap(common[1])
-                batch.delete_range(space.unwrap(common[0]), end, self._numbers[family])
+            family_low, family_high = space.bounds(b"", b"")
+            if common := intersection(low, high, family_low, family_high):
+                common_low, common_high = common
+                end = None if common_high == family_high else space.unwrap(common_high)
+                batch.delete_range(space.unwrap(common_low), end, self._numbers[family])
 
     def _change_families(self, catalog: Catalog) -> dict[str, int]:
         """Give each new family a free id of a directory, and return the ids of all by name."""
@@ -201,8 +225,9 @@ class Translator:
         for name, family in catalog.ids.items():
             if family not in numbers:
                 numbers[family] = RESERVED_FAMILIES.get(name) or next(free)
-        self._catalog, self._numbers = catalog, numbers
-        return {PLAIN_NAME: 0, **{name: numbers[family] for name, family in catalog.ids.items()}}
+        self._catalog = catalog
+        self._numbers = numbers
+        return {PLAIN_NAME: _PLAIN_NUMBER, **{name: numbers[family] for name, family in catalog.ids.items()}}
 
 
 def _plain_bound(raw: bytes) -> bytes:

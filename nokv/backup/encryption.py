@@ -93,10 +93,12 @@ class EncryptedStorage:
 
     def __init__(self, inner: Storage, user_key: bytes) -> None:
         _cobblestone()
-        self.name, self.identity = inner.name, inner.identity
+        self.name = inner.name
+        self.identity = inner.identity
         self.plain_backups: set[str] = set()
         """The backups that an earlier release has put beside the encrypted ones, as of the last listing."""
-        self._inner, self._user_key = inner, user_key
+        self._inner = inner
+        self._user_key = user_key
         self._key: bytes | None = None
         self._folders: set[str] = set()  # the top-level names of the last listing
         self._lock = threading.RLock()

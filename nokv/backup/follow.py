@@ -40,11 +40,16 @@ from nokv.errors import (
 __all__ = ["Follower", "follow_cluster", "follow_directory"]
 
 STEP_S = 0.1
-CHAIN_OBJECTS_MAX = 4 * 3600  # at either bound, a new base begins
-CHAIN_BYTES_MIN = 256 << 20  # the changes may also grow as large as the base's rows
-RECORDINGS_MAX = 3  # each has an outbox, and those that have ended may still be waiting for the bucket
-PAUSE_S_MIN, PAUSE_S_MAX = 0.25, 4.0  # between bases that follow each other quickly, and between failed attempts
-CALM_S = 10.0  # after a recording that has lasted this long, the next one begins at once
+CHAIN_OBJECTS_MAX = 4 * 3600
+"""A new base begins when a chain has this many objects, which is four hours of one a second."""
+CHAIN_BYTES_MIN = 256 << 20
+"""A new base also begins when the changes reach this size or the size of the base's rows, whichever is larger."""
+RECORDINGS_MAX = 3
+"""Maximum number of recordings at a time. One that has ended keeps its outbox while it waits for the bucket."""
+PAUSE_S_MIN, PAUSE_S_MAX = 0.25, 4.0
+"""The bounds of the backoff between attempts to make a base."""
+CALM_S = 10.0
+"""The backoff is reset if no new base was needed for this long after the last pause."""
 STALL_S = 10.0  # a larger lag is reported as a stall
 REMIND_S = 60.0  # a stall that lasts is reported again this often
 STOP_S = 20.0  # a follower that is stopped waits this long for the repository
@@ -95,8 +100,12 @@ class Follower:
     ) -> None:
         self.bases = 0
         """The number of bases that this follower has committed."""
-        self._connect, self._storage = connect, open_storage(place)
-        self._keep_s, self._source, self._must_exist, self._say = keep_s, source, must_exist, say
+        self._connect = connect
+        self._storage = open_storage(place)
+        self._keep_s = keep_s
+        self._source = source
+        self._must_exist = must_exist
+        self._say = say
         self._recordings: list[Recording] = []  # oldest first
         self._announced: Recording | None = None  # the newest one whose base has been committed
         self._opening: Future[Recording] | None = None
@@ -133,7 +142,7 @@ class Follower:
             self._finish()
         finally:
             if self._opening is not None:
-                self._opening.add_done_callback(lambda done: None if done.exception() else done.result().cancel())
+                self._opening.add_done_callback(_cancel_opened)
             for recording in self._recordings:
                 recording.cancel()
 
@@ -168,7 +177,8 @@ class Follower:
     def _collect(self) -> None:
         """Take the results of the other threads."""
         if self._opening is not None and self._opening.done():
-            opening, self._opening = self._opening, None
+            opening = self._opening
+            self._opening = None
             if (error := opening.exception()) is None:
                 self._recordings.append(opening.result())
             else:
@@ -184,7 +194,8 @@ class Follower:
                 elif recording.base is not None and recording.began_s > self._announced_s():
                     self._take_over(recording)  # It has committed its base and ended between two steps.
         if self._pruning is not None and self._pruning.done():
-            pruning, self._pruning = self._pruning, None
+            pruning = self._pruning
+            self._pruning = None
             pruning.result()
 
     def _announced_s(self) -> float:
@@ -192,17 +203,18 @@ class Follower:
 
     def _failed(self, error: BaseException) -> None:
         """Raise an error that needs the user, and remember any other for the next attempt."""
-        is_passing = isinstance(error, Unavailable | RetryError | Locked) and not isinstance(error, NotTrusted)
+        is_transient = isinstance(error, Unavailable | RetryError | Locked) and not isinstance(error, NotTrusted)
         is_bug = not isinstance(error, NoKVError | OSError)
         is_final = is_bug or isinstance(error, UsageError | ModeError | NotSupported)
         # Before the first base, any other error is probably a mistake in the setup. Later it is worth another attempt.
-        if is_final or not (is_passing or self.bases):
+        is_setup_error = self.bases == 0 and not is_transient
+        if is_final or is_setup_error:
             raise error
         if str(error) != str(self._failure):
             self._say(f"waiting to make a base: {_explained(error)}")
         self._failure = error
         # An attempt that has failed late has cost much, so it is followed by a pause of the same length.
-        cost_s = 0 if is_passing else min(time.monotonic() - self._attempt_s, REMIND_S)
+        cost_s = 0 if is_transient else min(time.monotonic() - self._attempt_s, REMIND_S)
         self._attempt_s = time.monotonic() + cost_s
 
     def _needs_base(self, newest: Recording | None) -> bool:
@@ -214,13 +226,15 @@ class Follower:
         bytes_max = max(CHAIN_BYTES_MIN, newest.base.live_bytes)
         is_long = chain.objects >= CHAIN_OBJECTS_MAX or chain.total_bytes >= bytes_max
         # Only whole chains are pruned, so a chain must be short in comparison with the period.
-        is_old = chain.total_bytes > 0 and 0 < self._keep_s / 2 <= time.monotonic() - newest.began_s
+        age_s = time.monotonic() - newest.began_s
+        is_old = self._keep_s > 0 and chain.total_bytes > 0 and age_s >= self._keep_s / 2
         return not newest.is_reading or is_long or is_old
 
     def _take_over(self, recording: Recording) -> None:
         """Announce a recording whose base has been committed, and end the older ones, which it makes unnecessary."""
         assert recording.base is not None
-        self._announced, self._failure = recording, None
+        self._announced = recording
+        self._failure = None
         self.bases += 1
         self._say(f"following {recording.name} from backup {recording.base.id}")
         older = [other for other in self._recordings if other.began_s < recording.began_s]
@@ -284,6 +298,11 @@ class Follower:
             recording.end(Ending.STOPPED)
         for recording in self._recordings:
             has_ended(recording.finished, deadline_s - time.monotonic())
+
+
+def _cancel_opened(opening: Future[Recording]) -> None:
+    if opening.exception() is None:
+        opening.result().cancel()
 
 
 def _explained(error: BaseException) -> str:

@@ -94,7 +94,8 @@ def prune(
     keep = partial(retained, last=keep_last, daily=keep_daily, weekly=keep_weekly, monthly=keep_monthly)
     storage = open_storage(place)
     catalog = read_catalog(storage)
-    removed, complete = set(remove), {backup.id for backup in catalog.backups}
+    removed = set(remove)
+    complete = {backup.id for backup in catalog.backups}
     if unknown := sorted(removed - complete - catalog.not_whole().keys()):
         raise NotFound(f"{storage.name} holds no backup {unknown[0]}")
     if not catalog.folders:
@@ -123,7 +124,8 @@ def expire(storage: Storage, source: str, now_ms: int) -> Pruned:
     backups = catalog.sources().get(source, [])
     followed = catalog.followed(backups)
     # Another follower, which keeps everything, may have made the newest base just now.
-    older = {base.id for base in followed[:-1]} if followed and catalog.keep_s(followed[-1].id) else set()
+    has_period = bool(followed and catalog.keep_s(followed[-1].id))
+    older = {base.id for base in followed[:-1]} if has_period else set()
     return _remove(storage, catalog, older - _kept_by_followers(storage, catalog, backups, older, now_ms))
 
 
@@ -168,7 +170,7 @@ def _remove(storage: Storage, catalog: Catalog, removed: set[str], *, dry_run: b
         gone = catalog.pruned | removed | dead
         chains = (storage.list(f"{CHANGES}/{folder}") for folder in gone if catalog.keep_s(folder) is not None)
         size = sum(_garbage(catalog, gone).values()) + sum(stored.size for chain in chains for stored in chain)
-        return Pruned(kept_ids, sorted(removed | dead), size, _is_busy(catalog, gone))
+        return Pruned(kept_ids, sorted(removed | dead), freed_bytes=size, deferred=_is_busy(catalog, gone))
     removed |= _abandon(storage, catalog, dead)
     for folder in sorted(removed):
         _mark(storage, folder, PRUNED)
@@ -181,7 +183,8 @@ def _listed(catalog: Catalog, without: set[str]) -> list[Backup]:
 
 
 def _check_intact(storage: Storage, backup: Backup) -> None:
-    for file in sorted(set(backup.files) - set(backup.links), key=lambda file: file.name):  # the catalog has read these
+    """Raise Corruption if a file is damaged. The links are left out, because the catalog has checked them."""
+    for file in sorted(set(backup.files) - set(backup.links), key=lambda file: file.name):
         with contextlib.suppress(Archived):  # it is there, and cannot be checked
             if not holds(storage, file):
                 hint = f"make a new backup with --full, or remove this one with --backup {backup.id}"
@@ -215,7 +218,7 @@ def _is_dead(storage: Storage, catalog: Catalog, folder: str) -> bool:
         return False
     try:
         if owner["pid"] > 0:
-            os.kill(owner["pid"], 0)
+            os.kill(owner["pid"], 0)  # Signal 0 only tests whether the process exists.
     except ProcessLookupError:
         return True
     except (OSError, KeyError, TypeError, OverflowError):  # a damaged marker, or another user's process
@@ -237,9 +240,11 @@ def _abandon(storage: Storage, catalog: Catalog, folders: set[str]) -> set[str]:
 
     Each backup looks for that marker after it has committed. One that has committed before is left as it was.
     """
+    if not folders:
+        return set()
     for folder in sorted(folders):
         _mark(storage, folder, ABANDONED)
-    failed = folders & read_catalog(storage, catalog).unfinished.keys() if folders else set()
+    failed = folders & read_catalog(storage, catalog).unfinished.keys()
     for folder in sorted(folders - failed):
         storage.delete(f"{folder}/{ABANDONED}")
     return failed
@@ -284,14 +289,18 @@ def _sweep(storage: Storage, earlier: Catalog) -> tuple[int, bool]:
     second listing shows it.
     """
     catalog = read_catalog(storage, earlier)
-    if not (garbage := _garbage(catalog, catalog.pruned)) and not _emptied(catalog, garbage):
+    garbage = _garbage(catalog, catalog.pruned)
+    if not garbage and not _emptied(catalog, garbage):
         return 0, False
     again = read_catalog(storage, catalog)
     same = catalog.committed() == again.committed() and catalog.pruned == again.pruned
     if not same or _is_busy(again, set()) or catalog.archived.keys() != again.archived.keys():
         return 0, True
     # A chain goes before the marker of its base, because nothing else leads to it.
-    freed = sum(delete_chain(storage, folder) for folder in catalog.pruned if catalog.keep_s(folder) is not None)
+    freed = 0
+    for folder in catalog.pruned:
+        if catalog.keep_s(folder) is not None:
+            freed += delete_chain(storage, folder)
     for path in garbage:
         storage.delete(path)
     for folder in _emptied(catalog, garbage):

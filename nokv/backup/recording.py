@@ -36,6 +36,7 @@ OBJECT_BYTES = 4 << 20  # an object ends early at this size, before compression
 ENTRY_BYTES = 100  # the memory of an entry beside its content
 OUTBOX_BYTES_MAX = 64 << 20
 RETRY_S = 1.0
+_NO_TIMESTAMP = 0  # for the first entry of each object, which only repeats the families
 CHECK_S = 10.0  # a busy sender checks this often that its base is still there, and an idle one with each heartbeat
 
 
@@ -43,8 +44,9 @@ class ChainWriter:
     """Cuts readings into objects. It uses neither a clock nor a repository.
 
     `add` collects entries, and `cut` turns them into the next object. An object holds the changes between two positions
-    of the source, and restores a span of time. Normally both begin where those of the previous object have ended. After
-    a blurred reading, the span begins only at the next time that is known exactly, which leaves a gap.
+    of the source, and restores a span of time. Normally both begin where those of the previous object have ended. A
+    reading is *blurred* if its writes may be much older than their timestamps say. The next span then begins only at
+    the next time that is known exactly, which leaves a gap.
     """
 
     def __init__(self, base_id: str, start: Start) -> None:
@@ -52,11 +54,12 @@ class ChainWriter:
         self.base_id = base_id
         self._before = self._position = start.position  # the positions at which the next object begins and ends
         self._families = start.families
-        self._entries = [Entry(0, start.families)]
+        self._entries = [Entry(_NO_TIMESTAMP, start.families)]
         # The next object's span. It has no beginning while the times of the last writes are unknown.
         self._since: int | None = start.timestamp
         self._until = start.timestamp
-        self._newest = self._covered = start.timestamp  # the time of the last entry, and the end of the last object
+        self._newest = start.timestamp  # the time of the last entry
+        self._covered = start.timestamp  # the end of the last object's span
 
     @property
     def has_news(self) -> bool:
@@ -96,7 +99,7 @@ class ChainWriter:
         self._covered = self._until
         if self._since:
             self._since = self._until
-        self._entries = [Entry(0, self._families)]
+        self._entries = [Entry(_NO_TIMESTAMP, self._families)]
         self.total_bytes += self.pending_bytes
         self.pending_bytes = 0
         return path, data
@@ -126,13 +129,16 @@ class Recording:
         self.is_reading = True
         self.problems: dict[str, NoKVError | OSError] = {}
         """The errors that the reader and the sender are retrying."""
-        self._storage, self._tail, self._say = storage, tail, say
+        self._storage = storage
+        self._tail = tail
+        self._say = say
         self._outbox: deque[_Object] = deque()
         self._outbox_bytes = 0
         self._changed = threading.Condition()  # guards the outbox, and announces changes of it and of the two below
         self._ending: Ending | None = None
         self._is_cancelled = False
-        self._read_s = self._stored_s = self.began_s  # every earlier write has been read, and has been stored
+        self._read_s = self.began_s  # every write from before this time has been read
+        self._stored_s = self.began_s  # every write from before this time has been stored
         self.finished = in_background(lambda: self._run(keep_s))
 
     @property
@@ -158,7 +164,8 @@ class Recording:
             if self._is_cancelled:
                 raise _Cancelled
 
-        tail, threads = self._tail, []
+        tail = self._tail
+        threads = []
         with closing(tail):
             try:
                 with Upload(
@@ -166,7 +173,8 @@ class Recording:
                 ) as upload:
                     upload.mark(f"{FOLLOWED}{keep_s}")
                     self._read_s = self._stored_s = time.monotonic()
-                    self.chain = chain = ChainWriter(upload.id, tail.begin())
+                    chain = ChainWriter(upload.id, tail.begin())
+                    self.chain = chain
                     first = chain.cut()  # every committed base has this object, so an empty chain is a lost one
                     threads.append(self._start(lambda: self._read(chain)))
                     self._storage.write(*first, private=tail.private)
@@ -179,8 +187,9 @@ class Recording:
             finally:
                 errors = [thread.exception() for thread in threads]
                 self.is_reading = False
-        for failure in filter(None, errors):
-            raise failure
+        for failure in errors:
+            if failure is not None:
+                raise failure
 
     def _start(self, work: Callable[[], None]) -> Future[None]:
         """Start a thread whose failure ends the others."""

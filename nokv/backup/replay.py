@@ -11,7 +11,6 @@ writes its changes.
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -45,7 +44,7 @@ class Point:
     links: list[Link] = field(default_factory=list)
     timestamp: int = 0
     notes: list[str] = field(default_factory=list)
-    """What the user should know about this choice."""
+    """Remarks for the user about this choice."""
 
     @property
     def data_ms(self) -> int:
@@ -65,8 +64,10 @@ class Summary(NamedTuple):
 def summarise(storage: Storage, bases: list[Backup]) -> list[Summary]:
     def summary(base: Backup) -> Summary:
         chain = read_chain(storage, base)
-        intact = None if chain.first_missing is None else Chain(base, chain.links[: chain.first_missing - 1]).until
-        return Summary(replace(chain, links=chain.links[-1:]), chain.spans(), intact)
+        intact_until = None
+        if chain.first_missing is not None:  # Objects are numbered from 1.
+            intact_until = Chain(base, chain.links[: chain.first_missing - 1]).until
+        return Summary(replace(chain, links=chain.links[-1:]), chain.spans(), intact_until)
 
     return list(in_parallel(summary, bases))
 
@@ -184,8 +185,10 @@ def _at(storage: Storage, chosen: Backup, bases: list[Backup], backups: list[Bac
     reaching = (number for number, link in enumerate(chain.links, 1) if link.until >= at)
     count = 0 if at <= chain.since else next(reaching)
     point = Point(chain.base, chain.links[:count], at)
-    for other in (earlier for earlier in covering[:-1] if earlier.ending is Ending.CLOCK):
-        point.notes.append(f"the clock has shown this time twice; add --backup {other.base.id} for the earlier one")
+    for other in covering[:-1]:
+        if other.ending is Ending.CLOCK:
+            note = f"the clock has shown this time twice; add --backup {other.base.id} for the earlier one"
+            point.notes.append(note)
     return point
 
 
@@ -194,10 +197,10 @@ def _gap(at: int, summaries: list[Summary], backups: list[Backup]) -> NotFound:
     spans, at_ms = joined_spans(summaries), physical_ms(at)
     earlier = [span for span in spans if span.until < at]
     bases = {summary.chain.base.id for summary in summaries}
-    singles_ms = [backup.data_ms for backup in backups if backup.id not in bases]
-    before_ms = [span.until_ms for span in earlier] + [ms for ms in singles_ms if ms < at_ms]
-    after_ms = [span.since_ms for span in spans if span.since > at] + [ms for ms in singles_ms if ms > at_ms]
-    nearest = sorted(before_ms)[-1:] + sorted(after_ms)[:1]
+    unfollowed_ms = [backup.data_ms for backup in backups if backup.id not in bases]
+    before_ms = [span.until_ms for span in earlier] + [ms for ms in unfollowed_ms if ms < at_ms]
+    after_ms = [span.since_ms for span in spans if span.since > at] + [ms for ms in unfollowed_ms if ms > at_ms]
+    nearest = sorted(before_ms)[-1:] + sorted(after_ms)[:1]  # one on each side, if there is one
     hint = "the nearest times that work: " + " and ".join(f"--at {format_time(ms)}" for ms in nearest)
     if earlier and not after_ms and summaries[-1].chain.ending is None:
         # An idle follower and a dead one look the same until the next heartbeat.
@@ -249,7 +252,8 @@ def check_chain(storage: Storage, catalog: Catalog, base: Backup) -> None:
         return
     chain = read_chain(storage, base)
     _check_complete(storage, chain)
-    deque(_read(storage, base, chain.links), 0)
+    for _ in _read(storage, base, chain.links):  # Reading an object checks it.
+        pass
 
 
 def _check_unfollowed(storage: Storage, backup: Backup) -> None:

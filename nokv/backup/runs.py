@@ -2,6 +2,9 @@
 
 Run 0 is a base, which holds every row. Besides its tables, a run has a short fingerprint of each row, so that a later
 backup can find the changed rows without downloading values. All keys here begin with the id of their family.
+
+The fingerprints are stored in *blocks* of keys, each key with an *item*: the fingerprint of a row, or the last key of a
+delete. The run's "keys" files hold the blocks, and its "blocks" file is their index.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from functools import cached_property
 from itertools import islice
+from typing import NamedTuple
 
 from nokv._ext.base.ranges import Ranges
 from nokv._ext.base.rows import add_rows, apply_entries
@@ -29,20 +33,30 @@ from nokv.errors import Corruption
 
 __all__ = ["Delete", "Row", "RunKeys", "RunWriter"]
 
+# These are plain tuples, because compiled loops (nokv/_ext/base/rows.pyx) build and read one for each row of a backup.
 Row = tuple[bytes, bytes, int | None]
 """(key, value, expires_at_ms)"""
 Delete = tuple[bytes, None, bytes, int]
-"""(first key, None, last key, number of keys) for consecutive keys of one family"""
+"""(first key, None, last key, number of keys) for consecutive keys of one family. As in a table, the value None marks
+a tombstone. This module reads only the key of an entry, and leaves the rest to the compiled loops."""
 
 TABLE_BYTES_MIN = 4 << 20
-TABLE_BYTES_MORE = 2 << 20  # on average, before the next end
+TABLE_BYTES_MORE = 2 << 20
+"""Above the minimum, a hash of each key decides whether the table ends. It grows by this much more on average."""
 TABLE_BYTES_MAX = 8 << 20
 KEYS_FILE_BYTES = 4 << 20
-BLOCK_ENTRIES = 256  # in a base. Later runs have half as many, because one changed key needs a block of each run
-STEP_BLOCKS_MAX = 16  # of each run, whose keys are in memory at a time
-READ_AHEAD_BYTES_MAX = 1 << 20  # for a base. The later runs, which are all open at once, get an eighth each
-READ_GAP_BYTES = 64 << 10  # blocks that are closer than this count as a sequential read
-_LOCATION = struct.Struct("<III")  # of a block: the number of its file, its offset and its size
+BLOCK_ENTRIES = 256
+"""Entries in a block of a base. Later runs have half as many, because one changed key needs a block of each run."""
+STEP_BLOCKS_MAX = 16
+"""Maximum number of blocks of each run that one step of a comparison holds in memory."""
+READ_AHEAD_BYTES_MAX = 1 << 20
+"""Maximum size of a download that reads ahead in a base."""
+LATER_RUN_READ_AHEAD_DIVISOR = 8
+"""The later runs are all open at once, so each reads ahead less than the base, by this factor."""
+READ_GAP_BYTES = 64 << 10
+"""A block that begins less than this far after the previous download counts as a sequential read."""
+_LOCATION = struct.Struct("<III")
+"""The location of a block: the number of its file, its offset and its size."""
 
 
 class RunWriter:
@@ -53,18 +67,22 @@ class RunWriter:
 
     def __init__(self, run: int, store: Callable[[str, Buffer], None]) -> None:
         self.row_bytes = 0
-        self._run, self._store = run, store
+        self._run = run
+        self._store = store
         self._sequence = run + 1  # later runs override earlier ones
-        self._tables = self._table_bytes = 0
+        self._table_count = 0
+        self._table_bytes = 0
         self._begin_table()
         self._keys: list[bytes] = []
         self._items: list[bytes] = []
-        self._keys_file, self._keys_files = _MemoryFile(), 0
+        self._keys_file = _MemoryFile()
+        self._keys_file_count = 0
         self._blocks = FrameWriter()
 
     def add(self, entries: list[Row | Delete], items: list[bytes]) -> None:
         """Add entries, each with its item for the blocks, which for a row is its fingerprint."""
-        start, limits = 0, (TABLE_BYTES_MIN, TABLE_BYTES_MORE, TABLE_BYTES_MAX)
+        start = 0
+        limits = (TABLE_BYTES_MIN, TABLE_BYTES_MORE, TABLE_BYTES_MAX)
         while start < len(entries):
             start, self._table_bytes, ends = add_rows(
                 self._builder.add, self._ranges, entries, start, self._sequence, self._table_bytes, limits
@@ -73,17 +91,18 @@ class RunWriter:
                 self._end_table()
         self._keys += [entry[0] for entry in entries]
         self._items += items
-        self._end_blocks(BLOCK_ENTRIES)
+        self._end_blocks(entries_min=BLOCK_ENTRIES)
 
     def finish(self) -> None:
         self._end_table()
-        self._end_blocks(1)
+        self._end_blocks(entries_min=1)
         self._end_keys_file()
         if blocks := self._blocks.finish():
             self._store(run_file(self._run, "blocks"), blocks)
 
     def _begin_table(self) -> None:
-        self._file, self._table_bytes = _MemoryFile(), 0
+        self._file = _MemoryFile()
+        self._table_bytes = 0
         self._ranges: list[tuple[bytes, bytes, int]] = []
         self._builder: TableBuilder = new_builder(
             self._file, LsmOptions(bloom_bits=0), compression="zstd", created_ms=0
@@ -95,14 +114,16 @@ class RunWriter:
         if self._ranges:
             self._builder.set_ranges(Ranges.of(self._ranges))
         self._builder.finish()
-        self._tables += 1
+        self._table_count += 1
         self.row_bytes += self._table_bytes
-        name, data = run_file(self._run, "sst", self._tables), self._file.getvalue()
+        name = run_file(self._run, "sst", self._table_count)
+        data = self._file.getvalue()
         Table(data, name, BlockCache(0)).verify()
         self._store(name, data)
         self._begin_table()
 
     def _end_blocks(self, entries_min: int) -> None:
+        """Write the waiting keys and items as blocks, until fewer than `entries_min` are left."""
         keys, items = self._keys, self._items
         while len(keys) >= entries_min:
             count = max(BLOCK_ENTRIES // 2, 1) if self._run else BLOCK_ENTRIES
@@ -110,7 +131,7 @@ class RunWriter:
                 count //= 2
             frame = encode_frame(keys[:count], items[:count])
             offset = len(self._keys_file.getvalue())
-            self._blocks.add(keys[0], _LOCATION.pack(self._keys_files + 1, offset, len(frame)))
+            self._blocks.add(keys[0], _LOCATION.pack(self._keys_file_count + 1, offset, len(frame)))
             self._keys_file.write(frame)
             del keys[:count], items[:count]
             if offset + len(frame) >= KEYS_FILE_BYTES:
@@ -118,8 +139,8 @@ class RunWriter:
 
     def _end_keys_file(self) -> None:
         if data := self._keys_file.getvalue():
-            self._keys_files += 1
-            self._store(run_file(self._run, "keys", self._keys_files), data)
+            self._keys_file_count += 1
+            self._store(run_file(self._run, "keys", self._keys_file_count), data)
             self._keys_file = _MemoryFile()
 
 
@@ -131,7 +152,8 @@ class _MemoryFile:
 
     def write(self, data: Buffer) -> int:
         if (end := self._map.tell() + len(data)) > len(self._map):
-            written, self._map = self.getvalue(), mmap.mmap(-1, 2 * end, mmap.MAP_PRIVATE)
+            written = self.getvalue()
+            self._map = mmap.mmap(-1, 2 * end, mmap.MAP_PRIVATE)
             self._map.write(written)
         return self._map.write(data)
 
@@ -139,40 +161,62 @@ class _MemoryFile:
         return memoryview(self._map)[: self._map.tell()]
 
 
+class _IndexEntry(NamedTuple):
+    first_key: bytes
+    location: bytes  # see `_LOCATION`
+
+
+class _Download(NamedTuple):
+    """The bytes of a file from the offset `start` on."""
+
+    path: str
+    start: int
+    data: bytes
+
+    def holds(self, path: str, offset: int, size: int) -> bool:
+        return path == self.path and self.start <= offset and offset + size <= self.start + len(self.data)
+
+    def is_continued_at(self, path: str, offset: int) -> bool:
+        """Return True if a read at `offset` begins within these bytes or shortly after them."""
+        return path == self.path and self.start <= offset < self.start + len(self.data) + READ_GAP_BYTES
+
+
 class RunKeys:
     """Reads the fingerprints and deletes of one run for rising key ranges, and downloads only the blocks that these
     need. Raises Corruption for a damaged or missing file."""
 
     def __init__(self, storage: Storage, files: Mapping[str, BackupFile], run: int) -> None:
-        self._storage, self._files, self._run = storage, files, run
-        self._index = self.blocks()
-        self._ahead: deque[tuple[bytes, bytes]] = deque()  # the first key and the location of the next blocks
-        self._location = b""  # of the current block, or empty before the first one
-        self._block: tuple[list[bytes], list[bytes]] | None = None
-        self._window: tuple[str, int, bytes] = ("", 0, b"")  # the last download: its path, offset and bytes
+        self._storage = storage
+        self._files = files
+        self._run = run
+        self._index = (_IndexEntry(first_key, location) for first_key, location in self.blocks())
+        self._ahead: deque[_IndexEntry] = deque()  # the blocks that follow the current one
+        self._location: bytes | None = None  # of the current block, or None before the first one
+        self._block: tuple[list[bytes], list[bytes]] | None = None  # its keys and items, once they have been read
+        self._last_download = _Download(path="", start=0, data=b"")
 
     def step_end(self, low: bytes, high: bytes) -> bytes:
         """Move on to `low`. Return `high`, or a lower bound if the range has more than STEP_BLOCKS_MAX blocks."""
         while True:
             self._ahead.extend(islice(self._index, STEP_BLOCKS_MAX - len(self._ahead)))
-            if not self._ahead or self._ahead[0][0] > low:
+            if not self._ahead or self._ahead[0].first_key > low:
                 break
             self._advance()
-        return min(high, self._ahead[-1][0]) if len(self._ahead) == STEP_BLOCKS_MAX else high
+        return min(high, self._ahead[-1].first_key) if len(self._ahead) == STEP_BLOCKS_MAX else high
 
     def apply(self, low: bytes, high: bytes, fingerprints: dict[bytes, bytes]) -> None:
         """Change `fingerprints` as this run changes the keys with low <= key < high, a range within `step_end`."""
         keys: list[bytes] = []
         items: list[bytes] = []
         while True:
-            if self._location:
+            if self._location is not None:
                 self._block = self._block or self.read_block(self._location)
                 block_keys, block_items = self._block
                 start = max(bisect_left(block_keys, low) - 1, 0)  # a delete below `low` may reach into the range
                 stop = bisect_left(block_keys, high)
                 keys += block_keys[start:stop]
                 items += block_items[start:stop]
-            if not self._ahead or self._ahead[0][0] >= high:
+            if not self._ahead or self._ahead[0].first_key >= high:
                 break
             self._advance()
         apply_entries(fingerprints, keys, items, low)
@@ -191,23 +235,30 @@ class RunKeys:
         return self._files[name]
 
     def _advance(self) -> None:
-        self._location, self._block = self._ahead.popleft()[1], None
+        self._location = self._ahead.popleft().location
+        self._block = None
 
     def read_block(self, location: bytes, *, read_ahead: bool = True) -> tuple[list[bytes], list[bytes]]:
         """Return the keys and the items of a block."""
         number, offset, size = _LOCATION.unpack(location)
         file = self._file(run_file(self._run, "keys", number))
-        path, start, data = self._window
         if not size or offset + size > file.size:
             raise Corruption("a block lies outside its file", path=file.path, offset=offset)
-        if path != file.path or not start <= offset <= start + len(data) - size:
-            # The last download lacks the block. While the blocks are read in sequence, each download is twice as large.
-            sequential = read_ahead and path == file.path and 0 <= offset - start < len(data) + READ_GAP_BYTES
-            ahead = min(2 * len(data), READ_AHEAD_BYTES_MAX // (8 if self._run else 1), file.size - offset)
-            wanted = max(size, ahead if sequential else 0)
-            try:
-                _, start, data = self._window = file.path, offset, self._storage.read_part(file.path, offset, wanted)
-            except FileNotFoundError:
-                raise Corruption(f"{file.name} of a backup is missing", path=file.path) from None
-        keys, items, _ = decode_frame(data, offset - start, file.path)
+        if not self._last_download.holds(file.path, offset, size):
+            ahead_bytes = self._read_ahead_bytes(file, offset) if read_ahead else 0
+            self._last_download = self._download(file, offset, max(size, ahead_bytes))
+        keys, items, _ = decode_frame(self._last_download.data, offset - self._last_download.start, file.path)
         return keys, items
+
+    def _read_ahead_bytes(self, file: BackupFile, offset: int) -> int:
+        """Return how much to download at `offset`. While blocks are read in sequence, each download doubles in size."""
+        if not self._last_download.is_continued_at(file.path, offset):
+            return 0
+        bytes_max = READ_AHEAD_BYTES_MAX if self._run == 0 else READ_AHEAD_BYTES_MAX // LATER_RUN_READ_AHEAD_DIVISOR
+        return min(2 * len(self._last_download.data), bytes_max, file.size - offset)
+
+    def _download(self, file: BackupFile, offset: int, size: int) -> _Download:
+        try:
+            return _Download(file.path, offset, self._storage.read_part(file.path, offset, size))
+        except FileNotFoundError:
+            raise Corruption(f"{file.name} of a backup is missing", path=file.path) from None

@@ -41,7 +41,8 @@ class Broken(NoKVError):
 
     def __init__(self, ending: Ending, detail: object = "", until: int | None = None) -> None:
         super().__init__(f"{ending.value}: {detail}" if detail else ending.value)
-        self.ending, self.until = ending, until
+        self.ending = ending
+        self.until = until
 
 
 class Start(NamedTuple):
@@ -91,8 +92,11 @@ class DirectoryTail:
     """Reads a directory's log. A write gets the time at which it was read, so it never counts as older than it is."""
 
     def __init__(self, path: str) -> None:
-        self.name, self.private, self.poll_s = name_of(path), is_private(path), POLL_S
-        self._path, self._files = path, OsFiles()
+        self.name = name_of(path)
+        self.private = is_private(path)
+        self.poll_s = POLL_S
+        self._path = path
+        self._files = OsFiles()
         self._open_snapshot().close()
         self._manifest = LiveManifest(path, self._files, SystemClock(), LsmOptions())
         with ExitStack() as stack:

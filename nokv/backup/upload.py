@@ -70,8 +70,12 @@ class Upload:
             raise UsageError(f"{name!r} cannot be the name of a source", hint="give one with --source NAME")
         self._id_ms = next_id_ms(storage, name, time.time_ns() // 1_000_000)
         self.id = f"{id_time(self._id_ms)}-{source_tag(name)}{secrets.token_hex(2)}"
-        self._storage, self._name, self._private, self._full = storage, name, private, full
-        self._say, self._progress = say, progress
+        self._storage = storage
+        self._name = name
+        self._private = private
+        self._full = full
+        self._say = say
+        self._progress = progress
         self._pending: deque[tuple[Future[BackupFile], int]] = deque()  # the uploads under way, with their sizes
         self._inherited: list[BackupFile] = []  # the runs of earlier backups, and last the list of the parent
         self._files: list[BackupFile] = []  # the files of this backup, stored or shared
@@ -117,7 +121,8 @@ class Upload:
 
         run = self._add_changes(source, chain, runs, progress) if chain else None
         if run is None:
-            self._inherited, self._files = [], []
+            self._inherited = []
+            self._files = []
             run = store_run(source.pages(), self._storage, None, [], self.add, progress)
         self._about = {"families": dict(families), "salt": run.salt}
         self._about |= {"live_bytes": run.live_bytes, "row_bytes": run.row_bytes}
