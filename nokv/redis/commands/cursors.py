@@ -52,7 +52,8 @@ class Page:
     """One call of SCAN, HSCAN, SSCAN or ZSCAN."""
 
     def __init__(self, words: Sequence[bytes], *, with_type: bool = False) -> None:
-        self.pattern, self.count = b"*", 10
+        self.pattern = b"*"
+        self.count = 10
         self.type: bytes | None = None
         for name, (value,) in options(words, {b"MATCH": 1, b"COUNT": 1} | ({b"TYPE": 1} if with_type else {})):
             if name == b"MATCH":
@@ -145,7 +146,8 @@ def scan_members(call: Call, key: bytes, kind: int, tag: bytes, words: Sequence[
         return b"0", []
     page = Page(words[1:])
     if entry.size <= SMALL_COLLECTION:
-        page.count, cursor = SMALL_COLLECTION, 0
+        page.count = SMALL_COLLECTION
+        cursor = 0
     return page.read(call, entry.rows + tag, cursor, lambda: entry.size)
 
 

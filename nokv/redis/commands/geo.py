@@ -131,7 +131,8 @@ def search(call: Call, *words: bytes, form: str) -> Reply:
     # 1. Parse the request. As in Redis, the radius around a member of an absent key is not checked.
     query = _Search()
     if form == "search" and call.command.writes:
-        query.destination, words = words[0], words[1:]
+        query.destination = words[0]
+        words = words[1:]
     entry = call.open(words[0], ZSET)
     options_at = {"search": 1, "member": 4, "point": 5}[form]
     if form != "search":

@@ -148,8 +148,11 @@ def _copy(call: Call, source: Entry, key: bytes, replaces: bool) -> bool:
             return False
         call.remove(old)
     entry = call.replace(key, source.kind, None)
-    entry.value, entry.size, entry.fields = source.value, source.size, source.fields
-    entry.expires_ms, entry.field_expiry_ms = source.expires_ms, source.field_expiry_ms
+    entry.value = source.value
+    entry.size = source.size
+    entry.fields = source.fields
+    entry.expires_ms = source.expires_ms
+    entry.field_expiry_ms = source.field_expiry_ms
     if source.rows:
         entry.rows = call.new_rows()
         for row, value in call.step.scan(*span(source.rows)):

@@ -101,7 +101,8 @@ def ltrim(call: Call, key: bytes, first: bytes, last: bytes) -> Reply:
         if (stop - start + 16) * 4 < entry.size:
             kept = list_slice(call, entry, start, stop)
             call.discard(entry.rows)
-            entry.rows, entry.size = call.new_rows(), 0
+            entry.rows = call.new_rows()
+            entry.size = 0
             list_extend(call, entry, kept, True)
         else:
             list_cut(call, entry, entry.size - stop, True)

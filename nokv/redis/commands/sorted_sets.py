@@ -112,7 +112,8 @@ class _Range:
         # As in Redis, an invalid end is reported before a wrong type of key.
         self._ranks = (integer(first), integer(last)) if by == RANK else None
         if by == SCORE:
-            self._low, self._high = score_bound(first, False), score_bound(last, True)
+            self._low = score_bound(first, False)
+            self._high = score_bound(last, True)
         elif by == LEX and not all(word in (b"-", b"+") or word.startswith((b"(", b"[")) for word in (first, last)):
             raise CommandError("ERR min or max not valid string range item")
         self.entry = call.open(key, ZSET)

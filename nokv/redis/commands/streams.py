@@ -196,7 +196,8 @@ def xsetid(call: Call, key: bytes, word: bytes, *words: bytes) -> Reply:
         stream.added = added
     if last < stream.last:  # New messages may now get ids below the floor.
         stream.set_floor(0)
-    stream.last, stream.last_deleted = last, deleted or stream.last_deleted
+    stream.last = last
+    stream.last_deleted = deleted or stream.last_deleted
     stream.save(b"xsetid", quietly=True)
     return OK
 
@@ -259,7 +260,8 @@ class _Read:
             )
         if grouped and not has_group:
             raise CommandError("ERR Missing GROUP option for XREADGROUP")
-        self.keys, self.ids = keys_and_ids[:key_count], keys_and_ids[key_count:]
+        self.keys = keys_and_ids[:key_count]
+        self.ids = keys_and_ids[key_count:]
 
     def reply(self, call: Call, found: list[tuple[bytes, Reply]], ids: Sequence[bytes] = ()) -> Reply:
         """Return the messages that were found, by key, or else block. `ids` replace those of a blocked request."""

@@ -71,7 +71,8 @@ class Command(CommandCore):
         self.name = name.lower()
         self.name_words = len(name_words)
         self.usage = usage.replace(name, " ".join(name_words), 1).removesuffix(" []")
-        self.group, self.flags = group, flags
+        self.group = group
+        self.flags = flags
         self.subcommands = {}
         self.index = next(_indexes)
         self.on_connection = on_connection

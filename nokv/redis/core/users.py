@@ -10,6 +10,7 @@ import hashlib
 import re
 from collections.abc import Callable
 from functools import lru_cache
+from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -53,10 +54,32 @@ class User(msgspec.Struct, array_like=True, frozen=True):
     has_keys: bool = False
     has_channels: bool = False
     commands: tuple[str, ...] = ("-@all",)
-    """Rules such as +@read and -keys. The last one that covers a command decides."""
+    """Rules such as +@read and -keys. The last one that covers a command decides.
+
+    They are kept as text, the form in which they are stored and listed. `_CommandRule` is the parsed form."""
+
+
+class _CommandRule(NamedTuple):
+    allows: bool
+    target: str
+    """A category such as `@read`, a command such as `config`, or a subcommand such as `config|get`."""
+
+    @classmethod
+    def parse(cls, text: str) -> _CommandRule:
+        return cls(allows=text.startswith("+"), target=text[1:])
+
+    def covers(self, command: Command) -> bool:
+        if self.target == "@all":
+            return True
+        if self.target.startswith("@"):
+            is_in_category = CATEGORIES.get(self.target.removeprefix("@"))
+            return is_in_category is not None and is_in_category(command)
+        parent, _, _ = command.name.partition("|")
+        return self.target in (command.name, parent)
 
 
 _USERS = msgspec.msgpack.Decoder(list[User])
+# The rules that are fixed words, each with the fields of `User` that it sets.
 _SWITCHES: dict[bytes, dict[str, object]] = {
     b"on": {"enabled": True},
     b"off": {"enabled": False},
@@ -81,52 +104,73 @@ def password_hash(password: bytes) -> bytes:
 
 def with_rule(user: User, rule: bytes) -> User:
     """Return the user after one rule of ACL SETUSER. Raise CommandError for a rule that cannot be enforced."""
-    sign, argument, text = rule[:1], rule[1:], quoted(rule.lower())
-    if rule.lower() in _SWITCHES:
-        return replace(user, **_SWITCHES[rule.lower()])
-    if rule.lower() == b"reset":
+    lowered = rule.lower()
+    if lowered in _SWITCHES:
+        return replace(user, **_SWITCHES[lowered])
+    if lowered == b"reset":
         return User(user.name)
+    sign, argument = rule[:1], rule[1:]
+    if sign in (b">", b"<"):
+        return _with_password_rule(user, sign, password_hash(argument))
+    if sign in (b"#", b"!") and re.fullmatch(b"[0-9a-f]{64}", argument):
+        return _with_password_rule(user, sign, argument)
+    if sign in (b"+", b"-"):
+        return _with_command_rule(user, quoted(lowered))
+    if sign in (b"~", b"%", b"&", b"("):
+        raise _rule_error(quoted(lowered), "NoKV supports no patterns other than ~* and &*, and no selectors")
+    raise _rule_error(quoted(lowered), "Syntax error")
 
-    # > and < add and remove a password. # and ! do the same with its digest.
-    if sign in (b">", b"<") or (sign in (b"#", b"!") and re.fullmatch(b"[0-9a-f]{64}", argument)):
-        digest = password_hash(argument) if sign in b"><" else argument
-        others = tuple(each for each in user.passwords if each != digest)
-        if sign in b">#":
-            return replace(user, needs_password=True, passwords=(*others, digest))
-        if digest in user.passwords:
-            return replace(user, passwords=others)
-        text = text[0]  # The error must not repeat the password.
-        problem = "The password you are trying to remove from the user does not exist"
-    elif sign in (b"+", b"-"):
-        if any(_covers(text[1:], command) for command in every_command()):
-            return replace(user, commands=(*(each for each in user.commands if each[1:] != text[1:]), text))
+
+def _with_password_rule(user: User, sign: bytes, digest: bytes) -> User:
+    """Add the password with this digest for the signs > and #, and remove it for < and !."""
+    others = tuple(each for each in user.passwords if each != digest)
+    if sign in (b">", b"#"):
+        return replace(user, needs_password=True, passwords=(*others, digest))
+    if digest not in user.passwords:
+        # The error shows only the sign, because it must not repeat the password.
+        raise _rule_error(sign.decode(), "The password you are trying to remove from the user does not exist")
+    return replace(user, passwords=others)
+
+
+def _with_command_rule(user: User, text: str) -> User:
+    """Append a rule such as +@read. It replaces an earlier rule for the same target."""
+    rule = _CommandRule.parse(text)
+    if not any(rule.covers(command) for command in every_command()):
         problem = f"Unknown command or category name in ACL. NoKV has the categories {', '.join(CATEGORIES)}"
-    elif sign in (b"~", b"%", b"&", b"("):
-        problem = "NoKV supports no patterns other than ~* and &*, and no selectors"
-    else:
-        problem = "Syntax error"
-    raise CommandError(f"ERR Error in ACL SETUSER modifier '{text[:128]}': {problem}")
+        raise _rule_error(text, problem)
+    others = (each for each in user.commands if _CommandRule.parse(each).target != rule.target)
+    return replace(user, commands=(*others, text))
+
+
+def _rule_error(text: str, problem: str) -> CommandError:
+    return CommandError(f"ERR Error in ACL SETUSER modifier '{text[:128]}': {problem}")
 
 
 @lru_cache(maxsize=256)
 def denied_commands(user: User) -> dict[str, str]:
     """Return the error for each command that the user may not run. Callers must not change the result."""
+    rules = [_CommandRule.parse(text) for text in user.commands]
     denied = {}
     for command in every_command():
-        last = next(rule for rule in reversed(user.commands) if _covers(rule[1:], command))
         if "no_auth" in command.flags:
             continue
-        if last[0] == "-":
+        if not _is_allowed(command, rules):
             denied[command.name] = f"NOPERM this user has no permissions to run the '{command.name}' command"
-        elif not user.has_keys and (command.key_places.first or command.numkeys_at or " STREAMS " in command.usage):
+        elif not user.has_keys and _takes_keys(command):
             denied[command.name] = "NOPERM this user has no permissions to access one of the keys used as arguments"
         elif not user.has_channels and command.name in (*SUBSCRIBING, "publish", "spublish"):
             denied[command.name] = "NOPERM this user has no permissions to access one of the channels used as arguments"
     return denied
 
 
-def _covers(name: str, command: Command) -> bool:
-    """Return True if a rule's name, which is a category, a command or a subcommand, applies to `command`."""
-    if name.startswith("@"):
-        return name == "@all" or (name[1:] in CATEGORIES and CATEGORIES[name[1:]](command))
-    return name in (command.name, command.name.partition("|")[0])
+def _is_allowed(command: Command, rules: list[_CommandRule]) -> bool:
+    """Return the decision of the last rule that covers `command`, or False if none does."""
+    for rule in reversed(rules):
+        if rule.covers(command):
+            return rule.allows
+    return False
+
+
+def _takes_keys(command: Command) -> bool:
+    """Return True if the command has keys: at fixed positions, after a count, or after the word STREAMS as in XREAD."""
+    return bool(command.key_places.first or command.numkeys_at or " STREAMS " in command.usage)

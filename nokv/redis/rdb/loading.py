@@ -163,7 +163,9 @@ def add_items(call: Call, entry: Entry, items: list[Any]) -> None:
         stream = Stream(call, entry)
         for item in items:
             if isinstance(item, Totals):
-                stream.last, stream.last_deleted, stream.added = item.last, item.last_deleted, item.added
+                stream.last = item.last
+                stream.last_deleted = item.last_deleted
+                stream.added = item.added
             elif isinstance(item, ConsumerGroup):
                 _add_to_group(stream, item)
             else:

@@ -49,6 +49,11 @@ _EXPIRY_MS_LIMIT = 1 << 62
 
 # The tags of the fields in a module's value.
 _MODULE_END, _MODULE_SIGNED, _MODULE_UNSIGNED, _MODULE_FLOAT, _MODULE_DOUBLE, _MODULE_STRING = range(6)
+
+# The tags of the elements of an array. The other two tags mark a string.
+_ARRAY_NUMBER_TAGS = (1, 2)
+_ARRAY_TAG_MAX = 3
+
 _MODULE_LETTERS = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_"
 _KINDS = {
     "STRING": STRING,
@@ -69,7 +74,8 @@ class _Input:
 
     def __init__(self, read: Callable[[int], bytes]) -> None:
         self._read = read
-        self._buffer, self._at = b"", 0
+        self._buffer = b""
+        self._at = 0
         self._passed, self._crc = 0, 0  # the size and the checksum of the input before the buffer
 
     @property
@@ -80,19 +86,20 @@ class _Input:
         """Return the CRC-64 of everything that was taken so far."""
         return crc64(self._buffer[: self._at], self._crc)
 
-    def has(self, size: int) -> bool:
-        """Return True if `size` more bytes exist. Memory is taken only for bytes that do."""
+    def fill(self, size: int) -> bool:
+        """Read until the buffer has `size` more bytes. Return False if the input ends before that."""
         self._passed, self._crc = self.offset, self.checksum()
         pieces = [self._buffer[self._at :]]
         missing = size - len(pieces[0])
         while missing > 0 and (piece := self._read(PIECE_BYTES)):
             pieces.append(piece)
             missing -= len(piece)
-        self._buffer, self._at = b"".join(pieces), 0
+        self._buffer = b"".join(pieces)
+        self._at = 0
         return missing <= 0
 
     def take(self, size: int) -> bytes:
-        if self._at + size > len(self._buffer) and not self.has(_bounded(size)):
+        if self._at + size > len(self._buffer) and not self.fill(_bounded(size)):
             raise ValueError("the file ends too early")
         self._at += size
         return self._buffer[self._at - size : self._at]
@@ -148,10 +155,11 @@ class RdbReader:
         self._path = path
         self.function_libraries = 0
         self.is_log_base = False  # the file says that it is only the first part of an append-only log
-        head = self._input.take(HEADER_BYTES) if self._input.has(HEADER_BYTES) else b""
+        head = self._input.take(HEADER_BYTES) if self._input.fill(HEADER_BYTES) else b""
         if not (found := re.fullmatch(rb"(REDIS|VALKEY)(\d+)", head)):
             raise UsageError(f"{path} is not an RDB file", hint="redis-cli --rdb dump.rdb fetches one")
-        self._maker, self._version = found[1], int(found[2])
+        self._maker = found[1]
+        self._version = int(found[2])
         if self._version > VERSIONS_MAX[self._maker]:
             raise NotSupported(
                 f"{path} has RDB version {self._version}, and this release reads up to {VERSIONS_MAX[self._maker]}",
@@ -174,12 +182,15 @@ class RdbReader:
             raise Corruption(str(error)[:200], path=self._path, offset=self.offset, hint=hint) from None
 
     def _keys(self) -> Iterator[Key]:
-        source, db, expires_ms = self._input, 0, 0
+        source = self._input
+        db = 0
+        expires_ms = 0
         while (code := source.take(1)[0]) != Code.END:
             # Only in a file of Valkey does the code HASH_EXPIRING_VALKEY have that meaning.
             if code in _KIND_OF and (code != Code.HASH_EXPIRING_VALKEY or self._maker == b"VALKEY"):
                 key = Key(db, source.string(), _KIND_OF[code], expires_ms, ())
-                key.items = items = self._located(_READERS[key.kind](source, code, key))
+                items = self._located(_READERS[key.kind](source, code, key))
+                key.items = items
                 yield key
                 deque(items, maxlen=0)  # Skip the items that the caller has not read.
                 expires_ms = 0
@@ -195,7 +206,7 @@ class RdbReader:
             stored = int.from_bytes(source.take(CHECKSUM_BYTES), "little")
             if stored not in (expected, 0):  # Redis writes 0 with `rdbchecksum no`
                 raise ValueError("the checksum is wrong")
-        if source.has(1):
+        if source.fill(1):
             raise NotSupported(
                 f"{self._path} has data after its end, as an append-only file does",
                 hint="let Redis load it, and import from there with --from",
@@ -204,7 +215,8 @@ class RdbReader:
     def _note(self) -> None:
         """Read an auxiliary field of the file, which is a name and a value."""
         name, value = self._input.string(), self._input.string()
-        self.is_log_base |= name in (b"aof-base", b"aof-preamble") and value == b"1"
+        if name in (b"aof-base", b"aof-preamble") and value == b"1":
+            self.is_log_base = True
 
     def _pass_over(self, code: int) -> None:
         """Read the fields of a record that is not imported."""
@@ -225,7 +237,8 @@ class RdbReader:
             )
         for field in fields[code]:
             field()
-        self.function_libraries += code == Code.FUNCTIONS
+        if code == Code.FUNCTIONS:
+            self.function_libraries += 1
 
 
 def is_dump_payload(payload: bytes) -> bool:
@@ -243,7 +256,7 @@ def read_dump_payload(payload: bytes) -> tuple[int, list[Any]]:
     """Return the kind and the items of a DUMP. Raises Corruption, or NotSupported for a type that cannot be stored."""
     if (code := payload[0]) not in _KIND_OF:
         raise NotSupported(f"the payload has the unknown type {code}")
-    key = Key(0, b"", _KIND_OF[code], 0, ())
+    key = Key(db=0, name=b"", kind=_KIND_OF[code], expires_ms=0, items=())
     source = _Input(io.BytesIO(payload[1 : -_DUMP_TRAILER.size]).read)
     try:
         items = list(_READERS[key.kind](source, code, key))
@@ -255,15 +268,16 @@ def read_dump_payload(payload: bytes) -> tuple[int, list[Any]]:
 
 
 def _pass_over_array(source: _Input) -> None:
-    """Skip an array of Redis 8.8. An element has a tag from 0 to 3, of which 1 and 2 mark a number of 8 bytes."""
+    """Skip an array of Redis 8.8. Each element has an index, a tag, and either a number of 8 bytes or a string."""
     count = source.length()
-    if source.length():
-        source.length()  # where the next element is inserted
+    has_insert_index = source.length()
+    if has_insert_index:
+        _insert_index = source.length()
     for _ in range(count):
         _index, tag = source.length(), source.length()
-        if tag > 3:
+        if tag > _ARRAY_TAG_MAX:
             raise ValueError("an element of an array has an unknown encoding")
-        _element = source.take(8) if tag in (1, 2) else source.string()
+        _element = source.take(8) if tag in _ARRAY_NUMBER_TAGS else source.string()
 
 
 def _pass_over_module(source: _Input) -> str:
@@ -284,7 +298,8 @@ def _pass_over_module(source: _Input) -> str:
 
 def _grouped(items: Iterable[bytes], size: int) -> Iterator[tuple[bytes, ...]]:
     """Return tuples of `size` consecutive items. Iterating raises ValueError if some are left over."""
-    return zip(*[iter(items)] * size, strict=True)
+    shared = iter(items)  # `zip` takes each slot of a tuple from this one iterator.
+    return zip(*[shared] * size, strict=True)
 
 
 # -- the items of each kind of key ------------------------------------------------------------------------------------
@@ -307,10 +322,11 @@ def _list(source: _Input, code: int, _key: Key) -> Iterator[bytes]:
     for _ in range(node_count):
         if code in (Code.LIST_ZIPLIST, Code.LIST_ZIPLISTS):
             yield from read_ziplist(source.string())
-        elif code == Code.LIST or source.length() == _SINGLE_ELEMENT_NODE:
+        elif code == Code.LIST:
             yield source.string()
         else:
-            yield from read_listpack(source.string())
+            node_kind, node = source.length(), source.string()
+            yield from [node] if node_kind == _SINGLE_ELEMENT_NODE else read_listpack(node)
 
 
 def _set(source: _Input, code: int, _key: Key) -> Iterator[bytes]:
@@ -397,11 +413,13 @@ def _stream(source: _Input, code: int, _key: Key) -> Iterator[Message | Totals |
             yield id_, fields
 
     length = source.length()
-    totals = Totals(source.id(), 0, count)
+    totals = Totals(last=source.id(), last_deleted=0, added=count)
     if length != count or totals.last < newest:
         raise ValueError("a stream does not have its declared messages")
     if code >= Code.STREAM_2:
-        _first, totals.last_deleted, totals.added = source.id(), source.id(), source.length()
+        _first_id = source.id()
+        totals.last_deleted = source.id()
+        totals.added = source.length()
     yield totals
 
     for _ in source.times():
@@ -445,7 +463,7 @@ def _messages(base: bytes, elements: list[bytes]) -> Iterator[Message]:
 
 def _group(source: _Input, code: int) -> ConsumerGroup:
     """Read a consumer group: first all its pending messages, and then each consumer with the ids of its own."""
-    group = ConsumerGroup(source.string(), source.id(), None, {}, {})
+    group = ConsumerGroup(source.string(), source.id(), read=None, pending={}, consumers={})
     if code >= Code.STREAM_2:
         read = source.length()
         group.read = read if read < 1 << 63 else UNKNOWN  # Redis writes -1 as an unsigned number.

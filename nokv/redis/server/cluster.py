@@ -56,11 +56,13 @@ SCANS_AT_ONCE_MAX = 128
 DRY_RUNS_MAX = 8
 """A round that still lacks rows after this many runs on the event loop moves to a thread."""
 ATTEMPTS_ALONE_MAX = 64
+"""Maximum number of transactions that `run_alone` tries before it raises their conflict."""
 CONFLICTS_S_MAX = 20.0
 """A round that has met conflicts for this long stops yielding to others, and soon fails."""
 PRIORITY_AFTER_CONFLICTS = 2
+"""A round stores a priority request once it has lost this many conflicts."""
 PRIORITY_ATTEMPTS_MAX = 4
-"""A priority request lasts as long as one attempt for each conflict so far, but at most this many attempts."""
+"""A priority request lasts for the duration of an attempt times the number of conflicts, which is capped at this."""
 PRIORITY_MS_MAX = 10_000
 PRIORITY_ROWS_MAX = 50_000
 """The priority request of a round that writes more rows names none, and then applies to all."""
@@ -70,13 +72,14 @@ _PRIORITY_HEADER = struct.Struct(f">Q{layout.ID_BYTES}sQ")
 STALL_S = 0.1
 """When a round has taken this long on a thread or has yielded for this long, the spare worker takes over its queue."""
 DROPPED_ONE_BY_ONE_MAX = 256
-"""Fewer rows of a prefix are deleted in a batch with others, because a range delete takes its own transaction."""
+"""A prefix with fewer rows than this has them deleted in a shared batch, because a range delete takes a transaction."""
 DROPPED_TOGETHER_MAX = 2048
+"""Maximum number of rows that one transaction deletes."""
 DROPPED_PER_KEY_MIN = 64
 """A transaction that deletes the rows of several keys gives each of them room for at least this many."""
 PACED_ROUND_KEYS_MAX = 32
 PACED_ROUND_S_MAX = 0.25
-"""While cleaning lags, each round of writes is small, and waits this long at most for a batch of the sweeper."""
+"""While cleaning lags, a round of writes takes this many keys, and waits at most this long for a sweeper's batch."""
 _MOVED = object()  # the result of a job that moves to the queue of writes
 
 
@@ -264,7 +267,7 @@ class ClusterDatabase(Database):
         await self.client.delete_range(prefix=prefix)
 
     async def drop_all(self, prefixes: Sequence[bytes], rows: Sequence[bytes]) -> None:
-        async def few_rows(prefix: bytes) -> list[bytes]:
+        async def list_or_drop(prefix: bytes) -> list[bytes]:
             """Return the rows of a prefix if they are few. Otherwise delete them as a range, and return none."""
             found = [row async for row in self.client.scan(prefix=prefix, values=False, limit=DROPPED_ONE_BY_ONE_MAX)]
             if len(found) < DROPPED_ONE_BY_ONE_MAX:
@@ -275,7 +278,8 @@ class ClusterDatabase(Database):
         if self._has_limit:
             await self._delete_with_sizes(list(filter(sizes.belongs_to_key, prefixes)))
             prefixes = [prefix for prefix in prefixes if not sizes.belongs_to_key(prefix)]
-        doomed = [row for found in await asyncio.gather(*map(few_rows, prefixes)) for row in found] + list(rows)
+        rows_by_prefix = await asyncio.gather(*map(list_or_drop, prefixes))
+        doomed = [row for found in rows_by_prefix for row in found] + list(rows)
         rows_max = DROPPED_TOGETHER_MAX
         while doomed:
             try:
@@ -394,7 +398,8 @@ class ClusterDatabase(Database):
 
     def _finish(self, worker: _Worker, jobs: list[Job], call: Call) -> None:
         """Give the jobs of a committed round their results. Those that it did not reach return to the queue."""
-        results, worker.results = worker.results, []
+        results = worker.results
+        worker.results = []
         worker.queue.extendleft(reversed(jobs[len(results) :]))
         self.state.spaces = call.spaces
         self._has_limit = call.quota.bytes_max > 0
@@ -413,7 +418,8 @@ class ClusterDatabase(Database):
     # -- one round ----------------------------------------------------------------------------------------------------
     async def _commit(self, worker: _Worker, jobs: list[Job]) -> Call:
         """Run the jobs as one round, again after each conflict, and return the call that was committed."""
-        keys, scans = self._predicted_rows(worker, jobs), list[Scan]()
+        keys = self._predicted_rows(worker, jobs)
+        scans: list[Scan] = []
         clock = asyncio.get_running_loop().time
         deadline = clock() + CONFLICTS_S_MAX
         conflicts = 0
@@ -422,13 +428,15 @@ class ClusterDatabase(Database):
             while True:
                 began_s = clock()
                 async with self.client.transaction(isolation="snapshot") as transaction:
-                    snapshot, call = _Snapshot(transaction), None
+                    snapshot = _Snapshot(transaction)
+                    call = None
                     try:
                         await snapshot.fetch(keys, scans)
                         run = partial(self._round, worker, jobs, snapshot)
                         call = await snapshot.run(run, partial(self._expect_stall, worker))
                         # After yielding, the snapshot is old, so the round begins again without a commit.
-                        if clock() > deadline or not await self._yield_to_priority(worker, call):
+                        has_yielded = clock() <= deadline and await self._yield_to_priority(worker, call)
+                        if not has_yielded:
                             await self._commit_with_sizes(snapshot, call)
                             return call
                     except Conflict:  # a read can raise it, too
@@ -446,9 +454,11 @@ class ClusterDatabase(Database):
         finally:
             if worker.stall_timer is not None:
                 worker.stall_timer.cancel()
-                worker.stall_timer, self._stalled = None, False
+                worker.stall_timer = None
+                self._stalled = False
             if requested:  # the next round withdraws the request
-                self.submit(Job(partial(_withdraw, worker.honoured), 0, True, (), lambda _result, _db: None))
+                withdraw = partial(_withdraw, worker.honoured)
+                self.submit(Job(withdraw, db=0, writes=True, keys=(), done=lambda _result, _db: None))
 
     def _predicted_rows(self, worker: _Worker, jobs: list[Job]) -> list[bytes]:
         """Return the rows that a round is likely to read. Fetching them first usually saves it a dry run."""
@@ -477,7 +487,8 @@ class ClusterDatabase(Database):
         call.load_quota()
         call.may_put_off = True
         call.stats = Stats()  # They are added to the gateway's only if this run is the one that commits.
-        call.slot, call.on_thread = worker.slot, on_thread
+        call.slot = worker.slot
+        call.on_thread = on_thread
         if worker.writes:
             call.heads_read = {}
             call.has_watch_markers = int.from_bytes(step.get(layout.WATCHED_UNTIL) or b"") >= call.now_ms
@@ -487,7 +498,8 @@ class ClusterDatabase(Database):
         worker.results = []
         for job in jobs:
             call.select(job.db)
-            call.client, call.protocol = None, 2
+            call.client = None
+            call.protocol = 2
             call.may_block = call.was_blocked = False
             before = call.savepoint()
             try:
@@ -499,7 +511,8 @@ class ClusterDatabase(Database):
                 result = error
             if call.needs_write and not worker.writes:
                 call.roll_back(before)
-                result, call.needs_write = _MOVED, False
+                result = _MOVED
+                call.needs_write = False
             worker.results.append((result, call.db))
             if step.moved_bytes > ROUND_BYTES_MAX:
                 break

@@ -4,7 +4,7 @@ This is the *general path*, which can run every request. In a directory, the com
 the common ones itself, and returns the first request that it cannot run.
 
 `_serve` takes requests until the input ends or the client becomes `busy`. A client is busy while a job or a task
-computes its reply, while it is blocked, while it waits for room or for other gateways, and between two turns of a long
+computes its reply, while it is blocked, while it waits for room or for other gateways, and between two slices of a long
 pipeline. Whatever made it busy later clears the flag and calls `_serve` again. A request that was taken but cannot run
 yet goes back to the front of `ahead`, so the order is always kept.
 
@@ -65,7 +65,8 @@ class Connection(Session, asyncio.Protocol):
     """The connection of one client. `nokv.redis.core.client.Client` and `Session` describe the public attributes."""
 
     def __init__(self, server: Gateway) -> None:
-        self.server, self.fast_path = server, server.fast_path
+        self.server = server
+        self.fast_path = server.fast_path
         server.last_client_id += 1
         self.id = server.last_client_id
         self.parser.logged_in = not server.settings.password
@@ -80,7 +81,7 @@ class Connection(Session, asyncio.Protocol):
         self._task: asyncio.Task[None] | None = None  # computes an awaited reply
         self._writable: asyncio.Event | None = None  # `send_raw` waits for it
         self._queued_bytes = 0  # the size of `queued`
-        self._unsent_bytes = 0  # at the last call of `idle_s`
+        self._last_unsent_bytes = 0  # what `unsent_bytes` returned at the last call of `idle_s`
         self._pipeline_max = PIPELINE_MAX  # on a cluster: how many requests may share one job
         self._serving = False  # `_serve` is on the stack
         # On a cluster: for each change of topics that other gateways cannot see yet, the output up to its confirmation.
@@ -112,7 +113,8 @@ class Connection(Session, asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         """Requests that have arrived whole still run: the client may have left without waiting for the replies."""
         # `writing` is set because replies are now discarded, so they cannot hold the remaining requests back.
-        self.ended = self._lost = self.writing = True
+        self.writing = True
+        self.ended = self._lost = True
         if self._writable is not None:
             self._writable.set()
         self._serve()
@@ -176,8 +178,9 @@ class Connection(Session, asyncio.Protocol):
 
     def idle_s(self) -> float:
         """Return how long the client has been idle. It is not idle while its command runs or it reads a long reply."""
-        before, self._unsent_bytes = self._unsent_bytes, self.unsent_bytes()
-        if self.busy or before != self._unsent_bytes:
+        before = self._last_unsent_bytes
+        self._last_unsent_bytes = self.unsent_bytes()
+        if self.busy or before != self._last_unsent_bytes:
             self.heard_s = self.server.now_s
         return self.server.now_s - self.heard_s
 
@@ -192,7 +195,7 @@ class Connection(Session, asyncio.Protocol):
 
     # -- requests -----------------------------------------------------------------------------------------------------
     def _serve(self) -> None:
-        """Run requests until the client has to wait or its turn is over, and then send the replies."""
+        """Run requests until the client has to wait or has run one slice of its pipeline, and then send the replies."""
         self._serving = True
         requests_left = PIPELINE_MAX
         while self.writing and not self.busy and not self.closing:
@@ -206,7 +209,7 @@ class Connection(Session, asyncio.Protocol):
                 break
             self._dispatch(words)
             requests_left -= 1
-            # The turn is over. Other clients are served before this one goes on in the next loop iteration.
+            # The slice is over. Other clients are served before this one goes on in the next loop iteration.
             if not self.busy and (words is PAUSE or not requests_left or len(self.output) > OUTPUT_BYTES_LIMIT):
                 self.busy = True
                 self.server.loop.call_soon(self.resume)
@@ -293,10 +296,12 @@ class Connection(Session, asyncio.Protocol):
 
         # A throttled client that is resumed may run one command, even if the gateway is still short of room.
         server = self.server
-        has_waited, self._is_throttled = self._is_throttled, False
+        has_waited = self._is_throttled
+        self._is_throttled = False
         try:
-            self.last_command = command = resolve(words)
-            self._check(command, words)
+            command = resolve(words)
+            self.last_command = command
+            self._check_and_count(command, words)
         except CommandError as error:
             if known := find_command(words) or COMMANDS.get(words[0].lower()):
                 server.state.stats.record(known.index, rejected=True)
@@ -321,7 +326,8 @@ class Connection(Session, asyncio.Protocol):
         reply = self.settled(Later(partial(command.apply, words=words)))
         elapsed_ns = time.monotonic_ns() - began_ns
         state.stats.record(command.index, ns=elapsed_ns, failed=isinstance(reply, CommandError))
-        if 0 <= state.slow_ns <= elapsed_ns and command.name != "exec":
+        is_slow_log_on = state.slow_ns >= 0
+        if is_slow_log_on and elapsed_ns >= state.slow_ns and command.name != "exec":
             self.server.log_slow(words, elapsed_ns // 1000, self)
         self._send(reply)
 
@@ -338,7 +344,7 @@ class Connection(Session, asyncio.Protocol):
         """Return True if the command may add data, and that has to wait for an eviction."""
         return self.server.state.throttled and (command.grows or command.name in ("exec", "eval", "evalsha"))
 
-    def _check(self, command: Command, words: list[bytes]) -> None:
+    def _check_and_count(self, command: Command, words: list[bytes]) -> None:
         """Raise the CommandError with which the request is refused. A request for `queued` is added to its size."""
         if not self.parser.logged_in and "no_auth" not in command.flags:
             raise CommandError("NOAUTH Authentication required.")
@@ -382,7 +388,7 @@ class Connection(Session, asyncio.Protocol):
         if self.server.state.has_peers:
             while len(requests) < self._pipeline_max and (request := self._next_on_data()):
                 requests.append(request)
-        writes, keys = _needs(requests)
+        writes, keys = _writes_and_keys(requests)
         self.busy = True
         job = Job(partial(self._run, requests), self.db, writes, keys, partial(self._done, requests), may_refuse=True)
         job.likely_keys = partial(self._likely_keys, requests)
@@ -391,8 +397,8 @@ class Connection(Session, asyncio.Protocol):
         self.server.database.submit(job)
 
     def _likely_keys(self, requests: Sequence[Request]) -> list[bytes]:
-        """Return the keys of these requests, and the second word of each request that follows them."""
-        _, keys = _needs(requests)
+        """Return the keys of these requests, and the second word, which is usually a key, of each later request."""
+        _, keys = _writes_and_keys(requests)
         return keys + [words[1] for words in self.parser.peek(PIPELINE_MAX) if len(words) > 1]
 
     def _next_on_data(self) -> Request | None:
@@ -405,13 +411,15 @@ class Connection(Session, asyncio.Protocol):
                 if not command.on_connection and not self._must_wait(command):
                     return command, words
         except CommandError:
-            pass  # `_dispatch` answers it when its turn has come
+            pass  # `_dispatch` answers it after the earlier requests
         self.ahead.appendleft(words)
         return None
 
     def _run(self, requests: list[Request], call: Call) -> list[Reply]:
         """Run the requests of a job. Stop early after one that blocks, or when the round has become large."""
-        call.client, call.protocol, call.may_block = self, self.output.protocol, True
+        call.client = self
+        call.protocol = self.output.protocol
+        call.may_block = True
         replies = []
         for command, words in requests:
             replies.append(call.attempt(command, words))
@@ -423,7 +431,7 @@ class Connection(Session, asyncio.Protocol):
         """Send the replies of a job, and go on with the next request."""
         self.db = db
         if not isinstance(replies, Exception):
-            if self._pipeline_max < PIPELINE_MAX:
+            if self._pipeline_max < PIPELINE_MAX:  # The limit recovers slowly after it was halved below.
                 self._pipeline_max += 1
         elif len(requests) > 1 and isinstance(replies, UsageError | NotSupported):
             # The job was too large. Its requests run again in halves, until one that is too large fails alone.
@@ -457,7 +465,8 @@ class Connection(Session, asyncio.Protocol):
         """Submit the job that a command of the connection has asked for, as EXEC does."""
 
         def run(call: Call) -> Reply:
-            call.client, call.protocol = self, self.output.protocol
+            call.client = self
+            call.protocol = self.output.protocol
             return deferred.function(call)
 
         def done(reply: Reply, db: int) -> None:
@@ -466,7 +475,7 @@ class Connection(Session, asyncio.Protocol):
 
         self.busy = True
         likely_keys = partial(self._likely_keys, deferred.requests)
-        writes, keys = _needs(deferred.requests)
+        writes, keys = _writes_and_keys(deferred.requests)
         self.server.database.submit(Job(run, self.db, writes, keys, done, likely_keys=likely_keys))
 
     # -- replies ------------------------------------------------------------------------------------------------------
@@ -511,7 +520,8 @@ class Connection(Session, asyncio.Protocol):
 
     def unblock(self, reply: Reply) -> None:
         """Answer the blocked command. Later requests run in the next loop iteration, after other woken clients."""
-        self.wait, self.heard_s = None, self.server.now_s
+        self.wait = None
+        self.heard_s = self.server.now_s
         self._reply(reply)
         self.server.loop.call_soon(self.resume)
 
@@ -546,7 +556,8 @@ class Connection(Session, asyncio.Protocol):
                 watchers[key].remove((db, self))
                 if not watchers[key]:
                     del watchers[key]
-        self.queued, self._queued_bytes = None, 0
+        self.queued = None
+        self._queued_bytes = 0
         self.watched = {}
         self.queue_failed = self.watch_failed = False
 
@@ -558,10 +569,12 @@ class Connection(Session, asyncio.Protocol):
             self.server.state.subscriptions.remove(topic, self)
         self.announce(topics)
         self.server.tracker.forget(self)
-        self.topics, self.labels = {}, {}
+        self.topics = {}
+        self.labels = {}
         self.db = 0
         self.output.protocol = 2
-        self.user, self.denied = DEFAULT_USER, self.denied_by_role
+        self.user = DEFAULT_USER
+        self.denied = self.denied_by_role
         self.parser.logged_in = not self.server.settings.password
 
 
@@ -576,7 +589,7 @@ def _error_reply(error: Exception) -> CommandError:
     return CommandError(f"ERR {type(error).__name__} in the gateway: this is a bug in nokv, see its log")
 
 
-def _needs(requests: Sequence[Request]) -> tuple[bool, list[bytes]]:
+def _writes_and_keys(requests: Sequence[Request]) -> tuple[bool, list[bytes]]:
     """Return whether one of the requests writes, and their keys."""
     keys = [key for command, words in requests for key in command.keys(words)]
     return any(command.writes for command, _ in requests), keys

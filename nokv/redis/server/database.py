@@ -69,7 +69,7 @@ logger = logging.getLogger("nokv.redis")
 
 BUSY = "BUSY Redis is busy running a script. You can only call SCRIPT KILL or SHUTDOWN NOSAVE."
 DELETED_ONE_BY_ONE_MAX = 1000
-"""Fewer rows of a prefix are deleted one by one, because each range delete makes reads slower."""
+"""A prefix with fewer rows than this has them deleted one by one, because each range delete makes reads slower."""
 DELETED_PER_ITERATION_MAX = 8000
 """After deleting this many unused rows, `drop` lets the event loop serve clients."""
 LOADS_MAX = 32
@@ -164,7 +164,9 @@ class Database(ABC):
             else:
                 future.set_result(result)
 
-        self.submit(Job(function, db, writes, (), done, likely_keys=partial(list, likely_keys), is_background=True))
+        self.submit(
+            Job(function, db, writes, keys=(), done=done, likely_keys=partial(list, likely_keys), is_background=True)
+        )
         return await future
 
     async def run_all(self, functions: Sequence[Callable[[Call], _T]]) -> list[_T]:
@@ -197,18 +199,26 @@ class Database(ABC):
     def _put_off(self, job: Job, backlog: ExpiryBacklog) -> None:
         """Submit a job again when the expired fields of a hash are gone. Other jobs run between the removals."""
 
-        def after_removal(has_more: bool | Exception, _db: int) -> None:
-            if has_more is True:
+        def after_removal(outcome: bool | Exception, _db: int) -> None:
+            """Receive the error of a removal, or whether more expired fields are left."""
+            if isinstance(outcome, Exception):
+                for waiting in self._put_off_jobs.pop((backlog.db, backlog.key)):
+                    waiting.done(outcome, waiting.db)
+            elif outcome is True:
                 asyncio.get_running_loop().call_soon(self.submit, removal)
-                return
-            for waiting in self._put_off_jobs.pop((backlog.db, backlog.key)):
-                if isinstance(has_more, Exception):
-                    waiting.done(has_more, waiting.db)
-                else:
+            else:
+                for waiting in self._put_off_jobs.pop((backlog.db, backlog.key)):
                     self.submit(waiting)
 
         keys = [backlog.key]
-        removal = Job(lambda call: call.remove_overdue(keys), backlog.db, True, keys, after_removal, is_background=True)
+        removal = Job(
+            lambda call: call.remove_overdue(keys),
+            db=backlog.db,
+            writes=True,
+            keys=keys,
+            done=after_removal,
+            is_background=True,
+        )
         jobs = self._put_off_jobs.setdefault((backlog.db, backlog.key), [])
         jobs.append(job)
         if len(jobs) == 1:  # Later jobs share the removal that the first one starts.
@@ -253,7 +263,8 @@ class DirectoryDatabase(Database):
     def new_call(self) -> Call:
         """Return a call on the current data, for a job on the event loop."""
         call = Call(self.state, Step(self.db, time.time_ns() // 1000))
-        call.may_put_off, call.loop_ns_max = True, LOOP_NS_MAX
+        call.may_put_off = True
+        call.loop_ns_max = LOOP_NS_MAX
         return call
 
     async def run(
@@ -321,8 +332,10 @@ class DirectoryDatabase(Database):
         job.likely_keys = list  # A later miss need not load them again.
 
     def _load_missed_rows(self) -> None:
-        rows, self._missed_rows = self._missed_rows, []
-        jobs, self._missing_jobs = self._missing_jobs, []
+        rows = self._missed_rows
+        self._missed_rows = []
+        jobs = self._missing_jobs
+        self._missing_jobs = []
         self._cold_reads.load(partial(self._load_rows, list(dict.fromkeys(rows))), partial(self._retry, jobs))
 
     def _load_rows(self, rows: list[bytes]) -> None:
@@ -331,7 +344,8 @@ class DirectoryDatabase(Database):
             self.db.get_many(rows[at : at + ROWS_PER_LOAD])
 
     def _load_range(self, start: bytes, end: bytes, reverse: bool, limit: int | None) -> None:
-        Step(self.db, 0).scan(start, end, reverse, limit)  # a step also loads the parts of large values
+        # Unlike the engine's scan, that of a step also loads the parts of large values. Its clock is not used.
+        Step(self.db, 0).scan(start, end, reverse, limit)
 
     def _dry_run(self, job: Job) -> None:
         """Run a job on a snapshot and discard its writes. That brings everything which it reads into memory."""
@@ -391,7 +405,8 @@ class DirectoryDatabase(Database):
         """Run the slow job, and then those that have waited for it."""
         call = self.new_call()
         call.select(job.db)
-        call.on_thread, call.may_put_off = True, False
+        call.on_thread = True
+        call.may_put_off = False
         call.loop_ns_max = NO_TIME_LIMIT
         timer = asyncio.get_running_loop().call_later(self.state.settings.busy_ms / 1000, self._refuse_waiting)
         try:
@@ -399,7 +414,8 @@ class DirectoryDatabase(Database):
                 result = await asyncio.to_thread(job.function, call)
             finally:
                 timer.cancel()
-                self.slow_job, self.is_busy = None, False
+                self.slow_job = None
+                self.is_busy = False
         except Exception as error:  # the submitter of the job gets it
             job.done(error, job.db)
         else:
@@ -418,8 +434,10 @@ class DirectoryDatabase(Database):
                 # Nothing is awaited from here to the commit, so no other job can invalidate this answer.
                 is_valid = job.writes and self._rebase(call, batch)
         except Exception as error:  # The submitter of the job gets it, as the result of a call that wrote nothing.
-            result, is_valid = error, True
-            call, batch = self.new_call(), WriteBatch()
+            result = error
+            is_valid = True
+            call = self.new_call()
+            batch = WriteBatch()
             call.select(job.db)
 
         if not job.writes:
@@ -427,7 +445,8 @@ class DirectoryDatabase(Database):
             return
 
         self.state.held_keys = None
-        waiting, self._behind_long_write = self._behind_long_write, []
+        waiting = self._behind_long_write
+        self._behind_long_write = []
         if is_valid:
             self._commit(job, call, result, batch)
         else:  # This is rare, so all other jobs may wait for the second attempt.
@@ -453,9 +472,11 @@ class DirectoryDatabase(Database):
 
         # Other jobs have created and removed keys meanwhile. So the batch applies its own change to the current counts.
         for row in call.step.writes.keys() & [space.counters + call.slot for space in call.spaces]:
-            values = call.step.writes[row], call.step.source.get(row), self.db.get(row)
-            counts = zip(*(layout.COUNTS.unpack(value) if value else (0, 0) for value in values), strict=True)
-            batch.put(row, layout.COUNTS.pack(*(written - before + now for written, before, now in counts)))
+            written, before, current = map(
+                _counts, (call.step.writes[row], call.step.source.get(row), self.db.get(row))
+            )
+            rebased = (now + own - old for own, old, now in zip(written, before, current, strict=True))
+            batch.put(row, layout.COUNTS.pack(*rebased))
         return True
 
     def _refuse_waiting(self) -> None:
@@ -513,10 +534,17 @@ class DirectoryDatabase(Database):
 
 def _run_into_batch(job: Job, call: Call) -> tuple[Any, WriteBatch]:
     """Run a long command, and return its result and its writes. The writes of a read are discarded."""
-    result, batch = job.function(call), WriteBatch()
-    for row, value in call.stored_writes().items() if job.writes else ():
-        if value is None:
-            batch.delete(row)
-        else:
-            batch.put(row, value)
+    result = job.function(call)
+    batch = WriteBatch()
+    if job.writes:
+        for row, value in call.stored_writes().items():
+            if value is None:
+                batch.delete(row)
+            else:
+                batch.put(row, value)
     return result, batch
+
+
+def _counts(value: bytes | None) -> tuple[int, ...]:
+    """Decode a row of counters. Those of a missing row are zero."""
+    return layout.COUNTS.unpack(value) if value else (0, 0)

@@ -109,7 +109,8 @@ class Gateway:
 
         self.configure(settings)
         self.reset_stats()
-        database.committed, database.answered = self.committed, self.answered
+        database.committed = self.committed
+        database.answered = self.answered
 
     def configure(self, settings: Settings) -> None:
         self.settings = self.state.settings = settings
@@ -190,7 +191,8 @@ class Gateway:
         """Let each waiting client run one command, and the first ones as many more as there is room for.
 
         Clients keep their order, because a pipeline ends soonest if it need not share the room with later ones."""
-        clients, self.throttled_clients = self.throttled_clients, []
+        clients = self.throttled_clients
+        self.throttled_clients = []
         self._resumptions += 1
         if self._resumptions % RESUMPTIONS_PER_TURN == 0:  # The first client may never run out of requests.
             clients = clients[1:] + clients[:1]
@@ -234,7 +236,8 @@ class Gateway:
 
     def _sync(self) -> None:
         assert self.directory is not None
-        clients, self._awaiting_sync = self._awaiting_sync, {}
+        clients = self._awaiting_sync
+        self._awaiting_sync = {}
         self._synced_sequence = self.directory.db.sequence
         try:
             self.sync()

@@ -190,5 +190,6 @@ def listening_context(tls: Tls, *, checks_clients: bool) -> ssl.SSLContext:
 
     context = server_context(tls)
     context.verify_mode = ssl.CERT_REQUIRED if checks_clients else ssl.CERT_NONE
-    context.sni_callback, context.sslobject_class = renew, _LoggingTls
+    context.sni_callback = renew
+    context.sslobject_class = _LoggingTls
     return context

@@ -94,7 +94,7 @@ class Peers:
         self.client_address = "", 0  # where it serves clients
         self.client_addresses: dict[bytes, tuple[str, int]] = {}
         """Where the other gateways serve clients, by their names."""
-        self._renewed_s = math.inf  # until it has registered
+        self._renewed_s = math.inf  # when it last renewed its lease; infinite until it has registered
         self._links: dict[bytes, _Endpoint] = {}  # by the names of the other gateways
         self._wakeups = {kind: asyncio.Event() for kind in (MESSAGES, KEYS, INBOX, MEMBERS)}
         self._changes: list[tuple[list[bytes], Callable[[], None]]] = []  # the calls of `announce` that are not stored
@@ -119,7 +119,8 @@ class Peers:
         if ipaddress.ip_address(host).is_unspecified:  # The others cannot send to an address such as 0.0.0.0.
             announced = self._state.settings.announced_address
             host = announced[0] if announced and is_own_interface(announced[0]) else socket.gethostname()
-        self._address = host, self._listener.transport.get_extra_info("sockname")[1]
+        _, datagram_port, *_ = self._listener.transport.get_extra_info("sockname")
+        self._address = host, datagram_port
         self.client_address = self._state.settings.announced_address or (host, port)
         await self._register()
         return await self._run(Relay.next_gateway_number)
@@ -248,6 +249,7 @@ class Peers:
             self._wake(peer, MESSAGES)
         if call.changed and self._links:
             keys = {key for _, key in call.changed}
+            # The key None stands for a whole database, which has been flushed or replaced.
             named = None not in keys and len(keys) <= HINTED_KEYS_MAX
             body = b"".join(crc32(key or b"").to_bytes(4) for key in keys) if named else b""
             for peer in self._links:
@@ -276,7 +278,8 @@ class Peers:
 
     async def _delete_messages(self) -> bool:
         """Delete the messages that were delivered from this gateway's log."""
-        name, first, last = self._state.name, self._deleted + 1, self._received
+        name = self._state.name
+        first, last = self._deleted + 1, self._received
         if last - first >= ROWS_AT_ONCE_MAX:
             await self._database.client.delete_range(message_row(name, first), message_row(name, last + 1))
         elif first <= last:
@@ -313,7 +316,8 @@ class Peers:
         letter = Letter(self._state.name, self._state.new_id(), words)
 
         def post(relay: Relay) -> dict[bytes, tuple[str, int]]:
-            for peer in (addresses := relay.addresses()):
+            addresses = relay.addresses()
+            for peer in addresses:
                 relay.post(peer, letter)
             return addresses
 
@@ -326,7 +330,8 @@ class Peers:
                 link.refused = False
                 self._wake(peer, INBOX)
 
-            clock, answers = asyncio.get_running_loop().time, []
+            clock = asyncio.get_running_loop().time
+            answers = []
             began_s = clock()
             while unanswered:
                 all_refused = all(link.refused for link in unanswered.values())

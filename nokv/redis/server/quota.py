@@ -75,7 +75,8 @@ def read_usage(call: Call) -> Usage:
     started_gateways = Relay(call, call.state).started_gateways()
     spaces = tuple(used_spaces(call).values())
     used_bytes = sum(read_each([partial(sizes.recorded_bytes, space) for space in spaces], call))
-    indexes = evictable(quota.policy, call) if 0 < quota.bytes_max * RECLAIM_FROM < used_bytes else []
+    is_space_short = quota.bytes_max > 0 and used_bytes > quota.bytes_max * RECLAIM_FROM
+    indexes = evictable(quota.policy, call) if is_space_short else []
     return Usage(quota, call.now_ms, spaces, used_bytes, started_gateways, indexes)
 
 
@@ -100,9 +101,12 @@ class ClusterQuota:
         self._read_bytes = 0  # the total of the size rows when they were read last
         self._grown_before_read = 0  # the database's `grown_bytes` at that time
         self._reading = asyncio.Lock()
-        self._active_ms = 0  # Ages count up to this time. After a long wait, all keys would look equally old.
+        # The last time that writes ran. Eviction measures the ages of keys at this time rather than now, because
+        # after a long wait all keys would look equally old.
+        self._active_ms = 0
         self._recount_from_ms = 0  # see RECOUNT_PAUSE_FACTOR
-        self._refresh_due, self._reclaim_due = asyncio.Event(), asyncio.Event()
+        self._refresh_due = asyncio.Event()
+        self._reclaim_due = asyncio.Event()
         self._wait_timer: asyncio.TimerHandle | None = None  # set while writes are throttled
         self.is_overdue = False
         """True while writes have been throttled for longer than WAIT_S_MAX. They are then refused at once."""
@@ -146,7 +150,8 @@ class ClusterQuota:
             self._wait_timer = asyncio.get_running_loop().call_later(WAIT_S_MAX, self._stop_waiting)
         elif not throttled and self._wait_timer is not None:
             self._wait_timer.cancel()
-            self._wait_timer, self.is_overdue = None, False
+            self._wait_timer = None
+            self.is_overdue = False
             self._on_resume()
 
     def _stop_waiting(self) -> None:
@@ -159,7 +164,8 @@ class ClusterQuota:
             async with asyncio.timeout(REFRESH_S if self._quota.bytes_max else None):
                 await self._refresh_due.wait()
         self._refresh_due.clear()
-        if self._needs_lease(await self._read_usage()):
+        usage = await self._read_usage()
+        if self._needs_lease(usage):
             self._reclaim_due.set()
         await asyncio.sleep(POLL_S)  # While writers wait, each read makes the next one due.
         return True
@@ -175,7 +181,8 @@ class ClusterQuota:
                 raise
         if usage.used_bytes > self.used_bytes():  # Another gateway is writing.
             self._active_ms = usage.now_ms
-        self._read_bytes, self._grown_before_read = usage.used_bytes, grown_bytes
+        self._read_bytes = usage.used_bytes
+        self._grown_before_read = grown_bytes
         self._observe(usage.quota, usage.now_ms)
         return usage
 
@@ -250,10 +257,12 @@ class ClusterQuota:
             is_wanted=lambda call: _settings(call.quota) == _settings(quota),
             peer_ranks=[await asyncio.to_thread(zlib.decompress, answer) for answer in answers],
         )
-        # Heavy writers could keep this loop going until the times of use are out of date.
+        # Heavy writers could keep this loop going until the times of use are out of date, so one snapshot serves to
+        # evict at most a quarter of the keys.
         keys_left = min(sum(index.keys for index in usage.indexes) // 4 + 1, EVICTED_PER_SNAPSHOT_MAX)
         while keys_left > 0 and (excess_bytes := self.used_bytes() - quota.bytes_max * EVICT_TO) > 0:
-            if not (evicted := await eviction.step(excess_bytes)):
+            evicted = await eviction.step(excess_bytes)
+            if not evicted:
                 break
             keys_left -= len(evicted)
             if any(victim.entry.rows for victim in evicted):
@@ -264,7 +273,7 @@ class ClusterQuota:
         """Return this gateway's uses of keys, for another one that evicts. Their size grows with `maxmemory`."""
         if (uses := self._state.uses) is None:
             return None
-        return await asyncio.to_thread(lambda: zlib.compress(uses.ranks(now_ms, policy.endswith(b"lfu")), 1))
+        return await asyncio.to_thread(lambda: zlib.compress(uses.ranks(now_ms, policy.endswith(b"lfu")), level=1))
 
     async def _count(self) -> None:
         """Store what the size rows of a snapshot lack. Later writes record themselves, so the sum is then right."""
@@ -281,7 +290,7 @@ class ClusterQuota:
             # The count is complete only if every gateway records sizes, and the limit was not changed meanwhile.
             if stays_complete and quota.bytes_max and quota.requests == usage.quota.requests:
                 counted = replace(quota, counted_ms=usage.now_ms, recording_gateways=usage.started_gateways)
-                # The request makes an earlier release count the keys after a rollback.
+                # A higher `requests` makes an earlier release count the keys again if the cluster is rolled back to it.
                 call.store_quota(replace(counted, requests=quota.requests + 1))
             return call.now_ms
 

@@ -118,7 +118,8 @@ class Sampler:
         """Walk on in the order of expiry, and return some of the next keys."""
         keys = sum(index.keys - len(index.chosen) for index in indexes)
         if keys <= FEW_KEYS or self._passed_expiries >= keys * EXPIRY_LAP_SHARE:
-            self._next_expiry, self._passed_expiries = b"", 0
+            self._next_expiry = b""
+            self._passed_expiries = 0
         count = FEW_KEYS
         if keys > FEW_KEYS:
             count = min(ceil(keys * EXPIRY_LAP_SHARE) - self._passed_expiries, EXPIRY_PAGE_KEYS_MAX)
@@ -130,7 +131,8 @@ class Sampler:
             pages = zip(indexes, await read(partial(read_each, scans)), strict=True)
             found = [(row.removeprefix(index.start), index) for index, page in pages for row, _ in page]
             if not found:
-                self._next_expiry, self._passed_expiries = b"", 0
+                self._next_expiry = b""
+                self._passed_expiries = 0
                 break
             for expiry, index in sorted(found, key=itemgetter(0))[:count]:
                 self._next_expiry = expiry + b"\0"
@@ -186,7 +188,8 @@ class Sampler:
         return chosen
 
     def _begin_lap(self, keys: int) -> None:
-        self._sample, self._next_sample = self._next_sample, []
+        self._sample = self._next_sample
+        self._next_sample = []
         self._next_row = b""
         self._lap_keys = keys
 

@@ -44,7 +44,7 @@ logger = logging.getLogger("nokv.redis")
 DISK_FULL = "MISCONF the disk is full: only reads and commands that delete data are allowed"
 CHECKS_PER_LIMIT = 256
 CHECKED_BYTES_MAX = 256 << 10
-"""The fast path reports its writes after this many bytes, or more often if needed for CHECKS_PER_LIMIT."""
+"""The size is checked whenever clients have written this many bytes, or `maxmemory / CHECKS_PER_LIMIT` if less."""
 SHARES_PER_LIMIT = 1024
 """A measurement divides a full directory into about this many samples."""
 STEPS_PER_MEASUREMENT = 64
@@ -53,15 +53,23 @@ NEVER_MEASURED = -1
 OWNER_BYTES_MAX = 4096
 """Keys are told apart by this many bytes, because the store cuts very long ones."""
 
-# These are shares of `maxmemory`.
-FLUSHED_MIN = 0.03  # Fewer new writes are not worth a flush,
-FLUSHED_WHEN_FULL_MIN = 0.001  # unless it decides whether writes are refused.
-EVICT_FROM = 0.90  # This much live data starts the eviction,
-EVICT_UNTIL = 0.80  # which then keeps it at EVICT_TO, until it falls below this by itself.
-FULL_FROM = 0.995  # Writes are refused if this much cannot be evicted.
-CLEAN_UP_FROM = 1.5  # With tables of this size, the engine is asked not to put off its clean-up.
-EXCESS_MAX = 0.2  # At this excess, writers have their lowest rate.
-PACED_PER_S = 0.4  # This is their rate just above the limit.
+# The following constants are shares of `maxmemory`.
+FLUSHED_MIN = 0.03
+"""A measurement flushes the memtable first only if the new writes are at least this large."""
+FLUSHED_WHEN_FULL_MIN = 0.001
+"""Replaces FLUSHED_MIN when the measurement decides whether writes are refused."""
+EVICT_FROM = 0.90
+"""Eviction starts when the live data exceeds this, and then keeps the data at EVICT_TO."""
+EVICT_UNTIL = 0.80
+"""Eviction ends when a measurement finds that the live data has fallen to this."""
+FULL_FROM = 0.995
+"""Writes are refused if the live data exceeds this and no key can be evicted."""
+CLEAN_UP_FROM = 1.5
+"""When the tables exceed this, the engine is asked to reclaim their dead space at once."""
+EXCESS_MAX = 0.2
+"""Above the limit, the rate of writers falls along a line that would reach zero at this excess."""
+PACED_PER_S = 0.4
+"""Writers may write this much each second just above the limit."""
 
 PACED_BYTES_PER_S_MAX = 32 << 20
 PACED_FACTOR_MIN = 0.05
@@ -84,7 +92,8 @@ def _owners(victim: Victim) -> list[bytes]:
 
 def paced_bytes_per_s(used_bytes: int, bytes_max: int) -> float:
     """Return the rate that writers get above the limit."""
-    factor = max(1 - (used_bytes / bytes_max - 1) / EXCESS_MAX, PACED_FACTOR_MIN)
+    excess = used_bytes / bytes_max - 1
+    factor = max(1 - excess / EXCESS_MAX, PACED_FACTOR_MIN)
     return factor * min(bytes_max * PACED_PER_S, PACED_BYTES_PER_S_MAX)
 
 
@@ -117,7 +126,8 @@ class DiskSpace:
         self._can_evict = False  # the policy allows some of the present keys to be evicted
         self._is_full = False  # nothing more can be freed, so writes are refused
         self._reclaim_due = asyncio.Event()
-        # Ages count up to the last time that writes ran. After a long wait, all keys would look equally old.
+        # The last time that writes ran. Eviction measures the ages of keys at this time rather than now, because
+        # after a long wait all keys would look equally old.
         self._active_ms = 0
 
         # The pace of the writers.
@@ -156,7 +166,7 @@ class DiskSpace:
         if self._can_evict:
             self._is_full = False
         self._active_ms = time.time_ns() // 1_000_000
-        if 0 < self._limit * RECLAIM_FROM < self.used_bytes():
+        if self._limit > 0 and self.used_bytes() > self._limit * RECLAIM_FROM:
             self._reclaim_due.set()
         self._check_size()
 
@@ -191,7 +201,8 @@ class DiskSpace:
         else:
             state.refusal = OUT_OF_MEMORY if self._is_full else None
         room = min(limit // CHECKS_PER_LIMIT, CHECKED_BYTES_MAX) if limit else CHECKED_BYTES_MAX
-        state.room_bytes = self._granted_bytes = 0 if state.refusal else room
+        self._granted_bytes = 0 if state.refusal else room
+        state.room_bytes = self._granted_bytes
 
         # 2. Ask for a measurement. While writes are refused, any commit may be a delete that ends the refusal.
         if state.refusal:
@@ -250,7 +261,8 @@ class DiskSpace:
             if self._limit:
                 has_more = await self._make_room(settings)
         except Exception:
-            self._is_full = settings is self._state.settings  # writes must not count on space that will not come
+            # Refuse writes, because no room was made, unless the settings have changed meanwhile.
+            self._is_full = settings is self._state.settings
             # Try again, because a compaction of the engine may have taken the room only for a moment.
             self._measured_sequence = NEVER_MEASURED
             raise
@@ -277,7 +289,7 @@ class DiskSpace:
         too_much = limit * (EVICT_FROM if indexes else FULL_FROM)
         is_at_limit = self._is_at_limit and self._live_bytes > limit * EVICT_UNTIL
         if not is_at_limit and self._live_bytes > too_much and settings is self._state.settings:
-            # Small tables compress worse. Before data is first given up or refused, it gets the chance to fit.
+            # Small tables compress worse. Merge them before the first eviction or refusal: the data may then fit.
             await asyncio.to_thread(self._db._compact_with, partial(merge_level_0, self._db._versions))
             await self._measure()
             indexes = await self._find_evictable()
@@ -337,7 +349,8 @@ class DiskSpace:
         """Return the head with which this row is removed, or else the prefix of its collection or long string."""
         # A part of a large value counts for the row that refers to it.
         if row.startswith(PARTS):
-            row = self._db.get(PART_OWNERS + row[len(PARTS) :][:ID_BYTES]) or b""
+            value_id = row.removeprefix(PARTS)[:ID_BYTES]
+            row = self._db.get(PART_OWNERS + value_id) or b""
         if row.startswith(MEMBERS, SECTION_AT):
             return row[:KEY_ROWS_BYTES]
         if row.startswith(EXPIRIES, SECTION_AT):
@@ -367,9 +380,12 @@ class DiskSpace:
             if self._live_bytes <= target_bytes:
                 return False
             eviction.now_ms = self._active_ms
-            if not (evicted := await eviction.step(self._live_bytes - target_bytes)):
+            evicted = await eviction.step(self._live_bytes - target_bytes)
+            if not evicted:
                 break
-            self._live_bytes -= sum(self._bytes_by_owner.pop(owner, 0) for key in evicted for owner in _owners(key))
+            for victim in evicted:
+                for owner in _owners(victim):
+                    self._live_bytes -= self._bytes_by_owner.pop(owner, 0)
             keys_left -= len(evicted)
             if keys_left <= 0 and settings.eviction_policy.startswith("volatile"):
                 # A steady supply of new keys that expire must not let the others grow beyond the limit.
@@ -386,7 +402,9 @@ class DiskSpace:
         await asyncio.to_thread(self._db.compact if has_room or not has_keys else self._db.flush)
 
     async def keep_reserve(self) -> bool:
-        """On a disk with little free space, hold some in a file without a name. Deleting needs room for its log."""
+        """On a disk with little free space, hold some in a file without a name. Deleting needs room for its log.
+
+        This is a background job. It returns False, which asks for a pause before its next run."""
         if not os.path.isdir(self._db.path) or not hasattr(os, "posix_fallocate"):
             return False
         total, _, free = shutil.disk_usage(self._db.path)

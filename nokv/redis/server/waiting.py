@@ -56,7 +56,8 @@ class Waiting:
         self._waking = True
         try:
             while self._changed:
-                changed, self._changed = self._changed, {}
+                changed = self._changed
+                self._changed = {}
                 for place in changed:
                     for kind, queue in list(self.queues.get(place, {}).items()):
                         for wait in list(queue if kind == STREAM else islice(queue, 1)):
@@ -126,12 +127,14 @@ class Wait:
     def _run(self, call: Call) -> Reply:
         if self._has_ended:
             return self._end_reply
-        call.client, call.protocol = self._client, self._client.output.protocol
+        call.client = self._client
+        call.protocol = self._client.output.protocol
         call.may_block = call.was_blocked = True
         return call.attempt(self._command, self._words)
 
     def _done(self, result: Reply, _db: int) -> None:
-        attempt, self._attempt = self._attempt, _Attempt.NONE
+        attempt = self._attempt
+        self._attempt = _Attempt.NONE
         failed_without_effect = isinstance(result, Unavailable | RetryError) and not isinstance(result, Indeterminate)
         if not failed_without_effect and not isinstance(result, Blocked):
             self._finish(result)
