@@ -115,7 +115,8 @@ class EtcdServer:
                 peer_address = roster.members[config.node_id].peer_address
             config.peers = {config.node_id: peer_address}
         if config.forces_new_cluster:
-            config.peers, config.joins = {config.node_id: peer_address}, False
+            config.peers = {config.node_id: peer_address}
+            config.joins = False
             members = {*roster.members, *map(node_of, directory.machine.applied.membership.voters)}
             if members - {config.node_id} or (roster.cluster_id and not directory.has_log):
                 log.warning("--force-new-cluster: member %d founds a new cluster with its data", config.node_id)

@@ -105,7 +105,8 @@ def load(machine: Machine, dump: Dump) -> Iterator[None]:
         _check(change, last)
         last = change.revision, change.sub
         digest.update(encode(change))
-        keyspace.revision, keyspace.changes = change.revision - 1, change.sub
+        keyspace.revision = change.revision - 1
+        keyspace.changes = change.sub
         fields = (b"", 0, 0, 0) if change.deleted else change[4:]  # the value, create revision, version and lease
         keyspace.write(change.key, *fields, keyspace.head(change.key))
         keyspace.events.clear()
@@ -114,7 +115,8 @@ def load(machine: Machine, dump: Dump) -> Iterator[None]:
             yield
 
     # 2. Store everything else. The digest shows whether all founders of a cluster have imported the same data.
-    keyspace.revision, keyspace.changes = max(dump.revision, dump.compacted, last[0]), 0
+    keyspace.revision = max(dump.revision, dump.compacted, last[0])
+    keyspace.changes = 0
     if dump.compacted > 0:
         keyspace.compact(dump.compacted)
     for lease_id, ttl_s in dump.leases.items():

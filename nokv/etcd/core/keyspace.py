@@ -425,7 +425,8 @@ class Keyspace:
             self.changes -= self.undo(reversed(rows))
             del self.events[-count:]
             yield count
-        self.key_count, self.size_bytes = key_count, size_bytes
+        self.key_count = key_count
+        self.size_bytes = size_bytes
 
     # -- compaction ---------------------------------------------------------------------------------------------------
     def compact(self, revision: int) -> None:

@@ -96,7 +96,8 @@ class Leases:
         if lease is None:
             return 0
         lease.renewed_s = max(self.now_s, lease.deadline_s - lease.ttl_s)  # A renewal never shortens a lease.
-        lease.renewed_index, lease.kept_in = index, self._term
+        lease.renewed_index = index
+        lease.kept_in = self._term
         lease.restarted = lease.expiring = False
         self._keyspace.rows.pending[_KEY.pack(b"l", lease_id)] = _ROW.pack(lease.ttl_s, index)
         return lease.ttl_s

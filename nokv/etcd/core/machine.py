@@ -114,7 +114,8 @@ class Machine:
         if term != applied.term:  # A proposal counts only in its own term, so the earlier sequences are not needed.
             applied.sequences.clear()
             self.leases.end_term()
-        applied.index, applied.term = index, term
+        applied.index = index
+        applied.term = term
 
     def apply(self, proposal: Proposal, *, answers: bool) -> list[Outcome] | None:
         """Apply a proposal and return the outcome of each command, or None if it is a duplicate or stale.

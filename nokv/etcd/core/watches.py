@@ -39,7 +39,7 @@ RESPONSE_BYTES = 512 << 10
 """A response ends at the first new revision after this size."""
 FRAGMENT_BYTES = 1 << 20
 CATCH_UP_COST = 500
-"""The approximate budget of one `catch_up` call (`steps.py`)."""
+"""The approximate work of one `catch_up` call, in the units of cost that `steps.py` defines."""
 PUBLISHED_EVENTS_MAX = 5000
 """Maximum number of events that one change hands to watchers. They read further ones gradually from the history."""
 WATCHERS_MAX = 100_000
@@ -88,7 +88,8 @@ class _Bodies:
     def close(self, mark: bytes = b"") -> None:
         if self.parts:
             self.finished.append(mark + b"".join(self.parts))
-            self.parts, self.size = [], 0
+            self.parts = []
+            self.size = 0
 
 
 @dataclass(slots=True, eq=False)
@@ -105,7 +106,7 @@ class _Watcher:
     shape: _Shape
     next_revision: int
     notifies: bool  # it has asked for progress notifications
-    idle: bool = True  # it has been sent no event since the last round of these
+    idle: bool = True  # it has been sent no event since the last call of `notify_idle`
     id_field: bytes = b""  # its encoded id, which each response repeats
     next_change: int = 0
     unsent: _Bodies | None = None
@@ -131,7 +132,8 @@ class _Index:
         self._ranges: dict[_Span, None] = {}  # the spans that are neither a single key nor a prefix
 
     def add(self, watcher: _Watcher) -> None:
-        start, end = span = watcher.span
+        span = watcher.span
+        start, end = span
         if span not in self.watchers:
             self.watchers[span] = {}
             if end == successor(start):
@@ -142,7 +144,8 @@ class _Index:
         self.watchers[span][watcher] = None
 
     def remove(self, watcher: _Watcher) -> None:
-        start, end = span = watcher.span
+        span = watcher.span
+        start, end = span
         del self.watchers[span][watcher]
         if not self.watchers[span]:
             del self.watchers[span]
@@ -196,8 +199,10 @@ class Watches:
         While a long entry is being applied, the owner sets `self.keyspace` to the state before it, and passes the live
         `keyspace` here afterwards.
         """
-        keyspace = self.keyspace = keyspace or self.keyspace
-        events, keyspace.events = keyspace.events, []
+        keyspace = keyspace or self.keyspace
+        self.keyspace = keyspace
+        events = keyspace.events
+        keyspace.events = []
         if not events or not self.index.watchers:
             return
         header = self.header()
@@ -235,7 +240,8 @@ class Watches:
         runs = []
         for start, end in self.index.watchers:
             first = bisect_left(order, start, key=keys.__getitem__)
-            stop = len(keys) if end == OPEN_END else bisect_left(order, end or start + b"\0", key=keys.__getitem__)
+            above = end or start + b"\0"  # A single key ends at the next possible key.
+            stop = len(keys) if end == OPEN_END else bisect_left(order, above, key=keys.__getitem__)
             if first < stop:
                 runs.append((stop - first, first, (start, end)))
 
@@ -266,7 +272,7 @@ class Watches:
     def _encode_all(self, events: list[Event], shape: _Shape) -> list[bytes]:
         bodies = _Bodies(shape.fragments)
         for event in events:
-            self.encode(event, shape, 0, bodies)
+            self.encode(event, shape, 0, bodies)  # 0 omits no previous value, because new events are not compacted.
         bodies.close()
         return bodies.finished
 
@@ -290,7 +296,8 @@ def _load_history(watcher: _Watcher, start: bytes, compacted: int, keyspace: Key
     """Read the next events of a watcher, which brings them into memory. Any thread may do that."""
     positions, _, _ = HistoryIndex().find(keyspace, *watcher.span, start)  # The shared index belongs to the event loop.
     for position in positions[:CATCH_UP_COST]:
-        revision, _, _ = event = keyspace.event_at(position)
+        event = keyspace.event_at(position)
+        revision, _, _ = event
         keyspace.encode_event(event, with_previous=watcher.shape.with_previous and revision > compacted)
 
 
@@ -336,7 +343,8 @@ class WatchStream:
         if not watch_id:  # The client leaves the choice to the server.
             while self._next_id in self._used_ids:
                 self._next_id += 1
-            watch_id, self._next_id = self._next_id, self._next_id + 1
+            watch_id = self._next_id
+            self._next_id = self._next_id + 1
         if len(self._used_ids) > 2 * WATCHERS_MAX:  # A client that never cancels must not make this set grow forever.
             self._used_ids = set(self.watchers)
         self._used_ids.add(watch_id)
@@ -345,7 +353,8 @@ class WatchStream:
         filters: list[int] = list(request.filters)
         shape = _Shape(_NO_PUT in filters, _NO_DELETE in filters, request.prev_kv, request.fragment)
         start = max(request.start_revision or following, 0)
-        watcher = self.watchers[watch_id] = _Watcher(self, watch_id, (key, end), shape, start, request.progress_notify)
+        watcher = _Watcher(self, watch_id, (key, end), shape, next_revision=start, notifies=request.progress_notify)
+        self.watchers[watch_id] = watcher
         if start < following:
             self.behind[watch_id] = watcher
             self._wake()

@@ -262,7 +262,8 @@ class Directory:
     def write(self) -> None:
         """Write the machine's changed rows to the engine. The machine must be between two entries."""
         _write_rows(self.db, self.machine.take_rows(), self._files)
-        self.keyspace, self._before = self.machine.keyspace, None
+        self.keyspace = self.machine.keyspace
+        self._before = None
 
     def write_part(self) -> None:
         """Write the changes of an unfinished entry. Readers do not see them until `write` is called."""

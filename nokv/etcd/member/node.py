@@ -20,7 +20,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from contextlib import AbstractContextManager
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from nokv._ext.cluster.etcdwire import number, varint
 from nokv._ext.sst.residency import NotInMemory, without_waiting
@@ -56,13 +56,16 @@ STALL_S = 0.5
 """A longer pause of the process counts as only this long for leases, because no client could renew one meanwhile."""
 LEASE_GRACE_S = 2.0
 """A new leader expires no lease for this long after its first entry, so that clients can find a working member."""
-SWEEP_RECORDS, SWEEP_BYTES = 200, 1 << 20
+SWEEP_RECORDS = 200
+SWEEP_BYTES = 1 << 20
 """The size of the sweep's batch in one event-loop iteration."""
 SWEEP_WAIT_S_MAX = 30.0
 """The sweep waits this long for watchers that were up to date (`core/watches.py`). Then they are cancelled."""
 HISTORY_INDEX_S = 30.0
 """The history index is dropped at this interval, unless a watcher is behind."""
 POLL_S = 0.01
+INFLIGHT_BYTES_MAX = 16 << 20
+"""Maximum size of the entries that the leader has sent to one follower without an acknowledgement."""
 ORPHANED_ELECTION_TIMEOUTS = 3
 """As in etcd, the streams that require a leader end after this many election timeouts without one."""
 
@@ -71,8 +74,18 @@ _CLUSTER_ID_FIELD, _MEMBER_ID_FIELD, _TERM_FIELD = 1, 2, 4
 _REVISION_TAG = b"\x18"  # begins field 3, a varint
 
 
+class _RevisionSample(NamedTuple):
+    time_s: float
+    revision: int
+
+
 def ignore(response: bytes | RpcError) -> None:
     """Discard the result of a command that is resubmitted for as long as it is needed."""
+
+
+def _read_nothing() -> bytes:
+    """Serve as the read of a caller that only waits for the read index."""
+    return b""
 
 
 async def replied(start: Callable[[Reply], None]) -> bytes:
@@ -114,11 +127,13 @@ class EtcdNode(GroupCallbacks):
         self._tasks: set[asyncio.Task[None]] = set()
 
         # The requests that wait, and the entries that they wait for.
-        self._timeout_s = TIMEOUT_S + 2 * (config.timeout_scale - 1)  # as in etcd, it includes two election timeouts
+        # As in etcd, the timeout includes two election timeouts. TIMEOUT_S has them for a scale of 1, at 1 s each.
+        self._timeout_s = TIMEOUT_S + 2 * (config.timeout_scale - 1)
         grace_s = LEASE_GRACE_S * config.timeout_scale
-        self.expiries = Expiries(partial(self.read, bytes), ports.clock.monotonic_ns, grace_s)
+        self.expiries = Expiries(partial(self.read, _read_nothing), ports.clock.monotonic_ns, grace_s)
         session = ports.rng.getrandbits(63)  # It tells this process's proposals and reads from all others.
-        self._writes, self._reads = Writes(session), Reads(session)
+        self._writes = Writes(session)
+        self._reads = Reads(session)
         self._applier = Applier(directory, self._writes, config.apply_slice_cost, self._written)
         self._written_index = self.machine.applied.index  # the last entry that readers can see
         self._flush_scheduled = False
@@ -134,7 +149,7 @@ class EtcdNode(GroupCallbacks):
         # Compaction.
         self._sweeping = False  # the sweep's next batch is scheduled
         self._sweep_wait_ends_s = math.inf  # finite while the sweep waits for watchers
-        self._revisions: deque[tuple[float, int]] = deque()  # (time, revision), sampled ten times per `keep_s`
+        self._revisions: deque[_RevisionSample] = deque()  # sampled ten times per `keep_s`
 
         # The encoded header before and after its revision, and the (cluster id, term) for which it was built.
         self._header_start = self._header_end = b""
@@ -152,7 +167,7 @@ class EtcdNode(GroupCallbacks):
             heartbeat_ticks=self.config.heartbeat_ticks,
             applied=self.machine.applied.index,
             vote_floor=(floor.log_term, floor.index, floor.term),
-            max_inflight_bytes=16 << 20,
+            max_inflight_bytes=INFLIGHT_BYTES_MAX,
             reads_ask_quorum=True,
             skip_bcast_commit=True,
             thrifty=True,
@@ -216,7 +231,7 @@ class EtcdNode(GroupCallbacks):
 
     async def barrier(self) -> None:
         """Wait until this member has applied every write that was acknowledged before this call."""
-        await replied(partial(self.read, bytes))  # `bytes` serves as a read with an empty response.
+        await replied(partial(self.read, _read_nothing))
 
     async def until(self, condition: Callable[[], object], timeout_s: float | None = None) -> None:
         """Poll until `condition()` is true, or raise etcd's timeout error. This is meant for rare requests."""
@@ -340,7 +355,8 @@ class EtcdNode(GroupCallbacks):
         """Run the reads whose index is written. If they take long, go on in the next event-loop iteration."""
         if self._reads_scheduled or not self._reads.waiting:
             return
-        if not self._reads.run(self._written_index, self.ports.clock.monotonic_ns):
+        has_finished = self._reads.run(self._written_index, self.ports.clock.monotonic_ns)
+        if not has_finished:
             self._reads_scheduled = True
             self._loop.call_soon(self._guarded, self._resume_reads)
 
@@ -390,7 +406,8 @@ class EtcdNode(GroupCallbacks):
     # -- time ---------------------------------------------------------------------------------------------------------
     def read_clock(self) -> None:
         """Update the clocks. Lease time advances only while a leader is known and renewals can be applied."""
-        before, self._now_s = self._now_s, self.ports.clock.monotonic_ns() / 1e9
+        before = self._now_s
+        self._now_s = self.ports.clock.monotonic_ns() / 1e9
         is_stalled = self._applier.paused and before > self._written_s + STALL_S  # A long entry holds renewals up.
         if self.leader_id and not is_stalled:
             self.machine.leases.now_s += min(self._now_s - before, self.config.tick_interval_s + STALL_S)
@@ -448,9 +465,8 @@ class EtcdNode(GroupCallbacks):
     def _compact_by_age(self) -> None:
         """Compact revisions older than `keep_s`. Every member samples them, so a new leader can continue at once."""
         keyspace, keep_s, samples = self.directory.keyspace, self.config.keep_s, self._revisions
-        newest_s, _ = samples[-1] if samples else (-math.inf, 0)
-        if self._now_s >= newest_s + keep_s / 10:
-            samples.append((self._now_s, keyspace.revision))
+        if not samples or self._now_s >= samples[-1].time_s + keep_s / 10:
+            samples.append(_RevisionSample(self._now_s, keyspace.revision))
         oldest_s, revision = samples[0]
         if self._now_s >= oldest_s + keep_s:
             samples.popleft()
@@ -464,7 +480,7 @@ class EtcdNode(GroupCallbacks):
         wait for any row that is still missing, so that the sweep always advances."""
         keyspace = self.machine.keyspace
         idle = self.stopped or self.installing or self._applier.paused or keyspace.is_swept(keyspace.compacted)
-        self._sweeping = not idle and not self._sweep_waits()
+        self._sweeping = not idle and not self._wait_for_watchers()
         if not self._sweeping:
             return
         try:
@@ -480,8 +496,10 @@ class EtcdNode(GroupCallbacks):
             self.directory.write()
             self._loop.call_soon(self._guarded, self._sweep)
 
-    def _sweep_waits(self) -> bool:
-        """Return True while excused watchers still need the compacted history, but for at most SWEEP_WAIT_S_MAX."""
+    def _wait_for_watchers(self) -> bool:
+        """Begin, continue or end the sweep's wait for excused watchers, and return True while it lasts.
+
+        It lasts while they need the compacted history, but at most SWEEP_WAIT_S_MAX. Then they lose their excuse."""
         if self.watches.needs_compacted():
             self._sweep_wait_ends_s = min(self._sweep_wait_ends_s, self._now_s + SWEEP_WAIT_S_MAX)
             if self._now_s < self._sweep_wait_ends_s:

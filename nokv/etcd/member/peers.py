@@ -222,7 +222,8 @@ class Peers(PeerCalls):
             raise
 
     async def close(self) -> None:
-        channel, self._leader_channel = self._leader_channel, None
+        channel = self._leader_channel
+        self._leader_channel = None
         if channel is not None:
             await channel.close(None)
 
