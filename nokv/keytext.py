@@ -47,14 +47,19 @@ _INT_HEADS = (0x7F, 0x80)
 
 # These patterns are compiled on first use, because most commands never see a typed key.
 _UUID = r"[0-9a-fA-F]{8}(?:-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}"
+# A string is in double quotes with backslash escapes, or in single quotes without any.
 _STRING = r"""(?:"(?:[^"\\]|\\.)*+"|'[^'\\]*+')"""
 _CALL = rf"(?:UUID|datetime|date)\({_STRING}\)"
-_PART = rf"(?:{_CALL}|{_UUID}|b?{_STRING}|True|False|-?inf|-?[0-9]++(?:\.[0-9]++)?(?:e[-+]?[0-9]++)?)"
-_TYPED = rf"{_CALL}|(?:int|cache|redis)?\(\s*+{_PART}(?:\s*+,\s*+{_PART})*+\s*+,?\s*+\)"
+_NUMBER = r"-?inf|-?[0-9]++(?:\.[0-9]++)?(?:e[-+]?[0-9]++)?"
+_PART = rf"(?:{_CALL}|{_UUID}|b?{_STRING}|True|False|{_NUMBER})"
+_PART_LIST = rf"\(\s*+{_PART}(?:\s*+,\s*+{_PART})*+\s*+,?\s*+\)"  # in parentheses, with an optional trailing comma
+_TYPED = rf"{_CALL}|(?:int|cache|redis)?{_PART_LIST}"
 _BEGINNINGS = ("(", "UUID(", "date(", "datetime(", "int(", "cache(", "redis(")
 _CACHE_ENTRY = rb"(?s)([^/]*)/es(.*)"  # after the mark: the namespace and the key
 _REDIS_KEY = rb"(?s)d(.{4})k(.*)"  # after the mark: the space and the key
-_WORD = rb"(?s).[^:/|#\x00-\x1f]*+[:/|#\0]|.[^-_. \x00-\x1f]*+[-_. ]|[A-Za-z]++"
+_TO_STRONG_SEPARATOR = rb".[^:/|#\x00-\x1f]*+[:/|#\0]"
+_TO_WEAK_SEPARATOR = rb".[^-_. \x00-\x1f]*+[-_. ]"
+_WORD = rb"(?s)%b|%b|[A-Za-z]++" % (_TO_STRONG_SEPARATOR, _TO_WEAK_SEPARATOR)
 """Text up to a strong separator such as `:`, or else up to a weak one such as `-`, or else a run of letters."""
 
 
@@ -79,7 +84,7 @@ def format_raw_key(raw: bytes, names: Mapping[int, str], *, limit: int = 0) -> s
     if raw == CATALOG_KEY:
         return "(the catalog of families)"
     # A split may have shortened a bound to a part of the id.
-    family_id = int.from_bytes(raw[len(RESERVED) : PREFIX_BYTES].ljust(4, b"\0"))
+    family_id = int.from_bytes(raw[:PREFIX_BYTES].ljust(PREFIX_BYTES, b"\0")[len(RESERVED) :])
     name = printable(names.get(family_id, f"family {family_id}"))
     return f"{name}: {format_key(raw[PREFIX_BYTES:], limit=limit)}"
 
@@ -117,6 +122,7 @@ def typed_text(key: bytes) -> str | None:
     texts = [_part_text(part) for part, _ in parts]
     if len(texts) > 1:
         return f"({', '.join(texts)})"
+    # A single UUID or date stands alone. Any other single part is written as a tuple of one.
     return texts[0] if texts[0].endswith(")") else f"({texts[0]},)"
 
 
@@ -191,6 +197,7 @@ def unfinished_prefix(text: str) -> bytes:
         endings = ('")', ")") if "," in text else ()
         whole = next((text + end for end in endings if typed_end(text + end) and text[-1] not in ", "), "")
         return parse_typed(whole) or (CACHE_MARK if name == "cache" else REDIS_MARK)
+    # Match the opening parenthesis and the parts that a comma has ended, or else the empty string.
     finished = re.match(rf"\((?:\s*{_PART}\s*,)*\s*|", text)
     assert finished is not None, "the pattern matches the empty string"
     prefix = parse_typed(finished[0] + ")") or b""

@@ -128,7 +128,7 @@ class AsyncIterator:
         self._host = host
         self._inner = inner
         self._mutex = threading.Lock()  # guards `inner`, because a cancelled move may still be running
-        # Only the event loop changes the following. So the position of `inner` says nothing about the iterator's.
+        # The position is `_entry`, which only the event loop changes. `inner` may be further, after reading ahead.
         self._entry: _Entry | None = None
         self._ahead: deque[_Entry] = deque()
         self._ahead_max = 0  # grows while the steps keep their direction
@@ -140,8 +140,8 @@ class AsyncIterator:
         with self._mutex:
             if not move():
                 return deque()
-            entries = deque([(inner.item, inner.expires_at_ms)])
-            (_, value), _ = entries[0]
+            key, value = inner.item
+            entries = deque([((key, value), inner.expires_at_ms)])
             size = len(value)
             with suppress(NoKVError, OSError):  # `inner` raises it again, after the readable entries are taken.
                 while len(entries) <= ahead_max and size < AHEAD_BYTES and step():
@@ -150,11 +150,15 @@ class AsyncIterator:
                     size += len(key) + len(value)
             return entries
 
-    async def _move(self, move: Callable[[], bool], step: Callable[[], bool] = bool, ahead_max: int = 0) -> bool:
+    async def _move(
+        self, move: Callable[[], bool], step: Callable[[], bool] = lambda: False, ahead_max: int = 0
+    ) -> bool:
+        """Run `_read` on a thread, and make its first entry the current one. Return False if there is none."""
         try:
             self._ahead = await self._host.call(self._read, move, step, ahead_max)
         except Exception:
-            self._entry, self._ahead = None, deque()
+            self._entry = None
+            self._ahead = deque()
             raise
         self._entry = self._ahead.popleft() if self._ahead else None
         self._ahead_max = 0
@@ -186,7 +190,8 @@ class AsyncIterator:
             return step()
 
         found = await self._move(move, step, count)
-        self._ahead_max, self._reverse = min(2 * count + 1, CHUNK_MAX), reverse
+        self._ahead_max = min(2 * count + 1, CHUNK_MAX)
+        self._reverse = reverse
         return found
 
     async def seek_first(self) -> bool:
@@ -221,7 +226,8 @@ class AsyncIterator:
 
     @property
     def item(self) -> tuple[bytes, bytes]:
-        return self._current()[0]
+        item, _ = self._current()
+        return item
 
     @property
     def key(self) -> bytes:
@@ -234,7 +240,8 @@ class AsyncIterator:
     @property
     def expires_at_ms(self) -> int | None:
         """The Unix time in milliseconds at which this entry expires, or None."""
-        return self._current()[1]
+        _, expires_at_ms = self._current()
+        return expires_at_ms
 
     @property
     def closed(self) -> bool:
@@ -245,7 +252,8 @@ class AsyncIterator:
             self._inner.close()
 
     async def close(self) -> None:
-        self._entry, self._ahead = None, deque()
+        self._entry = None
+        self._ahead = deque()
         await self._host.call(self._end)
 
     async def __aenter__(self) -> AsyncIterator:

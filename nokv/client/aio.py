@@ -64,8 +64,12 @@ __all__ = ["AsyncClient", "AsyncClusterClient", "AsyncClusterFamily", "AsyncWrit
 
 ATTEMPTS_MAX = 1000
 """The default limit on the attempts of `run`, and of the methods that use a transaction."""
-KIND_DELETE, KIND_PUT, KIND_EXPIRING_PUT, KIND_RANGE_DELETE = range(4)  # docs/internals/formats/wal.md
-EXPIRY_BYTES = 8  # before the value of an expiring put, in a batch
+KIND_DELETE, KIND_PUT, KIND_EXPIRING_PUT, KIND_RANGE_DELETE = range(4)
+"""The kinds of operations in an encoded `WriteBatch` (docs/internals/formats/wal.md)."""
+EXPIRY_BYTES = 8
+"""In an encoded batch, the value of an expiring put begins with an expiry time of this size."""
+ANY_SEQUENCE = 1
+"""Encoding a batch needs a sequence number, which the client then ignores."""
 
 _D = TypeVar("_D")
 _T = TypeVar("_T")
@@ -114,11 +118,13 @@ class AsyncWrites(AsyncReads):
     async def ttl(self, key: Buffer, *, timeout_s: Timeout = None) -> int | None:
         """Return the milliseconds until `key` expires, or None if it does not. Raise NotFound if it is missing."""
         backend = self.backend
-        deadline, raw = backend.deadlines.deadline(timeout_s), self._space.wrap(as_bytes(key))
+        deadline = backend.deadlines.deadline(timeout_s)
+        raw = self._space.wrap(as_bytes(key))
 
         async def read() -> int | None:
             hold = await backend.hold(deadline)
-            if await backend.read_keys([raw], hold.timestamp, deadline, False) == [None]:
+            (value,) = await backend.read_keys([raw], hold.timestamp, deadline, follower=False)
+            if value is None:
                 raise missing_key(key)
             expires_at_ms = (await backend.expiries(raw, raw + b"\0", hold, deadline)).get(raw)
             return None if expires_at_ms is None else max(expires_at_ms - hold.time_ms, 1)
@@ -167,7 +173,8 @@ class AsyncWrites(AsyncReads):
             ttl_ms = milliseconds(ttl, ttl_ms)
         if type(key) is not bytes or type(value) is not bytes:
             key, value = as_bytes(key), as_bytes(value, "value")
-        backend, raw = self.backend, self._space.wrap(key)
+        backend = self.backend
+        raw = self._space.wrap(key)
         if backend.unfixed:
             await fix_read_points(backend)
         if expect is not None:
@@ -182,7 +189,8 @@ class AsyncWrites(AsyncReads):
         self, key: Buffer, *, expect: int | None = None, sync: object = None, timeout_s: Timeout = None
     ) -> None:
         """Delete `key`, which need not exist. With `expect`, raise Conflict unless it has that version."""
-        backend, raw = self.backend, self._space.wrap(as_bytes(key))
+        backend = self.backend
+        raw = self._space.wrap(as_bytes(key))
         if backend.unfixed:
             await fix_read_points(backend)
         if expect is None:
@@ -222,7 +230,8 @@ class AsyncWrites(AsyncReads):
             expiry_after(0, ttl_ms)  # raises for an invalid ttl
         if atomic:
             pairs = checked_pairs(pairs.items() if isinstance(pairs, Mapping) else pairs)
-            if await self._put_whole(self._space.wrap_pairs(pairs), ttl_ms, timeout_s):
+            was_written = await self._put_whole(self._space.wrap_pairs(pairs), ttl_ms, timeout_s)
+            if was_written:
                 return
         await BulkLoad(self.backend, self._space, ttl_ms, timeout_s).run(pairs)
 
@@ -239,6 +248,7 @@ class AsyncWrites(AsyncReads):
     async def update(self, other: Any = (), /) -> None:
         """Store the items of a mapping or an iterable of pairs, in batches. Only `put_many` is atomic as a whole."""
         pairs, is_small = update_pairs(other, {})
+        # Only a NoKV cluster deletes ranges. On other servers even a small update is written in slices.
         await self.put_many(pairs, atomic=is_small and self.backend.deletes_ranges)
 
     async def delete_range(
@@ -316,7 +326,9 @@ class AsyncWrites(AsyncReads):
 
         `ttl` or `ttl_ms` applies only to a new counter. One that exists keeps its expiry. A client commits its
         concurrent increments of one key together, and `timeout_s` bounds each request, as in `run`."""
-        key, added, ttl_ms = as_bytes(key), addition(by), milliseconds(ttl, ttl_ms)
+        key = as_bytes(key)
+        added = addition(by)
+        ttl_ms = milliseconds(ttl, ttl_ms)
         backend, space = self.backend, self._space
         if backend.counters is None:
             from nokv.client.counters import Counters
@@ -326,7 +338,7 @@ class AsyncWrites(AsyncReads):
         return await backend.counters.increment(
             (space.wrap(key), backend.deadlines.timeout(timeout_s)),
             lambda txn: txn.increment(key, added, ttl_ms=ttl_ms, family=space),
-            lambda step: self._run(step, ATTEMPTS_MAX, timeout_s, None),
+            lambda step: self._run(step, ATTEMPTS_MAX, timeout_s, isolation=None),
         )
 
     async def touch(
@@ -362,7 +374,7 @@ class AsyncWrites(AsyncReads):
         self, step: Callable[[AsyncClusterTransaction, Keyspace], Awaitable[_T]], timeout_s: Timeout = None
     ) -> _T:
         """Run `step(transaction, family)` in a transaction that is repeated after a conflict."""
-        return await self._run(lambda txn: step(txn, self._space), ATTEMPTS_MAX, timeout_s, None)
+        return await self._run(lambda txn: step(txn, self._space), ATTEMPTS_MAX, timeout_s, isolation=None)
 
     def _run(
         self, function: Callable[[Any], Awaitable[_T]], attempts_max: int, timeout_s: Timeout, isolation: Isolation
@@ -505,7 +517,7 @@ class AsyncClient(AsyncWrites, AbsentMethods):
             raise TypeError(f"write takes a WriteBatch, not {type(batch).__name__}")
         async with self.write_batch(timeout_s=timeout_s) as txn:
             spaces: dict[int, Keyspace] = {}
-            _, operations = decode_batch(batch.payload(1)) if len(batch) else (0, [])  # any sequence number will do
+            _, operations = decode_batch(batch.payload(ANY_SEQUENCE)) if len(batch) else (0, [])
             for kind, family_id, key, stored in operations:
                 if family_id not in spaces:
                     spaces[family_id] = await txn.keyspace(family_of_batch_id(family_id))
@@ -598,7 +610,8 @@ class AsyncClusterClient(AsyncClient):
     ) -> None:
         backend = ClusterBackend(coordinators, timeout_s=timeout_s, tls_dir=tls_dir, randrange=randrange)
         super().__init__(backend, read, versions)
-        self.tls, self.cluster = backend.tls, backend.cluster
+        self.tls = backend.tls
+        self.cluster = backend.cluster
 
     @property
     def seen_ts(self) -> int:

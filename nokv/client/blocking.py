@@ -75,7 +75,11 @@ class Wrapper:
         self._inner = inner
 
     def _here(self, call: Coroutine[Any, Any, _T]) -> _T:
-        """Wait for one of the calls that begin on the caller's thread if the server is a NoKV cluster."""
+        """Run a coroutine and return its result.
+
+        On a NoKV cluster it begins on the caller's thread, and moves to the event loop only if it has to. On other
+        servers all of it runs on the event loop.
+        """
         try:
             thread = self._live()
         except BaseException:
@@ -281,7 +285,7 @@ class BlockingWrites(BlockingReads, StoredMapping):
         return ClusterWatcher(self._live, self._live().run(begin()))
 
     def _atomically(self, step: Callable[[Any, Any], _T], sync: bool | None = None) -> _T:
-        return self._run(lambda txn: step(txn, self._inner), ATTEMPTS_MAX, None, None)
+        return self._run(lambda txn: step(txn, self._inner), ATTEMPTS_MAX, timeout_s=None, isolation=None)
 
     def _begun(self, inner: AsyncClusterTransaction) -> ClusterTransaction:
         """Wait for the snapshot or the commit id of an asyncio transaction, and return its blocking form."""
@@ -426,7 +430,8 @@ class ClusterClient(BlockingWrites, AbsentMethods):
 
     def _attach(self) -> LoopThread:
         """Give the backend the event loop and the direct connections of this process, and return the loop's thread."""
-        thread, backend = LoopThread.shared(), self._inner.backend
+        thread = LoopThread.shared()
+        backend = self._inner.backend
         direct = None
         if isinstance(backend, ClusterBackend):
             direct = DirectCalls(backend, thread)
@@ -626,7 +631,8 @@ class ClusterSnapshot(BlockingReads):
 
 def _collecting(method: Callable[Concatenate[Any, _P], object]) -> Callable[Concatenate[Any, _P], None]:
     """Return the blocking form of a write that is only collected."""
-    position = method.__code__.co_varnames.index("family") - 1  # of that argument in `args`, which lacks `self`
+    # The family must be looked up first. This is the index of that argument in `args`, which lacks `self`.
+    position = method.__code__.co_varnames.index("family") - 1
 
     @functools.wraps(method, assigned=("__name__", "__doc__"))
     def call(self: ClusterTransaction, /, *args: Any, **options: Any) -> None:
@@ -654,7 +660,8 @@ class ClusterTransaction(Wrapper, TransactionMethods):
         return _rows(self._live, start())
 
     def _replace(self, key: bytes, value: bytes, family: FamilyLike) -> None:
-        self._inner._replace(key, value, family, self._live().run(self._inner._expiry_of(key, family)))
+        expiry = self._live().run(self._inner._expiry_of(key, family))
+        self._inner._replace(key, value, family, expiry)
 
     typed = blocking_typed
 

@@ -65,7 +65,8 @@ TOGETHER_BYTES_MAX = 64 << 10
 """A larger value is not grouped with the writes of other callers."""
 LONG_SCANS = 16
 """After a scan has needed several answers, this many long scans get a timestamp before their first request."""
-SCAN_REVERSE, SCAN_KEYS_ONLY, SCAN_FAMILIES = 1, 2, 16  # docs/internals/formats/command.md
+SCAN_REVERSE, SCAN_KEYS_ONLY, SCAN_FAMILIES = 1, 2, 16
+"""The flag bits of a scan command, as docs/internals/formats/command.md defines them."""
 PLAIN_BYTES_MAX = 64 << 20
 """Maximum size of a plain write."""
 PLAIN_PAIRS_MAX = 250_000
@@ -114,7 +115,7 @@ class ClusterBackend(Backend):
         self.oracle = Oracle(self.sender)
         self.reader = Reader(self.sender, self.oracle)
         self.finishing = Finishing()
-        self._long_scans = 0  # counts down from LONG_SCANS
+        self._long_scans_to_skip = 0  # counts down from LONG_SCANS; see `scan_newest`
         self._lister: ChangeLister | None = None
         self._steps: list[Steps] = []  # empty until the first use of `steps`
         self._new_committer: Callable[[Commit, RangeLocks | None], Committer] | None = None
@@ -178,7 +179,8 @@ class ClusterBackend(Backend):
 
     # -- reads --------------------------------------------------------------------------------------------------------
     async def get(self, key: bytes, timeout_s: Timeout, follower: bool) -> bytes | None:
-        deadline, keys = self.deadlines.deadline(timeout_s), [key]
+        deadline = self.deadlines.deadline(timeout_s)
+        keys = [key]
         call = read_call(_FOLLOWER_READ if follower else _READ, self._find, keys, deadline)
         if call is not None and (values := await self.batcher.send(call)) is not ALONE:
             return values[0]  # type: ignore[no-any-return]
@@ -279,7 +281,9 @@ class ClusterBackend(Backend):
             return commit, None
         locks = RangeLocks(self.sender, self.steps, ranges, drops=commit.drops)
         if not (commit.has_read and commit.writes):  # blind deletes of one range queue at the same primary key
-            commit = commit._replace(writes=list(({ranges[0][0]: None} | dict(commit.writes)).items()))
+            primary, _ = ranges[0]  # The first write is the primary key, so a delete of this key goes in front.
+            writes = {primary: None} | dict(commit.writes)
+            commit = commit._replace(writes=list(writes.items()))
         return commit, locks
 
     async def write_expecting(
@@ -374,7 +378,9 @@ class ClusterBackend(Backend):
 
     # -- calls that share a request -----------------------------------------------------------------------------------
     async def write_one(self, key: bytes, value: bytes | None, timeout_s: Timeout) -> None:
-        deadline, size, route = self.deadlines.deadline(timeout_s), len(key), self._find(key)
+        deadline = self.deadlines.deadline(timeout_s)
+        route = self._find(key)
+        size = len(key)
         if route is not None and size <= WRITE_KEY_MAX and route.leader_address:
             size += len(value or b"")
             call = Call(_WRITE, route, (key, value), size, deadline)
@@ -384,15 +390,20 @@ class ClusterBackend(Backend):
 
     async def put_expiring(self, pairs: Sequence[Pair], ttl_ms: int | None, deadline: float) -> None:
         """Write pairs with a time to live. A single small pair commits by value, which needs no new timestamp."""
-        is_single = len(pairs) == 1 and len(pairs[0][0]) + len(pairs[0][1]) <= SMALL_BYTES_MAX
-        if is_single and await self._put_by_value(pairs, 0 if ttl_ms is None else expiry_after(0, ttl_ms), deadline):
-            return
+        if len(pairs) == 1:
+            key, value = pairs[0]
+            if len(key) + len(value) <= SMALL_BYTES_MAX:
+                value_ttl_ms = 0 if ttl_ms is None else expiry_after(0, ttl_ms)
+                if await self._put_by_value(pairs, value_ttl_ms, deadline):
+                    return
         await super().put_expiring(pairs, ttl_ms, deadline)
 
     async def put_in_transaction(self, pairs: Sequence[Pair], ttl_ms: int | None, deadline: float) -> None:
         """Write pairs in a transaction. A small write without a time to live commits by value."""
-        if ttl_ms is None and is_small(pairs) and await self._put_by_value(sorted(dict(pairs).items()), 0, deadline):
-            return
+        if ttl_ms is None and is_small(pairs):
+            writes = sorted(dict(pairs).items())  # The last value of a repeated key wins.
+            if await self._put_by_value(writes, ttl_ms=0, deadline=deadline):
+                return
         await super().put_in_transaction(pairs, ttl_ms, deadline)
 
     async def _put_by_value(self, pairs: Sequence[Pair], ttl_ms: int, deadline: float) -> bool:
@@ -417,7 +428,8 @@ class ClusterBackend(Backend):
         has_small_limit = limit is not None and limit <= TOGETHER_KEYS_MAX
         if follower or not (has_small_limit or high):
             return None
-        route, size = self._find(low), len(low) + len(high)
+        route = self._find(low)
+        size = len(low) + len(high)
         if route is None or size > WRITE_KEY_MAX or not route.leader_address:
             return None
         region_end = route.region.end_key
@@ -426,13 +438,18 @@ class ClusterBackend(Backend):
             return None
         if not in_one_region and self.reader.crosses(scan):
             return None
-        if not has_small_limit and self._long_scans:
-            self._long_scans -= 1
+        if not has_small_limit and self._long_scans_to_skip:
+            self._long_scans_to_skip -= 1
             return None
 
         # 2. Make one attempt.
-        flags = SCAN_REVERSE * reverse | SCAN_KEYS_ONLY * (not values) | SCAN_FAMILIES * in_area(low)
-        command = (low, high, rows_max or min(limit or 0, sys.maxsize), flags)
+        flags = SCAN_REVERSE if reverse else 0
+        if not values:
+            flags |= SCAN_KEYS_ONLY
+        if in_area(low):
+            flags |= SCAN_FAMILIES
+        rows = rows_max or min(limit or 0, sys.maxsize)  # 0 means no limit
+        command = (low, high, rows, flags)
         result = await self.batcher.send(Call(CallKind.SCAN, route, command, size, deadline))
         if result is ALONE:
             return None
@@ -441,7 +458,7 @@ class ClusterBackend(Backend):
         # instant. It only teaches later scans not to try.
         pairs, more = result
         if more and not has_small_limit and len(pairs) != limit:
-            self._long_scans = LONG_SCANS
+            self._long_scans_to_skip = LONG_SCANS
         if len(pairs) == limit or (in_one_region and not more):
             return pairs  # type: ignore[no-any-return]
         if not more:

@@ -52,10 +52,10 @@ COOLDOWN_S, COOLDOWN_S_MAX = 1.0, 60.0
 WAIT_S = 0.025
 """A call waits this long for another thread's batch, one of whose calls may be waiting for a lock."""
 LOOK_S = 0.01
-"""An overdue write looks this long for its answer after each question about the leader."""
+"""An overdue write alternates between asking who leads its region, and waiting this long for its answer."""
 BATCH_BYTES_MAX = 1 << 20
 """No further call joins a batch of this size."""
-_SEND = object()
+_CONNECTION_FREE = object()
 """Tells a waiting thread that the connection is free."""
 
 
@@ -95,7 +95,7 @@ class DirectCalls:
         self._sender = backend.sender
         self._thread = thread
         self._pid = os.getpid()
-        self._connections: dict[tuple[str, bool], _Connection] = {}
+        self._connections: dict[tuple[str, bool], _Connection] = {}  # by the address, and whether it is for writes
         self._early_calls = 0  # counts up to CALLS_BEFORE
         self._cooldown_s = COOLDOWN_S
         self._cooldown_until_s = 0.0
@@ -109,7 +109,7 @@ class DirectCalls:
                 self._early_calls += 1
                 return NOT_SENT
             connection = self._connections.setdefault(call.queue_key, _Connection())
-        if not connection.lock.acquire(False):
+        if not connection.lock.acquire(False):  # non-blocking; the keyword would cost time on every call
             return self._wait(connection, call)
         try:
             return self._send_batch(connection, call)
@@ -121,11 +121,12 @@ class DirectCalls:
         if time.monotonic() - connection.used_s > WAIT_S:
             return NOT_SENT
         inbox: SimpleQueue[Any] = SimpleQueue()
-        call.waiter, timeout_s = inbox, WAIT_S
+        call.waiter = inbox
+        timeout_s = WAIT_S
         try:
             connection.queue.append(call)
             while True:
-                if connection.lock.acquire(False):
+                if connection.lock.acquire(blocking=False):
                     try:
                         if connection.take(call):
                             return self._send_batch(connection, call)
@@ -138,7 +139,7 @@ class DirectCalls:
                         return NOT_SENT
                     timeout_s = 1.0  # the thread that has taken it answers by the deadline
                     continue
-                if result is not _SEND:
+                if result is not _CONNECTION_FREE:
                     return result
         except BaseException:
             connection.take(call)
@@ -151,11 +152,13 @@ class DirectCalls:
         connection.lock.release()
         if connection.queue:
             with contextlib.suppress(IndexError):  # another thread has taken the calls meanwhile
-                connection.queue[0].waiter.put(_SEND)
+                connection.queue[0].waiter.put(_CONNECTION_FREE)
 
     def _send_batch(self, connection: _Connection, own: Call) -> Any:
         """Send `own` and other waiting calls in one message. Give those their results, and return that of `own`."""
-        now, stream, sender = time.monotonic(), connection.stream, self._sender
+        now = time.monotonic()
+        stream = connection.stream
+        sender = self._sender
         address, write = own.queue_key
         idle_s = now - connection.used_s
         connection.used_s = now
@@ -183,7 +186,8 @@ class DirectCalls:
                     if not write:
                         raise
                     message = self._receive_overdue(stream, list(waiting.values()), deadline)
-                if not batch.take(message, sender, _refusal_of):
+                has_cluster_v3 = batch.take(message, sender, _refusal_of)
+                if not has_cluster_v3:
                     raise StreamBroken("the store runs an earlier release")  # `Sender` reports that
         except BaseException as error:
             # Even an interrupt ends the connection, because it may leave a partial message there. The other threads
@@ -202,7 +206,8 @@ class DirectCalls:
 
     def _with_queued(self, connection: _Connection, own: Call, now: float) -> list[Call]:
         """Return `own`, and the waiting calls that can share its deadline. These leave the queue."""
-        size, calls = own.size, [own]
+        calls = [own]
+        size = own.size
         if threading.current_thread() is threading.main_thread():
             return calls  # a signal may interrupt this thread, which must not leave the writes of others in doubt
         for call in connection.queue.copy():

@@ -38,17 +38,20 @@ __all__ = ["Overdue", "Reply", "Silent", "StorePool", "StoreStream", "StreamBrok
 IN_FLIGHT_MAX = 16_384  # requests per stream; beyond it `submit` raises Busy and the caller backs off
 MESSAGE_BYTES = 4 << 20  # no further request is added to a message of this size
 MESSAGE_BYTES_MAX = 80 << 20  # one value may have 64 MiB
-PIECE_BYTES = 1 << 20  # of a request that is sent in pieces
-WHOLE_BYTES = PIECE_BYTES + (64 << 10)  # a larger request is sent in pieces; the groups of `put_many` are not
+PIECE_BYTES = 1 << 20  # the size of each piece of a request that is sent in pieces
+WHOLE_BYTES = PIECE_BYTES + (64 << 10)
+"""A larger request is sent in pieces. The margin above PIECE_BYTES lets the groups of `put_many` travel whole."""
 DIRECT_BYTES = 64 << 10  # a lone request up to this size is written by its caller, without waking the stream's task
 BATCH_PATH = "/nokv.v1.Kv/Batch"
 BATCH_HEADERS = (("nokv-resumes-scans", "1"),)
 LAST_READ = "nokv-last-read"  # the trailer in which a store that stops names the last request that it has read
 CONNECT_TIMEOUT_S = 1.0
 TIMEOUT_S_MAX = 30.0  # limit of the connect timeout, which doubles after each failure
-QUEUED_S = 0.01  # after this time in the queue, the timeout that a request tells the store is corrected
+QUEUED_S = 0.01
+"""A request carries its remaining time. That is computed again if the request was queued for longer than this."""
 HANGS_S = 0.5  # a store that has answered nothing for this long may have lost its regions to others
-CHANCE_S = 0.05  # a store is silent only if the event loop was free for this long to send to it and to read from it
+CHANCE_S = 0.05
+"""After the program has blocked its event loop, a store gets this long to answer before it counts as silent."""
 IDLE_S = 20.0  # after this much silence a connection may have been dropped without notice
 _NEVER_S = TIMEOUT_S_MAX * 1e6  # a timeout that is never reached, but that a timer can still be set to
 
@@ -99,8 +102,8 @@ class _Pending:
     """A request under way. `StoreStream.submit` explains its time limits."""
 
     future: asyncio.Future[Reply]
-    began: float  # the time of its submission, by the event loop
-    since: float  # the same by the `WaitClock`
+    began_loop_s: float  # the time of its submission, by the event loop
+    began_wait_s: float  # the same by the `WaitClock`
     deadline: float
     silence_s: float
     doubt_s: float
@@ -121,8 +124,10 @@ class _Upload(NamedTuple):
 class StoreStream:
     """One bidirectional stream to one store.
 
-    The evidence for holding calls back, which is `is_stalled` and `fastest_s`, is measured with `clock`. The silence
-    after which a request turns to another store is real time, as its deadline is, because asking elsewhere is harmless.
+    It uses two clocks. `clock`, a `WaitClock`, leaves out the pauses in which the program blocks its event loop. It
+    measures `is_stalled` and `fastest_s`, so that such a pause does not get a healthy store throttled. Deadlines and
+    the silence after which a request turns to another store use the event loop's time, because asking elsewhere is
+    harmless. The names of times end in `_wait_s` or `_loop_s` where both kinds meet.
     """
 
     def __init__(
@@ -154,8 +159,8 @@ class StoreStream:
         self._dropped: list[int] = []  # the ids of forgotten requests, which the next message cancels
         self._wake = asyncio.Event()
         self._last_id = 0
-        self._heard_s = -math.inf  # when the last message arrived, by `clock`
-        self._alive_s = self._loop.time()  # when the connection last proved to be alive, by the event loop's time
+        self._heard_wait_s = -math.inf  # when the last message arrived, by `clock`
+        self._alive_loop_s = self._loop.time()  # when the connection last proved to be alive
         self._broken = False
         self._writer: Callable[[bytes], bool] | None = None  # set once the stream is open
         # Most requests are answered long before they are due. They share this timer, and get their own when it fires.
@@ -175,9 +180,10 @@ class StoreStream:
     ) -> asyncio.Future[Reply]:
         """Queue a request, set its `request_id`, and return the future of its reply.
 
-        The future fails with Silent at the deadline, or when the stream has been silent for `silence_s`. Before
-        that, it may fail with Overdue. A caller that cancels it must call `forget`. `more` says that other requests
-        follow in this event-loop iteration, and `waits` that the store may keep this one waiting on purpose.
+        The future fails with Silent at the deadline, or when the stream has been silent for `silence_s`. If a silence
+        of `doubt_s` comes first, it fails with Overdue. A caller that cancels it must call `forget`. `more` says that
+        other requests follow in this event-loop iteration, and `waits` that the store may keep this one waiting on
+        purpose.
         """
         future: asyncio.Future[Reply] = self._loop.create_future()
         if self._broken:
@@ -189,12 +195,13 @@ class StoreStream:
         request.request_id = self._last_id
         if self._tracer is not None:
             self._tracer.submitted(self.address, request)
-        since = self._clock.now()
-        began = since + self._clock.paused_s
-        pending = self._waiting[self._last_id] = _Pending(future, began, since, deadline, silence_s, doubt_s, waits)
+        now_wait_s = self._clock.now()
+        now_loop_s = now_wait_s + self._clock.paused_s
+        pending = _Pending(future, now_loop_s, now_wait_s, deadline, silence_s, doubt_s, waits)
+        self._waiting[self._last_id] = pending
 
         # Bring the shared timer forward if this request is due before it.
-        due = began + (silence_s if silence_s < doubt_s else doubt_s)
+        due = now_loop_s + (silence_s if silence_s < doubt_s else doubt_s)
         if deadline < self._timer_due or due < self._timer_due:
             if self._timer is not None:
                 self._timer.cancel()
@@ -202,7 +209,9 @@ class StoreStream:
             self._timer = self._loop.call_at(self._timer_due, self._start_timers)
 
         # Only a request that is alone is written at once. Others gather until the stream's task runs.
-        if more or len(self._waiting) > 1 or not self._send_now(pending, request):
+        if not more and len(self._waiting) == 1:
+            self._try_send_now(pending, request)
+        if not pending.sent:
             self._queue.append(request)
             self._wake.set()
         return future
@@ -224,25 +233,26 @@ class StoreStream:
         if len(self._waiting) < 2:
             return False
         since = self._clock.now() - silence_s
-        if self._heard_s > since:
+        if self._heard_wait_s > since:
             return False
-        older = itertools.takewhile(lambda pending: pending.since <= since, self._waiting.values())
+        older = itertools.takewhile(lambda pending: pending.began_wait_s <= since, self._waiting.values())
         return any(not pending.waits for pending in older)
 
-    def _send_now(self, pending: _Pending, request: RegionCommands) -> bool:
-        """Try to send the only pending request at once, as it cannot share a message. Return True if it was sent."""
+    def _try_send_now(self, pending: _Pending, request: RegionCommands) -> None:
+        """Try to send the only pending request at once, as it cannot share a message. Set `pending.sent` if it was."""
         has_backlog = self._queue or self._uploads or self._dropped
         if self._writer is None or has_backlog or len(request.commands) > DIRECT_BYTES:
-            return False
-        if self._loop.time() - self._alive_s > IDLE_S or self._wake.is_set():
-            return False
+            return
+        if self._loop.time() - self._alive_loop_s > IDLE_S or self._wake.is_set():
+            return
         pending.sent = self._writer(encode_request([request]))
-        self.messages_sent += pending.sent
-        return pending.sent
+        if pending.sent:
+            self.messages_sent += 1
 
     def _start_timers(self) -> None:
         """Give each request that has relied on the shared timer its own. Those are always the newest ones."""
-        self._timer, self._timer_due = None, math.inf
+        self._timer = None
+        self._timer_due = math.inf
         untimed = itertools.takewhile(lambda number: self._waiting[number].timer is None, reversed(self._waiting))
         for request_id in sorted(untimed):
             self._watch_time_limits(request_id)
@@ -250,9 +260,10 @@ class StoreStream:
     def _watch_time_limits(self, request_id: int) -> None:
         """Raise Silent or Overdue in a request whose time has come, and set its timer for the next limit."""
         pending = self._waiting[request_id]
-        waited_s = self._clock.now() - max(pending.since, self._heard_s)  # the silence, less the program's pauses
+        # `waited_s` is the length of the silence without the program's pauses.
+        waited_s = self._clock.now() - max(pending.began_wait_s, self._heard_wait_s)
         now = self._loop.time()
-        silent_from = max(pending.began, self._alive_s)
+        silent_from = max(pending.began_loop_s, self._alive_loop_s)
 
         # After a pause of the program, the request may not have left yet, or its answer may not have been read. The
         # store then gets a last chance, which only the deadline cuts short.
@@ -366,7 +377,8 @@ class StoreStream:
             if error.code() in (StatusCode.DEADLINE_EXCEEDED, StatusCode.UNAVAILABLE):
                 self.lost = True
                 raise
-        self._heard_s, self._alive_s = self._clock.now(), self._loop.time()
+        self._heard_wait_s = self._clock.now()
+        self._alive_loop_s = self._loop.time()
 
     # -- sending ------------------------------------------------------------------------------------------------------
     async def _write_until_ended(self, call: Any, reader: asyncio.Task[None]) -> None:
@@ -382,7 +394,7 @@ class StoreStream:
     async def _write(self, call: Any) -> None:
         """Send messages until nothing is queued. Each has at most one piece of an upload, so small requests pass."""
         self._wake.clear()
-        was_idle = self._loop.time() - self._alive_s > IDLE_S
+        was_idle = self._loop.time() - self._alive_loop_s > IDLE_S
         if was_idle and self._queue and not any(pending.sent for pending in self._waiting.values()):
             await self._probe()
             if self._wake.is_set():
@@ -399,7 +411,8 @@ class StoreStream:
         """Remove and return the requests for the next message. One that is too large for one becomes an upload."""
         requests: list[RegionCommands] = []
         queue, self._queue = self._queue, []
-        size, now = 0, self._loop.time()
+        size = 0
+        now = self._loop.time()
         for position, request in enumerate(queue):
             request_bytes = len(request.commands)
             size += request_bytes
@@ -415,7 +428,7 @@ class StoreStream:
             if request_bytes > WHOLE_BYTES:
                 body = request.commands
                 request.commands = b""
-                self._uploads.append(_Upload(request, body, 0))
+                self._uploads.append(_Upload(request, body, offset=0))
                 size -= request_bytes
             else:
                 requests.append(request)
@@ -428,7 +441,8 @@ class StoreStream:
         if end < len(commands):
             self._uploads.appendleft(_Upload(request, commands, end))
             piece = RegionCommands(commands[offset:end])
-            piece.request_id, piece.more = request.request_id, True
+            piece.request_id = request.request_id
+            piece.more = True
             return piece
         request.commands = commands[offset:]
         return request
@@ -445,8 +459,8 @@ class StoreStream:
         replies, self.cluster_v3 = response
         if self._tracer is not None:
             self._tracer.received(self.address, replies)
-        self._heard_s = self._clock.now()
-        self._alive_s = self._heard_s + self._clock.paused_s
+        self._heard_wait_s = self._clock.now()
+        self._alive_loop_s = self._heard_wait_s + self._clock.paused_s
         for reply in replies:
             pending = self._waiting.get(reply.request_id)
             if pending is None:
@@ -459,8 +473,8 @@ class StoreStream:
                     continue
                 results = b"".join(pending.parts)
             del self._waiting[reply.request_id]
-            if self._heard_s - pending.since < self.fastest_s:
-                self.fastest_s = self._heard_s - pending.since
+            if self._heard_wait_s - pending.began_wait_s < self.fastest_s:
+                self.fastest_s = self._heard_wait_s - pending.began_wait_s
             if pending.timer is not None:
                 pending.timer.cancel()
             if not pending.future.done():

@@ -67,13 +67,13 @@ class RoutedView:
 
 def _view_from_pb(message: pb.ViewInfo) -> RoutedView:
     return RoutedView(
-        token_from_pb(message.served),
-        token_from_pb(message.current),
-        message.root_lag,
-        message.degraded,
-        message.served_by_lease_holder,
-        message.catch_up,
-        _FRESHNESS_FROM_PB.get(message.freshness, Freshness.BEST_EFFORT),
+        served=token_from_pb(message.served),
+        current=token_from_pb(message.current),
+        root_lag=message.root_lag,
+        degraded=message.degraded,
+        by_lease_holder=message.served_by_lease_holder,
+        catch_up=message.catch_up,
+        freshness=_FRESHNESS_FROM_PB.get(message.freshness, Freshness.BEST_EFFORT),
     )
 
 
@@ -149,10 +149,12 @@ class CoordinatorCalls:
 
         Raises MemberRefused if any coordinator knows of a later start of this store, even if the others do not yet.
         """
-        # 1. Send the report, and say which coordinators answered the previous one. They decide by that who competes.
+        # 1. Send the report, and say which coordinators answered the previous one. The coordinators use that to leave
+        # the lease to one that the stores can reach.
         self._learned.before_heartbeat()
         request = report_to_pb(report, self._membership_epoch)
-        request.standbys, request.missed_holder = self._standbys, self._missed_holder
+        request.standbys = self._standbys
+        request.missed_holder = self._missed_holder
         request.reached.CopyFrom(self._reachability.take_report())
         self._missed_holder = True  # unless the lease holder answers
         by_address: dict[str, pb.StoreHeartbeatResponse] = await self._everywhere("StoreHeartbeat", request)

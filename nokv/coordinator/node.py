@@ -94,10 +94,10 @@ ROOT_SILENCE_NS = 2_000_000_000
 OUTAGE_NS = 1_500_000_000
 """Stores take a timestamp with each heartbeat, so a longer pause means that they may have written without one."""
 HEAD_START_NS = 350_000_000
-"""Clients wait this long after an outage.
+"""After an outage, stores get timestamps this much earlier than clients.
 
-Stores use the time to end their undated writes, so that the first snapshots are not refused as ambiguous. Safety does
-not depend on it.
+Stores use the time to end the writes that they made without a timestamp, so that the first snapshots are not refused as
+ambiguous. Safety does not depend on it.
 """
 HAND_OVER_NS = 600_000_000
 """A successor that serves this soon after a release gives no head start, because stores wait longer for a timestamp."""
@@ -221,13 +221,14 @@ class CoordinatorNode:
         self._started_ns = clock.monotonic_ns()
 
         # Following the log and the stores.
-        self._views = 0  # how often the view has been rebuilt
+        self._view_rebuilds = 0  # how often the view has been rebuilt
         self._heard_ns = -ROOT_SILENCE_NS  # when the tail last brought an update
         self._lease_released_ns = -HAND_OVER_NS  # when the tail last brought the release of a lease
         self._silent_stores: set[int] = set()  # those whose silence has been logged
 
         # Competing for the lease.
-        self._unanswered_at = 0  # the revision at which the meta-roots stopped answering the steps of the lease
+        # The view's revision when the oldest unanswered step of the lease was sent, or 0 if there is no such step.
+        self._unanswered_revision = 0
         self._free_since_ns: int | None = None  # since when this process could have campaigned
 
         # Serving an era. `_begin_era` prepares these for a new one.
@@ -244,14 +245,14 @@ class CoordinatorNode:
 
         # Making readers wait for the stores.
         self._write_leases = WriteLeases()
-        self._closed_until_ns = 0  # no client gets a timestamp until then, whatever the stores release
-        self._wait_ns = 0  # how long the client of the last `try_tso` has to wait at most
+        self._closed_until_ns = 0  # until then only stores get timestamps, even if no write lease is left
+        self._reader_wait_ns = 0  # how long the client of the last `try_tso` has to wait at most
         self._last_timestamp_era = 0
         self._last_timestamp_ns = 0
 
         # The tasks, and their signals.
         self._changed = asyncio.Event()  # set and replaced when the view, the lease or a window changes
-        self._released = asyncio.Event()  # set and replaced when a store releases its write lease
+        self._write_lease_ended = asyncio.Event()  # set and replaced when a store releases its write lease
         self._kick = asyncio.Event()  # the compete task has something to do
         self._tasks: list[asyncio.Task[None]] = []
         self._abandoned = False
@@ -264,7 +265,7 @@ class CoordinatorNode:
     @property
     def view_id(self) -> str:
         """An id that changes whenever the reports received from stores are lost."""
-        return f"{self._incarnation}.{self._views}"
+        return f"{self._incarnation}.{self._view_rebuilds}"
 
     # -- start and stop -----------------------------------------------------------------------------------------------
     def start(self) -> None:
@@ -323,7 +324,7 @@ class CoordinatorNode:
                 self.failure = error
                 log.exception("the view does not follow the log; it is rebuilt")
                 self.view = ClusterView()
-                self._views += 1
+                self._view_rebuilds += 1
             except Exception:  # the outermost loop of a server
                 log.exception("a task of the coordinator failed; it starts again")
             await asyncio.sleep(0.2)  # An error that repeats must not fill the log or take the whole processor.
@@ -374,7 +375,7 @@ class CoordinatorNode:
             except PreconditionFailed as error:
                 log.debug("the log has moved on: %s", error)
                 progress = False  # The tail will bring the new state.
-                self._unanswered_at = 0  # A refusal is an answer too.
+                self._unanswered_revision = 0  # A refusal is an answer too.
             except (Unavailable, NotLeader) as error:
                 log.info("meta-root out of reach: %s", error)
                 progress = False
@@ -446,12 +447,15 @@ class CoordinatorNode:
         return lease is not None and (lease.holder, lease.incarnation) == (self.coordinator_id, self._incarnation)
 
     def claimed_reach(self) -> Reach:
-        """Return the reach that the stores pass on to the other coordinators. It is none if this one cannot compete."""
+        """Return how many stores reach this coordinator, for its rivals. Claim no store if it cannot compete."""
         now = self._clock.monotonic_ns()
         return self.fitness.claimed_reach(now) if self._may_compete(now) else Reach()
 
-    def _is_held_back(self, step: LeaseStep | None, now: int) -> bool:
-        """Return True if the step has to wait, so that a coordinator that more stores reach can take the lease."""
+    def _hold_back(self, step: LeaseStep | None, now: int) -> bool:
+        """Return True if the step has to wait, so that a coordinator that more stores reach can take the lease.
+
+        Call this for every decision of the competitor, because it also records since when the lease has been free.
+        """
         kind = None if step is None else step.kind
         if kind is not StepKind.CAMPAIGN:
             # A lease holder offers its lease to the others by putting off the renewal.
@@ -486,7 +490,8 @@ class CoordinatorNode:
         """Make at most one append. Return True if there may be more to do immediately."""
         # 1. The lease comes first, because everything else depends on it.
         step = self.lease.decide(now, self._clock.time_ms()) if self._may_compete(now) else None
-        if self._is_held_back(step, now):
+        held_back = self._hold_back(step, now)
+        if held_back:
             step = None
         if step is not None and step.kind is StepKind.CONFIRM:
             # A confirmation says where the era's ids begin, which must be above every id in the log. The answer to the
@@ -526,11 +531,11 @@ class CoordinatorNode:
         at most one of them succeeds.
         """
         sent = self._clock.monotonic_ns()
-        expected = step.expected_revision or self._unanswered_at
+        expected = step.expected_revision or self._unanswered_revision
         self.lease.sent(step, sent)
-        self._unanswered_at = self._unanswered_at or self.view.served.revision
+        self._unanswered_revision = self._unanswered_revision or self.view.served.revision
         state = await self._append(step.events, expected_revision=expected)
-        self._unanswered_at = 0
+        self._unanswered_revision = 0
         self.lease.acknowledged(step, sent)
         self.lease.observe(state, self._clock.monotonic_ns())
         if step.kind is not StepKind.RENEW:
@@ -596,7 +601,8 @@ class CoordinatorNode:
         if id_fence is not None:
             events.append(AllocatorFenced(Allocator.ID, id_fence, era))
         # Longer holds are announced at once, and shorter ones with the next fence.
-        announces = format_v4 and (self._announced != holds if tso_fence else not self._announced.covers(holds))
+        holds_grew = not self._announced.covers(holds)
+        announces = format_v4 and (self._announced != holds if tso_fence else holds_grew)
         if announces:
             events.append(HoldsAnnounced(era, holds))
             self._announced = HoldTimes()  # The append may take effect even if it raises.
@@ -671,8 +677,8 @@ class CoordinatorNode:
         if not for_writes:
             if now >= self._closed_until_ns and self._awaits_stores(now):
                 self._give_head_start(now)
-            self._wait_ns = max(self._closed_until_ns, self._write_leases.recall(now)) - now
-            if self._wait_ns > 0:
+            self._reader_wait_ns = max(self._closed_until_ns, self._write_leases.recall(now)) - now
+            if self._reader_wait_ns > 0:
                 return None
         return None if first is None else (first, era)
 
@@ -720,11 +726,11 @@ class CoordinatorNode:
         try:
             async with asyncio.timeout(timeout_s):
                 while allocated is None:
-                    if self._wait_ns > 0 and not for_writes:
+                    if self._reader_wait_ns > 0 and not for_writes:
                         # Write leases are in the way. Try again when a store releases one, or when all have ended.
                         with contextlib.suppress(TimeoutError):
-                            async with asyncio.timeout(max(self._wait_ns / 1e9, 0.001)):
-                                await self._released.wait()
+                            async with asyncio.timeout(max(self._reader_wait_ns / 1e9, 0.001)):
+                                await self._write_lease_ended.wait()
                     else:
                         # The window is used up, or the era has none yet.
                         self._kick.set()
@@ -781,7 +787,7 @@ class CoordinatorNode:
     def release_write_lease(self, lessee: Lessee) -> None:
         """Let the waiting clients go on, because a store has answered the recall of its lease."""
         self._write_leases.release(lessee)
-        released, self._released = self._released, asyncio.Event()
+        released, self._write_lease_ended = self._write_lease_ended, asyncio.Event()
         released.set()
 
     def renew_hold(self, timestamp: int, hold_ms: int, client: str) -> tuple[int, int]:
@@ -791,7 +797,8 @@ class CoordinatorNode:
         """
         now = self._clock.monotonic_ns()
         era = self._serving_or_raise(now)
-        return (timestamp if self._hold(timestamp, hold_ms, client, now, renewal=True) else 0), era
+        held = self._hold(timestamp, hold_ms, client, now, renewal=True)
+        return (timestamp if held else 0), era
 
     def _hold(self, timestamp: int, hold_ms: int, client: str, now_ns: int, *, renewal: bool = False) -> bool:
         """Keep the versions that a reader at `timestamp` sees. Return False if they may be gone already."""
@@ -938,7 +945,7 @@ class CoordinatorNode:
         self.scheduler.begin(self._serving_or_raise(now_ns), now_ns)
         self.scheduler.request_repair(request, now_ns)
 
-    # -- heartbeats: views --------------------------------------------------------------------------------------------
+    # -- heartbeats ---------------------------------------------------------------------------------------------------
     def store_heartbeat(self, report: StoreReport) -> tuple[int, list[Operation]]:
         """Process a store's heartbeat. Return a recent timestamp or 0, and the operations for the store.
 
@@ -1050,9 +1057,11 @@ class CoordinatorNode:
             state = await self._root.snapshot(linearizable=True, without_catalog=True, timeout_s=timeout_s)
             self.view.heard_of(state.last)
             needed = max(needed, state.last.revision)
-        # An empty log never reaches revision 1, but its state may have arrived during the wait.
-        if not self.view.known and not await self._until_seen(max(needed, 1), timeout_s) and not self.view.known:
-            raise Unavailable("this coordinator has not heard from any meta-root yet")
+        if not self.view.known:
+            seen = await self._until_seen(max(needed, 1), timeout_s)
+            # An empty log never reaches revision 1, but its state may have arrived during the wait.
+            if not seen and not self.view.known:
+                raise Unavailable("this coordinator has not heard from any meta-root yet")
         if self.view.served.revision < needed and not await self._until_seen(needed, timeout_s):
             raise Unavailable(f"the view is at revision {self.view.served.revision}, asked for {needed}")
         if freshness is Freshness.BOUNDED:

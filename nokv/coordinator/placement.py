@@ -38,6 +38,7 @@ class Candidate:
     gone: bool = False
     """True if the store has been silent for longer than the grace period, or was declared lost."""
     leaves: bool = False
+    """True if the store is to give up all its replicas."""
     load: int = 0
     host: str = ""
     """The machine in the store's address. It is the zone of a store without a label."""
@@ -186,7 +187,8 @@ def balancing_move(region: Region, weight: int, candidates: Mapping[int, Candida
             moved = [target.store_id if member == source.store_id else member for member in members]
             if _crowding(candidates, moved) <= crowding:
                 reason = f"{_describe_load(source)}, {_describe_load(target)}"
-                best, best_gap = Move.of_replica(region, source.store_id, target.store_id, reason), gap
+                best = Move.of_replica(region, source.store_id, target.store_id, reason)
+                best_gap = gap
     return best
 
 
@@ -200,8 +202,10 @@ def following_move(
     members = region.voter_stores()
     if len(members - stores) != 1 or len(stores - members) != 1:
         return None
-    (source,), (target,) = members - stores, stores - members
-    above, below = candidates[source].load - mean, mean - candidates[target].load
+    (source,) = members - stores
+    (target,) = stores - members
+    above = candidates[source].load - mean
+    below = mean - candidates[target].load
     # A store gets closer to the mean only if it is more than half the weight away from it. Their gap must also be as
     # large as `balancing_move` requires.
     if 2 * min(above, below) <= weight or above + below < max(slack, 3 * weight // 2):

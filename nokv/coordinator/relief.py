@@ -33,9 +33,9 @@ EXAMINED_MAX = 16
 SMOOTHING_NS = 10_000_000_000
 """The time constant of the averages of the reports. A short peak moves no data."""
 COUNTED_NS = 8_000_000_000
-"""A new leader counts from zero, and reports too little load for this long."""
+"""A new leader starts its counters at zero, so for this long its reports understate the region's load."""
 SETTLE_NS = 20_000_000_000
-"""The time in which the averages come to show a finished plan, or all of the stores that join together."""
+"""The pause before a new plan, after the last one has ended or the set of stores has changed. The averages catch up."""
 HOLD_NS = 90_000_000_000
 """Maximum time for which a plan delays the balancing of leaders. Its copies may take much longer."""
 STUCK_NS = 40_000_000_000
@@ -118,7 +118,7 @@ class _Plan:
                     members = members - {source} | {target}
                     break
             if not moves:
-                break
+                break  # The replica on `first` cannot move, so moving the others would not relieve that store.
         return tuple(moves)
 
     def _add(self, relocation: Relocation, load: float) -> None:
@@ -134,12 +134,12 @@ class Relief:
     def __init__(self) -> None:
         self.placed: set[int] = set()
         """The regions that were placed by load. Balancing them by size would undo that."""
-        self._percent: dict[int, float] = {}
-        self._loads: dict[int, float] = {}
-        self._observed_ns = 0
-        self._saturated_ns = 0
-        self._plan_at_ns = 0
-        self._planned_ns = 0
+        self._percent: dict[int, float] = {}  # store -> the average use of its processor
+        self._loads: dict[int, float] = {}  # region -> its average operations per second
+        self._observed_ns = 0  # when the averages were last updated
+        self._saturated_ns = 0  # when a store was last saturated
+        self._next_plan_ns = 0  # no new plan is made before this time
+        self._planned_ns = 0  # when the last plan was made
         self._running: list[tuple[Relocation, int]] = []  # each with the time of its last progress
         self._cooldowns: dict[int, int] = {}  # region -> the end of its pause
 
@@ -162,18 +162,18 @@ class Relief:
         `joining` are parts that are about to become one region, and must not be scattered.
         """
         # The averages are exponential. The newest reports weigh more the longer ago the last call was.
-        fresh = 1 - math.exp(-min(1, (now_ns - self._observed_ns) / SMOOTHING_NS))
+        report_weight = 1 - math.exp(-min(1, (now_ns - self._observed_ns) / SMOOTHING_NS))
         self._observed_ns = now_ns
-        self._observe_stores(view, candidates, fresh, now_ns)
-        self._observe_regions(view, fresh, now_ns)
+        self._observe_stores(view, candidates, report_weight, now_ns)
+        self._observe_regions(view, report_weight, now_ns)
         if any(percent >= SATURATED_PERCENT for percent in self._percent.values()):
             self._saturated_ns = now_ns
-            if not self._running and now_ns >= self._plan_at_ns:
+            if not self._running and now_ns >= self._next_plan_ns:
                 self._plan(view, candidates, weights, movable - joining, now_ns)
         elif now_ns - self._saturated_ns >= KEEP_NS:
             self.placed.clear()
         if self._running:
-            self._plan_at_ns = now_ns + SETTLE_NS
+            self._next_plan_ns = now_ns + SETTLE_NS
             self._follow(view, now_ns)
         return [
             move
@@ -182,22 +182,23 @@ class Relief:
         ]
 
     def _observe_stores(
-        self, view: ClusterView, candidates: Mapping[int, Candidate], fresh: float, now_ns: int
+        self, view: ClusterView, candidates: Mapping[int, Candidate], report_weight: float, now_ns: int
     ) -> None:
-        """Update how busy each store is on average. `fresh` is the weight of the latest report."""
+        """Update how busy each store is on average. `report_weight` is the weight of the latest report."""
         before, self._percent = self._percent, {}
         for store_id, candidate in candidates.items():
             if candidate.live and (percent := view.stores[store_id].report.cpu_percent) is not None:
-                self._percent[store_id] = fresh * percent + (1 - fresh) * before.get(store_id, 0)
+                self._percent[store_id] = report_weight * percent + (1 - report_weight) * before.get(store_id, 0)
         if self._percent.keys() != before.keys():
-            self._plan_at_ns = now_ns + SETTLE_NS
+            self._next_plan_ns = now_ns + SETTLE_NS
 
-    def _observe_regions(self, view: ClusterView, fresh: float, now_ns: int) -> None:
+    def _observe_regions(self, view: ClusterView, report_weight: float, now_ns: int) -> None:
         """Update the average loads. Stores sample at different moments, so single reports cannot be compared."""
         loads: dict[int, float] = {}
         for store_id in self._percent:
             # The loads of regions are reported in coarse steps, but their sum is exact.
-            led, exact = view.busy.get(store_id, {}), view.stores[store_id].report.operations_per_s
+            led = view.busy.get(store_id, {})
+            exact = view.stores[store_id].report.operations_per_s
             scale = exact / sum(led.values()) if exact and led else 1
             loads |= {region_id: load * scale for region_id, load in led.items()}
         for region_id, average in self._loads.items():
@@ -205,7 +206,7 @@ class Relief:
             if report is not None and now_ns - report.since_ns < COUNTED_NS:
                 load = max(load, average)
             if load:
-                loads[region_id] = fresh * load + (1 - fresh) * average
+                loads[region_id] = report_weight * load + (1 - report_weight) * average
         self._loads = loads
 
     def _plan(
@@ -220,7 +221,9 @@ class Relief:
         self._planned_ns = now_ns
         self.placed &= self._loads.keys()
         busy = [
-            BusyRegion(region, load, weights[region_id], region_id in movable and region_id not in self._cooldowns)
+            BusyRegion(
+                region, load, weights[region_id], movable=region_id in movable and region_id not in self._cooldowns
+            )
             for region_id, load in self._loads.items()
             if region_id in weights and (region := view.truth.region(region_id)) is not None
         ]
@@ -260,7 +263,8 @@ def _parts(relocation: Relocation, view: ClusterView) -> Iterable[Region]:
 
 def _next_move(relocation: Relocation, candidates: Mapping[int, Candidate], weights: Mapping[int, int]) -> Move | None:
     """Return the next move, or None if its target can no longer take the replica."""
-    region, (source, target) = relocation.region, relocation.moves[0]
+    region = relocation.region
+    source, target = relocation.moves[0]
     if not may_replace(region.stores(), source, target, candidates, weights[region.region_id]):
         return None
     reason = f"the region loads a saturated store, and store {target} has less work than store {source}"

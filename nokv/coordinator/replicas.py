@@ -44,11 +44,13 @@ REGION_BYTES = 1 << 20
 SLACK = 0.03
 """Differences below this fraction of the mean load of a store are not balanced."""
 RUN_SLACK = 0.15
-"""A smaller difference is not worth cutting a run in two."""
+"""Replaces SLACK for a move that would cut a run in two."""
 HANDS_OFF_MS = 30_000
 """A region that an operator has changed is left alone for this long."""
-MOVES_MAX, ARRIVING_MAX = 8, 3
-"""Maximum number of regions that move at the same time, and of those that move to one store."""
+MOVES_MAX = 8
+"""Maximum number of regions that move at the same time."""
+ARRIVING_MAX = 3
+"""Maximum number of regions that move to one store at the same time."""
 LISTENING_NS = 60_000_000_000
 """After this time a new lease holder stops waiting for the regions that no store has reported."""
 REQUEST_NS = 30_000_000_000
@@ -155,11 +157,11 @@ class ReplicaPlanner:
         self._moves: dict[int, Move] = {}  # by region: the running moves that this planner has chosen
         self._members_since: _Ages = {}  # of each region's conf_version
         self._plans_since: _Ages = {}  # of each region's pending change in the rooted log
-        self._ours: dict[int, int] = {}  # region -> the conf_version with which one of those moves has ended
+        self._own_conf_versions: dict[int, int] = {}  # region -> its conf_version after a move of this planner
         self._idle_since: dict[int, int] = {}  # small region -> since when it has had no load
         self._surveyed_epoch = -1  # the cluster epoch for which the next two are valid
         self._voter_counts: set[int] = set()
-        self._recorded: set[int] = set()  # the regions whose descriptors record a move
+        self._regions_with_moves: set[int] = set()  # the regions whose descriptors record a move
         self.request_repair(None, now_ns)
 
     def request_repair(self, request: RepairRequest | None, now_ns: int) -> None:
@@ -176,7 +178,7 @@ class ReplicaPlanner:
             self._request = None
         self._observe_regions(view, candidates, now_ns)
         any_leaves = any(store.leaves and not store.removed for store in candidates.values())
-        if not (self._is_automatic or any_leaves or self._request or self._moves or self._recorded):
+        if not (self._is_automatic or any_leaves or self._request or self._moves or self._regions_with_moves):
             self._repair_replicas = 0
             return []
 
@@ -215,7 +217,7 @@ class ReplicaPlanner:
         """Return and count the running moves. Those that cannot be finished are turned back."""
         running: dict[int, Move] = {}
         chosen, self._moves = self._moves, {}
-        for region_id in sorted(chosen.keys() | self._recorded):
+        for region_id in sorted(chosen.keys() | self._regions_with_moves):
             region, own = survey.view.truth.region(region_id), chosen.get(region_id)
             if region is None:
                 continue
@@ -223,7 +225,7 @@ class ReplicaPlanner:
             if move is None:
                 # If the planner's own move has just ended, the change is no sign of an operator at work.
                 if own is not None and own.stores == region.stores():
-                    self._ours[region_id] = region.epoch.conf_version
+                    self._own_conf_versions[region_id] = region.epoch.conf_version
                 continue
             if obstacle := self._obstacle(survey, region, move.stores, is_own=move is own):
                 # Turning back is a move to the present voters, which removes the learners.
@@ -278,7 +280,7 @@ class ReplicaPlanner:
         for region in misplaced:
             # Parts follow each other to the same store until that has its share, even if they have to wait for it.
             beside = survey.stores_below(region) | chosen if region.region_id in survey.lower else ()
-            is_ours = self._ours.get(region.region_id) == region.epoch.conf_version
+            is_ours = self._own_conf_versions.get(region.region_id) == region.epoch.conf_version
             idle_ns = self._unchanged_ns(region, survey.now_ns)
             # The lost stores may have started again already, and then only the epoch shows the recovery.
             is_last_copy = len(region.peers) == 1 and region.epoch.is_recovered_since(RegionEpoch())
@@ -299,7 +301,7 @@ class ReplicaPlanner:
 
     def _improve(self, survey: _Survey, regular: list[Region], misplaced: list[Region]) -> None:
         """Begin moves of the `regular` regions, which need none: for their load, for merges, and for their size."""
-        runs = self._dormant_runs(survey.view, survey.now_ns)
+        dormant = self._dormant_groups(survey.view, survey.now_ns)
         if not self._knows_all(survey.view, survey.candidates, survey.now_ns):
             return
         movable = {region.region_id for region in regular}
@@ -314,7 +316,7 @@ class ReplicaPlanner:
             self._begin(survey, move)
 
         # 2. Bring dormant neighbours to the stores of the first one, which then merge them.
-        for first, *others in runs:
+        for first, *others in dormant:
             for region in others:
                 if survey.copying < MOVES_MAX and {first.region_id, region.region_id} <= movable:
                     self._begin(
@@ -324,7 +326,7 @@ class ReplicaPlanner:
         # 3. Even out the stores' bytes with the other regions. This waits while a region has too many replicas, because
         # the loads are then about to change.
         if all(len(region.peers) <= self.replicas for region in misplaced):
-            placed = {region.region_id for run in runs for region in run} | self.relief.placed
+            placed = {region.region_id for group in dormant for region in group} | self.relief.placed
             self._balance(survey, [region for region in regular if region.region_id not in placed])
 
     # -- the current state --------------------------------------------------------------------------------------------
@@ -334,7 +336,9 @@ class ReplicaPlanner:
         if self._surveyed_epoch != truth.cluster_epoch:
             self._surveyed_epoch = truth.cluster_epoch
             regions = list(truth.ranges.overlapping(b"", b""))
-            self._recorded = {region.region_id for region in regions if region.destination or region.former_voters}
+            self._regions_with_moves = {
+                region.region_id for region in regions if region.destination or region.former_voters
+            }
             self._voter_counts = {len(region.voter_stores()) for region in regions}
 
         def is_healthy(candidate: Candidate) -> bool:
@@ -347,7 +351,8 @@ class ReplicaPlanner:
 
     def _candidates(self, view: ClusterView, now_ns: int) -> dict[int, Candidate]:
         """Describe each store for placement. Silence counts only from the time at which this planner began."""
-        candidates, lost = {}, view.lost_starts()
+        candidates = {}
+        lost = view.lost_starts()
         for store_id, store in view.truth.stores.items():
             seen = view.stores.get(store_id)
             silent_ns = now_ns - (self._began_ns if seen is None else max(seen.seen_ns, self._began_ns))
@@ -355,7 +360,7 @@ class ReplicaPlanner:
             removed = store.state is StoreState.TOMBSTONE
             candidates[store_id] = Candidate(
                 store_id,
-                "" if seen is None else seen.report.labels.get("zone", ""),
+                zone="" if seen is None else seen.report.labels.get("zone", ""),
                 live=is_heard and store_id not in lost,
                 gone=removed or store_id in lost or silent_ns >= self.grace_ns,
                 leaves=view.leaves(store),
@@ -437,24 +442,28 @@ class ReplicaPlanner:
         return len(view.regions) >= len(view.truth.ranges) or now_ns - self._began_ns >= LISTENING_NS
 
     # -- merges -------------------------------------------------------------------------------------------------------
-    def _dormant_runs(self, view: ClusterView, now_ns: int) -> list[list[Region]]:
-        """Return the runs of two or more adjacent regions that have long been idle, and are small even together."""
+    def _dormant_groups(self, view: ClusterView, now_ns: int) -> list[list[Region]]:
+        """Return the groups of two or more adjacent regions that have long been idle, and are small even together.
+
+        This also records since when each small region has been idle.
+        """
         before, self._idle_since = self._idle_since, {}
-        runs: list[list[Region]] = []
-        room = -1  # the bytes that the last run can still take
+        groups: list[list[Region]] = []
+        room: int | None = None  # the bytes that the last group can still take, or None if it has ended
         for region in view.truth.ranges.overlapping(b"", b""):
-            report, since_ns = view.regions.get(region.region_id), now_ns
+            report = view.regions.get(region.region_id)
+            since_ns = now_ns
             if report is not None and not any(report.load) and report.size.used_bytes <= SMALL_REGION_BYTES:
                 since_ns = self._idle_since[region.region_id] = before.get(region.region_id, now_ns)
             if report is None or now_ns - since_ns < DORMANT_NS:
-                room = -1
+                room = None
                 continue
-            if report.size.used_bytes > room or region.boundary is Boundary.OPERATOR:
-                runs.append([])
+            if room is None or report.size.used_bytes > room or region.boundary is Boundary.OPERATOR:
+                groups.append([])
                 room = SMALL_REGION_BYTES
-            runs[-1].append(region)
+            groups[-1].append(region)
             room -= report.size.used_bytes
-        return [run for run in runs if len(run) > 1]
+        return [group for group in groups if len(group) > 1]
 
     # -- balance ------------------------------------------------------------------------------------------------------
     def _balance(self, survey: _Survey, regular: list[Region]) -> None:
@@ -471,9 +480,11 @@ class ReplicaPlanner:
         slack = int(SLACK * mean) + 2 * len(unmeasured) * max(weights.values(), default=0)
 
         # Moves that extend a run come first. After them, only the first region of a run is considered, starting with
-        # those whose stores differ most from the emptiest other store.
+        # those whose stores differ most from the emptiest other store. A store is *engaged* while a move that extends
+        # or cuts a run involves it. The loop below leaves such stores alone.
         engaged = self._extend_runs(survey, regular, slack)
-        in_runs, movable = survey.in_runs(regular) | survey.large, {region.region_id for region in regular}
+        in_runs = survey.in_runs(regular) | survey.large
+        movable = {region.region_id for region in regular}
 
         def begins_run(region: Region) -> bool:
             return (
@@ -544,7 +555,9 @@ class ReplicaPlanner:
         kept |= view.truth.pending.keys() | view.truth.pending_ranges.keys()
         self._members_since = {region_id: age for region_id, age in self._members_since.items() if region_id in kept}
         self._plans_since = {region_id: age for region_id, age in self._plans_since.items() if region_id in kept}
-        self._ours = {region_id: version for region_id, version in self._ours.items() if region_id in kept}
+        self._own_conf_versions = {
+            region_id: version for region_id, version in self._own_conf_versions.items() if region_id in kept
+        }
 
 
 def _age_ns(ages: _Ages, region_id: int, value: int | str, now_ns: int) -> int:
@@ -558,7 +571,8 @@ def _age_ns(ages: _Ages, region_id: int, value: int | str, now_ns: int) -> int:
 
 def _approaches(mean: int, move: Move, survey: _Survey) -> bool:
     """Return True if the move of one replica takes neither of its stores past the mean load."""
-    (source,), (target,) = move.region.stores() - move.stores, move.stores - move.region.stores()
+    (source,) = move.region.stores() - move.stores
+    (target,) = move.stores - move.region.stores()
     weight = survey.weights[move.region.region_id]
     return survey.candidates[source].load - weight >= mean >= survey.candidates[target].load + weight
 
@@ -575,6 +589,7 @@ def _running_move(region: Region, own: Move | None, *, is_requested: bool) -> Mo
     # The descriptor records no move, as before cluster-v4. The planner's choice stands while the members are somewhere
     # between its origin and its destination. Anything else is the work of an operator.
     origin = own.region.stores()
-    is_on_course = origin & own.stores <= region.stores() <= origin | own.stores
+    staying, involved = origin & own.stores, origin | own.stores
+    is_on_course = staying <= region.stores() <= involved
     has_begun = is_requested or region.stores() != own.region.voter_stores()
     return own if is_on_course and has_begun else None

@@ -65,7 +65,8 @@ SETTLED_NS = 60_000_000_000
 class Operation:
     """An operation for the store `source_store` to carry out.
 
-    If it is a part of a replica's move, `step` is set, and `conf_version` is the one that it was planned on.
+    If it is a part of a replica's move, `step` is set, and `conf_version` is the one that it was planned on. A leader
+    transfer that only balances the stores has neither.
     """
 
     operation_id: int
@@ -110,12 +111,12 @@ class Scheduler:
         self.ended: dict[str, int] = {}  # outcome -> the number of operations that have ended with it
         self._planner = ReplicaPlanner(replicas=replicas, grace_ms=grace_ms)
         self._plan_at_ns = 0
-        self._loads_at_ns = 0  # from then on, the reported loads show the effect of the last leader transfer
+        self._loads_known_at_ns = 0  # from then on, the reported loads reflect the last leader transfer
         self._saturation = Saturation()
         self._trial = SpreadTrial()
         self._trial_stores: set[int] = set()  # the stores whose reports the trial compares
         self._era = 0
-        self._next = 0  # the counter in the last id of this era
+        self._id_counter = 0  # the counter in the last id of this era
         self._dropped = 0  # the operations that were still pending when their era ended
         self._pending: dict[int, Operation] = {}  # by region
         self._leader_cooldowns: dict[int, int] = {}  # region -> until when its leader must not move
@@ -153,11 +154,12 @@ class Scheduler:
     def begin(self, era: int, now_ns: int = 0) -> None:
         """Start scheduling for `era`. If the era is new, operation ids restart and pending operations are dropped."""
         if era != self._era:
-            self._era, self._next = era, 0
+            self._era = era
+            self._id_counter = 0
             self._dropped += len(self._pending)
             self._pending.clear()
             self._plan_at_ns = 0
-            self._loads_at_ns = now_ns + LOAD_COOLDOWN_NS
+            self._loads_known_at_ns = now_ns + LOAD_COOLDOWN_NS
             self._trial = SpreadTrial()
             self._planner.begin(now_ns)
 
@@ -195,7 +197,7 @@ class Scheduler:
         if operation.step is not None:
             self._plan_at_ns = 0  # plan this region's next step, or another region's move, at once
         if operation.kind == TRANSFER_LEADER:
-            self._loads_at_ns = now_ns + LOAD_COOLDOWN_NS
+            self._loads_known_at_ns = now_ns + LOAD_COOLDOWN_NS
             if outcome != "expired":
                 cooldown_ns = THROTTLED_COOLDOWN_NS if outcome == "throttled" else self.cooldown_ns
                 self._leader_cooldowns[operation.region_id] = now_ns + cooldown_ns
@@ -261,9 +263,9 @@ class Scheduler:
     ) -> None:
         """Create a pending operation. `move` says that the step is a part of a replica's move."""
         limit_ns = STEP_DEADLINE_MS * 1_000_000 if move else self.deadline_ns
-        self._next += 1
+        self._id_counter += 1
         self._pending[region.region_id] = Operation(
-            operation_id=(self._era << ERA_SHIFT) | self._next,
+            operation_id=(self._era << ERA_SHIFT) | self._id_counter,
             kind=step.kind,
             region_id=region.region_id,
             source_store=source,
@@ -332,13 +334,15 @@ class Scheduler:
     def _follow_trial(self, source: int, counts: dict[int, int], view: ClusterView, now_ns: int, now_ms: int) -> None:
         """Judge the last transfers once their effect is known. If they did harm, send the source's leaders back."""
         if counts.keys() != self._trial_stores:
-            self._trial, self._trial_stores = SpreadTrial(), set(counts)
+            self._trial = SpreadTrial()
+            self._trial_stores = set(counts)
         if self._loads_are_known(now_ns):
             self._trial.judge(self._trial_reports(view), now_ns)
         returns = self._trial.returns
         led = [region_id for region_id in returns if region_id in view.leaders[source]]
         for region_id in led[: self._room(source)]:
-            region, origin = view.truth.region(region_id), returns.pop(region_id)
+            region = view.truth.region(region_id)
+            origin = returns.pop(region_id)
             self._leader_cooldowns.pop(region_id, None)
             if region and origin != source and voter_on(region, origin) and self._may_move(region, view, now_ns):
                 back = handover(region, source, origin, "spreading the leaders has lowered the cluster's rate")
@@ -361,7 +365,7 @@ class Scheduler:
 
     def _loads_are_known(self, now_ns: int) -> bool:
         """Return True if no leader transfer is in progress, and the reports already show the effect of the last one."""
-        return now_ns >= self._loads_at_ns and all(
+        return now_ns >= self._loads_known_at_ns and all(
             operation.kind != TRANSFER_LEADER for operation in self._pending.values()
         )
 
@@ -372,6 +376,7 @@ class Scheduler:
         loads = {store_id: sum(view.busy.get(store_id, {}).values()) for store_id in counts}
 
         def led_by(store_id: int, quiet: bool) -> list[Led]:
+            """Return the store's busy regions whose leaders may move. With `quiet`, its idle ones come before them."""
             busy = view.busy.get(store_id, {})
             idle = (region_id for region_id in view.leaders.get(store_id, ()) if region_id not in busy)
             regions = map(view.truth.region, islice(chain(idle, busy) if quiet else busy, EXAMINED_MAX))

@@ -98,6 +98,20 @@ def _client_name(request: pb.TsoRequest, context: Context) -> str:
     return client_of(context)
 
 
+def _leader_report(message: pb.LeaderReport) -> LeaderReport:
+    return LeaderReport(
+        region=region_from_pb(message.region),
+        leader=peer_from_pb(message.leader),
+        term=message.term,
+        applied_index=message.applied_index,
+        used_bytes=message.used_bytes,
+        keys=message.keys,
+        reads_per_s=message.reads_per_s,
+        writes_per_s=message.writes_per_s,
+        unmeasured=message.unmeasured,
+    )
+
+
 def _freshness(value: int) -> Freshness:
     if value not in _FRESHNESS:
         raise UsageError(f"unknown freshness {value}")
@@ -126,13 +140,16 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
     ) -> None:
         """`roots` maps ids to the meta-root addresses to report while the truth names none, as after an upgrade.
 
-        `channels` lead to the other coordinators, and the caller closes them.
+        `channels` lead to the other coordinators, and the caller closes them. `replicas_up_to` and `coordinators` are
+        only reported by `Status`.
         """
         self._channels = channels
         self._replicas_up_to = replicas_up_to
         self._coordinators = coordinators
         self._discovery = discovery
-        self._roots = [RootPeer(number, number, address, "") for number, address in roots.items()]
+        self._roots = [
+            RootPeer(node_id, peer_id=node_id, address=address, directory="") for node_id, address in roots.items()
+        ]
         self._node = node
         self._clock = clock
 
@@ -211,9 +228,7 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
         if len(request.regions) > REPORTS_MAX:
             raise UsageError(f"a heartbeat reports at most {REPORTS_MAX:,} regions, not {len(request.regions):,}")
         for report in request.regions:
-            region, leader = region_from_pb(report.region), peer_from_pb(report.leader)
-            measured = report.used_bytes, report.keys, report.reads_per_s, report.writes_per_s, report.unmeasured
-            self._node.region_heartbeat(LeaderReport(region, leader, report.term, report.applied_index, *measured))
+            self._node.region_heartbeat(_leader_report(report))
         return pb.RegionHeartbeatResponse()
 
     # -- ids and timestamps -------------------------------------------------------------------------------------------
@@ -230,8 +245,10 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
                 first, era = await self._hold_for_reader(request, context)
         except NotLeaseHolder as error:
             # The client has asked for a relay, because it may be cut off from the lease holder.
-            if request.relay and error.address and (answer := await self._relay(request, error.address, context)):
-                return answer
+            if request.relay and error.address:
+                answer = await self._relay(request, error.address, context)
+                if answer is not None:
+                    return answer
             raise
         return pb.TsoResponse(first=first, count=request.count or 1, era=era)
 
@@ -249,7 +266,8 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
         first = request.held
         if not first:
             first, _ = await self._new_timestamps(request, "", context)  # Only the position is listed as the client's.
-        client, resumes = _client_name(request, context), not request.never_resumes
+        client = _client_name(request, context)
+        resumes = not request.never_resumes
         return first, self._node.hold_position(first, ranges, client, request.hold_ms, resumes=resumes)
 
     def _new_timestamps(self, request: pb.TsoRequest, client: str, context: Context) -> Awaitable[tuple[int, int]]:
@@ -274,7 +292,8 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
         except RpcError:
             return None
         finally:
-            if not call.cancel() and not call.cancelled():
+            had_ended = not call.cancel()
+            if had_ended and not call.cancelled():
                 call.exception()  # mark it as retrieved
         answer.relayed = True
         return answer
@@ -305,12 +324,15 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
     async def DateWrites(
         self, request_iterator: AsyncIterator[pb.DateWritesRequest], context: Any
     ) -> AsyncIterator[pb.DateWritesResponse]:
-        node, lessee = self._node, Lessee(partial(context.write_now, pb.DateWritesResponse(recall=True)))
+        node = self._node
+        send_recall = partial(context.write_now, pb.DateWritesResponse(recall=True))
+        lessee = Lessee(send_recall)
         answer = partial(self._answer_store, context, lessee)
         context.take_directly(answer)
         try:
             async for request in request_iterator:
-                if not answer(request):
+                was_answered = answer(request)
+                if not was_answered:
                     first, lease_ms = await node.write_timestamp(request.count, lessee, timeout_s=STORE_WAIT_S)
                     yield pb.DateWritesResponse(first=first, lease_ms=lease_ms)
         except NoKVError as error:
@@ -455,7 +477,8 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
         return diagnostics_pb2.ReportStallResponse()
 
     async def Status(self, request: pb.CoordinatorStatusRequest, context: Context) -> pb.CoordinatorStatusResponse:
-        stats, reach = self._node.stats(), self._node.fitness.settled_reach
+        stats = self._node.stats()
+        reach = self._node.fitness.settled_reach
         truth = self._node.view.truth
         return pb.CoordinatorStatusResponse(
             coordinator_id=self._node.coordinator_id,

@@ -43,12 +43,13 @@ __all__ = [
     "StoreReportView",
 ]
 
+# A store without heartbeats for these times is shown as disconnected, and then as down.
 DISCONNECTED_AFTER_NS = 20_000_000_000
 DOWN_AFTER_NS = 300_000_000_000
 STALL_NS = 5_000_000_000
-"""A store repeats the report of a stall several times within this time."""
+"""The report of a stall counts for this long. A store that is still stalled repeats it several times meanwhile."""
 MEASURED_WITHIN_NS = 15_000_000_000
-"""For this long, a new leader's size of 0 counts as unmeasured. Release 0.6.0 does not say whether it is."""
+"""For this long, a size of 0 from a new leader is ignored. Release 0.6.0 does not flag a size as unmeasured."""
 
 
 class RegionSize(NamedTuple):
@@ -277,14 +278,16 @@ class ClusterView:
         # 3. A new leader has not measured its region yet, so the last known size is the better estimate.
         size = RegionSize(report.used_bytes, report.keys)
         measured = not report.unmeasured
-        if known is not None and (not measured or (size == NO_SIZE and now_ns - since_ns < MEASURED_WITHIN_NS)):
+        is_early_zero = size == NO_SIZE and now_ns - since_ns < MEASURED_WITHIN_NS
+        if known is not None and (not measured or is_early_zero):
             size = known.size
             measured = measured or (known.measured and known.epoch.version == region.epoch.version)
 
         # 4. Record the report.
         load = RegionLoad(report.reads_per_s, report.writes_per_s)
         # A seed has no other leader to compete with, and its terms begin again if it is rolled back and promoted again.
-        term = 0 if len(region.peers) == 1 and region.epoch == RegionEpoch() else report.term
+        is_seed = len(region.peers) == 1 and region.epoch == RegionEpoch()
+        term = 0 if is_seed else report.term
         self.regions[region.region_id] = RegionReport(
             leader, region.epoch, term, report.applied_index, now_ns, size, load, since_ns, measured
         )

@@ -42,18 +42,21 @@ def register_step(state: Hashable, argument: Any, result: Any, known: bool) -> t
     The arguments are ("put", value), ("delete",) and ("get",). The state and the result of a get are the value, or None
     if there is none.
     """
-    if argument[0] == "get":
+    kind, *operands = argument
+    if kind == "get":
         return result == state, state
-    return True, argument[1] if argument[0] == "put" else None
+    return True, operands[0] if kind == "put" else None
 
 
 def versioned_register_step(state: Hashable, argument: Any, result: Any, known: bool) -> tuple[bool, Hashable]:
     """Like `register_step`, for a register with versions. A put returns the new version, and a get (value, version)."""
     assert isinstance(state, tuple)
-    if argument[0] == "get":
+    kind, *operands = argument
+    if kind == "get":
         return result == state, state
-    version = state[1] + 1
-    return (not known or result == version), (argument[1], version)
+    _, old_version = state
+    version = old_version + 1
+    return (not known or result == version), (operands[0], version)
 
 
 @dataclass(slots=True)
@@ -107,8 +110,8 @@ class _Done:
         """Return (`first`, `bits`, `open_bits`) for the set with this operation added."""
         rank = self.ranks[number]
         if rank < 0:
-            return self.first, self.bits, self.open_bits | 1 << -rank
-        bits = self.bits | 1 << (rank - self.first)
+            return self.first, self.bits, self.open_bits | (1 << -rank)
+        bits = self.bits | (1 << (rank - self.first))
         if not bits & 1:
             return self.first, bits, self.open_bits
         full = ((bits + 1) & ~bits).bit_length() - 1  # the number of trailing one bits
@@ -135,9 +138,10 @@ def search(history: Sequence[Operation], step: Step, initial: Hashable) -> Stuck
         head.next.previous = head
     state = initial
     done = _Done(history)
+    # For each placed operation: its call, and the state and the placed set before it.
     stack: list[tuple[_Node, Hashable, tuple[int, int, int]]] = []
     seen: set[tuple[tuple[int, int, int], Hashable]] = set()
-    missing = sum(operation.ret is not None for operation in history)
+    missing = sum(operation.ret is not None for operation in history)  # those that have returned, and are not placed
     deepest = 0
     furthest: _Node | None = None
     entry = head.next
@@ -147,8 +151,8 @@ def search(history: Sequence[Operation], step: Step, initial: Hashable) -> Stuck
             returned = operation.ret is not None
             known = returned or operation.result is not None
             possible, after = step(state, operation.argument, operation.result, known)
-            placed = done.with_(entry.number) if possible else (0, 0, 0)
-            if possible and (placed, after) not in seen:
+            placed = done.with_(entry.number) if possible else None
+            if placed is not None and (placed, after) not in seen:
                 seen.add((placed, after))
                 stack.append((entry, state, (done.first, done.bits, done.open_bits)))
                 state = after
@@ -165,7 +169,8 @@ def search(history: Sequence[Operation], step: Step, initial: Hashable) -> Stuck
             furthest = entry
         if not stack:
             return Stuck(-1 if furthest is None else furthest.number, deepest)
-        entry, state, (done.first, done.bits, done.open_bits) = stack.pop()
+        entry, state, placed_before = stack.pop()
+        done.first, done.bits, done.open_bits = placed_before
         missing += history[entry.number].ret is not None
         _unlift(entry)
         entry = entry.next

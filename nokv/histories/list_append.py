@@ -87,7 +87,9 @@ def _read(transaction: _Transaction, writers: dict[tuple[Hashable, Any], Record]
         if kind == "append":
             own.setdefault(key, []).append(value)
             continue
-        seen, mine, name = value or [], own.get(key, []), json.dumps(key)
+        seen = value or []
+        mine = own.get(key, [])
+        name = json.dumps(key)
         if mine and seen[-len(mine) :] != mine:
             return Finding(record.line, f"the transaction does not see its own append to {name}", [said(record)])
         others = seen[: len(seen) - len(mine)]
@@ -131,6 +133,7 @@ def _cycle(
     """Build the dependency graph, and return a finding if it has a cycle.
 
     Nodes 2n and 2n + 1 are the read point and the commit point of transaction n. Later nodes are points in real time.
+    `edges[a][b]` says in words why node a precedes node b. It is empty within a transaction and for real time.
     """
     # A transaction without an answer counts as committed if another one has seen an append of it.
     positions = {key: {value: index for index, value in enumerate(order)} for key, order in orders.items()}
@@ -140,12 +143,12 @@ def _cycle(
     number = {id(each.record): index for index, each in enumerate(committed)}
     edges: list[dict[int, str]] = [{} for _ in range(2 * len(committed))]
     for index in range(len(committed)):
-        edges[2 * index][2 * index + 1] = ""
+        edges[_read_point(index)][_commit_point(index)] = ""
 
     def after(first: int, second: int, why: str) -> None:
         """Add the constraint that `first` commits before `second` reads."""
         if first != second:
-            edges[2 * first + 1].setdefault(2 * second, why)
+            edges[_commit_point(first)].setdefault(_read_point(second), why)
 
     # 1. The appends to a list are ordered as the longest read shows them, and those that no read has seen follow.
     unseen: dict[Hashable, list[int]] = {}
@@ -175,12 +178,20 @@ def _cycle(
                 if serializable:
                     after(index, other, why)
                 elif other != index:
-                    edges[2 * index].setdefault(2 * other + 1, why)
+                    edges[_read_point(index)].setdefault(_commit_point(other), why)
 
     # 3. A transaction precedes those that were called after its return.
     _add_time(committed, edges)
     nodes = cycle(edges)
     return None if nodes is None else _explained(committed, edges, nodes, serializable)
+
+
+def _read_point(index: int) -> int:
+    return 2 * index
+
+
+def _commit_point(index: int) -> int:
+    return 2 * index + 1
 
 
 def _was_seen(transaction: _Transaction, positions: dict[Hashable, dict[Any, int]]) -> bool:
@@ -189,18 +200,19 @@ def _was_seen(transaction: _Transaction, positions: dict[Hashable, dict[Any, int
 
 def _add_time(committed: list[_Transaction], edges: list[dict[int, str]]) -> None:
     """Add the real-time order with few edges, by using a chain of nodes that has one for each return."""
-    events = [(each.record.call, 0, index) for index, each in enumerate(committed)]
-    events += [(each.record.ret, 1, index) for index, each in enumerate(committed) if each.record.ret is not None]
-    now = -1
-    for _, returns, index in sorted(events):  # at equal times calls come first, so both overlap
-        if returns:
+    events = [(each.record.call, False, index) for index, each in enumerate(committed)]
+    events += [(each.record.ret, True, index) for index, each in enumerate(committed) if each.record.ret is not None]
+    last_return: int | None = None  # the node of the latest return so far
+    for _time, is_return, index in sorted(events):  # at equal times calls come first, so both overlap
+        if is_return:
+            node = len(edges)
             edges.append({})
-            if now >= 0:
-                edges[now][len(edges) - 1] = ""
-            now = len(edges) - 1
-            edges[2 * index + 1].setdefault(now, "")
-        elif now >= 0:
-            edges[now].setdefault(2 * index, "")
+            if last_return is not None:
+                edges[last_return][node] = ""
+            edges[_commit_point(index)].setdefault(node, "")
+            last_return = node
+        elif last_return is not None:
+            edges[last_return].setdefault(_read_point(index), "")
 
 
 def _explained(

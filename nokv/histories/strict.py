@@ -17,6 +17,7 @@ import json
 from collections import Counter
 from dataclasses import dataclass
 from hashlib import blake2b
+from typing import NamedTuple
 
 from nokv.errors import UsageError
 from nokv.histories.records import Finding, Record, around, malformed
@@ -41,6 +42,23 @@ class _Operation:
     """The time by which the operation must have happened, or NEVER if it need not happen at all."""
     token: int
     """Its share in the identity of a search state (see `_token`)."""
+
+
+class _Placement(NamedTuple):
+    """A placed operation, and the state of the search before it, which `_undo` restores."""
+
+    operation: _Operation
+    values: list[tuple[str, Cell | None]]
+    pending: list[_Operation]
+    called: int
+    identity: int
+
+
+class _Choice(NamedTuple):
+    """A point to which the search can go back, and the operations that have not been tried there."""
+
+    trail_length: int
+    untried: list[_Operation]
 
 
 def check(records: list[Record]) -> Finding | None:
@@ -105,24 +123,23 @@ class _Search:
         self._operations = operations
         self._called = 0  # this many operations are placed or pending
         self._pending: list[_Operation] = []  # any of these may be placed next
-        # Among the operations that are not placed yet: the number that must happen, and for each value the numbers that
-        # read it, that read it and must happen, and that write it.
+        # These count the operations that are not placed yet. `_left` is the number that must happen. For each cell,
+        # `_wanted` counts its readers, `_needed` those readers that must happen, and `_writers` its writers.
         self._left = sum(each.deadline < NEVER for each in operations)
         self._wanted = Counter(cell for each in operations for cell in each.reads)
         self._needed = Counter(cell for each in operations if each.deadline < NEVER for cell in each.reads)
         self._writers = Counter(cell for each in operations for cell in each.writes)
         self._tokens = {cell: _token(cell) for cell in self._wanted}
         # The value of each key, or None if no remaining operation reads that value.
-        self._values: dict[str, Cell | None] = {cell[0]: cell for cell in self._wanted if cell[1] == ABSENT}
+        self._values: dict[str, Cell | None] = {key: (key, value) for key, value in self._wanted if value == ABSENT}
         self._identity = 0  # a hash of the placed operations and of `_values`
-        # For each placed operation, what `_undo` restores: the old values, `_pending`, `_called` and `_identity`.
-        self._trail: list[tuple[_Operation, list[tuple[str, Cell | None]], list[_Operation], int, int]] = []
+        self._trail: list[_Placement] = []
 
     def run(self) -> Record | None:
         """Return None if there is an order, and otherwise the operation beyond which no order gets."""
         self._admit()
         seen: set[int] = set()
-        choices: list[tuple[int, list[_Operation]]] = []  # the length of the trail, and what is left to try there
+        choices: list[_Choice] = []
         furthest: _Operation | None = None
         dead_ends = 0
         while True:
@@ -134,8 +151,8 @@ class _Search:
                 furthest = due
             if self._identity not in seen:
                 seen.add(self._identity)
-                choices.append((len(self._trail), self._candidates()))
-            while choices and not choices[-1][1]:
+                choices.append(_Choice(len(self._trail), self._candidates()))
+            while choices and not choices[-1].untried:
                 choices.pop()
                 dead_ends += 1
             if not choices:
@@ -145,9 +162,9 @@ class _Search:
                     f"too many writes overlap around line {furthest.record.line} to decide the history",
                     hint="record fewer processes at once, or write every value only once",
                 )
-            while len(self._trail) > choices[-1][0]:
+            while len(self._trail) > choices[-1].trail_length:
                 self._undo()
-            self._place(choices[-1][1].pop())
+            self._place(choices[-1].untried.pop())
 
     def _admit(self) -> None:
         """Make the operations pending that were called before the earliest deadline among the pending ones."""
@@ -167,7 +184,7 @@ class _Search:
         while True:
             for operation in self._pending:
                 if self._matches(operation) and not any(
-                    self._wanted[cell] or self._values.get(cell[0]) for cell in operation.writes
+                    self._wanted[key, value] or self._values.get(key) for key, value in operation.writes
                 ):
                     self._place(operation)
                     break
@@ -176,7 +193,8 @@ class _Search:
 
     def _candidates(self) -> list[_Operation]:
         """Return the operations that may be placed next, the most urgent one last."""
-        missing = {cell for each in self._pending for cell in each.reads if self._values.get(cell[0]) != cell}
+        reads = (cell for each in self._pending for cell in each.reads)
+        missing = {(key, value) for key, value in reads if self._values.get(key) != (key, value)}
         candidates = []
         for operation in self._pending:
             if not self._matches(operation) or self._loses_a_value(operation):
@@ -192,7 +210,7 @@ class _Search:
         """Return True if the operation overwrites a value that must still be read and is never written again."""
         for key, _ in operation.writes:
             old = self._values.get(key)
-            own_reads = operation.deadline < NEVER and old in operation.reads
+            own_reads = 1 if operation.deadline < NEVER and old in operation.reads else 0
             if old is not None and not self._writers[old] and self._needed[old] > own_reads:
                 return True
         return False
@@ -200,7 +218,7 @@ class _Search:
     def _place(self, operation: _Operation) -> None:
         cells = (*operation.reads, *operation.writes)
         before = [(key, self._values.get(key)) for key, _ in cells]
-        self._trail.append((operation, before, self._pending, self._called, self._identity))
+        self._trail.append(_Placement(operation, before, self._pending, self._called, self._identity))
         self._count(operation, -1)
         self._identity ^= operation.token
         for cell in cells:
@@ -214,9 +232,12 @@ class _Search:
         self._admit()
 
     def _undo(self) -> None:
-        operation, before, self._pending, self._called, self._identity = self._trail.pop()
-        self._values.update(before)
-        self._count(operation, 1)
+        last = self._trail.pop()
+        self._pending = last.pending
+        self._called = last.called
+        self._identity = last.identity
+        self._values.update(last.values)
+        self._count(last.operation, 1)
 
     def _count(self, operation: _Operation, change: int) -> None:
         """Add the operation to the counts of those that are not placed, or remove it if `change` is -1."""

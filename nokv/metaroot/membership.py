@@ -111,7 +111,8 @@ class MemberNode:
         joins: bool = False,
     ) -> None:
         """`refuse` is called with the reason if this process cannot be a member, and must end the process."""
-        self.standing, self.reason = Standing.CHECKING, ""
+        self.standing = Standing.CHECKING
+        self.reason = ""
         self._node = node
         self._host = host
         self._driver = driver
@@ -121,7 +122,8 @@ class MemberNode:
         self._refuse = refuse
         self._joins = joins
         self._last_wrong_cluster = ""
-        self._commit_at_start: int | None = None  # the leader's commit index, some time after this member began
+        # This member has caught up once it has applied this index. It asks the leader for it after its start.
+        self._commit_at_start: int | None = None
         self._redirects: dict[str, list[float]] = {}  # by coordinator: the times of its recent appends here
         self._redirected_to = 0  # the leader to which those appends were redirected
         self._wakeup = asyncio.Event()
@@ -230,7 +232,8 @@ class MemberNode:
     def _set_standing(self, standing: Standing, reason: str) -> None:
         if (standing, reason) != (self.standing, self.reason) and reason:
             log.warning("meta-root %d does not vote: %s", self._node.node_id, reason)
-        self.standing, self.reason = standing, reason
+        self.standing = standing
+        self.reason = reason
 
     def _begin(self, verdict: Verdict, floor: Floor) -> None:
         """Record this member's identity, and then start Raft. With the verdict FOUND, it starts with a new log."""
@@ -340,17 +343,20 @@ class MemberNode:
         node = self._node
         known = node.machine.state.roots.get(node.node_id)
         if known is not None and known.address and known.peer_id > self._driver.record.peer_id:
-            return self._abandon_identity("another directory has taken its place")
+            self._abandon_identity("another directory has taken its place")
+            return
         lacks_address = known is None or known.address not in ("", self._address)
-        if node.machine.state.cluster_id and lacks_address and not await self._report_address():
-            return  # This member has become the leader, so `_lead` records its address.
+        if node.machine.state.cluster_id and lacks_address:
+            reported = await self._report_address()
+            if not reported:
+                return  # This member has become the leader, so `_lead` records its address.
 
-        if known is not None and not known.address:
+        if known is not None and not known.address:  # The record of a removed member has no address.
             name = f"cluster {node.machine.state.cluster_id}"
             self._refuse(MemberRefused(f"meta-root {node.node_id} was removed from {name}"))
         elif node.leader_id and (not node.peers or self._driver.record.peer_id in node.peers):
             self._driver.confirm_copy(node.machine.applied_index)
-            if self._commit_at_start is None:  # Heartbeats tell a follower no more than it has.
+            if self._commit_at_start is None:  # A heartbeat's commit index is capped at the follower's log.
                 for answer in await self._statuses([node.leader_id]):
                     self._commit_at_start = answer.commit_index if answer.leader_id == answer.node_id else None
             return
@@ -400,7 +406,8 @@ class MemberNode:
         node, now = self._node, asyncio.get_running_loop().time()
         span_s = STRANDED_S * self._driver.scale
         if self._redirected_to != node.leader_id:
-            self._redirected_to, self._redirects = node.leader_id, {}
+            self._redirected_to = node.leader_id
+            self._redirects = {}
         self._redirects = {name: times for name, times in self._redirects.items() if now - times[-1] < 2 * span_s}
         times = self._redirects.setdefault(author, [])
         # Keep the first times and the latest one, which is enough to tell how many there were and over how long.
@@ -461,7 +468,8 @@ class MemberNode:
             member = answer.members.add(node_id=node_id, address=address, voter=peer_id in node.voters, peer_id=peer_id)
             progress = raft.progress.get(peer_id) if raft is not None else None
             if progress is not None:
-                member.match_index, member.active = progress.match, progress.recent_active or peer_id == me.peer_id
+                member.match_index = progress.match
+                member.active = progress.recent_active or peer_id == me.peer_id
         return answer
 
     # -- asking others ------------------------------------------------------------------------------------------------
@@ -576,11 +584,11 @@ class MemberNode:
         machine = self._node.machine
         if not self._driver.record.founders or machine.first_revision > 1:
             return random_id(self._rng)
-        first = machine.read(1, 1)
+        first = machine.read(1, 1)  # at most one record, from revision 1
         return dated_id(random_id(self._rng), first[0].time_ms if first else self._node.time_ms())
 
-    async def _has_cluster_id(self) -> bool:
-        """Return True if the cluster has an id. A newly elected leader tries to assign one first."""
+    async def _ensure_cluster_id(self) -> bool:
+        """Try to assign the cluster an id if it has none. Return True if it has one now."""
         if not self._node.machine.state.cluster_id:
             await self._assign_cluster_id()
         return bool(self._node.machine.state.cluster_id)
@@ -607,13 +615,16 @@ class MemberNode:
         if len(answers) < len(others) or not _all_support(name, answers):
             raise PreconditionFailed(f"{name} stays off: a meta-root is silent, or runs an earlier release")
         # The event switches on only the named format. Those that are on already stay on.
-        await self._node.append([ClusterNamed(cluster_id, name == FORMAT_V3, name == FORMAT_V4, name == FORMAT_V5)])
+        event = ClusterNamed(
+            cluster_id, format_v3=name == FORMAT_V3, format_v4=name == FORMAT_V4, format_v5=name == FORMAT_V5
+        )
+        await self._node.append([event])
 
     async def join(self, root: RootPeer, *, empty: bool) -> RootPeer:
         """As the leader, record the new address of a member or, if `empty`, give it a peer id for an empty log."""
         node = self._node
         await node.barrier()
-        if not await self._has_cluster_id():
+        if not await self._ensure_cluster_id():
             raise Busy("no meta-root can be rebuilt before the cluster has an id", hint=_NO_ID_HINT)
         async with self._changing:
             known = node.machine.state.roots.get(root.node_id)
@@ -622,7 +633,7 @@ class MemberNode:
                 return root
             current = [peer_id for peer_id in node.peers if node_of(peer_id) == root.node_id]
             if known is None and current:  # It lost its disk before it was first recorded.
-                known = RootPeer(root.node_id, max(current), root.address, "")
+                known = RootPeer(root.node_id, max(current), root.address, directory="")
             if known is None or not known.address:
                 add = f"nokv root member add {root.node_id}={root.address}"
                 raise MemberRefused(f"meta-root {root.node_id} is not a member of this cluster", hint=add)
@@ -663,7 +674,7 @@ class MemberNode:
         """As the leader, perform `action` ("add", "replace" or "remove"), and return instructions for the operator."""
         node = self._node
         await node.barrier()
-        if not await self._has_cluster_id():
+        if not await self._ensure_cluster_id():
             raise PreconditionFailed("the members cannot change before the cluster has an id", hint=_NO_ID_HINT)
         state = node.machine.state
         known = state.roots.get(node_id)
@@ -685,7 +696,7 @@ class MemberNode:
             peer_id = node_id
             if known is not None:  # A replacement gets its new peer id only when it joins.
                 peer_id = known.peer_id if is_member else next_peer_id(known.peer_id)
-            event = RootJoined(RootPeer(node_id, peer_id, address, ""))
+            event = RootJoined(RootPeer(node_id, peer_id, address, directory=""))
             if dry_run:
                 state.validate([event])
                 return f"meta-root {node_id} at {address} could join"

@@ -84,9 +84,9 @@ class RootNode(GroupCallbacks):
         self._on_applied = on_applied
         self._on_install = on_install
         self._on_lost = on_lost
-        self._dialled = 0
-        self._appends: dict[int, asyncio.Future[AppliedBatch]] = {}
-        self._reads: dict[bytes, asyncio.Future[None]] = {}
+        self._dialled = 0  # `resolve` rotates through a member's addresses with this counter
+        self._waiting_appends: dict[int, asyncio.Future[AppliedBatch]] = {}  # by request id
+        self._reads: dict[bytes, asyncio.Future[None]] = {}  # the waiting barriers, by their ReadIndex contexts
         self._reads_at: list[tuple[int, asyncio.Future[None]]] = []  # reads that wait until this index is applied
         self._stopped = False
 
@@ -172,7 +172,7 @@ class RootNode(GroupCallbacks):
             self._check_leads()
 
         # 2. Propose the batch. It is checked again when it is applied, because other entries may come before it.
-        if len(self._appends) >= PENDING_MAX:
+        if len(self._waiting_appends) >= PENDING_MAX:
             raise Busy(f"{PENDING_MAX} appends are waiting")
         self._request_id += 1
         batch = RootBatch(
@@ -180,13 +180,13 @@ class RootNode(GroupCallbacks):
         )
         data = encode_batch(batch)
         future: asyncio.Future[AppliedBatch] = asyncio.get_running_loop().create_future()
-        self._appends[batch.request_id] = future
+        self._waiting_appends[batch.request_id] = future
         try:
             assert self.group is not None
             self.group.propose(data)
             outcome = await future
         finally:
-            self._appends.pop(batch.request_id, None)
+            self._waiting_appends.pop(batch.request_id, None)
         if outcome.error is not None:
             self.refusals += 1
             raise outcome.error
@@ -222,7 +222,8 @@ class RootNode(GroupCallbacks):
         except ProposalDropped as error:
             raise self.not_leader() from error
         finally:
-            if not future.cancel():
+            had_ended = not future.cancel()
+            if had_ended:
                 future.exception()  # mark it as retrieved
             for context in contexts:
                 self._reads.pop(context, None)
@@ -292,7 +293,7 @@ class RootNode(GroupCallbacks):
                 continue
             outcome = self.machine.apply_entry(entry.term, entry.index, entry.data)
             if outcome is not None and outcome.batch.proposer == self.node_id:
-                future = self._appends.pop(outcome.batch.request_id, None)
+                future = self._waiting_appends.pop(outcome.batch.request_id, None)
                 if future is not None and not future.done():
                     future.set_result(outcome)
         self._wake()
@@ -310,7 +311,8 @@ class RootNode(GroupCallbacks):
 
     def on_soft_state(self, state: SoftState) -> None:
         self.leader_id = node_of(state.leader)
-        led, self.leads = self.leads, state.role is NodeRole.LEADER
+        led = self.leads
+        self.leads = state.role is NodeRole.LEADER
         if led and not self.leads:
             # The proposed entries may have reached the next leader, which would commit them.
             self._fail_waiting(Indeterminate("the leader changed during the append, which may still take effect"))
@@ -330,7 +332,7 @@ class RootNode(GroupCallbacks):
     def on_dropped(self, proposals: list[bytes]) -> None:
         """Fail the appends that Raft did not accept. They are in no log, so their callers can safely retry."""
         for data in proposals:
-            future = self._appends.pop(decode_batch(data).request_id, None)
+            future = self._waiting_appends.pop(decode_batch(data).request_id, None)
             if future is not None and not future.done():
                 future.set_exception(self.not_leader() if not self.leads else Busy("too many appends are in flight"))
 
@@ -351,7 +353,7 @@ class RootNode(GroupCallbacks):
 
     def _fail_waiting(self, append_error: NoKVError) -> None:
         """Fail all waiting appends with `append_error`, and all barriers with NotLeader."""
-        appends, self._appends = self._appends, {}
+        appends, self._waiting_appends = self._waiting_appends, {}
         for future in appends.values():
             if not future.done():
                 future.set_exception(append_error)

@@ -42,6 +42,7 @@ __all__ = ["ALREADY", "NEW", "apply_to_regions"]
 ALREADY = False
 """The result of applying an event that was already in effect, so that the state did not change."""
 NEW = True
+"""The result of applying an event that has changed the state."""
 
 
 def apply_to_regions(state: RegionCatalog, event: RootEvent, revision: int) -> bool:
@@ -213,7 +214,7 @@ def _split_planned(state: RegionCatalog, event: RegionSplitPlanned) -> bool:
     """Record the plan of a split, which also reserves the child's id. `parent` is the part that keeps its id."""
     parent, child = event.parent, event.child
     known = _known_region(state, parent.region_id)
-    plan = PendingRangeChange(event.transition_id, False, parent, child)
+    plan = PendingRangeChange(event.transition_id, merge=False, target=parent, other=child)
     if _range_plan_known(state, plan):
         return ALREADY
     if child.region_id in state.regions:
@@ -233,7 +234,7 @@ def _merge_planned(state: RegionCatalog, event: RegionMergePlanned) -> bool:
     """Record the plan of a merge. `target` is the descriptor after it, and `source` that of the absorbed region."""
     target, source = event.target, event.source
     known, neighbour = _known_region(state, target.region_id), _known_region(state, source.region_id)
-    plan = PendingRangeChange(event.transition_id, True, target, source)
+    plan = PendingRangeChange(event.transition_id, merge=True, target=target, other=source)
     if _range_plan_known(state, plan):
         return ALREADY
     if source != neighbour:
@@ -290,8 +291,9 @@ def _split_committed(state: RegionCatalog, event: RegionSplitCommitted, revision
 
     If a newer descriptor of the parent arrived first, the child fills the gap that the parent left.
     """
-    parent, child, name = event.parent, event.child, event.transition_id
-    if child.region_id in state.regions and state.regions.get(parent.region_id, parent).state is RegionState.TOMBSTONE:
+    parent, child, transition_id = event.parent, event.child, event.transition_id
+    parent_is_gone = state.regions.get(parent.region_id, parent).state is RegionState.TOMBSTONE
+    if parent_is_gone and child.region_id in state.regions:
         return ALREADY  # A new leader of the child repeats the event, and the parent has been merged away since.
     known = _known_region(state, parent.region_id)
     _check_descriptor(state, parent)
@@ -301,7 +303,7 @@ def _split_committed(state: RegionCatalog, event: RegionSplitCommitted, revision
     if parent.epoch.version <= known.epoch.version:
         # The parent is already known as split, so at most the child is missing.
         if child.region_id in state.regions:
-            return _mark_completed(state, name, parent.region_id, revision)
+            return _mark_completed(state, transition_id, parent.region_id, revision)
         _check_free(state, child)
     else:
         if child.region_id in state.regions:
@@ -313,7 +315,7 @@ def _split_committed(state: RegionCatalog, event: RegionSplitCommitted, revision
             )
         _check_newer(state, known, parent)
         state.put_region(parent)
-    state.finish(name, parent.region_id, TransitionPhase.COMPLETED, revision)
+    state.finish(transition_id, parent.region_id, TransitionPhase.COMPLETED, revision)
     state.put_region(child)
     _settle(state, parent, revision)
     _abort(state, child.region_id, revision)  # Another plan may have reserved this id.
@@ -322,7 +324,7 @@ def _split_committed(state: RegionCatalog, event: RegionSplitCommitted, revision
 
 def _merge_committed(state: RegionCatalog, event: RegionMergeCommitted, revision: int) -> bool:
     """Record a merge that the target's Raft log has applied, and turn the source into a tombstone."""
-    target, source, name = event.target, event.source, event.transition_id
+    target, source, transition_id = event.target, event.source, event.transition_id
     known = _known_region(state, target.region_id)
     if source.region_id == target.region_id:
         raise UsageError(f"region {target.region_id} cannot be both sides of a change")
@@ -336,11 +338,11 @@ def _merge_committed(state: RegionCatalog, event: RegionMergeCommitted, revision
                 f"region {known.region_id} is at {known.epoch}, and region {source.region_id} is not in it",
                 regions=(known,),
             )
-        return _mark_completed(state, name, target.region_id, revision)
+        return _mark_completed(state, transition_id, target.region_id, revision)
 
     if not _covers(target, source) or (neighbour is not None and not gone and not _covers(target, neighbour)):
         raise UsageError(f"region {target.region_id} does not cover region {source.region_id}, so this is not a merge")
-    state.finish(name, target.region_id, TransitionPhase.COMPLETED, revision)
+    state.finish(transition_id, target.region_id, TransitionPhase.COMPLETED, revision)
     _abort(state, source.region_id, revision)
     # The source goes first, because the target's new range must overlap no live region.
     if not gone:

@@ -203,11 +203,11 @@ class RootServer:
         self.refusal: NoKVError | None = None
         """The reason why this process must end. The `refused` event is set along with it."""
         self.refused = asyncio.Event()
-        self._membership: asyncio.Task[None] | None = None
+        self._membership_task: asyncio.Task[None] | None = None
         self._voters_at_end: tuple[int, ...] = ()  # the voters after the last entry of the recovered log
         self._newest: SnapshotMetadata | None = None  # describes the newest checkpoint
         self._newest_data = b""
-        self._cut_again: asyncio.TimerHandle | None = None
+        self._truncate_timer: asyncio.TimerHandle | None = None
 
     # -- start and stop ------------------------------------------------------------------------------------------------
     async def start(self) -> None:
@@ -229,7 +229,8 @@ class RootServer:
             config.peers,
             machine,
             ports.clock,
-            # A random base keeps an entry of this member's previous process from answering a new request.
+            # A request id has a random number above 32 bits for the counter. That keeps an entry of this member's
+            # previous process from answering a new request.
             request_base=ports.rng.getrandbits(31) << 32,
             on_applied=self._on_applied,
             on_install=self._install,
@@ -271,18 +272,19 @@ class RootServer:
         # 4. A sole member starts Raft at once. Any other leaves that to its membership task, which asks the others
         # first.
         self._host.start()
-        if self.member.begin_alone():
+        has_begun = self.member.begin_alone()
+        if has_begun:
             self._host.campaign(ROOT_GROUP_ID)
-        self._membership = asyncio.get_running_loop().create_task(self.member.run())
+        self._membership_task = asyncio.get_running_loop().create_task(self.member.run())
 
     async def stop(self) -> None:
         """Fail the running requests with Unavailable, and close the directory. Idempotent."""
         if self.node is not None:
             self.node.stop()
-        if self._membership is not None:
-            self._membership.cancel()
-            await asyncio.wait([self._membership])
-            self._membership = None
+        if self._membership_task is not None:
+            self._membership_task.cancel()
+            await asyncio.wait([self._membership_task])
+            self._membership_task = None
         if self._server is not None:
             await self._server.stop(grace=0.2)
             self._server = None
@@ -341,7 +343,8 @@ class RootServer:
         self._checkpoints.set_aside()
         self.node.machine.reset()
         self.node.membership = ConfState()
-        self._newest, self._voters_at_end = None, ()
+        self._newest = None
+        self._voters_at_end = ()
 
     def begin(self, peer_id: int, *, founders: Sequence[int] = (), floor: Floor = NO_FLOOR) -> None:
         """Start Raft as `peer_id`. A missing log is created: with the `founders` as voters, or else empty."""
@@ -389,7 +392,7 @@ class RootServer:
         files.makedirs(workdir)
         record = read_mode(workdir, files)
         if record.mode == STANDALONE:
-            if [name for name in files.listdir(workdir) if not name.startswith("MODE.json")]:
+            if any(not name.startswith("MODE.json") for name in files.listdir(workdir)):
                 raise PreconditionFailed(f"{workdir} holds something else: a meta-root needs an empty directory")
             write_mode(workdir, ModeRecord(CLUSTER, store_id=self.config.node_id, role="meta-root"), files)
         elif record.role != "meta-root":
@@ -406,11 +409,13 @@ class RootServer:
         """Load the newest valid checkpoint and the log after it. Raises Corruption if there is a gap between them."""
         config, driver = self.config, self.driver
         has_log = raftlog.has_group(ROOT_GROUP_ID)
-        if not driver.load():  # The directory is new, or from release 0.1.0.
+        has_record = driver.load()
+        if not has_record:  # The directory is new, or from release 0.1.0.
             driver.save(MemberRecord(random_id(self._ports.rng), config.node_id if has_log else 0))
         self._ports.cluster.learn(driver.record.cluster_id)
         if not has_log:
-            if self._checkpoints.load() != (None, []):
+            found, damage = self._checkpoints.load()
+            if found is not None or damage:
                 if not driver.record.copied:  # `rejoin` marks the directory as a copy before it discards the log.
                     raise Corruption("there are checkpoints but no log", path=config.workdir)
                 log.warning("%s has no log and must be rebuilt; its checkpoints are renamed to *.old", config.workdir)
@@ -473,7 +478,8 @@ class RootServer:
         return RaftSnapshot(replace(self._newest, conf_state=members), self._newest_data)
 
     def _note_checkpoint(self, checkpoint: Checkpoint, data: bytes, members: ConfState) -> None:
-        self._newest, self._newest_data = SnapshotMetadata(checkpoint.index, checkpoint.term, members), data
+        self._newest = SnapshotMetadata(checkpoint.index, checkpoint.term, members)
+        self._newest_data = data
 
     def _install(self, snapshot: RaftSnapshot) -> None:
         """Install the leader's snapshot, making it durable before the log drops the entries that it replaces."""
@@ -516,8 +522,8 @@ class RootServer:
 
     def _cut_log(self) -> None:
         """Truncate the log as far as the checkpoints allow, except for the entries that a member needs to catch up."""
-        if self._cut_again is not None:
-            self._cut_again.cancel()
+        if self._truncate_timer is not None:
+            self._truncate_timer.cancel()
         if self._host is None or self._newest is None or not self._host.has_group(ROOT_GROUP_ID):
             return
         group = self._raftlog.group(ROOT_GROUP_ID)
@@ -525,7 +531,7 @@ class RootServer:
         needed = needed_index(self._host.node(ROOT_GROUP_ID).state, group.first_index())
         if needed is not None and 0 < index - needed <= HELD_CHECKPOINTS_MAX * self.config.checkpoint_every:
             index = needed
-            self._cut_again = asyncio.get_running_loop().call_later(CUT_AGAIN_S, self._cut_log)
+            self._truncate_timer = asyncio.get_running_loop().call_later(CUT_AGAIN_S, self._cut_log)
         try:
             group.compact(index, self._newest.conf_state)
         except (OSError, ReadOnly) as error:

@@ -164,7 +164,7 @@ class RootState:
     format_v4: bool = False
     format_v5: bool = False
     replicas: int = 0  # the wanted number of voters of each region, or 0 if none is recorded
-    holds: HoldTimes | None = None  # as a lease holder has announced them last
+    holds: HoldTimes | None = None  # how long readers and watchers may hold versions, as last announced
     ranges: RangeIndex = field(init=False, compare=False, repr=False)
     _undo: list[Callable[[], object]] = field(init=False, compare=False, repr=False, default_factory=list)
 
@@ -194,7 +194,8 @@ class RootState:
         revision = self.last.revision
         try:
             for event in events:
-                if self._apply(event, revision + 1) is NEW:
+                result = self._apply(event, revision + 1)
+                if result is NEW:
                     revision += 1
                     records.append(RootRecord(RootToken(revision, term, index), event, time_ms, author))
             # The revision is compared last, so that the retry of a batch that has taken effect still succeeds.
@@ -276,9 +277,13 @@ class RootState:
 
     def copy(self) -> RootState:
         copied = self.summary()
-        copied.stores, copied.regions, copied.roots = dict(self.stores), dict(self.regions), dict(self.roots)
-        copied.pending, copied.pending_ranges = dict(self.pending), dict(self.pending_ranges)
-        copied.finished, copied.incarnations = dict(self.finished), dict(self.incarnations)
+        copied.stores = dict(self.stores)
+        copied.regions = dict(self.regions)
+        copied.roots = dict(self.roots)
+        copied.pending = dict(self.pending)
+        copied.pending_ranges = dict(self.pending_ranges)
+        copied.finished = dict(self.finished)
+        copied.incarnations = dict(self.incarnations)
         copied.ranges = self.ranges.copy(copied.regions)
         return copied
 

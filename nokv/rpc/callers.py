@@ -34,8 +34,9 @@ MESSAGE_BYTES_MAX = 64 << 20
 ATTEMPT_S_MAX = 0.8
 """The timeout of one attempt of a `Redirector`."""
 PAUSE_S_MIN = 0.01
+"""The pause after the first round in which no server has answered. Each further round doubles it."""
 PAUSE_S_MAX = 0.25
-"""The pause after a round in which no server has answered. It doubles from the first to the second of these."""
+"""The limit of that pause. A `Redirector` also waits this long for a silent server before it asks the next."""
 log = logging.getLogger("nokv.rpc")
 
 T = TypeVar("T")
@@ -139,7 +140,9 @@ class Failover:
         hedge_s = min(self._hedge_s, timeout_s / (2 * len(todo)))  # so that all are asked in the first half
         begins_alone = len(todo) == 1 or (patient and bool(self.preferred))
         refusals: dict[str, NoKVError] = {}
-        may_be_elected: set[str] = set()  # A blocking call is not repeated, so it asks these again if they are named.
+        # The servers that have refused once as followers. A call that asks one at a time is not repeated, so it asks
+        # such a server a second time if another names it as the leader.
+        may_be_elected: set[str] = set()
         attempts: dict[asyncio.Future[T | NoKVError], str] = {}
         try:
             while attempts or (todo and now() < deadline):
@@ -170,7 +173,8 @@ class Failover:
                     refusals[address] = outcome
                     self._note_failure(address, now())
                     leader = outcome.address if isinstance(outcome, NotLeader) else ""
-                    if leader in may_be_elected or (leader and leader not in (*refusals, *attempts.values())):
+                    is_unasked = bool(leader) and leader not in refusals and leader not in attempts.values()
+                    if is_unasked or leader in may_be_elected:
                         may_be_elected.discard(leader)
                         todo = [leader, *(other for other in todo if other != leader)]
         except asyncio.CancelledError:  # The caller's own timeout may always end before an attempt does.
@@ -178,7 +182,8 @@ class Failover:
             raise
         finally:
             for attempt in attempts:
-                if not attempt.cancel() and not attempt.cancelled():
+                had_ended = not attempt.cancel()
+                if had_ended and not attempt.cancelled():
                     attempt.exception()  # mark it as retrieved
         raise NoAnswer(refusals.values())
 
@@ -244,7 +249,9 @@ class Redirector(Generic[S]):
         return problem
 
     def pause_s(self, attempt: int) -> float:
-        return self._rng.uniform(0.5, 1.0) * min(PAUSE_S_MAX, PAUSE_S_MIN * (1 << min(attempt, 8)))
+        """Return the pause after the round with this number: an exponential backoff with jitter."""
+        doublings = min(attempt, 8)  # more would exceed the limit anyway
+        return self._rng.uniform(0.5, 1.0) * min(PAUSE_S_MAX, PAUSE_S_MIN * (1 << doublings))
 
     async def call(
         self, send: Callable[[S, float], Awaitable[T]], timeout_s: float | None = None, *, write: bool = False

@@ -62,6 +62,7 @@ HOUR_S, DAY_S = 3600, 86400
 _NOT_BEFORE, _NOT_AFTER = 0, 1  # their positions in the validity of a certificate
 _UTC_TIME, _VERSION_TAG = 0x17, 0xA0  # tags of DER
 _LONG_LENGTH = 0x80  # in DER, a length with this bit gives the number of bytes that hold the real length
+_NO_DIAGNOSIS = ("", "")  # the reason and the hint if TLS is not known to be at fault
 
 logger = logging.getLogger("nokv.tls")
 
@@ -154,7 +155,8 @@ class Tls:
     def material(self, *, reread: bool = False) -> TlsMaterial:
         """Return the current contents of the files, or the last valid contents while they are inconsistent."""
         with self._lock:
-            problem, before = "", self._material
+            problem = ""
+            before = self._material
             try:
                 if reread or self._file_states() != before.file_states:
                     self._material = self._read()
@@ -218,10 +220,17 @@ class Tls:
             certificate, key = _pem(files.certificate, "CERTIFICATE"), _pem(files.key, "PRIVATE KEY")
             client, server = client_context(self), server_context(self)
             if self._file_states() == file_states:
-                end_s = min(_times(certificate, _NOT_AFTER), default=0)
-                ca_end_s = max(_times(ca, _NOT_AFTER), default=0)
-                start_s = max(_times(certificate, _NOT_BEFORE), default=0)
-                return TlsMaterial(ca, certificate, key, file_states, client, server, end_s, ca_end_s, start_s)
+                return TlsMaterial(
+                    ca=ca,
+                    certificate=certificate,
+                    key=key,
+                    file_states=file_states,
+                    client=client,
+                    server=server,
+                    expires_at_s=min(_times(certificate, _NOT_AFTER), default=0),
+                    ca_expires_at_s=max(_times(ca, _NOT_AFTER), default=0),
+                    starts_at_s=max(_times(certificate, _NOT_BEFORE), default=0),
+                )
         raise UsageError(f"{files.certificate} or its key keeps changing")
 
     def _missing(self, path: Path) -> UsageError:
@@ -244,7 +253,10 @@ def expiry_text(left_s: float) -> str:
 
 
 def _times(pem: bytes, which: int) -> list[int]:
-    """Return the start or the end of each certificate in `pem`. The `ssl` module has them only after a handshake."""
+    """Return one Unix time for each certificate in `pem`. `which` is _NOT_BEFORE or _NOT_AFTER.
+
+    The certificates are parsed here, because the `ssl` module gives these times only after a handshake.
+    """
     times = []
     for body in re.findall(rb"^-----BEGIN [A-Z0-9 ]*CERTIFICATE-----(.*?)-----END", pem, re.MULTILINE | re.DOTALL):
         # RFC 5280, 4.1: the signed part comes first. It has an optional version, and then the serial number, the
@@ -378,7 +390,7 @@ def served_expiry_s(address: str, tls: Tls, timeout_s: float) -> float | None:
 
 
 def _diagnose_without_tls(connection: socket.socket) -> tuple[str, str]:
-    """Return the reason and a hint if the server speaks TLS, and otherwise two empty strings."""
+    """Return the reason and a hint if the server speaks TLS, and otherwise _NO_DIAGNOSIS."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE  # This only detects whether the server speaks TLS, and sends no data.
@@ -387,24 +399,25 @@ def _diagnose_without_tls(connection: socket.socket) -> tuple[str, str]:
         context.wrap_socket(connection, do_handshake_on_connect=True).close()
     except ssl.SSLError as error:
         if error.reason in ("WRONG_VERSION_NUMBER", "UNEXPECTED_EOF_WHILE_READING", "RECORD_LAYER_FAILURE", None):
-            return "", ""
+            return _NO_DIAGNOSIS
     except OSError:
-        return "", ""
+        return _NO_DIAGNOSIS
     return "it speaks TLS and this side does not", "--tls-dir DIR, with a certificate of the cluster's CA"
 
 
 def _diagnose_with_tls(connection: socket.socket, host: str, tls: Tls) -> tuple[str, str]:
-    """Try a handshake. Return the reason and a hint if TLS is at fault, and otherwise two empty strings."""
+    """Try a handshake. Return the reason and a hint if TLS is at fault, and otherwise _NO_DIAGNOSIS."""
     own_hint = f"look at {tls.files.certificate}: expired, or from another CA than the server's?"
     own_hint = tls.expiry_warning(time.time(), days=0) or own_hint
     try:
         context = client_context(tls)
     except (UsageError, OSError):
-        return "", ""  # The local files are being replaced, so the server cannot be diagnosed.
+        return _NO_DIAGNOSIS  # The local files are being replaced, so the server cannot be diagnosed.
     try:
         with context.wrap_socket(connection, server_hostname=host) as secured:
             # In TLS 1.3 the server refuses a certificate only after the handshake, so its first byte is the proof.
-            return ("", "") if secured.recv(1) else ("it does not accept our certificate", own_hint)
+            first_byte = secured.recv(1)
+            return _NO_DIAGNOSIS if first_byte else ("it does not accept our certificate", own_hint)
     except ssl.SSLCertVerificationError as error:
         text = error.verify_message
         if "mismatch" in text or "doesn't match" in text or "not valid for" in text:
@@ -417,7 +430,7 @@ def _diagnose_with_tls(connection: socket.socket, host: str, tls: Tls) -> tuple[
             return "it speaks plain text, and we insist on TLS", "start it with --tls-dir, or leave --tls-dir out here"
         return f"it does not accept our certificate: {_reason(error)}", own_hint
     except TimeoutError:
-        return "", ""
+        return _NO_DIAGNOSIS
     except OSError:
         return "it closed the connection in the handshake: it does not accept our certificate", own_hint
 

@@ -105,7 +105,8 @@ class TikvBackend(EngineBackend):
 
         The call must change nothing.
         """
-        if _started_in - {os.getpid()}:
+        is_forked = bool(_started_in - {os.getpid()})
+        if is_forked:
             hint = 'start workers with multiprocessing.get_context("spawn")'
             raise Closed("this process was forked from one that had used tikv://", hint=hint)
         _started_in.add(os.getpid())
@@ -136,6 +137,7 @@ class TikvBackend(EngineBackend):
 
     async def _read_group(self, keys: list[bytes], read_ts: int, deadline: float) -> tuple[list[Pair], int]:
         read_ts = read_ts or (await self.hold(deadline)).timestamp
+        # The second argument of the package's `snapshot` is `pessimistic`.
         return await self._ask(lambda tikv: tikv.snapshot(read_ts, False).batch_get(keys), deadline), read_ts
 
     async def _read_range(self, scan: Scan, read_ts: int, deadline: float) -> list[Entry]:
@@ -172,7 +174,8 @@ class TikvBackend(EngineBackend):
         """
         hold = await self._transaction(deadline)
         now = await self.hold(deadline)
-        hold.timestamp, hold.time_ms = now.timestamp, now.time_ms
+        hold.timestamp = now.timestamp
+        hold.time_ms = now.time_ms
         return hold
 
     async def _transaction(self, deadline: float) -> _Begun:
@@ -185,7 +188,8 @@ class TikvBackend(EngineBackend):
 
         async def begin(tikv: Any) -> _Begun:
             hold = _Begun(0)
-            hold.transaction, hold.tikv = await tikv.begin(), tikv
+            hold.transaction = await tikv.begin()
+            hold.tikv = tikv
             self._unused.add(hold.transaction)
             weakref.finalize(hold, forgotten, hold.transaction).atexit = False
             return hold
@@ -248,7 +252,9 @@ class TikvBackend(EngineBackend):
                 raise unanswered(_message_of(error)) from None
             self._finishing.start(self._roll_back(transaction))
             message = "one of its keys was written since this transaction began"
-            raise Conflict(message, first=writes[0][0], end=writes[-1][0] + b"\0", hint=RUN_AGAIN) from None
+            first_key, _ = writes[0]
+            last_key, _ = writes[-1]
+            raise Conflict(message, first=first_key, end=last_key + b"\0", hint=RUN_AGAIN) from None
 
 
 def _message_of(error: Exception) -> str:

@@ -57,11 +57,11 @@ class _StoreQueue:
     running: int = 0  # the number of unanswered requests of all batches
     sent_s: float = 0.0  # when the last batch left, by the event loop's time
     answered_s: float = 0.0  # when the last request was answered, by the event loop's time
-    silent_from_s: float = 0.0  # the same by the `WaitClock`
-    busy: bool = False  # the last call of a caller began less than LINGER_S after an answer
+    silent_from_s: float = 0.0  # when the last request was answered, by the `WaitClock`
+    busy: bool = False  # the program's last call came within LINGER_S of an answer, so another is likely soon
     due: bool = False  # the next batch leaves at the end of this iteration
     timer: asyncio.TimerHandle | None = None  # sends the next batch if no answer does that first
-    fastest_s: float = field(default_factory=lambda: NETWORK_S_MAX)
+    fastest_s: float = field(default_factory=lambda: NETWORK_S_MAX)  # the shortest time that an answer has taken
     wait_s: float = field(default_factory=lambda: WAIT_S)  # the time for which a batch holds back the next one
 
     def ended(self, began_s: float, clock: WaitClock) -> None:
@@ -127,6 +127,7 @@ class Batcher:
             return await self.submit(call)
         except asyncio.CancelledError:
             for task, request in list(self._running.items()):
+                # Looking at the last call first is only a shortcut.
                 if request.calls[-1].waiter.done() and all(other.waiter.done() for other in request.calls):
                     task.cancel()  # no caller is left, so cancel the request at the store
                     del self._running[task]
@@ -195,7 +196,8 @@ class Batcher:
         """Send the steps that have waited without meeting another step for their region."""
         if self._piggyback_timer is not None:
             self._piggyback_timer.cancel()
-        piggybacked, self._piggybacked, self._piggyback_timer = self._piggybacked, {}, None
+        self._piggyback_timer = None
+        piggybacked, self._piggybacked = self._piggybacked, {}
         deadline = self._deadlines.now() + self._deadlines.timeout_s
         for calls in piggybacked.values():
             for call in calls:
@@ -214,14 +216,18 @@ class Batcher:
         if queue.timer is not None:
             queue.timer.cancel()
         calls = [call for call in queue.calls if not call.waiter.done()]
-        queue.calls, queue.due, queue.timer = [], False, None
+        queue.calls = []
+        queue.due = False
+        queue.timer = None
         if not calls:
             return
-        loop, began_s = asyncio.get_running_loop(), self._clock.now()
+        loop = asyncio.get_running_loop()
+        began_s = self._clock.now()
         # Requests pile up at a silent store. No answer tells `ended` that it is slow, so the wait grows here.
         if queue.running > 1 and queue.answered_s < queue.sent_s and began_s - queue.silent_from_s > SLOW_S:
             queue.wait_s = min(2 * queue.wait_s, WAIT_S_MAX)
-        queue.sent_s, queue.under_way = loop.time(), set()
+        queue.sent_s = loop.time()
+        queue.under_way = set()
         if calls[0].queue_key in self._sender.throttles:
             requests = [request for part in _throttled_parts(calls) for request in requests_of(part, queue.sent_s)]
         else:
@@ -241,7 +247,7 @@ class Batcher:
             results = self._results_after(request, again)
         except NoKVError as error:
             # A caller that went on alone would only add to the overload. Steps do go on, to finish their commits.
-            is_final = isinstance(error, Overloaded) and request.kind <= CallKind.WRITE
+            is_final = isinstance(error, Overloaded) and _is_read_or_write(request)
             results = [copy(error) for _ in request.calls] if is_final else request.failed(error)
         except Exception as error:  # a bug must not leave the callers waiting forever
             results = [error] * len(request.calls)
@@ -288,11 +294,16 @@ class Batcher:
         """Return the results after an attempt without effect. A caller without time for another learns the cause."""
         self._sender.stats["retries"] += 1
         now = self._deadlines.now()
-        is_plain_call = request.kind <= CallKind.WRITE  # a read or a write, and not the step of a transaction
+        is_plain_call = _is_read_or_write(request)
         return [
             self._deadlines.too_late(again.cause) if is_plain_call and call.deadline <= now else ALONE
             for call in request.calls
         ]
+
+
+def _is_read_or_write(request: Request) -> bool:
+    """Return False for the steps of transactions, which come after WRITE in `CallKind`."""
+    return request.kind <= CallKind.WRITE
 
 
 def _throttled_parts(calls: list[Call]) -> list[list[Call]]:
@@ -302,9 +313,11 @@ def _throttled_parts(calls: list[Call]) -> list[list[Call]]:
     room = 0  # the bytes that still fit into the last part
     for call in calls:
         is_step = call.kind is CallKind.STEP
-        if is_step and not call.key_regions and is_exempt(call.command[1]):
-            exempt.append(call)
-            continue
+        if is_step and not call.key_regions:
+            _key, packed_step = call.command
+            if is_exempt(packed_step):
+                exempt.append(call)
+                continue
         if room <= 0:
             parts.append([])
             room = THROTTLED_BYTES

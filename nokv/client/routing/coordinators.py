@@ -38,7 +38,11 @@ REFRESH_S = 5.0
 
 logger = logging.getLogger("nokv.client")
 
-_FOR_READS, FOR_IDS, FOR_WATCH = coordinator_pb2.TSO_READS, coordinator_pb2.TSO_IDS, coordinator_pb2.TSO_WATCH
+_FOR_READS = coordinator_pb2.TSO_READS
+FOR_IDS = coordinator_pb2.TSO_IDS
+FOR_WATCH = coordinator_pb2.TSO_WATCH
+_ANSWERS_WITH_VIEW = (coordinator_pb2.RouteResponse, coordinator_pb2.ScanRegionsResponse)
+"""The answers whose field `view` names the cluster and its coordinators."""
 
 
 class Coordinators:
@@ -56,6 +60,7 @@ class Coordinators:
         self._tls = tls
         self._certificate = b"" if tls is None else tls.material().certificate
         self._recorded: tuple[str, list[str]] = ("", [])  # the cluster id and the coordinators in the last answer
+        # The timer of the next refresh, or its task while it runs. It is None until refreshes are needed.
         self._refresh: asyncio.TimerHandle | asyncio.Task[None] | None = None
         self._is_closed = False
         self._channels = Channels(ClusterDialer(Dialer(tls, message_bytes_max=MESSAGE_BYTES_MAX), cluster))
@@ -132,7 +137,7 @@ class Coordinators:
         except NoAnswer as failed:
             raise self._error_of(failed.refusals, timeout_s) from None
         self.include([self._failover.preferred])  # It may be a lease holder that another coordinator has named.
-        if hasattr(answer, "view"):
+        if isinstance(answer, _ANSWERS_WITH_VIEW):
             await self._learn(answer.view.cluster_id, list(answer.view.coordinators))
         return answer
 
@@ -155,7 +160,8 @@ class Coordinators:
 
     def _plan_refresh(self) -> None:
         """Call `_ask_again` after REFRESH_S."""
-        loop, reference = asyncio.get_running_loop(), weakref.ref(self)  # A dropped client must not be kept alive.
+        loop = asyncio.get_running_loop()
+        reference = weakref.ref(self)  # A dropped client must not be kept alive.
 
         def begin() -> None:
             if (coordinators := reference()) is not None:
@@ -219,20 +225,22 @@ class Coordinators:
             reason = f"{address}: {error.code().name.lower().replace('_', ' ')}: {details}"
             return NotLeader(reason, address=trailers(error).get("nokv-leader", ""))
         try:
-            self._cluster.learn(answer.view.cluster_id if hasattr(answer, "view") else "")
+            self._cluster.learn(answer.view.cluster_id if isinstance(answer, _ANSWERS_WITH_VIEW) else "")
         except WrongCluster as other:
             return self._of_another_cluster(f"{address}: {other}")
         return answer
 
     async def _new_timestamps(self, address: str, request: coordinator_pb2.TsoRequest, timeout_s: float) -> Any:
         """Ask on the coordinator's stream if it has answered lately, and otherwise with a call. Raises RpcError."""
-        loop, channel = asyncio.get_running_loop(), self._channels.get(address)
+        loop = asyncio.get_running_loop()
+        channel = self._channels.get(address)
         deadline = loop.time() + timeout_s
         stream = self._streams.get(address)
         if stream is not None and (answer := await stream.ask(request, timeout_s)) is not None:
             return answer
         call = method(channel, coordinator_pb2.DESCRIPTOR, "Coordinator", "GetTimestamp")
         answer = await call(request, timeout=deadline - loop.time())
+        # The coordinator has answered, so open a stream for the next request, unless another caller has just done so.
         if (stream := self._streams.get(address)) is not None:
             if stream.is_usable:
                 return answer

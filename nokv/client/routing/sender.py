@@ -315,7 +315,10 @@ class Sender:
         throttle: Throttle | None = None,
     ) -> Reply:
         """Send the request of `attempt` to the store at `address`, and learn from the outcome."""
-        region, store_id, write, size = route.region, request.store_id, request.write, len(request.commands)
+        region = route.region
+        store_id = request.store_id
+        write = request.write
+        size = len(request.commands)  # taken now, because a request that is sent in pieces loses its commands
         self.stats["attempts"] += 1
 
         # 1. Submit the request. After `doubt_s` of silence the other voters are asked whether they have a new leader,
@@ -327,7 +330,8 @@ class Sender:
                 future = stream.submit(request, deadline=deadline, doubt_s=WRITE_DOUBT_S, more=more)
             else:
                 silence_s = self._silence_s.get(region.region_id, SILENCE_S) + waits_s
-                doubt_s = READ_DOUBT_S + waits_s if region.region_id in self._silence_s else math.inf
+                was_silent_before = region.region_id in self._silence_s
+                doubt_s = READ_DOUBT_S + waits_s if was_silent_before else math.inf
                 future = stream.submit(
                     request, deadline=deadline, silence_s=silence_s, doubt_s=doubt_s, more=more, waits=waits_s > 0
                 )
@@ -342,7 +346,8 @@ class Sender:
                 if await self.succession.outlasts(overdue.reply, route, store_id):
                     self.cache.avoid_store(store_id)
                     cause = f"{address} is silent, and another store leads region {region.region_id} now"
-                    if stream.forget(request.request_id) and write:
+                    may_have_arrived = stream.forget(request.request_id)
+                    if may_have_arrived and write:
                         raise unanswered(f"a write was under way, but {cause}") from None
                     raise Again(Unavailable(cause), at_once=True) from None
                 reply, results = await overdue.reply
@@ -358,7 +363,8 @@ class Sender:
 
         # 3. Learn how far the store is behind. Other refusals come back at once, and so say nothing about that.
         if throttle is not None and (reply.waited_ms or not reply.error):
-            throttle.answered(size, reply.waited_ms / 1000, self.pool.clock.now() - sent_s - stream.fastest_s)
+            beyond_fastest_s = self.pool.clock.now() - sent_s - stream.fastest_s
+            throttle.answered(size, reply.waited_ms / 1000, beyond_fastest_s)
         elif reply.waited_ms >= BEHIND_MS:
             self._slow_down(address, write=True)
 
@@ -456,6 +462,9 @@ class Sender:
 
 
 def _without_v3(address: str) -> Again:
-    """Refuse the answer of a store that may have misread the request. In a new cluster of 0.3.0, that soon ends."""
+    """Return the error for the answer of a store without the format cluster-v3, which may have misread the request.
+
+    The attempt is repeated, because a new cluster of release 0.3.0 turns the format on soon after its start.
+    """
     hint = "stop the cluster and start it with this release, or use the client of the cluster's own release"
     return Again(Unavailable(f"the store at {address} runs an earlier release without cluster-v3", hint=hint))

@@ -107,7 +107,7 @@ class Committer:
         self._reads = commit.reads or None
         self._ranges = ranges
         self._parallel = False  # the commit happens with its last lock
-        self._checked_ts = 0
+        self._checked_ts = 0  # the timestamp at which the reads were last repeated, or 0
         self._doubt = Doubt()
         self._overtaking = Overtaking()
         self._committed_ts = 0
@@ -124,7 +124,10 @@ class Committer:
                 # A newer write stays newer, so it also refuses an earlier attempt that is still unanswered. That is
                 # not so if values were compared, or if the step was too old (see `_fence`).
                 may_still_commit = self._doubt.unsure and (self._values is not None or is_too_old(error))
-                if not may_still_commit or not await self._fence(deadline):
+                if not may_still_commit:
+                    raise
+                has_committed = await self._fence(deadline)
+                if not has_committed:
                     raise
             finally:
                 self._commit.hold.released = True
@@ -148,7 +151,9 @@ class Committer:
         parts = self._steps.divide(self._written_and_checked()) if first is None else None
         if parts and len(parts) > 1:
             await self._with_locks(parts, deadline)
-        elif not await self._at_once(parts, first, deadline):
+            return
+        has_committed = await self._at_once(parts, first, deadline)
+        if not has_committed:
             await self._with_locks(None, deadline)
 
     async def _with_locks(self, parts: Parts | None, deadline: float) -> None:
@@ -451,7 +456,7 @@ class Committer:
     async def _check_reads(self, reads: ReadSet, timestamp: int, deadline: float) -> None:
         """Repeat the reads at `timestamp`, and raise Conflict if an answer differs."""
         keys = list(reads.values)
-        values = await self._reader.read_keys(keys, timestamp, deadline, False)
+        values = await self._reader.read_keys(keys, timestamp, deadline, False)  # not from a follower
         for key, value in zip(keys, values, strict=True):
             if value != reads.values[key]:
                 raise conflict_on(key, "{} has changed since it was read")
@@ -480,7 +485,7 @@ class Committer:
         again = RangeRead(read.low, read.high, reverse=read.reverse)
         limit = None if read.complete else read.count
         if limit != 0:
-            scan = Scan(read.low, read.high, read.reverse, limit, read.values)
+            scan = Scan(read.low, read.high, reverse=read.reverse, limit=limit, values=read.values)
             async for page in self._reader.pages_until(scan, timestamp, deadline):
                 for key, value in page:
                     again.add(key, value)
@@ -661,5 +666,6 @@ def _locked_key(error: NoKVError) -> bytes:
     """Return the key that a KeyLocked error is about."""
     assert isinstance(error, KeyLocked)
     assert isinstance(error.lock, tuple)
-    key: bytes = error.lock[0]
+    key: bytes
+    key, _encoded_lock = error.lock
     return key

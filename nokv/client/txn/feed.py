@@ -46,8 +46,9 @@ __all__ = ["ChangeFeed", "FutureSequence"]
 READY_BYTES_MAX = 8 << 20
 """The feed stops fetching at this size of unread changes, until all of them have been read."""
 PAGES_BYTES = 2 << 20
+"""The total size of one page from each region of a watcher, which is divided evenly among the regions."""
 PAGE_BYTES_MIN = 16 << 10
-"""The regions of a watcher share PAGES_BYTES for their pages, but each gets at least this much."""
+"""Minimum size of a region's page, however many regions there are."""
 RENEW_S = 3.0
 """The interval at which the feed asks the cluster to keep the changes after its position."""
 RENEWALS_PER_ADVANCE = 5
@@ -122,11 +123,11 @@ class ChangeFeed:
     async def wait(self, timeout_s: float | None) -> None:
         """Wait for a change or a close. If the time passes first, fetch the changes that have committed until then."""
         if timeout_s is None:
-            await self._wait_for(lambda: False)
+            await self._wait_for(_never)
             return
         try:
             async with asyncio.timeout(timeout_s):
-                await self._wait_for(lambda: False)
+                await self._wait_for(_never)
         except TimeoutError:
             await self._reach(await self._now_ts())
 
@@ -149,7 +150,7 @@ class ChangeFeed:
     async def _wait_for(self, condition: Callable[[], bool]) -> None:
         """Wait for the condition, a change or a close. The changes before a failure are delivered before it."""
         self.start()
-        self._announce()  # the feed may be waiting for room, or for a timestamp to resolve
+        self._wake_waiters()  # the feed may be waiting for room, or for a timestamp to resolve
         await self._until(lambda: bool(self.ready) or self.closed or self._failure is not None or condition())
         if self._failure is not None and not self.ready and not self.closed:
             raise self._failure
@@ -168,7 +169,7 @@ class ChangeFeed:
         self._backend.on_close.discard(self.fail)
         for task in self._tasks:
             task.cancel()
-        self._announce()
+        self._wake_waiters()
 
     # -- tasks --------------------------------------------------------------------------------------------------------
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
@@ -183,7 +184,7 @@ class ChangeFeed:
         if not task.cancelled() and (error := task.exception()) is not None:
             self.fail(error)
 
-    def _announce(self) -> None:
+    def _wake_waiters(self) -> None:
         """Wake the tasks whose condition holds. Call this whenever one may have changed."""
         for future, condition in self._waiting.items():
             if not future.done() and condition():
@@ -202,12 +203,16 @@ class ChangeFeed:
         return not self.ready or self._ready_bytes < READY_BYTES_MAX
 
     async def _run(self) -> None:
-        """Start the other tasks, and keep the changes that the reader has not taken for as long as it takes some."""
+        """Start the other tasks, and then renew the hold that keeps unread changes from being collected.
+
+        The hold runs out if the reader stops taking changes while `ready` is full.
+        """
         await self._begin()
         self._spawn(self._resolve_rounds())
-        last_taken = -1
+        last_taken: int | None = None  # the number of changes that the reader had taken at the previous renewal
         while True:
-            for task in self._listeners:  # splits have left a listener for each part, also of a merged region
+            # Start one listener for each known region. Splits add listeners, and only this removes them after a merge.
+            for task in self._listeners:
                 task.cancel()
             for bounds in self._by_region(self._ranges):
                 self._listeners.add(self._spawn(self._listen(*bounds)))
@@ -246,7 +251,7 @@ class ChangeFeed:
         self._order = ChangeOrder(self._ranges, after_ts)
         self._released_ts = after_ts
         self._began_ts = now_ts
-        self._announce()
+        self._wake_waiters()
 
     def _set_ranges(self, space: Keyspace) -> None:
         """Compute the raw ranges of the prefix. A named family also needs the catalog, to notice a drop."""
@@ -286,7 +291,8 @@ class ChangeFeed:
         now = asyncio.get_running_loop().time
         while True:
             await self._until(self._is_current)  # until then the rounds fetch the changes
-            began_s, resolved_ts = now(), self._order.resolved_ts(low, high)
+            began_s = now()
+            resolved_ts = self._order.resolved_ts(low, high)
             page = await self._fetch(low, high, until_ts=0)
             if _ends_with_region(page, high):
                 self._listeners.add(self._spawn(self._listen(page.end, high)))
@@ -304,21 +310,22 @@ class ChangeFeed:
     def _want(self, timestamp: int) -> None:
         """Have the rounds resolve all regions up to this timestamp."""
         self._wanted_ts = max(self._wanted_ts, timestamp)
-        self._announce()
+        self._wake_waiters()
 
     async def _resolve_rounds(self) -> None:
         """Run a round whenever a timestamp is wanted and the reader has room for more changes."""
         now = asyncio.get_running_loop().time
         while True:
             await self._until(lambda: not self._is_current() and self._has_room())
-            began_s, timestamp = now(), self._wanted_ts
+            began_s = now()
+            timestamp = self._wanted_ts
             requests = await self._resolve(timestamp)
             if requests > 1 and self._has_released(timestamp) and not self._is_current():
                 # A round may write an entry in every region. Under steady writes, rounds take half of the time at most.
                 await asyncio.sleep(min(now() - began_s, PAUSE_S))
 
     async def _resolve(self, timestamp: int) -> int:
-        """Fetch one page of each region that keeps changes up to `timestamp` back. Return the number of requests."""
+        """Fetch one page of each region that has not resolved up to `timestamp`. Return the number of requests."""
         only_first = self._order.is_within_large_commit
         parts = self._by_region(self._order.next_ranges(timestamp))
 
@@ -336,7 +343,10 @@ class ChangeFeed:
         return len(tasks)
 
     async def _fetch(self, low: bytes, high: bytes, until_ts: int) -> ChangePage:
-        """Get one page, however long that takes, and deliver the changes that it releases."""
+        """Get one page, however long that takes, and deliver the changes that it releases.
+
+        A round passes its timestamp as `until_ts`. A listener passes 0, and the store then waits for a change.
+        """
         while True:
             await self._until(self._has_room)
             after_ts = self._order.resolved_ts(low, high)
@@ -410,6 +420,11 @@ def _ignoring_transient_errors() -> Iterator[None]:
     except _TRANSIENT as error:
         if isinstance(error, NotTrusted):
             raise
+
+
+def _never() -> bool:
+    """The condition of a wait that only a change, a close or a failure ends."""
+    return False
 
 
 def _ends_with_region(page: ChangePage, high: bytes) -> bool:

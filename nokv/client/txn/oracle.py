@@ -23,7 +23,10 @@ from nokv.keyspace import KeyRange
 __all__ = ["AHEAD", "FOR_LONG", "IDS_S", "UNREAD_MS", "Oracle"]
 
 AHEAD = 1024
-"""More than the writes that one region can acknowledge within a millisecond of the coordinator's clock."""
+"""The number of timestamps that each request skips.
+
+It exceeds the number of writes that one region can acknowledge within a millisecond of the coordinator's clock.
+"""
 TOGETHER_MAX = 4096
 """Maximum number of callers that share one request."""
 FOR_LONG = 0
@@ -31,7 +34,10 @@ FOR_LONG = 0
 UNREAD_MS = 1
 """The value of `hold_ms` for a timestamp that is never read at, so that it does not delay garbage collection."""
 IDS_S = 2.0
-"""How long the timestamps of one range serve as ids. It bounds the versions that a store searches for a commit."""
+"""A client fetches a range of timestamps in advance, and uses them as the ids of commits by value for this long.
+
+The limit bounds the number of versions that a store must search to recognise a repeated commit.
+"""
 IDS_MIN, IDS_MAX = 256, 32_768
 """The size of such a range. It doubles whenever one is used up in time."""
 
@@ -47,7 +53,8 @@ class Oracle:
         self._deadlines = sender.deadlines
         self._holds = Holds(sender.control)
         self._timestamps = Timestamps(sender.control)
-        self._ids: tuple[Iterator[int], float] = (iter(()), -IDS_S)  # with the time of their request
+        # The unused ids, and the time of their request. They are one tuple, so that any thread reads a matching pair.
+        self._ids: tuple[Iterator[int], float] = (iter(()), -IDS_S)
         self._ids_count = IDS_MIN
         self._refilling = asyncio.Lock()
 
@@ -80,9 +87,11 @@ class Oracle:
         It identifies a commit by value. Its versions are kept for some seconds, and for longer after `keep`.
         """
         while True:
-            ids, requested_s = stock = self._ids
+            stock = self._ids
+            ids, requested_s = stock
             fresh = self._deadlines.now() - requested_s < IDS_S
-            if fresh and (timestamp := next(ids, 0)):
+            timestamp = next(ids, 0) if fresh else 0
+            if timestamp:
                 return Hold(timestamp), requested_s
             await self._deadlines.on_loop()
             try:
@@ -98,7 +107,9 @@ class Oracle:
 
     async def _refill(self, deadline: float, *, used_up: bool) -> tuple[Hold, float]:
         """Fetch a new range of ids, and return the first as `commit_id` does."""
-        count = self._ids_count = min(2 * self._ids_count, IDS_MAX) if used_up else self._ids_count
+        if used_up:
+            self._ids_count = min(2 * self._ids_count, IDS_MAX)
+        count = self._ids_count
         requested_s = 0.0
 
         def ask(left_s: float) -> Awaitable[int]:

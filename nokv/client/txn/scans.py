@@ -31,8 +31,12 @@ ITERATOR_STEP_FIRST = 16
 """The number of pairs that an iterator reads ahead after a seek or a change of direction."""
 SCAN_GROWTH, ITERATOR_GROWTH = 8, 4
 """Each further request asks for this many times more pairs than the last."""
-FIRST_ROWS_MIN, FIRST_ROWS, FIRST_BYTES = 8, 512, 64 << 10
-"""The size of a small first page, which costs about as much as its request."""
+FIRST_BYTES = 64 << 10
+"""The intended size of a small first page. Reading this much costs about as much as the request itself."""
+FIRST_ROWS_MIN = 8
+"""Minimum number of rows in a small first page. The size of a row is estimated from this many."""
+FIRST_ROWS = 512
+"""Maximum number of rows in a small first page, and the number before the size of the rows is known."""
 
 
 class Pages:
@@ -73,7 +77,8 @@ class Pages:
         self._timeout_s = timeout_s
         self._step = (options.limit or 0) if grows else 0  # the limit of the current request, or 0 for none
         self._received = 0  # the pairs of that request so far
-        self._adapts = options.limit is None or options.limit > STEP_MAX  # True until the first page is handed out
+        # A long scan takes the size of its first page from `Backend.first_rows`, and updates that once.
+        self._adapts = options.limit is None or options.limit > STEP_MAX
         self._reads = reads
         self._range_read: RangeRead | None = None
         self._space = backend.plain
@@ -89,9 +94,11 @@ class Pages:
         hold = await self._point.hold()
         if self._point is None:  # `_read_whole` has fetched everything, or the scan was closed meanwhile
             return
-        if not self._has_bounds and not await self._begin(hold.timestamp):
-            self._point = None
-            return
+        if not self._has_bounds:
+            has_keys = await self._begin(hold.timestamp)
+            if not has_keys:
+                self._point = None
+                return
 
         # 1. Fetch a page. An error ends the generator, so `_source` is given back only after a success.
         scan = self._scan
@@ -117,11 +124,12 @@ class Pages:
         self._reached_end = page is None or (bool(page) and is_bounded and scan.low >= scan.high)
         if self._reached_end or scan.limit == 0:
             self._point = None
-        elif 0 < self._step <= self._received:
+        elif 0 < self._step <= self._received:  # This request has reached its own limit.
             self._step = min(SCAN_GROWTH * self._step, STEP_MAX) if self._step < STEP_MAX else 0
         else:
             self._source = source
-        self._scan, self._page = scan, page
+        self._scan = scan
+        self._page = page
 
     async def count(self) -> int:
         """Return the number of pairs, in place of `pairs`."""
@@ -143,11 +151,12 @@ class Pages:
         """Fetch the whole result in one request if it is short, which needs no timestamp. Otherwise return one."""
         space, scan = self._family, self._scan
         if scan.limit != 0 and isinstance(space, Keyspace) and (bounds := raw_range(space, self._keys)) is not None:
-            page = await self._backend.scan_newest(
-                scan._replace(low=bounds[0], high=bounds[1]), deadline, self._first_step(space)
-            )
+            low, high = bounds
+            page = await self._backend.scan_newest(scan._replace(low=low, high=high), deadline, self._first_step(space))
             if page is not None:
-                self._space, self._page, self._point = space, page, None
+                self._space = space
+                self._page = page
+                self._point = None
                 return Hold(0)  # nothing is read at it
         return await self._backend.hold(deadline)
 
@@ -158,10 +167,12 @@ class Pages:
             self._lookup() if self._lookup else resolve(self._backend, self._family, deadline, timestamp)
         )
         bounds = raw_range(self._space, self._keys)
-        self._has_bounds, self._step = True, self._first_step(self._space)
+        self._has_bounds = True
+        self._step = self._first_step(self._space)
         if bounds is None or self._scan.limit == 0:
             return False
-        self._scan = self._scan._replace(low=bounds[0], high=bounds[1])
+        low, high = bounds
+        self._scan = self._scan._replace(low=low, high=high)
         if self._reads is not None:
             self._range_read = RangeRead(*bounds, reverse=self._scan.reverse, values=self._scan.values)
             self._reads.ranges.append(self._range_read)
@@ -194,7 +205,11 @@ class Pages:
         """Return the pairs with the program's keys. In the plain family, keys below RESERVED are stored unchanged."""
         if self._range_read is not None:
             return self._recorded(page, self._range_read)
-        if page and (self._space.id or max(page[0][0], page[-1][0]) >= RESERVED):
+        if not page:
+            return page
+        first_key, _ = page[0]
+        last_key, _ = page[-1]
+        if self._space.id or max(first_key, last_key) >= RESERVED:
             return ((self._space.unwrap(key), value) for key, value in page)
         return page
 
@@ -210,7 +225,8 @@ class Pages:
 def _small_page_rows(page: list[Pair]) -> int:
     """Return the number of rows in a small first page, if they are as large as the first rows of this one."""
     size = sum(len(key) + len(value) for key, value in page[:FIRST_ROWS_MIN])
-    return min(max(FIRST_ROWS_MIN * FIRST_BYTES // (size + 1), FIRST_ROWS_MIN), FIRST_ROWS)
+    rows_that_fit = FIRST_ROWS_MIN * FIRST_BYTES // (size + 1)
+    return min(max(rows_that_fit, FIRST_ROWS_MIN), FIRST_ROWS)
 
 
 def selected(pairs: Iterator[Pair], *, keys: bool, values: bool) -> Iterator[Any]:
@@ -311,13 +327,15 @@ class AsyncClusterIterator:
 
     async def next(self) -> bool:
         """Move to the next entry. Raise UsageError if the iterator is not positioned on one."""
-        return self._step_in_page(reverse=False) or await self._fill(
-            self.key + b"\0", None, reverse=False, continues=True
-        )
+        if self._step_in_page(reverse=False):
+            return True
+        return await self._fill(self.key + b"\0", None, reverse=False, continues=True)
 
     async def prev(self) -> bool:
         """Move to the previous entry. Raise UsageError if the iterator is not positioned on one."""
-        return self._step_in_page(reverse=True) or await self._fill(b"", self.key, reverse=True, continues=True)
+        if self._step_in_page(reverse=True):
+            return True
+        return await self._fill(b"", self.key, reverse=True, continues=True)
 
     def _step_in_page(self, *, reverse: bool) -> bool:
         """Move to the adjacent entry and return True, if that has been fetched. This does not need the event loop."""
@@ -333,7 +351,8 @@ class AsyncClusterIterator:
 
         `continues` says that this is a step from the current entry, and not a seek.
         """
-        backend, hold = self._backend, await self._check().hold()
+        backend = self._backend
+        hold = await self._check().hold()
         deadline = backend.deadlines.deadline(self._timeout_s)
         space = self._family = await resolve(backend, self._family, deadline, hold.timestamp)
         own_first, own_last = self._keys
@@ -343,16 +362,18 @@ class AsyncClusterIterator:
         step = min(ITERATOR_GROWTH * self._step, STEP_MAX) if grows else ITERATOR_STEP_FIRST
         rows: list[Row] = []
         if bounds is not None:
-            async for page in backend.pages(Scan(*bounds, reverse, step), hold, self._timeout_s):
+            async for page in backend.pages(Scan(*bounds, reverse=reverse, limit=step), hold, self._timeout_s):
                 if page:
-                    low, high = sorted((page[0][0], page[-1][0]))
+                    low, high = sorted(key for key, _ in (page[0], page[-1]))
                     deadline = backend.deadlines.deadline(self._timeout_s)  # Many empty pages may have come first.
                     expiries = await backend.expiries(low, high + b"\0", hold, deadline)
                     rows = [(space.unwrap(key), value, expiries.get(key)) for key, value in page]
                     break
         behind = [self._current()] if rows and continues else []  # for a step back
-        self._rows, self._position = behind + rows, len(behind)
-        self._reverse, self._step = reverse, step
+        self._rows = behind + rows
+        self._position = len(behind)
+        self._reverse = reverse
+        self._step = step
         return bool(rows)
 
     def _check(self) -> ReadPoint:
@@ -403,7 +424,8 @@ class AsyncClusterIterator:
 
     def forget(self) -> None:
         """Close the iterator, from any thread."""
-        self._point, self._rows = None, []
+        self._point = None
+        self._rows = []
 
     async def close(self) -> None:
         self.forget()

@@ -54,7 +54,9 @@ __all__ = ["Steps", "commit_ts_of", "forgotten"]
 LOCK_GRACE_S = 0.02
 """Most locks are released within this time, so a lock's transaction is looked up only after it."""
 CONTENDED_S = 5.0
-"""After a store has given up waiting for a lock, writers that have read nothing lock their primary key first."""
+"""The time for which the client remembers a sign of contention. See `Steps.contended` and `Steps.ids_are_recent`."""
+ALIVE_AFTER_GRACES = 3
+"""`is_alive` reports a transaction only once its lock has been in the way for this many times LOCK_GRACE_S."""
 LOCKS_MET_MAX = 10_000
 """Maximum number of blocking transactions that are remembered. Beyond it, all are forgotten and get a new grace."""
 PASSING_MAX = 256
@@ -82,7 +84,10 @@ class Steps:
 
     @property
     def contended(self) -> bool:
-        """True if a step has recently timed out while it queued behind a lock."""
+        """True if a step has recently timed out while it queued behind a lock.
+
+        Writers that have read nothing then lock their primary key before the others.
+        """
         return self._sender.deadlines.now() < self._contended_until_s
 
     @property
@@ -94,7 +99,7 @@ class Steps:
         """Note such a retry, so that conditional writes take a new timestamp for a while."""
         self._ids_too_old_until_s = self._sender.deadlines.now() + CONTENDED_S
 
-    def _is_locked(self, step: Step, answer: Answer) -> bool:
+    def _note_if_locked(self, step: Step, answer: Answer) -> bool:
         """Return True if a lock has refused the step. If the step had queued for that lock, set `contended`."""
         if answer.outcome is Outcome.LOCKED and _is_waiting_prewrite(step):
             self._contended_until_s = self._sender.deadlines.now() + CONTENDED_S
@@ -115,7 +120,7 @@ class Steps:
                 doubt.unsure = True
             raise Again(error) from None
         answer = _decoded(step, packed)
-        if self._is_locked(step, answer):
+        if self._note_if_locked(step, answer):
             raise Again(KeyLocked("the key is locked by a transaction", lock=(answer.key, answer.lock)))
         return answer
 
@@ -142,16 +147,22 @@ class Steps:
 
         It encodes the `CommitAtOnce` of `Committer` directly, without the objects that only a second attempt needs."""
         writes = commit.writes
-        route = self._sender.cache.find(writes[0][0]) if writes and not commit.expiries else None
+        if not writes or commit.expiries:
+            return None
+        first_key, _ = writes[0]
+        last_key, _ = writes[-1]  # the writes are in key order
+        route = self._sender.cache.find(first_key)
         if route is None or not route.leader_address or not is_small(writes):
             return None
-        if len(writes) > 1 and not route.region.contains(writes[-1][0]):  # the writes are in key order
+        if len(writes) > 1 and not route.region.contains(last_key):
             return None
         checks = {}
         for key, value in (commit.values or {}).items():
             checks[key] = digest_of(value)
+        # The arguments are positional for speed. They are the kind, waits_for_locks, start_ts, value_ttl_ms, after_ts,
+        # then no lock's time to live and no primary key, the mutations, no expiries, and the checks.
         packed = pack_step(_AT_ONCE, True, commit.hold.timestamp, commit.ttl_ms, after_ts, 0, b"", writes, {}, checks)
-        return Call(CallKind.STEP, route, (writes[0][0], packed), len(packed), deadline)
+        return Call(CallKind.STEP, route, (first_key, packed), len(packed), deadline)
 
     async def once(self, route: Route, step: Step, deadline: float, doubt: Doubt) -> Answer | None:
         """Send a step in the next batch, on a route from `divide`. Return None if it must be sent again with `ask`."""
@@ -187,7 +198,7 @@ class Steps:
         if result is ALONE or result is UNSURE:
             return None
         answer = _decoded(step, result)
-        return None if self._is_locked(step, answer) else answer
+        return None if self._note_if_locked(step, answer) else answer
 
     async def one(self, key: bytes, step: Step, deadline: float) -> Answer:
         """Send a step to the region of `key`, and repeat it until it is answered."""
@@ -196,8 +207,12 @@ class Steps:
     async def send(self, step: Step, deadline: float) -> Answer:
         """Like `one` for a step with one key, whose first attempt shares a request with other steps."""
         parts = self.divide(step.mutations)
-        answer = await self.once(parts[0][0], step, deadline, Doubt()) if parts else None
-        return answer or await self.one(step.mutations[0][0], step, deadline)
+        if parts:
+            route, _ = parts[0]
+            if answer := await self.once(route, step, deadline, Doubt()):
+                return answer
+        key, _ = step.mutations[0]
+        return await self.one(key, step, deadline)
 
     async def everywhere(
         self, keys: Sequence[bytes], step_for: Callable[[list[Mutation]], Step], deadline: float
@@ -275,18 +290,21 @@ class Steps:
                 # The lock is this client's own, and its clean-up may only be waiting for a batch.
                 self._batcher.unlock_now()
                 await asyncio.wait([task], timeout=min(LOCK_GRACE_S, deadline - now))
-                cleared |= task.done() and self._unlocking.pop(lock.start_ts, None) is not None
+                if task.done() and lock.start_ts in self._unlocking:
+                    del self._unlocking[lock.start_ts]
+                    cleared = True
         for key, lock in due.values():
             cleared |= await self._clear(key, lock, deadline, read_ts)
         return cleared
 
     def is_alive(self, error: KeyLocked, *, older_than: int) -> bool:
         """Return True if the lock's transaction began before `older_than` and was alive at its last lookup."""
-        start_ts = _lock_of(error)[1].start_ts
+        _, lock = _lock_of(error)
+        start_ts = lock.start_ts
         met_s = self._first_met_s.get(start_ts)
         if start_ts >= older_than or met_s is None or start_ts not in self._min_commit_ts:
             return False
-        return asyncio.get_running_loop().time() - met_s >= 3 * LOCK_GRACE_S
+        return asyncio.get_running_loop().time() - met_s >= ALIVE_AFTER_GRACES * LOCK_GRACE_S
 
     async def _clear(self, key: bytes, lock: Lock, deadline: float, read_ts: int) -> bool:
         """Finish or push the transaction of one lock. Return True if the lock no longer blocks the request."""
@@ -367,7 +385,8 @@ def commit_ts_of(answer: Answer) -> int:
 
 def _call(route: Route, step: Step, deadline: float) -> Call:
     packed = encode_step(step)
-    return Call(_kind_of(step), route, (step.mutations[0][0], packed), len(packed), deadline)
+    first_key, _ = step.mutations[0]
+    return Call(_kind_of(step), route, (first_key, packed), len(packed), deadline)
 
 
 def _kind_of(step: Step) -> CallKind:
@@ -393,4 +412,5 @@ def _decoded(step: Step, packed: bytes) -> Answer:
 def _lock_of(error: KeyLocked) -> tuple[bytes, Lock]:
     """Return the key and the decoded lock of a KeyLocked error."""
     assert isinstance(error.lock, tuple)
-    return error.lock[0], decode_lock(error.lock[1])
+    key, encoded_lock = error.lock
+    return key, decode_lock(encoded_lock)

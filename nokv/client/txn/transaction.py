@@ -48,9 +48,9 @@ from nokv.keyspace import PLAIN_NAME, KeyRange, Keyspace
 __all__ = ["AsyncClusterBatch", "AsyncClusterTransaction"]
 
 RESTARTS_MAX = 2
-"""How often a transaction that has read something repeats a commit that failed although its reads may hold."""
+"""Maximum number of restarts of a commit after conflicts that do not show the transaction's reads to be outdated."""
 REREAD_KEYS_MAX, REREAD_BYTES_MAX = 16, 16 << 10
-"""A transaction without a timestamp takes one rather than read more than this again."""
+"""A lazy transaction repeats its earlier reads in each request. Beyond these limits it takes a timestamp instead."""
 
 _D = TypeVar("_D")
 
@@ -66,7 +66,10 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
     lost_on: bytes | None = None
     """The raw key on which the commit has raised Conflict."""
     gives_way_on: Container[bytes] = ()
-    """The commit raises Conflict without a request if it has read and written one of these raw keys."""
+    """The raw keys for which earlier calls of `run` are queued.
+
+    The commit raises Conflict, without asking a store, if the transaction has read and written one of them.
+    """
     _reading = False  # a read without a timestamp is under way
     _commit_id: tuple[Hold, float] | None = None  # while lazy: the id, and when it was requested
     _has_read = False
@@ -138,7 +141,8 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         hold = await self.backend.begin(deadline)
         try:
             if known:
-                self._check_unchanged(known, await self.backend.read_keys(list(known), hold.timestamp, deadline, False))
+                values = await self.backend.read_keys(list(known), hold.timestamp, deadline, follower=False)
+                self._check_unchanged(known, values)
         except BaseException:
             hold.released = True
             raise
@@ -183,7 +187,7 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
                 values = await self._read_lazily(raw) if self._lazy and self._reads is not None else None
                 if values is None:
                     hold = await point.hold()
-                    values = await self.backend.read_keys(raw, hold.timestamp, self._deadline(), False)
+                    values = await self.backend.read_keys(raw, hold.timestamp, self._deadline(), follower=False)
             finally:
                 if paced is not None:
                     paced.has_read()
@@ -260,7 +264,7 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         wanted = scan_range(start, end, prefix, limit, keys=keys, values=values)
         own = self._writes[name].walk(*wanted, reverse) if name in self._writes else None
         self._has_read = True
-        options = Scan(b"", b"", reverse, limit, bool(values))
+        options = Scan(low=b"", high=b"", reverse=reverse, limit=limit, values=bool(values))  # `Pages` sets the bounds
         pages = Pages(
             self.backend,
             point,
@@ -287,7 +291,8 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
             if pair is PAUSE or pair[1] is not None:  # a value of None is a delete
                 yield pair
                 self._check()  # the transaction may have ended between two rows
-                count += pair is not PAUSE
+                if pair is not PAUSE:
+                    count += 1
                 if count == limit:
                     return
 
@@ -325,14 +330,16 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         `ttl` (a `timedelta`) or `ttl_ms` counts from this call. `expires_at_ms` gives a Unix time instead."""
         self._check()
         if expires_at_ms is not None:
-            WriteBatch().put(b"", b"", ttl=ttl, ttl_ms=ttl_ms, expires_at_ms=expires_at_ms)  # checks both
+            # A put into a throwaway batch validates these arguments, with the engine's error messages.
+            WriteBatch().put(b"", b"", ttl=ttl, ttl_ms=ttl_ms, expires_at_ms=expires_at_ms)
         elif ttl is not None or ttl_ms is not None:
             expires_at_ms = self._expiry(milliseconds(ttl, ttl_ms))
         if type(key) is not bytes or type(value) is not bytes:
             key, value = as_bytes(key), as_bytes(value, "value")
         if len(key) + len(value) > WRITE_KEY_MAX:  # A smaller pair is below every limit, which saves the call.
             check_step_sizes([(key, value)])
-        self._pending(self._name(family), 1).write(key, value, expires_at_ms or None)
+        pending = self._pending(self._name(family), 1)  # one operation
+        pending.write(key, value, expires_at_ms or None)
 
     def put_many(self, pairs: Pairs, family: FamilyLike = None, *, ttl: Ttl = None, ttl_ms: int | None = None) -> None:
         """Store all pairs at the commit. If one is malformed, raise UsageError and store none."""
@@ -376,7 +383,7 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         first, last = deleted_range(start, end, prefix)
         name = self._name(family)
         if not is_empty(first, last):
-            self._pending(name, 1).erase(first, last)
+            self._pending(name, operations=1).erase(first, last)
         return DONE
 
     def clear(self, family: FamilyLike = None) -> Done:
@@ -494,15 +501,18 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
             if own.expiries or own.erased or not is_small(own.values.items()):
                 began_s = point.clock()
                 return await self.backend.begin(deadline), began_s
-        if self._commit_id is not None and point.clock() - self._commit_id[1] < IDS_S:
-            return self._commit_id
+        if self._commit_id is not None:
+            _, requested_s = self._commit_id
+            if point.clock() - requested_s < IDS_S:
+                return self._commit_id
         return await self.backend.commit_id(deadline)
 
     async def _commit_with_restarts(self, commit: Commit, reads: ReadSet | None, deadline: float) -> None:
-        """Commit, and begin later after a conflict that a directory would not have.
+        """Commit, and retry with a later start timestamp after a conflict that an embedded database would not report.
 
-        That is one on a key that was not read, or a region's refusal of the transaction's start."""
-        backend, backoff = self.backend, None
+        That is a conflict on a key that was not read, or a region's refusal of a start timestamp as too old."""
+        backend = self.backend
+        backoff = None
         if commit.cleared and not commit.has_read and commit.values is None:
             commit = await self._begun_now(commit, deadline)
         for restarts in itertools.count():
@@ -554,7 +564,9 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         """Roll back, from any thread."""
         if self._point is not None and self._point.known is not None:
             self._point.known.released = True  # a commit takes the hold up again
-        self._point, self._writes, self._reads = None, {}, None
+        self._point = None
+        self._writes = {}
+        self._reads = None
 
     @property
     def closed(self) -> bool:
@@ -599,7 +611,8 @@ class AsyncClusterBatch(AsyncClusterTransaction):
 
     def clear(self) -> Done:  # type: ignore[override]
         """Discard the writes that have been collected."""
-        self._writes, self._operations = {}, 0
+        self._writes = {}
+        self._operations = 0
         return DONE
 
     async def __aenter__(self) -> Self:
@@ -621,6 +634,7 @@ def _raw_writes(
         for key, value in own.values.items():
             writes[space.wrap(key)] = value
         for key, expiry in own.expiries.items():
+            # A negative expiry counts from the transaction's creation; see `_writes`.
             expiries[space.wrap(key)] = expiry if expiry > 0 else min(created_ms - expiry, EXPIRY_MS_LIMIT)
         if own.erased:
             cleared += filter(None, (raw_range(space, keys) for keys in own.erased))

@@ -88,6 +88,7 @@ class BlockingStream:
     def _connect(
         self, sockaddr: Any, name: str, context: Callable[[], ssl.SSLContext] | None, headers: bytes, deadline: float
     ) -> None:
+        """Connect to one address, begin the call, and wait for the server's SETTINGS. `name` is checked by TLS."""
         try:
             self._socket.settimeout(max(deadline - time.monotonic(), TIMEOUT_S_MIN))
             self._socket.connect(sockaddr)

@@ -41,19 +41,21 @@ CONNECT_S = 20.0
 PAUSE_S, PAUSE_S_MAX = 0.05, 1.0
 """The initial and maximum backoff after a failed connection attempt. Each failure doubles it."""
 RESENDS_MAX = 8
-"""Maximum number of times that a rejected call is resent. The delay doubles from the second time on."""
+"""Maximum number of times that a rejected call is resent."""
 RESEND_PAUSE_S = 0.01
+"""The pause before the second resend. The first has none, and each later one doubles it."""
 REPLAY_BYTES_MAX = 256 << 10
 """A streaming call keeps its first messages, up to this size, so that it can be resent."""
 REPLAY_MESSAGE_BYTES = 64
 """A kept message counts with this much more than its size, which also bounds the number of empty ones."""
 OPENING_BYTES = 512
 """An upper estimate of the size of the headers that every call has."""
+_CONNECTION_LOST = -1  # `Handler.on_failure` gets this in place of an HTTP/2 error code.
 _CODES = {
     ErrorCode.REFUSED_STREAM: StatusCode.UNAVAILABLE,
     ErrorCode.CANCEL: StatusCode.CANCELLED,
     ErrorCode.ENHANCE_YOUR_CALM: StatusCode.RESOURCE_EXHAUSTED,
-    -1: StatusCode.UNAVAILABLE,  # the connection was lost; see `Handler.on_failure`
+    _CONNECTION_LOST: StatusCode.UNAVAILABLE,
 }
 """The status of a call whose stream was reset with this HTTP/2 error code. Any other code gives INTERNAL."""
 
@@ -158,7 +160,7 @@ class Channel:
             self._changed.set()
 
     def live(self) -> Connection | None:
-        """Return the current connection, or None if there is none that accepts new calls."""
+        """Return the current connection. If it accepts no new calls, retire it and return None."""
         conn = self._conn
         if conn is not None and not conn.alive:
             self._conn = None
@@ -189,7 +191,10 @@ class Channel:
 
     async def wait_for_slot(self) -> Connection:
         """Wait for a connection that can take another call. Raises RpcError if connecting fails."""
-        while (conn := await self._connected()) is not self.available():
+        while True:
+            conn = await self._connected()
+            if conn is self.available():
+                return conn
             if conn.alive:  # It is at the server's limit. A dead one is replaced in the next round instead.
                 waiter = asyncio.get_running_loop().create_future()
                 self._waiting.append(waiter)
@@ -199,7 +204,6 @@ class Channel:
                     if not waiter.cancelled():  # It had been woken, so pass the free slot to the next waiter.
                         self._wake_next()
                     raise
-        return conn
 
     async def _connected(self) -> Connection:
         conn = self.live()
@@ -237,7 +241,8 @@ class Channel:
             self._set_state(FAILED)
             raise RpcError(StatusCode.UNAVAILABLE, self._failure, unprocessed=True) from error
         self._pause_s = PAUSE_S
-        conn.on_change, conn.ping_s = self._on_peer_change, self._ping_s
+        conn.on_change = self._on_peer_change
+        conn.ping_s = self._ping_s
         conn.on_round_trip = self.on_round_trip
         self._conn = conn
         self._set_state(READY)
@@ -365,7 +370,8 @@ class _Call:
             limit = conn.core.header_bytes_max
             self._end(StatusCode.INTERNAL, f"the metadata is larger than the server takes ({limit} bytes)")
             return
-        self._conn, self._unprocessed = conn, False
+        self._conn = conn
+        self._unprocessed = False
         stream = self._stream = conn.core.begin(self, self._channel.opening(self._path) + encode_headers(headers))
         if self._replay:
             for message, last in self._replay:

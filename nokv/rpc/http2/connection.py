@@ -34,6 +34,7 @@ RETIRE_S, GIVE_UP_S = 10.0, 60.0
 OVERFLOW_BYTES_MAX = 32 << 20
 """Maximum bytes of headers and control frames that a server queues on a full socket before it disconnects."""
 READ_SLOTS = 64
+"""Maximum number of unary reads that one connection has in progress. See `Connection.read_slots`."""
 _CLOSE_NOTICE = bytes.fromhex("000008 07 00 00000000 7fffffff 00000000")
 """A GOAWAY frame with the highest stream id, which refuses no call (RFC 9113, section 6.8)."""
 
@@ -74,6 +75,10 @@ class Connection(ConnectionBase, asyncio.Protocol):
         self._loop = asyncio.get_running_loop()
         self._flood_reset_at = self._loop.time()
         self.gone: asyncio.Future[None] = self._loop.create_future()
+
+    @property
+    def _is_client(self) -> bool:
+        return self.ping_s is not None  # Only a client pings.
 
     # -- asyncio callbacks ---------------------------------------------------------------------------------------------
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -136,7 +141,7 @@ class Connection(ConnectionBase, asyncio.Protocol):
         A transport stops reading when a write fails, but the server may have answered before it closed the connection.
         """
         pieces = []
-        if isinstance(error, ConnectionError) and self.ping_s is not None and self._socket is not None:
+        if isinstance(error, ConnectionError) and self._is_client and self._socket is not None:
             with contextlib.suppress(OSError):  # The kernel reports the reset after the data.
                 while piece := os.read(self._socket.fileno(), UNREAD_BYTES):
                     pieces.append(piece)
@@ -144,11 +149,13 @@ class Connection(ConnectionBase, asyncio.Protocol):
 
     def pause_writing(self) -> None:
         if self._room is None:
-            self._room, self.full = self._loop.create_future(), True
+            self._room = self._loop.create_future()
+            self.full = True
             self.core.hold(True)
 
     def resume_writing(self) -> None:
-        room, self._room, self.full = self._room, None, False
+        room, self._room = self._room, None
+        self.full = False
         self._overflow_bytes = 0
         if room is not None and not room.done():
             room.set_result(None)
@@ -178,7 +185,8 @@ class Connection(ConnectionBase, asyncio.Protocol):
             self._checks_since_ping += 1
             measures = self.on_round_trip is not None and self._checks_since_ping * CHECK_S >= ping_s
             if (unanswered_s == 0 or measures) and not self.core.pinging:
-                self._pinged_at_s, self._checks_since_ping = time.perf_counter(), 0
+                self._pinged_at_s = time.perf_counter()
+                self._checks_since_ping = 0
                 self.core.ping()
             elif unanswered_s >= RETIRE_S and not self.core.closing and self.on_change is not None:
                 self.core.go_away()
@@ -203,8 +211,7 @@ class Connection(ConnectionBase, asyncio.Protocol):
 
     def _overflows(self, size: int) -> bool:
         """Count output for a full socket. A server that has queued too much disconnects, and returns True."""
-        is_server = self.ping_s is None
-        if is_server:
+        if not self._is_client:
             self._overflow_bytes += size
             if self._overflow_bytes > OVERFLOW_BYTES_MAX:
                 self.abort()

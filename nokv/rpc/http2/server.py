@@ -244,7 +244,7 @@ class Server:
         oldest = next((conn for conn, vital in self._surplus.items() if not vital), None)
         if oldest is not None:
             self._forget(oldest)
-            oldest.core.go_away(0, "too many connections")
+            oldest.core.go_away(ErrorCode.NO_ERROR, "too many connections")
             oldest.flush()
             oldest.abort()
             if oldest in self._handshakes:
@@ -323,11 +323,16 @@ class Server:
     def _forget(self, conn: Connection) -> None:
         if conn in self._conns:
             self._conns.remove(conn)
-            if self._surplus.pop(conn, None) is None:  # A surplus connection was never counted.
+            if conn in self._surplus:  # A surplus connection was never counted.
+                del self._surplus[conn]
+            else:
                 self.limits.connections -= 1
 
     def _limit_reached(self, conn: Connection, path: str) -> str:
-        """Return a description of the limit that prevents a new call, or "" if there is none."""
+        """Return a description of the limit that prevents a new call, or "" if there is none.
+
+        This also turns a surplus connection into an ordinary one if there is room, or marks it as vital.
+        """
         limits = self.limits
         if conn in self._surplus:
             if limits.connections < limits.connections_max:  # There is room now, so it becomes an ordinary one.
@@ -381,7 +386,9 @@ class Server:
         call: UnaryCall | TaskCall
         if (handler := self._unary.get(path)) is not None:
             call = UnaryCall(self, conn, stream, metadata)
-            call.handler, call.path, call.left_s = handler, path, left_s
+            call.handler = handler
+            call.path = path
+            call.left_s = left_s
         elif (method := self.method(path, metadata)) is not None:
             call = TaskCall(self, conn, stream, metadata)
             call.user_agent = fields.get("user-agent", "")
