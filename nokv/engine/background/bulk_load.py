@@ -6,8 +6,7 @@ once, where leveled compaction would rewrite it several times and compete with t
 
 So a table of a load counts as a fraction of a table towards `l0_files_trigger` and `l0_files_slow`. When the load ends,
 its tables count fully towards the trigger, which starts their merge. They still count as a fraction towards the limit
-for writers, who would otherwise have to wait for the whole merge. So do the tables that are flushed during that merge,
-because a long load leaves level 0 room for only a few others.
+for writers, who would otherwise have to wait for the whole merge.
 """
 
 from __future__ import annotations
@@ -43,8 +42,7 @@ class Load:
         self._clock = clock
         self._factor = factor
         self._free_bytes = free_bytes
-        self._last_loaded = 0  # the number of the last table that a load has written
-        self._last_table = 0  # the tables of level 0 up to this number count as those of a load
+        self._last_table = 0  # the tables of level 0 up to this number belong to a load
         self._reads = (0, 0)  # the gets and scans at the last flush
         self._flushed_ns = 0
         self.running = False
@@ -61,21 +59,11 @@ class Load:
         self.running = (
             len(level0) > self._versions.options.l0_files_trigger // 2  # with fewer, no compaction is near
             and gets * ENTRIES_PER_GET + scans * ENTRIES_PER_SCAN <= meta.entries
-            and self._has_room()
+            and self._free_bytes() >= FREE_TIMES * sum(table.meta.size for table in level0)
             and self._adds_keys(source, meta)
         )
         if self.running:
-            self._last_table = self._last_loaded = meta.number
-        elif self._awaits_merge() and self._has_room():
             self._last_table = meta.number
-
-    def _has_room(self) -> bool:
-        level0_bytes: int = sum(table.meta.size for table in self._versions.current.levels[0])
-        return self._free_bytes() >= FREE_TIMES * level0_bytes
-
-    def _awaits_merge(self) -> bool:
-        """Return True if level 0 still has tables that a load has written."""
-        return any(table.meta.number <= self._last_loaded for table in self._versions.current.levels[0][-1:])
 
     def _adds_keys(self, source: OwnedCursor, meta: FileMeta) -> bool:
         """Return True if the table deletes nothing, and a sample shows that it overwrites little."""
@@ -123,7 +111,7 @@ class Load:
 
     def flushes_until(self, tables: int) -> float:
         """Return the number of further flushes after which `tables_for_writers` would reach `tables`."""
-        return (tables - self.tables_for_writers) * (self._factor if self.running or self._awaits_merge() else 1)
+        return (tables - self.tables_for_writers) * (self._factor if self.running else 1)
 
     def _count_loaded(self, level0: Sequence[Table]) -> int:
         last = self._last_table

@@ -120,19 +120,6 @@ def test_writers_do_not_wait_for_the_merge_of_a_load_that_has_ended(loader):
     assert not loader.db.stats()["write"]["waits"]
 
 
-def test_tables_that_are_flushed_before_the_merge_of_a_load_count_as_part_of_it(loader):
-    background, keys = loader.db._writable(), list(loader.model)[:300]
-    with background.access.compaction:  # the merge takes long
-        for _ in range(6):
-            loader.db.put_many(dict.fromkeys(keys, bytes(100)))
-            background.writer.flush(loader.db)
-            assert background.compactor.load.tables_for_writers == loader.files()[0] / 4
-        assert not background.compactor.load.running and not loader.db.stats()["write"]["waits"]
-    until(lambda: loader.files()[0] == 0, "level 0 is merged")
-    loader.table(keys)
-    assert background.compactor.load.tables_for_writers == 1
-
-
 def test_a_close_merges_the_tables_of_a_load(loader, tmp_path):
     loader.db.put_many(pairs := {b"%d" % n: bytes(1000) for n in range(70)})
     loader.db.close()
