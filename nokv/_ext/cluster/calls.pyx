@@ -24,14 +24,21 @@ cdef enum:                      # the values of `CallKind`; the code relies on t
 cdef enum:
     STEP_GROUP = 11             # `StepKind.GROUP`; most programs never load the module that defines it
     LEFT_S_MAX = 4000000        # the longest timeout of a request, whose field holds milliseconds in 32 bits
-    OPEN_REQUESTS_MAX = 8       # of one kind that a call may join; callers with many different deadlines must not make the search long
+    OPEN_REQUESTS_MAX = 8       # a call tries to join at most this many requests, however many different deadlines there are
 
-cdef Py_ssize_t BYTES_MAX = 256 << 10   # of a request
+cdef Py_ssize_t BYTES_MAX = 256 << 10   # a request of this size takes no more calls
 _KNOBS = {"BYTES_MAX": <size_t>&BYTES_MAX}
 
+# A call may share a batch whose deadline differs from its own by at most this time, and this fraction of its remaining time.
+cdef double BATCH_SLACK_S = 0.05
+cdef double BATCH_SLACK_FRACTION = 0.05
+# A request gets the earliest deadline of its calls. That may cost a call at most this time, and this fraction of its time.
+cdef double REQUEST_SLACK_S = 0.5
+cdef double REQUEST_SLACK_FRACTION = 0.1
+
 CALLS_MAX = 128                 # More callers form several requests, so that the store works on one while the client wakes others.
-SCANS_MAX = 8                   # in one request
-TOGETHER_KEYS_MAX = 512         # in a read that is grouped with other reads
+SCANS_MAX = 8                   # the most scans in one request
+TOGETHER_KEYS_MAX = 512         # the most keys in a read that is grouped with other reads
 
 
 class Marker(Enum):
@@ -65,22 +72,27 @@ cdef class Call:
     cdef int code                   # `kind` as a C number
 
     def __cinit__(self, kind, route, command, Py_ssize_t size, double deadline):
-        self.kind, self.code = kind, kind
-        self.route, self.command, self.size, self.deadline = route, command, size, deadline
+        self.kind = kind
+        self.code = kind
+        self.route = route
+        self.command = command
+        self.size = size
+        self.deadline = deadline
         self.queue_key = (route.leader_address, self.code >= WRITE)
 
 
 def read_call(kind, find, list keys not None, double deadline):
     """Return the call that reads `keys`, or None unless one request to a known store can do that. `find` returns a key's route."""
     cdef Py_ssize_t size = 0
-    cdef bint spans = False
+    cdef bint spans_regions = False
     cdef list routes = []
     for key in keys:
         size += len(key)
     if not 0 < len(keys) <= TOGETHER_KEYS_MAX or size > WRITE_KEY_MAX:
         return None
     first = find(keys[0])
-    if first is None or not (address := first.leader_address):
+    address = None if first is None else first.leader_address
+    if not address:
         return None
     cdef Call call = Call.__new__(Call, kind, first, keys, size, deadline)
     if len(keys) == 1:
@@ -90,9 +102,9 @@ def read_call(kind, find, list keys not None, double deadline):
         if route is not first:
             if route is None or route.leader_address != address or call.code != READ:
                 return None
-            spans = True
+            spans_regions = True
         routes.append(route)
-    if spans:
+    if spans_regions:
         call.key_regions = [route.region.region_id for route in routes]
     return call
 
@@ -100,7 +112,7 @@ def read_call(kind, find, list keys not None, double deadline):
 cpdef bint may_share_deadline(double deadline, double other, double now) noexcept:
     """Return True if a call may share a batch whose deadline is `other`: they differ by at most 50 ms and 5 % of what is left."""
     cdef double apart_s = deadline - other if deadline > other else other - deadline
-    return apart_s <= 0.05 and apart_s <= 0.05 * (deadline - now)
+    return apart_s <= BATCH_SLACK_S and apart_s <= BATCH_SLACK_FRACTION * (deadline - now)
 
 
 cpdef uint32_t timeout_ms(double left_s) noexcept:
@@ -114,8 +126,12 @@ cpdef RegionCommands commands_to(region, uint64_t store_id, bytes commands, doub
     """Return the message that carries `commands` to the replica of `region` on this store."""
     cdef RegionCommands group = RegionCommands.__new__(RegionCommands)
     epoch = region.epoch
-    group.commands, group.store_id, group.deadline_ms = commands, store_id, timeout_ms(left_s)
-    group.region_id, group.conf_version, group.version = region.region_id, epoch.conf_version, epoch.version
+    group.commands = commands
+    group.store_id = store_id
+    group.deadline_ms = timeout_ms(left_s)
+    group.region_id = region.region_id
+    group.conf_version = epoch.conf_version
+    group.version = epoch.version
     return group
 
 
@@ -139,37 +155,44 @@ cdef class Request:
     cdef readonly object kind, route
     cdef readonly bint write
     cdef readonly double deadline
-    cdef double latest              # the latest deadline of a call
-    cdef int code
+    cdef double latest_deadline     # of its calls; `deadline` is the earliest
+    cdef int code                   # `kind` as a C number
     cdef Py_ssize_t size
-    cdef bint spans                 # its keys are in several regions of the store
-    cdef set keys                   # of plain writes, once there are several
+    cdef bint spans_regions         # its keys are in several regions of the store
+    cdef set keys                   # WRITE only: the keys of its calls, or None while there is only one call
 
     def __cinit__(self, Call first not None):
-        self.calls, self.kind, self.code, self.route = [first], first.kind, first.code, first.route
-        self.write, self.spans = first.code >= WRITE, first.key_regions is not None
-        self.deadline, self.latest, self.size = first.deadline, first.deadline, first.size
+        self.calls = [first]
+        self.kind = first.kind
+        self.code = first.code
+        self.route = first.route
+        self.write = first.code >= WRITE
+        self.spans_regions = first.key_regions is not None
+        self.deadline = first.deadline
+        self.latest_deadline = first.deadline
+        self.size = first.size
 
     cdef bint add(self, Call call, double now) except -1:
         """Add a call of the same kind, and return False if it does not fit."""
-        # The request gets the earliest deadline, which may cost a call half a second and a tenth of its time.
-        cdef double latest = max(self.latest, call.deadline)
-        if latest - min(self.deadline, call.deadline) > min(0.5, 0.1 * (latest - now)):
+        cdef double latest_deadline = max(self.latest_deadline, call.deadline)
+        if latest_deadline - min(self.deadline, call.deadline) > min(REQUEST_SLACK_S, REQUEST_SLACK_FRACTION * (latest_deadline - now)):
             return False
         if self.code == WRITE:
             if self.keys is None:
-                self.keys = {(<Call>self.calls[0]).command[0]}
-            if call.command[0] in self.keys:    # each write must become a version, for watchers
+                first_key, _ = (<Call>self.calls[0]).command
+                self.keys = {first_key}
+            key, _ = call.command
+            if key in self.keys:    # watchers must see each write as a version, so a request writes a key only once
                 return False
-            self.keys.add(call.command[0])
+            self.keys.add(key)
         self.calls.append(call)
         self.size += call.size
-        self.latest = latest
+        self.latest_deadline = latest_deadline
         self.deadline = min(self.deadline, call.deadline)
         if call.key_regions is not None:
-            self.spans = True
-        elif not self.spans and call.route is not self.route:
-            self.spans = call.route.region.region_id != self.route.region.region_id
+            self.spans_regions = True
+        elif not self.spans_regions and call.route is not self.route:
+            self.spans_regions = call.route.region.region_id != self.route.region.region_id
         return True
 
     cpdef bytes commands(self):
@@ -187,14 +210,15 @@ cdef class Request:
             return pack_writes(commands)
         if self.code == SCAN:
             return pack_reads(commands)
-        if len(commands) == 1 and not self.spans:
+        if len(commands) == 1 and not self.spans_regions:
             _, packed_step = commands[0]
             return packed_step
+        # A group uses only its mutations, which hold the steps. The other fields are placeholders, and start_ts must not be 0.
         return pack_step(STEP_GROUP, False, 1, 0, 0, 0, b"", commands, {})
 
     cpdef tuple key_regions(self):
         """Return the region of each key or step if the request spans several, or else nothing."""
-        if not self.spans:
+        if not self.spans_regions:
             return ()
         cdef Call call
         cdef list regions = []
@@ -209,8 +233,8 @@ cdef class Request:
         if self.code == SCAN:
             return self.pages(packed)
         if self.code != WRITE:
-            return self.answers(packed) if self.spans or len(self.calls) > 1 else [packed]
-        done = unpacked(packed, 1, False)[0]
+            return self.answers(packed) if self.spans_regions or len(self.calls) > 1 else [packed]
+        done = unpacked(packed, 1, partial=False)[0]
         if done == len(self.calls):
             return [None] * len(self.calls)
         if not isinstance(done, KeyLocked):
@@ -239,7 +263,7 @@ cdef class Request:
     cdef list pages(self, packed):
         """Return the page of each scan, or ALONE if it has met a lock or knows another range of the region."""
         cdef Py_ssize_t index
-        cdef list decoded = unpacked(packed, len(self.calls), False)
+        cdef list decoded = unpacked(packed, len(self.calls), partial=False)
         version = self.route.region.epoch.version   # the store clips a scan to this range, which its caller must know
         for index in range(len(decoded)):
             if type(decoded[index]) is not tuple or (<Call>self.calls[index]).route.region.epoch.version != version:
@@ -253,7 +277,7 @@ cdef class Request:
         cdef list results = []
         for call in self.calls:
             count += len(call.key_regions) if call.key_regions else 1
-        cdef list decoded = [self.answer_of(result) for result in unpacked(packed, count, False)]
+        cdef list decoded = [self.answer_of(result) for result in unpacked(packed, count, partial=False)]
         for call in self.calls:
             count = len(call.key_regions) if call.key_regions else 1
             results.append(decoded[index:index + count] if call.key_regions else decoded[index])
@@ -264,8 +288,8 @@ cdef class Request:
         """Return the packed answer of one step of a group, or the marker for a step that has none."""
         if type(result) is bytes:
             return result
-        # The store has left out a step that is absent. Across regions, another result says that the outcome is unknown.
-        return ALONE if result is None or not self.spans else UNSURE
+        # None means that the store has left the step out. Across regions, any other result means that its outcome is unknown.
+        return ALONE if result is None or not self.spans_regions else UNSURE
 
     def failed(self, error):
         """Return the result of each call after `error`. An exception among them is for the caller to raise."""
@@ -293,12 +317,12 @@ cpdef list requests_of(list calls, double now):
     cdef Call call
     cdef Request request
     cdef list candidates, requests = []
-    cdef dict with_room = {}
+    cdef dict open_requests = {}
     for call in calls:
         key = call.kind if call.code == READ or call.code == STEP else (call.kind, call.route.region.region_id)
-        candidates = with_room.get(key)
+        candidates = open_requests.get(key)
         if candidates is None:
-            candidates = with_room[key] = []
+            candidates = open_requests[key] = []
         for request in candidates:
             if request.add(call, now):
                 if len(request.calls) >= (SCANS_MAX if call.code == SCAN else CALLS_MAX) or request.size >= BYTES_MAX:
@@ -327,11 +351,15 @@ cdef class CallBatch:
 
     def __cinit__(self, list calls not None, uint64_t last_id, double now):
         cdef Request request
-        self.waiting, self.last_id, self.deadline = {}, last_id, now
-        for request in [Request.__new__(Request, calls[0])] if len(calls) == 1 else requests_of(calls, now):
+        self.waiting = {}
+        self.last_id = last_id
+        self.deadline = now
+        cdef list requests = [Request.__new__(Request, calls[0])] if len(calls) == 1 else requests_of(calls, now)
+        for request in requests:
             self.last_id += 1
             self.waiting[self.last_id] = request
-            self.write, self.deadline = request.write, max(self.deadline, request.deadline)
+            self.write = request.write
+            self.deadline = max(self.deadline, request.deadline)
 
     def message(self, double now, uint64_t after_ts, uint32_t answer_bytes_max):
         """Return the KvBatchRequest. Writes commit above `after_ts`, which the cluster has reached."""
@@ -340,9 +368,12 @@ cdef class CallBatch:
         cdef list groups = []
         for number, request in self.waiting.items():
             group = commands_to(request.route.region, request.route.leader.store_id, request.commands(), request.deadline - now)
-            group.request_id, group.key_regions = number, request.key_regions()
+            group.request_id = number
+            group.key_regions = request.key_regions()
             if self.write:
-                group.write, group.read_ts, group.ts_reached = True, after_ts, after_ts != 0
+                group.write = True
+                group.read_ts = after_ts
+                group.ts_reached = after_ts != 0
             else:
                 group.answer_bytes_max = answer_bytes_max
             groups.append(group)
@@ -360,25 +391,26 @@ cdef class CallBatch:
             return False
         for reply in replies:
             number = <object>reply.request_id
-            packed = self.joined(reply) if reply.more or self.pieces else reply.results
+            packed = self.collect_piece(reply) if reply.more or self.pieces else reply.results
             request = self.waiting.get(number)
             if reply.more or request is None:
                 continue
-            if reply.error and (refusal := refusal_of(request, reply)) is not None:
+            refusal = refusal_of(request, reply) if reply.error else None
+            if refusal is not None:
                 results = request.failed(refusal)
             else:
                 self.done += 1
                 if self.write:
                     sender.seen_ts = reply.commit_ts
                 try:
-                    results = request.results(packed, reply.read_ts != 0)
+                    results = request.results(packed, partial=reply.read_ts != 0)
                 except Corruption as error:
                     results = request.failed(error)
             request.deliver(results)
             del self.waiting[number]
         return True
 
-    cdef bytes joined(self, RegionReply reply):
+    cdef bytes collect_piece(self, RegionReply reply):
         """Keep a piece of a reply. Return the whole results if it is the last one."""
         if self.pieces is None:
             self.pieces = {}

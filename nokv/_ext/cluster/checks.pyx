@@ -26,7 +26,10 @@ cdef enum:
     PROBE_TICKS = 20                    # The processes are ranked again after this many ticks, if there are reads.
     OVERDUE_TICKS = 2                   # A check is given up at its second tick, so it has had at least one whole tick.
     HEAD_BYTES = 9                      # the kind and the number
-    ITEM_BYTES = 24                     # group, member and term
+    PROBE_NUMBER = 0                    # the number of every probe; other checks are numbered from 1
+    MEMBER_AT = 8                       # an item has the group, the member and the term, in eight bytes each
+    TERM_AT = 16
+    ITEM_BYTES = 24
 
 
 cdef bytes pack_check(bytes kind, uint64_t number, bytes items):
@@ -41,8 +44,8 @@ cdef bytes pack_check(bytes kind, uint64_t number, bytes items):
 cdef bytes pack_item(uint64_t group_id, uint64_t member_id, uint64_t term):
     cdef uint8_t[ITEM_BYTES] item
     put_fixed64(item, group_id)
-    put_fixed64(item + 8, member_id)
-    put_fixed64(item + 16, term)
+    put_fixed64(item + MEMBER_AT, member_id)
+    put_fixed64(item + TERM_AT, term)
     return item[:ITEM_BYTES]
 
 
@@ -63,7 +66,7 @@ def answer_check(bytes question not None, is_in_term):
     number, items = decode_check(question)
     for at in range(len(items) // ITEM_BYTES):
         item = <const uint8_t*>items + at * ITEM_BYTES
-        if is_in_term(get_fixed64(item), get_fixed64(item + 8), get_fixed64(item + 16)):
+        if is_in_term(get_fixed64(item), get_fixed64(item + MEMBER_AT), get_fixed64(item + TERM_AT)):
             kept.append(item[:ITEM_BYTES])
     return pack_check(ANSWER, number, b"".join(kept))
 
@@ -76,7 +79,10 @@ cdef class _Plan:
     cdef tuple processes, items
 
     def __cinit__(self, membership, term, tuple processes=(), tuple items=()):
-        self.membership, self.term, self.processes, self.items = membership, term, processes, items
+        self.membership = membership
+        self.term = term
+        self.processes = processes
+        self.items = items
 
 
 @cython.final
@@ -89,7 +95,11 @@ cdef class _Check:
     cdef dict unanswered                # the packed items that were sent to each process that has not answered yet
 
     def __cinit__(self, tuple processes, uint64_t tick):
-        self.processes, self.tick, self.reads, self.items, self.unanswered = processes, tick, [], [], {}
+        self.processes = processes
+        self.tick = tick
+        self.reads = []
+        self.items = []
+        self.unanswered = {}
 
 
 @cython.final
@@ -101,10 +111,10 @@ cdef class LeaderChecks:
 
     cdef readonly bint has_questions
     cdef object _process_of
-    cdef uint64_t _now, _number
+    cdef uint64_t _ticks, _last_number
     cdef list _ranked                   # the processes that answer, the fastest first
-    cdef set _probed
-    cdef list _probes                   # the processes whose probe is not sent yet
+    cdef set _probed                    # the processes that this round of probes has included so far
+    cdef list _unsent_probes            # the processes whose probe is not sent yet
     cdef Py_ssize_t _probes_answered    # in this round of probes, which is the rank of the next process that answers
     cdef dict _plans                    # by group
     cdef dict _open                     # the check that takes the next read, by its processes
@@ -113,26 +123,31 @@ cdef class LeaderChecks:
 
     def __cinit__(self, process_of):
         self._process_of = process_of
-        self._ranked, self._probed, self._probes, self._plans = [], set(), [], {}
-        self._open, self._unsent, self._sent = {}, [], {}
+        self._ranked = []
+        self._probed = set()
+        self._unsent_probes = []
+        self._plans = {}
+        self._open = {}
+        self._unsent = []
+        self._sent = {}
 
     def add(self, group_id, leader, read):
         """Add a read to the next check. `leader` is a MemberState. Return False if the read needs Raft's own round."""
         cdef _Plan plan = self._plans.get(group_id)
         if plan is None or plan.term != leader.term or plan.membership is not leader.membership:
-            plan = self._plans[group_id] = self._plan(group_id, leader)
+            plan = self._plans[group_id] = self._make_plan(group_id, leader)
         if not plan.processes:
             return False
         cdef _Check check = self._open.get(plan.processes)
         if check is None or len(check.reads) == ITEMS_MAX:
-            check = self._open[plan.processes] = _Check.__new__(_Check, plan.processes, self._now)
+            check = self._open[plan.processes] = _Check.__new__(_Check, plan.processes, self._ticks)
             self._unsent.append(check)
             self.has_questions = True
         check.reads.append(read)
         check.items.append(plan.items)
         return True
 
-    cdef _Plan _plan(self, group_id, leader):
+    cdef _Plan _make_plan(self, group_id, leader):
         """Choose the fastest processes that form a quorum with the leader, and probe any that are not known yet."""
         membership, term = leader.membership, leader.term
         if membership.is_joint or leader.id not in membership.incoming:
@@ -141,7 +156,7 @@ cdef class LeaderChecks:
         for process in members:
             if process is not None and process not in self._probed:
                 self._probed.add(process)
-                self._probes.append(process)
+                self._unsent_probes.append(process)
                 self.has_questions = True
         needed = len(membership.incoming) // 2
         asked = sorted([process for process in self._ranked if process in members][:needed])
@@ -153,14 +168,17 @@ cdef class LeaderChecks:
         """Return (process, question) for everything that must be sent now. Later reads go into new checks."""
         cdef _Check check
         cdef Py_ssize_t column
-        cdef list questions = [(process, pack_check(QUESTION, 0, b"")) for process in self._probes]
+        cdef list questions = [(process, pack_check(QUESTION, PROBE_NUMBER, b"")) for process in self._unsent_probes]
         for check in self._unsent:
-            self._number += 1
-            self._sent[self._number] = check
+            self._last_number += 1
+            self._sent[self._last_number] = check
             for column, process in enumerate(check.processes):
                 items = check.unanswered[process] = b"".join([asked[column] for asked in check.items])
-                questions.append((process, pack_check(QUESTION, self._number, items)))
-        self.has_questions, self._probes, self._unsent, self._open = False, [], [], {}
+                questions.append((process, pack_check(QUESTION, self._last_number, items)))
+        self.has_questions = False
+        self._unsent_probes = []
+        self._unsent = []
+        self._open = {}
         return questions
 
     def answered(self, process, bytes answer not None):
@@ -169,12 +187,13 @@ cdef class LeaderChecks:
         Numbers begin again after a restart. An answer from before confirms nothing, because its terms are older.
         """
         number, items = decode_check(answer)
-        if not number:  # Probes have the number 0.
+        if number == PROBE_NUMBER:
             self._rank(process)
         cdef _Check check = self._sent.get(number)
         if check is None or process not in check.unanswered:
             return [], []
-        refused = [] if check.unanswered.pop(process) == items else self._take_refused(check, process, items)
+        sent_items = check.unanswered.pop(process)
+        refused = [] if items == sent_items else self._take_refused(check, process, items)
         if check.unanswered:
             return [], refused
         del self._sent[number]
@@ -183,7 +202,8 @@ cdef class LeaderChecks:
     cdef list _take_refused(self, _Check check, process, items):
         """Remove and return the reads of `check` whose item is missing from `items`, the answer of `process`."""
         agreed = {items[at:at + ITEM_BYTES] for at in range(0, len(items), ITEM_BYTES)}
-        column, pairs = check.processes.index(process), list(zip(check.reads, check.items, strict=True))
+        column = check.processes.index(process)
+        pairs = list(zip(check.reads, check.items, strict=True))
         check.reads = [read for read, asked in pairs if asked[column] in agreed]
         check.items = [asked for _, asked in pairs if asked[column] in agreed]
         return [read for read, asked in pairs if asked[column] not in agreed]
@@ -210,16 +230,18 @@ cdef class LeaderChecks:
         """Return the reads of all checks, whether or not these were sent."""
         cdef _Check check
         checks = [*self._sent.values(), *self._unsent]
-        self._sent, self._unsent, self._open = {}, [], {}
+        self._sent = {}
+        self._unsent = []
+        self._open = {}
         return [read for check in checks for read in check.reads]
 
     def tick(self):
         """Advance the time, and return the reads whose check is overdue."""
         cdef _Check check
-        self._now += 1
-        if self._now % PROBE_TICKS == 0:
+        self._ticks += 1
+        if self._ticks % PROBE_TICKS == 0:
             self._plans.clear()
             self._probed.clear()
             self._probes_answered = 0
-        overdue = [check for check in self._sent.values() if self._now - check.tick >= OVERDUE_TICKS]
+        overdue = [check for check in self._sent.values() if self._ticks - check.tick >= OVERDUE_TICKS]
         return [read for check in overdue for process in check.unanswered for read in self.give_up(process)]

@@ -24,6 +24,9 @@ A group with work is *dirty*. One cycle is in flight at a time, and takes all di
 
 Groups that become dirty meanwhile wait for the next cycle. A callback may remove a group at any stage, so each stage
 checks `removed` again.
+
+A *thrifty* leader (`Config.thrifty`) sends new entries only to a quorum at first. While it is busy it gets *fast
+ticks*, much shorter than Raft's own, by which it notices a pause in its proposals or a stalled commit.
 """
 
 cimport cython
@@ -38,7 +41,7 @@ cdef object READ_INDEX = MessageType.READ_INDEX
 cdef object AWAKE = Activity.AWAKE
 
 cdef enum:
-    COMMITS_AVERAGED = 16       # The newest commit has one part in this many of `usual_commit_s`.
+    COMMITS_AVERAGED = 16       # The newest commit has the weight 1 / COMMITS_AVERAGED in the moving average `usual_commit_s`.
 
 
 @cython.final
@@ -53,8 +56,8 @@ cdef class Group:
     cdef public bint installed      # True once the snapshot of `held` is installed
     cdef public uint64_t timed      # the index of the entry whose commit is being timed, or 0
     cdef int64_t timed_from_ns
-    cdef object state
-    cdef list proposals
+    cdef object state               # `node.state`
+    cdef list proposals             # the data that the next cycle proposes
     cdef dict processes             # member -> its process, as the owner has named it; a member never moves
     cdef dict senders               # member -> the process that it last sent a message from
     cdef bint dirty                 # True while it is listed for the next cycle
@@ -74,7 +77,9 @@ cdef class Group:
         self.senders = {}
 
     cdef inline bint activity_changed(self) except -1:
-        return (self.state.activity is not AWAKE) != self.hibernating
+        """Return True if `hibernating` no longer agrees with the activity of the Raft node."""
+        cdef bint is_quiet = self.state.activity is not AWAKE
+        return is_quiet != self.hibernating
 
 
 cdef inline int enqueue(dict queues, process, item) except -1:
@@ -91,8 +96,9 @@ cdef class ReadyLoop:
 
     cdef public object raftlog, failure, _network, _scheduler, _lease_clock
     cdef readonly dict _groups
+    # These two dicts are ordered sets of groups. Their values are None.
     cdef readonly dict _busy        # thrifty leaders that have appended entries since their last pause
-    cdef readonly dict _fast_ticking    # those that have done so since the last fast tick, or still wait for a commit
+    cdef readonly dict _fast_ticking    # thrifty leaders that have appended since the last fast tick, or still wait for a commit
     cdef public bint _fast_tick_is_scheduled
     cdef readonly list _dirty
     cdef public bint _appended      # True if a thrifty leader has appended entries since the last fast tick
@@ -103,9 +109,10 @@ cdef class ReadyLoop:
     cdef readonly double usual_commit_s     # a moving average of the time from a proposal to its commit
     cdef object node_of, checks, observe_commit
     cdef list batch                 # (group, Ready) of the cycle in flight
-    cdef dict late                  # process -> the messages that wait for this cycle's sync
+    cdef dict late_messages         # process -> the messages that wait for this cycle's sync
     cdef readonly list _early       # (group, committed entries) of the leaders that may apply before this cycle's sync
-    cdef bint in_flight, scheduled
+    cdef bint in_flight             # True from the start of a cycle until `end_cycle`
+    cdef bint scheduled             # True while a call of `run_cycle` waits in the scheduler
     cdef bint caller_runs_cycle     # True while the caller runs the next cycle itself
 
     def __cinit__(self):
@@ -115,7 +122,7 @@ cdef class ReadyLoop:
         self._dirty = []
         self._urgent = set()
         self.batch = []
-        self.late = {}
+        self.late_messages = {}
         self._early = []
 
     def __init__(self, raftlog, network, scheduler, node_of, lease_clock, checks, observe_commit):
@@ -136,7 +143,7 @@ cdef class ReadyLoop:
         """
         cdef Group group = self._groups.get(group_id)
         if group is None or self.failure is not None:
-            group = self._find(group_id)  # raises
+            group = self._find(group_id)  # This raises the error for a missing group or a failed host.
         group.proposals.append(data)
         self.mark(group)
 
@@ -226,9 +233,9 @@ cdef class ReadyLoop:
     def run_cycle(self):
         """Start a cycle: collect the Ready of every group with work, and send the leaders' appends."""
         cdef Group group
-        cdef dict early = {}
-        cdef bint waiting = False
-        if self._urgent:  # The cycle would hold them back until its sync has ended.
+        cdef dict early_messages = {}
+        cdef bint sends_queued = False
+        if self._urgent:  # Serve heartbeats and reads first, or they would wait for this cycle's sync.
             self._guarded(self._serve_urgent)
         self.scheduled = False
         if self.in_flight or self._stopped or self.failure is not None:
@@ -239,7 +246,7 @@ cdef class ReadyLoop:
         self.in_flight = True
         try:
             if self.checks.has_questions:
-                self._add_questions(early)
+                self._add_questions(early_messages)
             for group in dirty:
                 group.dirty = False
                 if group.removed:
@@ -249,16 +256,16 @@ cdef class ReadyLoop:
                     self._follow_activity(group)
                 if ready is not None:
                     self.batch.append((group, ready))
-                    self.sort_messages(group, ready, early)
+                    self.sort_messages(group, ready, early_messages)
         except BaseException as error:
             self._fail(error)
             return
-        for process, messages in early.items():
+        for process, messages in early_messages.items():
             if not self._network.send(process, messages):
-                waiting = True
+                sends_queued = True
         if not self.batch:
             self.end_cycle()
-        elif waiting:  # Let the loop send them before the sync blocks the thread.
+        elif sends_queued:  # Let the event loop send the queued messages before the sync blocks the thread.
             self._scheduler.call_soon(self._persist)
         else:
             self._persist()
@@ -273,13 +280,15 @@ cdef class ReadyLoop:
         if group.held is not None:
             if not group.installed:
                 return None
-            ready, group.held = group.held, None
+            ready = group.held
+            group.held = None
             self.snapshots_installed += 1
             return ready
 
         # 2. Append all queued proposals at once, so that they share their messages.
         if group.proposals:
-            proposals, group.proposals = group.proposals, []
+            proposals = group.proposals
+            group.proposals = []
             try:
                 group.node.propose_many(proposals)
                 has_ready = True
@@ -311,21 +320,21 @@ cdef class ReadyLoop:
             return None
         return ready
 
-    cdef int sort_messages(self, Group group, ready, dict early) except -1:
-        """Add the messages that may be sent before this cycle's sync to `early`, and queue the rest for afterwards."""
+    cdef int sort_messages(self, Group group, ready, dict early_messages) except -1:
+        """Add the messages that need not wait for this cycle's sync to `early_messages`, and the rest to `late_messages`."""
         cdef list messages = ready.messages
         if not messages:
             return 0
-        state = ready.hard_state
-        cdef bint nothing_to_save = state is None and not ready.entries and ready.snapshot is None
-        cdef bint appends_may_go = group.leads
-        if appends_may_go and state is not None:  # only in a term that is already durable
+        hard_state = ready.hard_state
+        cdef bint nothing_to_save = hard_state is None and not ready.entries and ready.snapshot is None
+        cdef bint may_send_appends = group.leads
+        if may_send_appends and hard_state is not None:  # only in a term that is already durable
             saved = self.raftlog.group(group.group_id).hard_state
-            appends_may_go = state.term == saved.term and state.vote == saved.vote
+            may_send_appends = hard_state.term == saved.term and hard_state.vote == saved.vote
             # A member that learns of its removal is gone. If a crash then made the leader forget that commit, it could
             # wait forever for the member's vote.
             if saved.commit < group.state.pending_conf_index:
-                appends_may_go = False
+                may_send_appends = False
                 ready.must_sync = True
         for message in messages:
             kind = message.type
@@ -335,10 +344,10 @@ cdef class ReadyLoop:
             process = self.process_of(group, message.to)
             if process is None:
                 self.messages_unroutable += 1
-            elif nothing_to_save or (appends_may_go and kind is APP):
-                enqueue(early, process, (group.group_id, message))
+            elif nothing_to_save or (may_send_appends and kind is APP):
+                enqueue(early_messages, process, (group.group_id, message))
             else:
-                enqueue(self.late, process, (group.group_id, message))
+                enqueue(self.late_messages, process, (group.group_id, message))
         return 0
 
     def _process_of(self, group_id, peer_id):
@@ -357,17 +366,19 @@ cdef class ReadyLoop:
     def _persist(self):
         """Write the state of all groups in this cycle with one save and at most one sync."""
         cdef Group group
-        cdef list items = [], early = [], entries, committed
-        cdef bint sync = False, installs = False
+        cdef list items = [], early_commits = [], entries, committed
+        cdef bint sync = False, has_snapshot = False
         if self._stopped:
             return
         for group, ready in self.batch:
             if group.removed:
                 continue
-            snapshot, entries, hard_state = ready.snapshot, ready.entries, ready.hard_state
+            snapshot = ready.snapshot
+            entries = ready.entries
+            hard_state = ready.hard_state
             if snapshot is not None:
                 items.append((group.group_id, hard_state, entries, snapshot.metadata))
-                sync = installs = True
+                sync = has_snapshot = True
             elif hard_state is not None or entries:
                 items.append((group.group_id, hard_state, entries, None))
                 sync = sync or ready.must_sync
@@ -375,8 +386,8 @@ cdef class ReadyLoop:
                 committed = ready.committed_entries
                 # Committed entries that precede this Ready's new ones were synced by an earlier cycle.
                 if committed and not (entries and committed[len(committed) - 1].index >= entries[0].index):
-                    early.append((group, committed))
-        self._early = early if sync and not installs else []
+                    early_commits.append((group, committed))
+        self._early = early_commits if sync and not has_snapshot else []
         if items:
             self._save(items, sync)
         else:
@@ -385,9 +396,9 @@ cdef class ReadyLoop:
     def _apply_early(self):
         """Let leaders apply the entries that are durable already, so that their callers need not wait for this sync."""
         cdef Group group
-        cdef list committed, early = self._early
+        cdef list committed, early_commits = self._early
         self._early = []
-        for group, committed in early:
+        for group, committed in early_commits:
             if not group.removed and group.callbacks.apply_early(committed):
                 group.applied_early = True
                 self.time_commit(group, committed)
@@ -407,9 +418,10 @@ cdef class ReadyLoop:
         """Finish a cycle that is now durable: send the remaining messages, apply entries and advance the nodes."""
         cdef Group group
         cdef list committed, batch = self.batch
-        cdef dict late = self.late
-        self.batch, self.late = [], {}
-        for process, messages in late.items():
+        cdef dict late_messages = self.late_messages
+        self.batch = []
+        self.late_messages = {}
+        for process, messages in late_messages.items():
             self._network.send(process, messages)
         self.readies += len(batch)
         try:

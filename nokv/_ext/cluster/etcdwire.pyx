@@ -20,6 +20,7 @@ cdef enum:
     VARINT = 0              # the wire type of numbers
     SIZED = 2               # the wire type of bytes and messages
     FIELD_MAX = 15          # a tag has one byte
+    VARINT_BYTES_MAX = 10
 
 cdef enum:                  # the tags of the fields of a KeyValue
     KEY_TAG = 1 << 3 | SIZED
@@ -30,8 +31,8 @@ cdef enum:                  # the tags of the fields of a KeyValue
     LEASE_TAG = 6 << 3 | VARINT
 
 cdef enum:                  # the layout of a head and of a record's header, as HEAD and RECORD in nokv/etcd/core/keyspace.py
-    REVISION_BYTES = 8      # a position is a revision and an index
-    POSITION_BYTES = 12     # both begin with one
+    REVISION_BYTES = 8
+    POSITION_BYTES = 12     # a head and a record both begin with a position, which is a revision and an index
     CREATED_AT = 12
     VERSION_AT = 20
     LEASE_AT = 28
@@ -97,13 +98,13 @@ cdef uint8_t* put_key_value(uint8_t* out, const KeyValue* kv) noexcept:
 
 def varint(value, /):
     """Encode an int64 or uint64."""
-    cdef uint8_t[10] out
+    cdef uint8_t[VARINT_BYTES_MAX] out
     return out[:put_varint(out, PyLong_AsUnsignedLongLongMask(value))]
 
 
 def number(int field, value, /):
     """Encode an integer, enum or bool field. As in protobuf, a value of 0 is left out."""
-    cdef uint8_t[11] out
+    cdef uint8_t[1 + VARINT_BYTES_MAX] out
     cdef uint64_t bits = PyLong_AsUnsignedLongLongMask(value)
     return out[:put_number(out, tag_of(field, VARINT), bits) - out] if bits else b""
 
@@ -118,9 +119,14 @@ def nested(int field, bytes data not None, /):
 def key_value(bytes key not None, created, modified, version, lease, bytes value not None, /):
     """Encode the KeyValue message of an existing key."""
     cdef KeyValue kv
-    kv.key, kv.key_size, kv.value, kv.value_size = data_of(key), len(key), data_of(value), len(value)
-    kv.created, kv.modified = PyLong_AsUnsignedLongLongMask(created), PyLong_AsUnsignedLongLongMask(modified)
-    kv.version, kv.lease = PyLong_AsUnsignedLongLongMask(version), PyLong_AsUnsignedLongLongMask(lease)
+    kv.key = data_of(key)
+    kv.key_size = len(key)
+    kv.value = data_of(value)
+    kv.value_size = len(value)
+    kv.created = PyLong_AsUnsignedLongLongMask(created)
+    kv.modified = PyLong_AsUnsignedLongLongMask(modified)
+    kv.version = PyLong_AsUnsignedLongLongMask(version)
+    kv.lease = PyLong_AsUnsignedLongLongMask(lease)
     cdef bytes encoded = PyBytes_FromStringAndSize(NULL, size_of(&kv))
     put_key_value(<uint8_t*>data_of(encoded), &kv)
     return encoded
@@ -144,18 +150,23 @@ def pop_key_values(int field, list heads not None, get, Py_ssize_t keys_max, siz
             row, head = heads.pop()
             if not row or head is None or len(head) != HEAD_BYTES:
                 raise Corruption("the head of a key is malformed")
-            kv.key, kv.key_size, kv.value_size = data_of(row) + 1, len(row) - 1, 0
-            kv.modified, kv.created = big_endian(data_of(head), REVISION_BYTES), big_endian(data_of(head) + CREATED_AT, 8)
-            kv.version, kv.lease = big_endian(data_of(head) + VERSION_AT, 8), big_endian(data_of(head) + LEASE_AT, 8)
+            kv.key = data_of(row) + 1   # a row key begins with one byte that gives its kind
+            kv.key_size = len(row) - 1
+            kv.value_size = 0
+            kv.modified = big_endian(data_of(head), REVISION_BYTES)
+            kv.created = big_endian(data_of(head) + CREATED_AT, 8)
+            kv.version = big_endian(data_of(head) + VERSION_AT, 8)
+            kv.lease = big_endian(data_of(head) + LEASE_AT, 8)
             if get is not None:
                 memcpy(record_key + 1, data_of(head), POSITION_BYTES)
                 record = get(record_key[:1 + POSITION_BYTES])
                 size = RECORD_BYTES + kv.key_size
                 if record is None or <size_t>len(record) < size:
                     raise Corruption(f"the record of revision {kv.modified} is missing")
-                kv.value, kv.value_size = data_of(record) + size, len(record) - size
+                kv.value = data_of(record) + size
+                kv.value_size = len(record) - size
             size = size_of(&kv)
-            if not reserve(&out, 11 + size):    # a tag and a varint precede the message
+            if not reserve(&out, 1 + VARINT_BYTES_MAX + size):    # a tag and a varint precede the message
                 raise MemoryError
             out.size = put_key_value(put_number(out.data + out.size, tag, size), &kv) - out.data
         return out.data[:out.size] if out.size else b""
@@ -175,9 +186,9 @@ def change_of(bytes row not None, bytes record not None, /):
     return (
         big_endian(position, REVISION_BYTES),
         big_endian(position + REVISION_BYTES, POSITION_BYTES - REVISION_BYTES),
-        p[RECORD_BYTES:value_at],
-        version == 0,
-        p[value_at:size],
+        p[RECORD_BYTES:value_at],   # the key
+        version == 0,               # the change is a delete
+        p[value_at:size],           # the value
         big_endian(p + CREATED_AT, 8),
         version,
         <int64_t>big_endian(p + LEASE_AT, 8),

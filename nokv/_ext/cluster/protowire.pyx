@@ -20,6 +20,10 @@ cdef enum:      # wire types
     SIZED = 2
     FIXED32 = 5
 
+cdef enum:      # a tag has the field number above the wire type
+    TYPE_BITS = 3
+    TYPE_MASK = 7
+
 cdef enum:      # field numbers, by message
     REQUEST_GROUPS = 1, REQUEST_DROPPED = 2
     GROUP_ID = 1, GROUP_CONTEXT = 2, GROUP_WRITE = 3, GROUP_DEADLINE_MS = 4, GROUP_READ_TS = 5, GROUP_COMMANDS = 6
@@ -34,28 +38,36 @@ cdef enum:      # field numbers, by message
 @cython.final
 @cython.no_gc
 cdef class RegionCommands:
-    """The message of the same name. The fields of its context and epoch are attributes of its own."""
+    """The RegionCommands message of kv.proto. The fields of its context and epoch are attributes of its own."""
 
     def __cinit__(self):
-        self.commands, self.passing, self.key_regions = b"", (), ()
+        self.commands = b""
+        self.passing = ()
+        self.key_regions = ()
 
     def __init__(
         self, bytes commands not None, uint64_t region_id=0, uint64_t store_id=0, uint64_t conf_version=0, uint64_t version=0
     ):
         self.commands = commands
-        self.region_id, self.store_id, self.conf_version, self.version = region_id, store_id, conf_version, version
+        self.region_id = region_id
+        self.store_id = store_id
+        self.conf_version = conf_version
+        self.version = version
 
 
 @cython.final
 @cython.no_gc
 cdef class RegionReply:
-    """The message of the same name. `error` is an encoded RegionError, and empty after a success."""
+    """The RegionReply message of kv.proto. `error` is an encoded RegionError, and empty after a success."""
 
     def __cinit__(self):
         self.results = self.error = b""
 
     def __init__(self, uint64_t request_id=0, bytes results not None=b"", uint64_t commit_ts=0, uint64_t read_ts=0, uint64_t waited_ms=0):
-        self.request_id, self.results, self.commit_ts, self.read_ts = request_id, results, commit_ts, read_ts
+        self.request_id = request_id
+        self.results = results
+        self.commit_ts = commit_ts
+        self.read_ts = read_ts
         self.waited_ms = waited_ms
 
 
@@ -73,12 +85,12 @@ cdef inline void put_raw_number(Writer* w, uint64_t value) noexcept:
 
 cdef inline void put_number(Writer* w, int field, uint64_t value) noexcept:
     if value:
-        put_raw_number(w, field << 3 | VARINT)
+        put_raw_number(w, field << TYPE_BITS | VARINT)
         put_raw_number(w, value)
 
 
 cdef inline void put_head(Writer* w, int field, size_t size) noexcept:
-    put_raw_number(w, field << 3 | SIZED)
+    put_raw_number(w, field << TYPE_BITS | SIZED)
     put_raw_number(w, size)
 
 
@@ -147,7 +159,7 @@ cdef int put_reply(Writer* w, RegionReply reply) except -1:
 cdef int put_request(Writer* w, list groups, tuple dropped) except -1:
     cdef Writer measure
     for group in groups:
-        measure = Writer(NULL, 0)
+        measure = Writer(data=NULL, size=0)
         put_group(&measure, <RegionCommands?>group)
         put_head(w, REQUEST_GROUPS, measure.size)
         put_group(w, <RegionCommands>group)
@@ -157,7 +169,7 @@ cdef int put_request(Writer* w, list groups, tuple dropped) except -1:
 cdef int put_response(Writer* w, list replies, bint cluster_v3) except -1:
     cdef Writer measure
     for reply in replies:
-        measure = Writer(NULL, 0)
+        measure = Writer(data=NULL, size=0)
         put_reply(&measure, <RegionReply?>reply)
         put_head(w, RESPONSE_REPLIES, measure.size)
         put_reply(w, <RegionReply>reply)
@@ -175,13 +187,14 @@ cdef int put_raft_batch(Writer* w, uint64_t from_node, uint64_t to_node, bytes p
 cdef inline bytes allocate(Writer* w):
     """Return bytes of the measured size, and make `w` write into them."""
     cdef bytes encoded = PyBytes_FromStringAndSize(NULL, w.size)
-    w.data, w.size = <uint8_t*>PyBytes_AS_STRING(encoded), 0
+    w.data = <uint8_t*>PyBytes_AS_STRING(encoded)
+    w.size = 0
     return encoded
 
 
 def encode_request(list groups not None, tuple dropped not None=()):
     """Return a KvBatchRequest."""
-    cdef Writer w = Writer(NULL, 0)
+    cdef Writer w = Writer(data=NULL, size=0)
     put_request(&w, groups, dropped)
     encoded = allocate(&w)
     put_request(&w, groups, dropped)
@@ -190,7 +203,7 @@ def encode_request(list groups not None, tuple dropped not None=()):
 
 def encode_response(list replies not None, bint cluster_v3):
     """Return a KvBatchResponse."""
-    cdef Writer w = Writer(NULL, 0)
+    cdef Writer w = Writer(data=NULL, size=0)
     put_response(&w, replies, cluster_v3)
     encoded = allocate(&w)
     put_response(&w, replies, cluster_v3)
@@ -199,7 +212,7 @@ def encode_response(list replies not None, bint cluster_v3):
 
 def encode_raft_batch(uint64_t from_node, uint64_t to_node, bytes payload not None):
     """Return a RaftBatch."""
-    cdef Writer w = Writer(NULL, 0)
+    cdef Writer w = Writer(data=NULL, size=0)
     put_raft_batch(&w, from_node, to_node, payload)
     encoded = allocate(&w)
     put_raft_batch(&w, from_node, to_node, payload)
@@ -225,9 +238,10 @@ cdef int next_field(Reader* r, Field* field) except -1:
     cdef size_t size = 0
     if left(r) == 0:
         return 0
-    if not read_varint(r, &tag) or tag < 8 or tag >> 32:     # A field number is at least 1, and a tag has 32 bits.
+    if not read_varint(r, &tag) or tag >> TYPE_BITS == 0 or tag >> 32:     # A field number is at least 1, and a tag has 32 bits.
         return malformed()
-    field.number, field.kind = <uint32_t>(tag >> 3), <int>(tag & 7)
+    field.number = <uint32_t>(tag >> TYPE_BITS)
+    field.kind = <int>(tag & TYPE_MASK)
     if field.kind == VARINT:
         return 1 if read_varint(r, &field.value) else malformed()
     if field.kind == SIZED and read_bytes(r, &data, &size):

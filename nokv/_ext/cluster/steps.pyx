@@ -4,6 +4,9 @@ nokv/mvcc/steps.py defines what every step does. This loop handles only the succ
 and FORGET, with the same records and answers. It stops without any effect at a step that meets a lock, a conflict, a
 rollback record or its own earlier attempt, and leaves that step to the caller. The region must have no range records,
 and must not count versions. docs/internals/formats/mvcc.md has the records.
+
+A step that this loop completes is called *usual* here, and any other *unusual*. A key is *overtaken* if another transaction
+has committed it since the step's `start_ts`.
 """
 
 cimport cython
@@ -12,7 +15,7 @@ from cpython.list cimport PyList_Append
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
 from libc.string cimport memcmp
 
-from nokv._ext.base.cursor cimport KIND_DELETE, KIND_PUT, TRAILER_SIZE, Cursor, Slice, put_trailer, read_trailer
+from nokv._ext.base.cursor cimport KIND_DELETE, KIND_PUT, TRAILER_SIZE, Cursor, Slice, kind_of, put_trailer, read_trailer, sequence_of
 from nokv._ext.cluster.mvcc cimport (
     LOGICAL_BITS,
     RECORD_VERSION, SHORT_VALUE_BYTES_MAX, TIMESTAMP_BYTES, WRITE_DELETE, WRITE_PUT, encoded_key, encoded_size,
@@ -24,35 +27,50 @@ from nokv._ext.read.view cimport Store, View, Walker
 from nokv._ext.base.batch import EXPIRY_MS_LIMIT
 from nokv._ext.cluster.transaction import pack_answer
 
-cdef enum:
-    # kinds of step
+cdef enum:                          # the values of `StepKind` that this module handles
     COMMIT_AT_ONCE = 1
     PREWRITE = 2
     COMMIT = 3
     FORGET = 8
-    OUTCOME_DONE = 1
-    # families in records
+
+cdef enum:
+    OUTCOME_DONE = 1                # the outcome in the answer to a step that has succeeded
+    SEEK_KIND = 255                 # a trailer with this kind sorts before all entries with the same sequence
+
+cdef enum:                          # the families, as `pack_records` numbers them
     LOCK = 1
     WRITE = 2
     DEFAULT = 3
-    # records of the family `lock`
-    LOCK_LONG = 1
-    LOCK_EXPIRES = 2
+
+cdef enum:                          # the first byte of a record has its version above its kind
+    KIND_BITS = 4
+    KIND_MASK = 15
+
+cdef enum:                          # the flags of a lock
+    LOCK_LONG = 1                   # the value is in the family `default`
+    LOCK_EXPIRES = 2                # an expiry time follows the primary key
+
+cdef enum:                          # an outcome record, in the family `lock`: its kind, its offsets and its header's size
     KIND_OUTCOME = 8
-    OUTCOME_BYTES = 17              # version and kind, start_ts, commit_ts
-    # the offsets in a lock record, after the byte with its version and kind
+    OUTCOME_START_TS = 1
+    OUTCOME_COMMIT_TS = 9
+    OUTCOME_BYTES = 17
+
+cdef enum:                          # the offsets in a lock record, after the byte with its version and kind
     LOCK_START_TS = 1
     LOCK_FLAGS = 9
     LOCK_TTL_MS = 10
     LOCK_MIN_COMMIT_TS = 14
     LOCK_PRIMARY_SIZE = 22
     LOCK_HEADER_BYTES = 26
-    # states of a key
+
+cdef enum:                          # the states of a key, which `state_of` returns
     UNUSUAL = 0                     # the step is left to Python
-    FREE = 1
+    FREE = 1                        # it has no lock, and no commit since the transaction's start_ts
     OVERTAKEN = 2                   # it was committed since the transaction's start_ts
 
 cdef uint64_t TS_MAX = 0xFFFFFFFFFFFFFFFF
+cdef uint64_t UNUSUAL_STEP = TS_MAX     # `run_step` returns this in place of a timestamp
 cdef uint64_t TIMESTAMP_LIMIT = 0x8000000000000000
 cdef uint64_t EXPIRY_LIMIT = EXPIRY_MS_LIMIT
 
@@ -101,8 +119,12 @@ cdef class GroupRun:
             raise TypeError("the run is not initialized")
         core.check_open()
         self.lock_family, self.write_family, self.default_family = families
-        self.core, self.locked, self.promoted_get, self.digest_of = core, locked, promoted_get, digest_of
-        view, self.sequence = core._view, core.sequence
+        self.core = core
+        self.locked = locked
+        self.promoted_get = promoted_get
+        self.digest_of = digest_of
+        view = core._view
+        self.sequence = core.sequence
         core.hold(self.sequence)
         try:
             walker = core.take_walker(view, self.sequence)
@@ -110,9 +132,9 @@ cdef class GroupRun:
             try:
                 while at < count:
                     ts = self.run_step(steps[at], collected_ts, now_ms)
-                    if ts == TS_MAX:
+                    if ts == UNUSUAL_STEP:
                         break
-                    self.results.append(pack_answer(OUTCOME_DONE, ts, b"", b"", 0))
+                    self.results.append(pack_answer(OUTCOME_DONE, ts, b"", b"", 0))    # no key, lock or version
                     at += 1
             finally:
                 self.cursor = NULL
@@ -121,28 +143,29 @@ cdef class GroupRun:
             core.let_go(self.sequence)
 
     cdef uint64_t run_step(self, step, uint64_t collected_ts, uint64_t now_ms) except? 0:
-        """Add the records of a step, and return the timestamp of its answer. Return TS_MAX if the step is unusual."""
+        """Add the records of a step, and return the timestamp of its answer. Return UNUSUAL_STEP to leave it to the caller."""
         cdef int kind = step.kind._value_
         cdef uint64_t start_ts = step.start_ts, after_ts = 0, value_ttl_ms = 0, ts
         cdef bint visible = True    # False for locks whose commit timestamp a later step chooses
         mutations = step.mutations
         if not mutations or start_ts >= TIMESTAMP_LIMIT:
-            return TS_MAX
+            return UNUSUAL_STEP
         if kind == FORGET:
-            self.add(LOCK, key_at(mutations[0][0], start_ts), None)
+            first_key = mutations[0][0]     # the outcome record is stored under this key
+            self.add(LOCK, key_at(first_key, start_ts), None)
             self.newest_ts = max(self.newest_ts, start_ts)
             return 0
 
         # 1. The engine does not have the records of the earlier steps yet, so their keys cannot be checked here.
         for key, _ in mutations:
             if key in self.written:
-                return TS_MAX
+                return UNUSUAL_STEP
 
         # 2. Check the keys, and add the records.
         if kind == COMMIT:
             ts = step.commit_ts
             if ts >= TIMESTAMP_LIMIT or not self.commit(mutations, start_ts, ts, step.records_outcome):
-                return TS_MAX
+                return UNUSUAL_STEP
         elif (kind == COMMIT_AT_ONCE or kind == PREWRITE) and start_ts >= collected_ts:
             checks = step.checks
             if checks is not None:
@@ -150,12 +173,12 @@ cdef class GroupRun:
                 if kind == COMMIT_AT_ONCE:
                     value_ttl_ms = step.value_ttl_ms
                 if after_ts >= TIMESTAMP_LIMIT or value_ttl_ms >= TIMESTAMP_LIMIT:
-                    return TS_MAX
+                    return UNUSUAL_STEP
             ts = max(self.newest_ts, start_ts, after_ts) + 1
             overtaken = self.check(mutations, checks, start_ts, after_ts, ts)
             # A commit since `start_ts` is a conflict, unless the step is blind (`WriteStep.is_blind`).
             if overtaken is None or (overtaken and checks is None and not step.waits_for_locks):
-                return TS_MAX
+                return UNUSUAL_STEP
             if kind == PREWRITE:
                 visible = self.prewrite(step, start_ts, ts, overtaken)
                 if checks:
@@ -164,7 +187,7 @@ cdef class GroupRun:
                 expires_ms = min(max(now_ms, ts >> LOGICAL_BITS) + 1 + value_ttl_ms, EXPIRY_LIMIT) if value_ttl_ms else 0
                 self.commit_at_once(step, start_ts, ts, expires_ms, overtaken)
         else:
-            return TS_MAX
+            return UNUSUAL_STEP
 
         # 3. Note what the later steps of the group, and the reads beside it, must respect.
         for key, _ in mutations:
@@ -186,14 +209,15 @@ cdef class GroupRun:
         cdef dict unchecked = checks.copy() if checks else None
         cdef int state
         for key, _ in mutations:
-            state = self.state_of(key, unchecked.pop(key, None) if unchecked else None, start_ts, after_ts, commit_ts)
+            digest = unchecked.pop(key, None) if unchecked else None
+            state = self.state_of(key, digest, start_ts, after_ts, commit_ts)
             if state == UNUSUAL:
                 return None
             if state == OVERTAKEN:
                 overtaken.append(key)
         if unchecked:                    # These keys were only read, so only their values matter.
             for key, digest in unchecked.items():
-                if key in self.written or self.state_of(key, digest, TS_MAX, 0, commit_ts) == UNUSUAL:
+                if key in self.written or self.state_of(key, digest, start_ts=TS_MAX, after_ts=0, commit_ts=commit_ts) == UNUSUAL:
                     return None
         return overtaken
 
@@ -203,47 +227,51 @@ cdef class GroupRun:
         The search ends at a commit at or below `after_ts`, as in `_refuse` of nokv/mvcc/steps.py.
         """
         cdef Cursor* c = self.cursor
-        cdef size_t prefix = 1 + encoded_size(len(key)), size = prefix + TIMESTAMP_BYTES + TRAILER_SIZE
+        cdef size_t prefix_size = 1 + encoded_size(len(key)), size = prefix_size + TIMESTAMP_BYTES + TRAILER_SIZE
         cdef bytes target_bytes = PyBytes_FromStringAndSize(NULL, size)
         cdef uint8_t* target = <uint8_t*>PyBytes_AS_STRING(target_bytes)
         cdef Slice sought
         cdef uint64_t trailer, ts, last_ts = 0, long_value_ts = 0, expires_ms
-        cdef bint any_entry = False, any_record = False, ended_early = False
+        cdef bint seen_entry = False, seen_commit = False, ended_early = False, has_expired
         cdef int state = FREE, kind
         value = None
 
         # 1. Seek to the key's newest record, unless it is locked.
         target[0] = self.write_family
         put_encoded(target + 1, <const uint8_t*>PyBytes_AS_STRING(key), PyBytes_GET_SIZE(key))
-        if self.locked and target_bytes[1:prefix] in self.locked:
+        if self.locked and target_bytes[1:prefix_size] in self.locked:
             return UNUSUAL
-        put_timestamp(target + prefix, TS_MAX)
-        put_trailer(target + prefix + TIMESTAMP_BYTES, self.sequence, 255)
-        sought.data, sought.size = target, size
+        put_timestamp(target + prefix_size, TS_MAX)
+        put_trailer(target + prefix_size + TIMESTAMP_BYTES, self.sequence, SEEK_KIND)
+        sought.data = target
+        sought.size = size
         c.ops.seek(c, sought)
 
         # 2. Go through its records, newest first, down to `start_ts`. The first one has the present value.
-        while c.valid and c.key.size == size and memcmp(c.key.data, target, prefix) == 0:
-            trailer, ts = read_trailer(c.key.data + size - TRAILER_SIZE), get_timestamp(c.key.data + prefix)
+        while c.valid and c.key.size == size and memcmp(c.key.data, target, prefix_size) == 0:
+            trailer = read_trailer(c.key.data + size - TRAILER_SIZE)
+            ts = get_timestamp(c.key.data + prefix_size)
             # Only the newest entry of a versioned key counts. Those after it are older copies of the same record.
-            if (trailer >> 8) <= self.sequence and not (any_entry and ts == last_ts):
-                any_entry, last_ts = True, ts
-                if (trailer & 255) != KIND_DELETE:
-                    if (trailer & 255) != KIND_PUT or not is_write_record(c.value.data, c.value.size):
+            if sequence_of(trailer) <= self.sequence and not (seen_entry and ts == last_ts):
+                seen_entry = True
+                last_ts = ts
+                if kind_of(trailer) != KIND_DELETE:
+                    if kind_of(trailer) != KIND_PUT or not is_write_record(c.value.data, c.value.size):
                         return UNUSUAL
                     kind = write_kind(c.value.data)
                     if kind != WRITE_PUT and kind != WRITE_DELETE:
                         return UNUSUAL
-                    if not any_record and digest is not None and kind == WRITE_PUT:
+                    if not seen_commit and digest is not None and kind == WRITE_PUT:
                         expires_ms = write_expires_ms(c.value.data)
-                        if not 0 < expires_ms <= commit_ts >> LOGICAL_BITS:
+                        has_expired = 0 < expires_ms <= commit_ts >> LOGICAL_BITS
+                        if not has_expired:
                             if write_is_inline(c.value.data):
                                 value = c.value.data[write_header_size(c.value.data):c.value.size]
                             else:
                                 long_value_ts = write_start_ts(c.value.data)
                                 if not long_value_ts:
                                     return UNUSUAL
-                    any_record = True
+                    seen_commit = True
                     if ts < start_ts:
                         break
                     if ts == start_ts or write_start_ts(c.value.data) == start_ts:
@@ -266,7 +294,7 @@ cdef class GroupRun:
             value = self.read(self.default_family, key_at(key, long_value_ts))
             if value is None:
                 return UNUSUAL
-        elif not any_record:
+        elif not seen_commit:
             value = self.promoted_get(key)
         return state if self.digest_of(value) == digest else UNUSUAL
 
@@ -282,15 +310,15 @@ cdef class GroupRun:
             if expiries:
                 expires_ms = expiries.get(key, 0)
             if value is None:
-                record = write_record(WRITE_DELETE, start_ts, False, NULL, 0)
-            elif self.store_apart(key, value, start_ts, overtaken):
-                record = write_record(WRITE_PUT, start_ts, False, NULL, 0, expires_ms)
+                record = write_record(WRITE_DELETE, start_ts, inline_value=False, value=NULL, size=0)
+            elif self.add_if_long(key, value, start_ts, overtaken):
+                record = write_record(WRITE_PUT, start_ts, inline_value=False, value=NULL, size=0, expires_ms=expires_ms)
             else:
                 record = write_record(WRITE_PUT, start_ts, True, <const uint8_t*>PyBytes_AS_STRING(value), len(value), expires_ms)
             self.add(WRITE, key_at(key, commit_ts), record)
         return 0
 
-    cdef bint store_apart(self, bytes key, bytes value, uint64_t start_ts, list overtaken) except -1:
+    cdef bint add_if_long(self, bytes key, bytes value, uint64_t start_ts, list overtaken) except -1:
         """Add a long value to the family `default`, and return True in that case."""
         if len(value) <= SHORT_VALUE_BYTES_MAX or key in overtaken:
             return False
@@ -305,25 +333,25 @@ cdef class GroupRun:
         cdef uint64_t expires_ms
         cdef uint8_t[LOCK_HEADER_BYTES] head
         cdef uint8_t[8] expiry
-        cdef bint apart
+        cdef bint is_long
         secondaries = step.secondaries
-        put_number(head + LOCK_START_TS, start_ts, 8)
-        put_number(head + LOCK_TTL_MS, ttl_ms, 4)
-        put_number(head + LOCK_MIN_COMMIT_TS, min_commit_ts, 8)
-        put_number(head + LOCK_PRIMARY_SIZE, len(primary), 4)
+        put_number(head + LOCK_START_TS, start_ts, size=8)
+        put_number(head + LOCK_TTL_MS, ttl_ms, size=4)
+        put_number(head + LOCK_MIN_COMMIT_TS, min_commit_ts, size=8)
+        put_number(head + LOCK_PRIMARY_SIZE, len(primary), size=4)
         for key, value in step.mutations:
             expires_ms = expiries.get(key, 0) if expiries else 0
-            apart = value is not None and self.store_apart(key, value, start_ts, overtaken)
-            head[0] = (RECORD_VERSION << 4) | (WRITE_DELETE if value is None else WRITE_PUT)
-            head[LOCK_FLAGS] = (LOCK_LONG if apart else 0) | (LOCK_EXPIRES if expires_ms else 0)
-            put_number(expiry, expires_ms, 8)
-            pieces = (head[:LOCK_HEADER_BYTES], primary, expiry[:8 if expires_ms else 0], b"" if apart or value is None else value)
+            is_long = value is not None and self.add_if_long(key, value, start_ts, overtaken)
+            head[0] = (RECORD_VERSION << KIND_BITS) | (WRITE_DELETE if value is None else WRITE_PUT)
+            head[LOCK_FLAGS] = (LOCK_LONG if is_long else 0) | (LOCK_EXPIRES if expires_ms else 0)
+            put_number(expiry, expires_ms, size=8)
+            pieces = (head[:LOCK_HEADER_BYTES], primary, expiry[:8 if expires_ms else 0], b"" if is_long or value is None else value)
             self.add(LOCK, lock_key(key), b"".join(pieces))
             if secondaries is not None and key == primary:
-                self.add(LOCK, key_at(key, start_ts), outcome_record(start_ts, 0, secondaries))
+                self.add(LOCK, key_at(key, start_ts), outcome_record(start_ts, commit_ts=0, secondaries=secondaries))
         return secondaries is not None
 
-    cdef bint commit(self, mutations, uint64_t start_ts, uint64_t commit_ts, bint recorded) except -1:
+    cdef bint commit(self, mutations, uint64_t start_ts, uint64_t commit_ts, bint records_outcome) except -1:
         """Turn the locks into commit records. Return False, and add nothing, unless every key has a lock that allows it."""
         cdef list records = []
         cdef bytes key, encoded, record
@@ -336,8 +364,9 @@ cdef class GroupRun:
             records.append((WRITE, key_at(key, commit_ts), record))
             records.append((LOCK, encoded, None))
         self.records.extend(records)
-        if recorded:
-            self.add(LOCK, key_at(mutations[0][0], start_ts), outcome_record(start_ts, commit_ts, ()))
+        if records_outcome:
+            first_key = mutations[0][0]
+            self.add(LOCK, key_at(first_key, start_ts), outcome_record(start_ts, commit_ts, secondaries=()))
         return True
 
 
@@ -348,9 +377,9 @@ cdef bytes committed_lock(bytes lock, uint64_t start_ts, uint64_t commit_ts):
     cdef uint64_t expires_ms = 0
     cdef int kind
     cdef bint is_inline
-    if size < LOCK_HEADER_BYTES or p[0] >> 4 != RECORD_VERSION or p[LOCK_FLAGS] & ~(LOCK_LONG | LOCK_EXPIRES):
+    if size < LOCK_HEADER_BYTES or p[0] >> KIND_BITS != RECORD_VERSION or p[LOCK_FLAGS] & ~(LOCK_LONG | LOCK_EXPIRES):
         return None
-    kind = p[0] & 15
+    kind = p[0] & KIND_MASK
     if kind != WRITE_PUT and (kind != WRITE_DELETE or p[LOCK_FLAGS]):
         return None
     if get_big_endian(p + LOCK_START_TS) != start_ts or get_big_endian(p + LOCK_MIN_COMMIT_TS) > commit_ts:
@@ -362,7 +391,8 @@ cdef bytes committed_lock(bytes lock, uint64_t start_ts, uint64_t commit_ts):
     if p[LOCK_FLAGS] & LOCK_EXPIRES:
         if size - at < 8:
             return None
-        expires_ms, at = get_big_endian(p + at), at + 8
+        expires_ms = get_big_endian(p + at)
+        at += 8
         if not expires_ms:
             return None
     is_inline = kind == WRITE_PUT and not p[LOCK_FLAGS] & LOCK_LONG
@@ -375,12 +405,12 @@ cdef bytes outcome_record(uint64_t start_ts, uint64_t commit_ts, secondaries):
     cdef uint8_t[OUTCOME_BYTES] head
     cdef uint8_t[4] length
     cdef bytes key
-    head[0] = (RECORD_VERSION << 4) | KIND_OUTCOME
-    put_number(head + 1, start_ts, 8)
-    put_number(head + 9, commit_ts, 8)
+    head[0] = (RECORD_VERSION << KIND_BITS) | KIND_OUTCOME
+    put_number(head + OUTCOME_START_TS, start_ts, size=8)
+    put_number(head + OUTCOME_COMMIT_TS, commit_ts, size=8)
     cdef list pieces = [head[:OUTCOME_BYTES]]
     for key in secondaries:
-        put_number(length, len(key), 4)
+        put_number(length, len(key), size=4)
         pieces.append(length[:4])
         pieces.append(key)
     return b"".join(pieces)
@@ -388,12 +418,12 @@ cdef bytes outcome_record(uint64_t start_ts, uint64_t commit_ts, secondaries):
 
 cdef inline bytes lock_key(bytes key):
     cdef size_t size = len(key)     # raises for None
-    return encoded_key(<const uint8_t*>PyBytes_AS_STRING(key), size, False, 0)
+    return encoded_key(<const uint8_t*>PyBytes_AS_STRING(key), size, with_ts=False, ts=0)
 
 
 cdef inline bytes key_at(bytes key, uint64_t ts):
     cdef size_t size = len(key)
-    return encoded_key(<const uint8_t*>PyBytes_AS_STRING(key), size, True, ts)
+    return encoded_key(<const uint8_t*>PyBytes_AS_STRING(key), size, with_ts=True, ts=ts)
 
 
 cdef inline void put_number(uint8_t* out, uint64_t value, int size) noexcept:

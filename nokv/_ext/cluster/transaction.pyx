@@ -31,25 +31,31 @@ cdef enum:
     FLAGS_KNOWN = 7
     OUTCOME_DONE = 1
     OUTCOME_LAST = 8
-    RECORD_KEY_MAX = 65536          # of the engine
+    RECORD_KEY_MAX = 65536          # the longest key that the engine accepts
+    SHOWN_KEY_BYTES = 64            # an error message shows this much of a key
     KEY_GROUP_BYTES = 9             # the length of an encoded key is a multiple of this
-    RANGE_KEY_REST = 1              # the length of a range record's key, modulo that of a group of an encoded key
-    # A record begins with a tag, which has its place in the upper bits, and TAG_DELETE in the lowest.
+    RANGE_KEY_REST = 1              # the length of a range record's key, modulo KEY_GROUP_BYTES
+
+# A record begins with a tag. Its lowest bit is TAG_DELETE, and the others are its place: a family, or the region itself.
+cdef enum:
+    PLACE_SHIFT = 1
     TAG_DELETE = 1
     PLACE_LOCK = 1
-    PLACE_REGION = 4                # not a family: something about the region itself
+    PLACE_WRITE = 2
+    PLACE_DEFAULT = 3
+    PLACE_REGION = 4
 
 COUNTS_VERSIONS = b"counts versions"
 
 
-cdef Packer _packer(uint8_t kind):
+cdef Packer _new_packer(uint8_t kind):
     cdef Packer packer = Packer()
     packer.byte(COMMAND_VERSION)
     packer.byte(kind)
     return packer
 
 
-cdef int _pack(Packer packer, bytes data) except -1:
+cdef int _pack_bytes(Packer packer, bytes data) except -1:
     if data is None:                # Cython accepts None for `bytes`
         raise BytesRequired("bytes are needed here, not None")
     packer.sized(<const uint8_t*>PyBytes_AS_STRING(data), PyBytes_GET_SIZE(data))
@@ -67,7 +73,7 @@ def pack_step(int kind, bint flag, uint64_t start_ts, uint64_t ts, uint64_t read
 
     `checks` maps keys to the digests of their expected values.
     """
-    cdef Packer packer = _packer(GROUP_STEP)
+    cdef Packer packer = _new_packer(GROUP_STEP)
     cdef bytes key, value
     cdef uint64_t expires_ms
     packer.byte(kind)
@@ -76,7 +82,7 @@ def pack_step(int kind, bint flag, uint64_t start_ts, uint64_t ts, uint64_t read
     packer.fixed64(ts)
     packer.fixed64(reader_ts)
     packer.varint(ttl_ms)
-    _pack(packer, primary)
+    _pack_bytes(packer, primary)
     packer.varint(len(mutations))
     for key, value in mutations:
         expires_ms = expiries.get(key, 0) if value is not None and expiries else 0
@@ -84,20 +90,20 @@ def pack_step(int kind, bint flag, uint64_t start_ts, uint64_t ts, uint64_t read
             packer.byte(COMMAND_DELETE)
         else:
             packer.byte(COMMAND_PUT_EXPIRING if expires_ms else COMMAND_PUT)
-        _pack(packer, key)
+        _pack_bytes(packer, key)
         if value is not None:
-            _pack(packer, value)
+            _pack_bytes(packer, value)
         if expires_ms:
             packer.fixed64(expires_ms)
     if checks is not None:
         packer.varint(len(checks))
         for key, value in checks.items():
-            _pack(packer, key)
-            _pack(packer, value)
+            _pack_bytes(packer, key)
+            _pack_bytes(packer, value)
     if secondaries is not None:
         packer.varint(len(secondaries))
         for key in secondaries:
-            _pack(packer, key)
+            _pack_bytes(packer, key)
     return packer.seal()
 
 
@@ -107,7 +113,7 @@ def unpack_step(bytes group not None, bytes start not None, bytes end not None):
     Raises UsageError if the step is malformed, and KeyNotInRegion if a key is outside [start, end).
     """
     cdef Reader r
-    cdef uint8_t packed = 0, kind = 0, flags = 0, command = 0
+    cdef uint8_t group_kind = 0, kind = 0, flags = 0, command = 0
     cdef uint64_t start_ts = 0, ts = 0, reader_ts = 0, ttl_ms = 0, count = 0, expires_ms = 0, i
     cdef const uint8_t* key = NULL
     cdef const uint8_t* value = NULL
@@ -119,11 +125,11 @@ def unpack_step(bytes group not None, bytes start not None, bytes end not None):
     cdef list secondaries = None
 
     # 1. The fields that every step has.
-    if not open_packed(<const uint8_t*>PyBytes_AS_STRING(group), PyBytes_GET_SIZE(group), &r, &packed):
+    if not open_packed(<const uint8_t*>PyBytes_AS_STRING(group), PyBytes_GET_SIZE(group), &r, &group_kind):
         raise _malformed("step")
-    if packed != GROUP_STEP or not (read_byte(&r, &kind) and read_byte(&r, &flags) and read_fixed64(&r, &start_ts)
-                                    and read_fixed64(&r, &ts) and read_fixed64(&r, &reader_ts) and read_varint(&r, &ttl_ms)
-                                    and read_bytes(&r, &key, &key_size) and read_varint(&r, &count)):
+    if group_kind != GROUP_STEP or not (read_byte(&r, &kind) and read_byte(&r, &flags) and read_fixed64(&r, &start_ts)
+                                        and read_fixed64(&r, &ts) and read_fixed64(&r, &reader_ts) and read_varint(&r, &ttl_ms)
+                                        and read_bytes(&r, &key, &key_size) and read_varint(&r, &count)):
         raise _malformed("step")
     if kind == 0 or kind > STEP_LAST or flags & ~FLAGS_KNOWN or start_ts == 0 or ttl_ms > 0xFFFFFFFF:
         raise _malformed("step")
@@ -136,7 +142,7 @@ def unpack_step(bytes group not None, bytes start not None, bytes end not None):
         if not read_byte(&r, &command) or not read_bytes(&r, &key, &key_size) or key_size > WRITE_KEY_BYTES_MAX:
             raise _malformed("step")
         if is_outside(key, key_size, start, end):
-            raise KeyNotInRegion(f"key {key[:min(key_size, <size_t>64)]!r} is not in the region's range")
+            raise KeyNotInRegion(f"key {key[:min(key_size, <size_t>SHOWN_KEY_BYTES)]!r} is not in the region's range")
         if command == COMMAND_PUT or command == COMMAND_PUT_EXPIRING:
             if not read_bytes(&r, &value, &value_size) or value_size > VALUE_BYTES_MAX:
                 raise _malformed("step")
@@ -159,7 +165,7 @@ def unpack_step(bytes group not None, bytes start not None, bytes end not None):
             if not read_bytes(&r, &key, &key_size) or key_size > WRITE_KEY_BYTES_MAX or not read_bytes(&r, &value, &value_size):
                 raise _malformed("step")
             if is_outside(key, key_size, start, end):
-                raise KeyNotInRegion(f"key {key[:min(key_size, <size_t>64)]!r} is not in the region's range")
+                raise KeyNotInRegion(f"key {key[:min(key_size, <size_t>SHOWN_KEY_BYTES)]!r} is not in the region's range")
             checks[key[:key_size]] = value[:value_size]
     if flags & FLAG_PARALLEL:
         secondaries = []
@@ -169,17 +175,20 @@ def unpack_step(bytes group not None, bytes start not None, bytes end not None):
             if not read_bytes(&r, &key, &key_size) or key_size > WRITE_KEY_BYTES_MAX:
                 raise _malformed("step")
             secondaries.append(key[:key_size])
-    if left(&r) or (expiries and len({mutation[0] for mutation in mutations}) < len(mutations)):
+    if left(&r):
+        raise _malformed("step")
+    if expiries and len(dict(mutations)) < len(mutations):
         raise _malformed("step")        # with a duplicate key it would be unclear which value expires
     return kind, bool(flags & FLAG_OF_KIND), start_ts, ts, reader_ts, ttl_ms, primary, mutations, expiries, checks, secondaries
 
 
 def pack_answer(int outcome, uint64_t ts, bytes key not None, bytes lock not None, uint64_t version):
-    cdef Packer packer = _packer(GROUP_ANSWER)
+    """Pack the answer to a step. `lock` is a lock record, or empty."""
+    cdef Packer packer = _new_packer(GROUP_ANSWER)
     packer.byte(outcome)
     packer.fixed64(ts)
-    _pack(packer, key)
-    _pack(packer, lock)
+    _pack_bytes(packer, key)
+    _pack_bytes(packer, lock)
     packer.varint(version)
     return packer.seal()
 
@@ -187,15 +196,15 @@ def pack_answer(int outcome, uint64_t ts, bytes key not None, bytes lock not Non
 def unpack_answer(bytes data not None):
     """Return (outcome, ts, key, lock record, version). Raises UsageError if the bytes are not the answer to a step."""
     cdef Reader r
-    cdef uint8_t packed = 0, outcome = 0
+    cdef uint8_t group_kind = 0, outcome = 0
     cdef uint64_t ts = 0, version = 0
     cdef const uint8_t* key = NULL
     cdef const uint8_t* lock = NULL
     cdef size_t key_size = 0, lock_size = 0
-    if not open_packed(<const uint8_t*>PyBytes_AS_STRING(data), PyBytes_GET_SIZE(data), &r, &packed):
+    if not open_packed(<const uint8_t*>PyBytes_AS_STRING(data), PyBytes_GET_SIZE(data), &r, &group_kind):
         raise _malformed("answer")
-    if packed != GROUP_ANSWER or not (read_byte(&r, &outcome) and read_fixed64(&r, &ts) and read_bytes(&r, &key, &key_size)
-                                      and read_bytes(&r, &lock, &lock_size) and read_varint(&r, &version)):
+    if group_kind != GROUP_ANSWER or not (read_byte(&r, &outcome) and read_fixed64(&r, &ts) and read_bytes(&r, &key, &key_size)
+                                          and read_bytes(&r, &lock, &lock_size) and read_varint(&r, &version)):
         raise _malformed("answer")
     if outcome == 0 or outcome > OUTCOME_LAST or left(&r):
         raise _malformed("answer")
@@ -205,11 +214,11 @@ def unpack_answer(bytes data not None):
 def done_ts(bytes data not None):
     """Return the timestamp of a packed answer if its outcome is "done", and otherwise 0."""
     cdef Reader r
-    cdef uint8_t packed = 0, outcome = 0
+    cdef uint8_t group_kind = 0, outcome = 0
     cdef uint64_t ts = 0
-    if not open_packed(<const uint8_t*>PyBytes_AS_STRING(data), PyBytes_GET_SIZE(data), &r, &packed):
+    if not open_packed(<const uint8_t*>PyBytes_AS_STRING(data), PyBytes_GET_SIZE(data), &r, &group_kind):
         return 0
-    if packed != GROUP_ANSWER or not read_byte(&r, &outcome) or outcome != OUTCOME_DONE or not read_fixed64(&r, &ts):
+    if group_kind != GROUP_ANSWER or not read_byte(&r, &outcome) or outcome != OUTCOME_DONE or not read_fixed64(&r, &ts):
         return 0
     return ts
 
@@ -243,21 +252,22 @@ def pack_records(uint64_t proposal_id, uint64_t max_ts, records not None):
     Each record is (family, key, value or None to delete), where the family is 1 for lock, 2 for write and 3 for default. The record
     (4, COUNTS_VERSIONS, b"") makes the region count versions. Every later commit of the region gets a timestamp above `max_ts`.
     """
-    cdef Packer packer = _packer(BATCH_RECORDS)
+    cdef Packer packer = _new_packer(BATCH_RECORDS)
     cdef bytes key, value
     cdef int family
     packer.fixed64(proposal_id)
     packer.fixed64(max_ts)
     packer.varint(len(records))
     for family, key, value in records:
-        packer.byte((family << 1) | (value is None))
-        _pack(packer, key)
+        packer.byte((family << PLACE_SHIFT) | (TAG_DELETE if value is None else 0))
+        _pack_bytes(packer, key)
         if value is not None:
-            _pack(packer, value)
+            _pack_bytes(packer, value)
     return packer.seal()
 
 
 def holds_records(bytes payload not None):
+    """Return True if the header says that the payload comes from `pack_records`. It may still be malformed."""
     return PyBytes_GET_SIZE(payload) > 1 and PyBytes_AS_STRING(payload)[1] == BATCH_RECORDS
 
 
@@ -275,7 +285,7 @@ def apply_records(bytes payload not None, WriteBatch batch not None, int lock_fa
     cdef const uint8_t* key = NULL
     cdef const uint8_t* value = NULL
     cdef size_t key_size = 0, value_size = 0
-    cdef int[4] families
+    cdef int[PLACE_REGION] families     # the engine's id of each family, by its place
     cdef bytes record_key, record_value
     cdef uint64_t region_records = 0
     if not open_packed(<const uint8_t*>PyBytes_AS_STRING(payload), PyBytes_GET_SIZE(payload), &r, &kind):
@@ -288,7 +298,7 @@ def apply_records(bytes payload not None, WriteBatch batch not None, int lock_fa
     for i in range(count):
         if not read_byte(&r, &tag) or not read_bytes(&r, &key, &key_size) or key_size > RECORD_KEY_MAX:
             return None
-        place = tag >> 1
+        place = tag >> PLACE_SHIFT
         if not PLACE_LOCK <= place <= PLACE_REGION:
             return None
         if not tag & TAG_DELETE and not read_bytes(&r, &value, &value_size):
@@ -299,12 +309,14 @@ def apply_records(bytes payload not None, WriteBatch batch not None, int lock_fa
         return None
 
     # 2. Read them again, and add them.
-    families[0], families[1], families[2], families[3] = 0, lock_family, write_family, default_family
+    families[PLACE_LOCK] = lock_family
+    families[PLACE_WRITE] = write_family
+    families[PLACE_DEFAULT] = default_family
     r = start
     for i in range(count):
         read_byte(&r, &tag)
         read_bytes(&r, &key, &key_size)
-        place = tag >> 1
+        place = tag >> PLACE_SHIFT
         record_key = key[:key_size]
         record_value = None
         if not tag & TAG_DELETE:

@@ -15,7 +15,8 @@ from libc.string cimport memcmp
 from nokv._ext.base.buffer cimport Buffer, append
 from nokv._ext.base.codec cimport get_fixed32, get_fixed64, put_fixed64
 from nokv._ext.base.cursor cimport (
-    CURSOR_OK, TRAILER_SIZE, Cursor, Slice, compare_bytes, kind_expires, kind_is_reference, live_value, read_expiry, read_trailer,
+    CURSOR_OK, TRAILER_SIZE, Cursor, Slice, compare_bytes, kind_expires, kind_is_reference, kind_of, live_value, read_expiry,
+    read_trailer, sequence_of,
 )
 from nokv._ext.base.filter cimport key_hash
 from nokv._ext.cluster.mvcc cimport (
@@ -31,6 +32,10 @@ from nokv.errors import Corruption
 
 cdef extern from "pages.h":
     void nokv_unmap_pages(void* p, size_t size) noexcept nogil
+
+cdef enum:                              # `expiring` gathers each record as its expiry, the size of its key, and the key
+    KEY_SIZE_AT = 8
+    ROW_HEAD_BYTES = 16
 
 cdef struct Sum:
     uint64_t checksum
@@ -54,7 +59,7 @@ cdef class Walk:
     cdef Cursor* c
     cdef uint8_t family
     cdef uint64_t sequence, expired_ms, bytes_max
-    cdef bytes end_owner, value_owner
+    cdef bytes end_owner, value_owner   # these keep the memory of `end` and `value` alive
     cdef Slice end                      # its data is NULL if there is no bound
     cdef size_t suffix                  # keys that differ only in this many last bytes stay in one page
     # the current record
@@ -68,8 +73,12 @@ cdef class Walk:
         cdef bytes first = bytes((family,)) + (start or b"") + bytes(TRAILER_SIZE)
         cdef Slice target = _slice(first)
         core.check_open()
-        self.core, self.view, self.family = core, core._view, family
-        self.sequence, self.expired_ms, self.bytes_max = sequence, expired_ms, bytes_max
+        self.core = core
+        self.view = core._view
+        self.family = family
+        self.sequence = sequence
+        self.expired_ms = expired_ms
+        self.bytes_max = bytes_max
         if end is not None:
             self.end_owner = end
             self.end = _slice(end)
@@ -95,9 +104,11 @@ cdef class Walk:
         return found
 
     def expiring(self, uint64_t rows_max, uint64_t found_max):
-        """Return (key, expires_at_ms) for the records that expire. The page also ends at one of these numbers."""
+        """Return (key, expires_at_ms) for the records that expire.
+
+        The page also ends after `rows_max` records were read, or `found_max` were found."""
         cdef Buffer out = Buffer(NULL, 0, 0)
-        cdef uint8_t[16] head           # the expiry and the size of the key
+        cdef uint8_t[ROW_HEAD_BYTES] head
         cdef uint64_t rows = 0, count = 0
         cdef size_t at = 0, end
         cdef list found = []
@@ -106,7 +117,7 @@ cdef class Walk:
                 while self._next():
                     if self.expires_ms:
                         put_fixed64(head, self.expires_ms)
-                        put_fixed64(head + 8, self.key.size)
+                        put_fixed64(head + KEY_SIZE_AT, self.key.size)
                         if not (append(&out, head, sizeof(head)) and append(&out, self.key.data, self.key.size)):
                             raise MemoryError()
                         count += 1
@@ -115,7 +126,7 @@ cdef class Walk:
                         self.bytes_max = 0      # This ends the page at the next key.
             # The rows were gathered as bytes, because Python objects need the GIL.
             while at < out.size:
-                end = at + sizeof(head) + get_fixed64(out.data + at + 8)
+                end = at + sizeof(head) + get_fixed64(out.data + at + KEY_SIZE_AT)
                 found.append((out.data[at + sizeof(head):end], get_fixed64(out.data + at)))
                 at = end
             return found
@@ -176,7 +187,7 @@ cdef class Walk:
         to the checksum. `next_key` is an encoded key without a timestamp.
         """
         cdef Sum total = Sum(0, 0, 0)
-        cdef list decided = []
+        cdef list decided_keys = []
         cdef bytes key, encoded = None
         cdef const uint8_t* record
         cdef uint64_t commit_ts, expires_ms, checksum
@@ -196,7 +207,7 @@ cdef class Walk:
                 continue
             encoded = self.key.data[:size]
             key = decode_key(encoded)
-            decided.append(key)
+            decided_keys.append(key)
             expires_ms = write_expires_ms(record)
             if write_kind(record) == WRITE_DELETE or commit_ts < floor or 0 < expires_ms <= self.expired_ms:
                 continue
@@ -209,7 +220,7 @@ cdef class Walk:
                 total.checksum += checksum
             else:
                 _add(&total, checksum, len(key) + self.value.size)
-        return (total.checksum, total.keys, total.size), decided
+        return (total.checksum, total.keys, total.size), decided_keys
 
     cdef int _next(self) except -1 nogil:
         """Advance to the next record that has a value. Return 0 at the end of the page."""
@@ -224,9 +235,9 @@ cdef class Walk:
             if self.end.data != NULL and compare_bytes(c.key.data + 1, size - 1, self.end.data, self.end.size) >= 0:
                 break
             trailer = read_trailer(c.key.data + size)
-            if (trailer >> 8) <= self.sequence and not self._repeats(size, 0):
+            if sequence_of(trailer) <= self.sequence and not self._is_last_key(size, suffix=0):
                 # A full page ends before this record, unless it is another version of the last key.
-                if self.read_bytes >= self.bytes_max and size > self.suffix and not self._repeats(size, self.suffix):
+                if self.read_bytes >= self.bytes_max and size > self.suffix and not self._is_last_key(size, self.suffix):
                     with gil:
                         self.next_key = c.key.data[1:size - self.suffix]
                     break
@@ -236,7 +247,7 @@ cdef class Walk:
                 self.read_bytes += c.key.size + c.value.size
                 self.key = Slice(c.key.data + 1, size - 1)
                 self.value = c.value
-                self.kind = trailer & 255
+                self.kind = kind_of(trailer)
                 live = live_value(self.kind, &self.value, self.expired_ms)
                 if live < 0:
                     with gil:
@@ -250,7 +261,7 @@ cdef class Walk:
                 self.view.version.raise_status(c.status)
         return 0
 
-    cdef inline bint _repeats(self, size_t size, size_t suffix) noexcept nogil:
+    cdef inline bint _is_last_key(self, size_t size, size_t suffix) noexcept nogil:
         """Return True if the cursor's key of `size` bytes equals the last one, apart from its last `suffix` bytes."""
         return self.last.size == size and memcmp(self.last.data, self.c.key.data, size - suffix) == 0
 
@@ -313,6 +324,7 @@ cdef inline void _add(Sum* total, uint64_t checksum, size_t size) noexcept nogil
 
 
 cdef inline bint _append_sized(Buffer* out, Slice item) noexcept nogil:
+    """Append the size of `item` as four big-endian bytes, and then `item`. Return False if memory runs out."""
     cdef uint8_t[4] length
     cdef int i
     for i in range(4):

@@ -27,6 +27,8 @@ from nokv.api.ttl import milliseconds
 from nokv.errors import Closed
 
 cdef enum:
+    DEFAULT_FAMILY = 0
+    LATEST_SEQUENCE = -1                    # makes `new_scan` take the store's sequence at its start
     NO_FAMILY = FIRST_FREE_FAMILY - 1       # an id that no family ever gets, so it holds nothing
 
 cdef dict NO_NAMES = {}
@@ -76,29 +78,29 @@ cdef class Snapshot:
 
     def get(self, key, default=None):
         if SIDE_BY_SIDE and default is not UNREAD:
-            value = get_unlocked(<PyObject*>self.core, 0, key, &self.sequence)
+            value = get_unlocked(<PyObject*>self.core, DEFAULT_FAMILY, key, &self.sequence)
             if value is not False and self.open:        # if it is still open, it was open during the read
                 return default if value is None else value
         lock_now()
         self.check()
-        return self.core.read(0, key, self.sequence, default, self.now_ms)
+        return self.core.read(DEFAULT_FAMILY, key, self.sequence, default, self.now_ms)
 
     def get_many(self, keys):
         self.check()
-        return self.core.read_many(0, keys, self.sequence, self.now_ms)
+        return self.core.read_many(DEFAULT_FAMILY, keys, self.sequence, self.now_ms)
 
     def scan(self, start=None, end=None, *, prefix=None, after=None, reverse=False, limit=None, keys=True, values=True):
         if after is not None:
             start, end = range_after(start, end, after, reverse)
         self.check()
-        return new_scan(self.core, 0, self.sequence, self.now_ms, start, end, prefix, reverse, limit, keys, values)
+        return new_scan(self.core, DEFAULT_FAMILY, self.sequence, self.now_ms, start, end, prefix, reverse, limit, keys, values)
 
     def iterator(self, start=None, end=None, *, prefix=None):
         """Return a cursor that can seek and step in both directions. Closing the snapshot ends it."""
         from nokv._ext.read.iterator import Iterator
 
         self.check()
-        return Iterator(self.core, 0, self.sequence, self.now_ms, start, end, prefix, self)
+        return Iterator(self.core, DEFAULT_FAMILY, self.sequence, self.now_ms, start, end, prefix, self)
 
     def family(self, name):
         """Return a view of one family at this snapshot."""
@@ -189,7 +191,7 @@ cdef class Family(FamilyRef):
         cdef dict families
         if self._dropped:
             self.refuse()
-        if self.core._view.frozen:           # a reader publishes a view before it marks the handles
+        if self.core._view.frozen:           # a read-only database installs a new view before it sets `_dropped`
             families = self.core._view.version.families
             if families is not None and families.get(self.name) != self.number:
                 self.refuse()
@@ -205,7 +207,7 @@ cdef class Family(FamilyRef):
         if type(key) is not bytes:
             key = as_bytes(key, "key")      # this may let a writer run, so do it before reading the sequence
         self.check()
-        return self.core.read(self.number, key, self.core.sequence, default, 0)
+        return self.core.read(self.number, key, self.core.sequence, default, now_ms=0)
 
     def get_many(self, keys):
         """Return the values of `keys` in their order, with None for a missing key. All come from one snapshot."""
@@ -261,9 +263,9 @@ cdef class Family(FamilyRef):
         if after is not None:
             start, end = range_after(start, end, after, reverse)
         cdef uint64_t now_ms = self.core.view_time()
-        made = new_scan(self.core, self.number, -1, now_ms, start, end, prefix, reverse, limit, keys, values)
+        scan = new_scan(self.core, self.number, LATEST_SEQUENCE, now_ms, start, end, prefix, reverse, limit, keys, values)
         self.check()                        # afterwards: other threads may run while a scan is made
-        return made
+        return scan
 
     def iterator(self, start=None, end=None, *, prefix=None):
         """Return a cursor over start <= key < end that can seek and step in both directions. It sees no later writes."""

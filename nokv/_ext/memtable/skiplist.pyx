@@ -45,13 +45,17 @@ from nokv._ext.base.cursor cimport (
 from nokv._ext.threads.scheduling cimport nokv_pass
 
 cdef enum:
-    PASS_ITEMS = 1024               # a sort yields the processor after this many items
+    YIELD_EVERY = 1024              # a sort yields the processor after this many items
     FLUSH_AHEAD = 6                 # a flush prefetches this many nodes ahead
     INTERLEAVED = 16                # searches that take turns, so that their cache misses overlap
     LINK_AHEAD = 4                  # a finger search prefetches this many nodes ahead
     MEMCMP_WIDTH = 32               # memcmp may read this many bytes at once, even of a shorter key
-    NOT_PREFETCHED = -1
-    RUN_NODES = 4                   # successive new nodes that show whether the new keys are neighbours
+    NOT_PREFETCHED = -1             # a value of CursorState.prefetched_level
+    SAMPLE_NODES = 4                # `_are_scattered` judges the new keys by this many successive ones
+    LINK_BYTES = 8                  # the size of one of the next pointers that precede a node
+    KEY_PREFETCH_BYTES = 16         # a search prefetches this much of a node's key
+    ENTRY_PREFETCH_LINES = 4        # a cursor prefetches this many cache lines of the next node
+    INSERTION_RUN = 8               # the merge sort begins with runs of this length
 
 cdef uint64_t RADIX_MIN = 512           # minimum number of keys for a radix sort of their heads
 cdef Py_ssize_t ORDER_STEPS_MAX = 8     # a search gives up on the Order after passing this many nodes that are newer than it
@@ -63,7 +67,7 @@ _KNOBS = {"RADIX_MIN": <size_t>&RADIX_MIN, "ORDER_STEPS_MAX": <size_t>&ORDER_STE
 cdef struct Search:
     Node* node                      # the last one known to be smaller than the key
     Node* after                     # its successor, at the level that was walked last
-    Node* known                     # a node that is not smaller; a lower level that reaches it need not compare it again
+    Node* bound                     # a node that is not smaller than the key; a lower level that reaches it need not compare it again
 
 cdef inline uint64_t _head(const uint8_t* key, size_t size, size_t start) noexcept nogil:
     """Return eight bytes of a key from `start` on, padded with zeros, as a number that sorts like them."""
@@ -94,9 +98,9 @@ cdef inline bint _is_below(Node* node, const uint8_t* key, size_t size) noexcept
     return node_word < key_word if node_word != key_word else node_key_size(node) < size
 
 cdef inline void _prefetch_node(Node* node) noexcept nogil:
-    """Prefetch what a search reads: the two lowest links, and the first 16 bytes of the key. `node` may be NULL."""
-    nokv_prefetch(<void*>(<size_t>node - 16))
-    nokv_prefetch(<void*>(<size_t>node + sizeof(Node) + 15))
+    """Prefetch what a search reads: the two lowest links, and the start of the key. `node` may be NULL."""
+    nokv_prefetch(<void*>(<size_t>node - 2 * LINK_BYTES))
+    nokv_prefetch(<void*>(<size_t>node + sizeof(Node) + KEY_PREFETCH_BYTES - 1))
 
 cdef inline uint64_t _heads_below(const Order* order, uint64_t head) noexcept nogil:
     """Return the number of the Order's heads that are below `head`.
@@ -137,11 +141,11 @@ cdef inline void _start_from_order(Table* t, Search* s, const Order* order, cons
     """Start a search between the two nodes of the Order that surround the key."""
     cdef uint64_t below = _count_below(order, key, size)
     s.node = order.nodes[below - 1] if below else t.head
-    s.known = order.nodes[below] if below < order.count else NULL
+    s.bound = order.nodes[below] if below < order.count else NULL
     s.after = NULL
     _prefetch_node(s.node)
 
-cdef inline bint _walk_order(Search* s, const uint8_t* key, size_t size) noexcept nogil:
+cdef inline bint _try_walk_order(Search* s, const uint8_t* key, size_t size) noexcept nogil:
     """Like `_walk_level`, for the top level of a search that began in the Order.
 
     Return False if too many nodes were linked here since the Order was built. A search from the top of the list is faster
@@ -149,12 +153,12 @@ cdef inline bint _walk_order(Search* s, const uint8_t* key, size_t size) noexcep
     cdef int steps
     s.after = node_next(s.node, ORDER_LEVEL)
     for steps in range(ORDER_STEPS_MAX):
-        if s.after == NULL or s.after == s.known:
+        if s.after == NULL or s.after == s.bound:
             return True
         _prefetch_node(s.after)
         _prefetch_node(node_next(s.node, ORDER_LEVEL - 1))
         if not _is_below(s.after, key, size):
-            s.known = s.after
+            s.bound = s.after
             return True
         s.node = s.after
         s.after = node_next(s.node, ORDER_LEVEL)
@@ -163,12 +167,12 @@ cdef inline bint _walk_order(Search* s, const uint8_t* key, size_t size) noexcep
 cdef inline void _walk_level(Search* s, const uint8_t* key, size_t size, int level) noexcept nogil:
     """Advance on one level until `s.node` is its last node below the key, and `s.after` the next one or NULL."""
     s.after = node_next(s.node, level)
-    while s.after != NULL and s.after != s.known:
+    while s.after != NULL and s.after != s.bound:
         _prefetch_node(s.after)
         if level > 0:               # prefetch the next level too, so that two cache misses overlap
             _prefetch_node(node_next(s.node, level - 1))
         if not _is_below(s.after, key, size):
-            s.known = s.after
+            s.bound = s.after
             break
         s.node = s.after
         s.after = node_next(s.node, level)
@@ -180,10 +184,10 @@ cdef Node* _find(Table* t, const uint8_t* key, size_t size) noexcept nogil:
     cdef int level = ORDER_LEVEL        # the lowest level that has been walked
     if order != NULL:
         _start_from_order(t, &s, order, key, size)
-    if order == NULL or not _walk_order(&s, key, size):
+    if order == NULL or not _try_walk_order(&s, key, size):
         level = t.height
         s.node = t.head
-        s.known = s.after = NULL
+        s.bound = s.after = NULL
     while level > 0:
         level -= 1
         _walk_level(&s, key, size, level)
@@ -237,7 +241,7 @@ cdef void _link_sorted(Table* t, SortItem* items, uint64_t count) noexcept nogil
     cdef Node* before[HEIGHT_MAX]   # on each level, the last node that is known to be smaller
     cdef Node* node
     cdef Node* after
-    cdef Node* known                # compared already, and not smaller
+    cdef Node* bound                # compared already, and not smaller
     cdef int level
     cdef bint moved
     cdef uint64_t i
@@ -252,11 +256,11 @@ cdef void _link_sorted(Table* t, SortItem* items, uint64_t count) noexcept nogil
         # 1. Climb to the first level whose next node is not smaller. From there up, `before` is still right. The first search
         # has no finger yet, and starts at the top.
         level = 0 if i else t.height
-        known = NULL
+        bound = NULL
         while level < t.height:
             after = node_next(before[level], level)
             if not _precedes(after, node):
-                known = after
+                bound = after
                 break
             level += 1
 
@@ -267,11 +271,11 @@ cdef void _link_sorted(Table* t, SortItem* items, uint64_t count) noexcept nogil
             if moved:
                 before[level] = before[level + 1]
             after = node_next(before[level], level)
-            while after != NULL and after != known:
+            while after != NULL and after != bound:
                 if level > 0:
                     nokv_prefetch(<uint8_t*>node_next(before[level], level - 1) + sizeof(Node))
                 if not _precedes(after, node):
-                    known = after
+                    bound = after
                     break
                 before[level] = after
                 after = node_next(after, level)
@@ -290,11 +294,11 @@ cdef inline bint _compare_once(Insertion* insertion) noexcept nogil:
     if _precedes(s.after, insertion.node):
         s.node = s.after
     elif s.after != NULL:
-        s.known = s.after
+        s.bound = s.after
     # Descend past the levels whose next node needs no comparison.
     while insertion.level >= 0:
         s.after = node_next(s.node, insertion.level)
-        if s.after != NULL and s.after != s.known:
+        if s.after != NULL and s.after != s.bound:
             _prefetch_node(s.after)
             return True
         insertion.before[insertion.level] = s.node
@@ -304,30 +308,31 @@ cdef inline bint _compare_once(Insertion* insertion) noexcept nogil:
 cdef bint _are_scattered(const Order* order, SortItem* items, uint64_t count) noexcept nogil:
     """Return True if the sorted nodes lie so far apart that interleaved searches beat a finger search.
 
-    They do not if they outnumber the Order's nodes, or if a sample of successive ones has none of those in between."""
+    The new nodes count as close together if they outnumber the Order's nodes, or if no node of the Order falls within a sample
+    of successive new nodes."""
     if count > order.count:
         return False
-    if count < 2 * RUN_NODES:
+    if count < 2 * SAMPLE_NODES:
         return True
     cdef SortItem* run = items + count // 4
     cdef uint64_t below = _count_below(order, node_key(run.node), node_key_size(run.node))
-    return below < order.count and _precedes(order.nodes[below], run[RUN_NODES - 1].node)
+    return below < order.count and _precedes(order.nodes[below], run[SAMPLE_NODES - 1].node)
 
-cdef bint _link_scattered(Table* t, SortItem* items, int count) noexcept nogil:
-    """Link up to LANES sorted nodes, whose searches begin in the Order and take turns.
+cdef bint _try_link_scattered(Table* t, SortItem* items, int count) noexcept nogil:
+    """Link up to INTERLEAVED sorted nodes, whose searches begin in the Order and take turns.
 
     Return False, and link nothing, if a search passes too many nodes that are newer than the Order."""
     cdef Insertion[INTERLEAVED] insertions
     cdef Insertion* running[INTERLEAVED]
     cdef Insertion* insertion
-    cdef int i, kept, unfinished = count, rounds = 0
+    cdef int i, continuing, unfinished = count, rounds = 0
 
     # 1. Start all searches.
     for i in range(count):
         insertion = running[i] = &insertions[i]
         insertion.node = items[i].node
         if node_height(insertion.node) > ORDER_LEVEL + 1:  # it needs predecessors on levels that the Order skips
-            insertion.search = Search(t.head, NULL, NULL)
+            insertion.search = Search(node=t.head, after=NULL, bound=NULL)
             insertion.level = HEIGHT_MAX - 1
         else:
             _start_from_order(t, &insertion.search, t.order, node_key(insertion.node), node_key_size(insertion.node))
@@ -335,13 +340,14 @@ cdef bint _link_scattered(Table* t, SortItem* items, int count) noexcept nogil:
 
     # 2. In each round, every search makes one comparison. Those that have not ended move to the front of `running`.
     while unfinished:
-        kept = 0
+        continuing = 0
         for i in range(unfinished):
-            insertion = running[kept] = running[i]
+            insertion = running[continuing] = running[i]
+            # Give up if a search that began in the Order is still on its first level.
             if rounds > ORDER_STEPS_MAX and insertion.level == ORDER_LEVEL and node_height(insertion.node) <= ORDER_LEVEL + 1:
                 return False
-            kept += _compare_once(insertion)
-        unfinished = kept
+            continuing += _compare_once(insertion)      # adds 1 unless the search has ended
+        unfinished = continuing
         rounds += 1
 
     # 3. Link from the greatest node down, because a greater node does not change the predecessors of a smaller one.
@@ -360,11 +366,12 @@ cdef SortItem* _sort(SortItem* items, SortItem* spare, uint64_t count) noexcept 
     """Sort with a bottom-up merge sort, using `spare` as the second buffer. Return the buffer that has the result."""
     cdef SortItem* merged
     cdef SortItem item
-    cdef uint64_t width = 8, low, middle, high, i, j, out
+    cdef uint64_t width = INSERTION_RUN, low, middle, high, i, j, out
 
-    # 1. Sort runs of eight by insertion.
-    for low in range(0, count, 8):
-        high = min(low + 8, count)
+    # 1. Sort short runs by insertion.
+    low = 0
+    while low < count:
+        high = min(low + <uint64_t>INSERTION_RUN, count)
         for i in range(low + 1, high):
             item = items[i]
             j = i
@@ -372,12 +379,13 @@ cdef SortItem* _sort(SortItem* items, SortItem* spare, uint64_t count) noexcept 
                 items[j] = items[j - 1]
                 j -= 1
             items[j] = item
+        low = high
 
     # 2. Merge pairs of runs into the other buffer, until one run is left.
     while width < count:
         low = 0
         while low < count:
-            if low % PASS_ITEMS == 0 and count >= PASS_ITEMS:
+            if low % YIELD_EVERY == 0 and count >= YIELD_EVERY:
                 nokv_pass()
             middle = min(low + width, count)
             high = min(middle + width, count)
@@ -431,7 +439,7 @@ cdef SortItem* _sort_by_head(SortItem* items, SortItem* spare, uint64_t count) n
             counts[byte][digit] = total
             total += bucket_size
         for i in range(count):
-            if i % PASS_ITEMS == 0:
+            if i % YIELD_EVERY == 0:
                 nokv_pass()
             digit = (items[i].head >> (8 * byte)) & 255
             spare[counts[byte][digit]] = items[i]
@@ -469,7 +477,7 @@ cdef SortItem* sort_nodes(Node* latest, uint64_t count, SortItem* items) noexcep
     cdef Node* first
     while i > 0:                        # in insertion order, which may be sorted already
         i -= 1
-        if i % PASS_ITEMS == PASS_ITEMS - 1:
+        if i % YIELD_EVERY == YIELD_EVERY - 1:
             nokv_pass()
         items[i].node = node
         node = node_before(node)
@@ -479,7 +487,7 @@ cdef SortItem* sort_nodes(Node* latest, uint64_t count, SortItem* items) noexcep
     common = _common_prefix(first, latest, node_key_size(first))  # the loop corrects it
     i = 0
     while i < count:
-        if i % PASS_ITEMS == PASS_ITEMS - 1:
+        if i % YIELD_EVERY == YIELD_EVERY - 1:
             nokv_pass()
         node = items[i].node
         if node_key_size(node) < common or memcmp(node_key(node), node_key(first), common) != 0:
@@ -499,7 +507,7 @@ cdef void settle_nodes(Table* t, Node* latest, uint64_t count, SortItem* items) 
     if t.order != NULL and _are_scattered(t.order, items, count):
         while count:
             batch = <int>min(count, <uint64_t>INTERLEAVED)
-            if not _link_scattered(t, items, batch):
+            if not _try_link_scattered(t, items, batch):
                 break
             items += batch
             count -= batch
@@ -508,7 +516,7 @@ cdef void settle_nodes(Table* t, Node* latest, uint64_t count, SortItem* items) 
 
 
 # -- cursors ----------------------------------------------------------------------------------------------------------
-cdef struct Walk:                   # the state of a cursor; it follows the Cursor in one allocation
+cdef struct CursorState:            # the state of a cursor; it follows the Cursor in one allocation
     Table* table
     Node* node
     Entry* entry
@@ -524,11 +532,11 @@ cdef struct Walk:                   # the state of a cursor; it follows the Curs
 
 cdef Cursor* new_cursor(Table* t) noexcept nogil:
     """Return a cursor over the linked nodes, or NULL if memory runs out. It shows every version of every key."""
-    cdef Cursor* c = <Cursor*>calloc(1, sizeof(Cursor) + sizeof(Walk))
-    cdef Walk* w
+    cdef Cursor* c = <Cursor*>calloc(1, sizeof(Cursor) + sizeof(CursorState))
+    cdef CursorState* w
     if c == NULL:
         return NULL
-    w = <Walk*>(<uint8_t*>c + sizeof(Cursor))
+    w = <CursorState*>(<uint8_t*>c + sizeof(Cursor))
     w.table = t
     w.newest = t.largest_sequence
     w.prefetched_level = NOT_PREFETCHED
@@ -544,19 +552,19 @@ cdef Cursor* new_flush_cursor(Table* t, Node** nodes, uint64_t count) noexcept n
         free(nodes)
         return NULL
     c.ops = &_flush_ops
-    (<Walk*>c.impl).nodes = nodes
-    (<Walk*>c.impl).count = count
+    (<CursorState*>c.impl).nodes = nodes
+    (<CursorState*>c.impl).count = count
     return c
 
 cdef inline void _prefetch_entry(Node* node) noexcept nogil:
     """Prefetch a node from its lowest link to the end of a short value."""
     cdef size_t line
-    for line in range(4):
-        nokv_prefetch(<void*>(<size_t>node - 8 + CACHE_LINE * line))
+    for line in range(ENTRY_PREFETCH_LINES):
+        nokv_prefetch(<void*>(<size_t>node - LINK_BYTES + CACHE_LINE * line))
 
 cdef void _set_position(Cursor* c, Node* node, Entry* entry) noexcept nogil:
     """Set the cursor's position to (node, entry). NULL makes the cursor invalid."""
-    cdef Walk* w = <Walk*>c.impl
+    cdef CursorState* w = <CursorState*>c.impl
     cdef size_t size, key_size
     cdef uint8_t* larger
     if node == NULL or entry == NULL:
@@ -599,19 +607,19 @@ cdef void _go_to_newest(Cursor* c, Node* node) noexcept nogil:
 
 cdef void _go_to_oldest(Cursor* c, Node* node) noexcept nogil:
     """Enter a node going backward. The sentinel at the head of the list makes the cursor invalid."""
-    if node == NULL or node == (<Walk*>c.impl).table.head:
+    if node == NULL or node == (<CursorState*>c.impl).table.head:
         c.valid = False
     else:
         _set_position(c, node, _oldest(node))
 
 cdef void _seek_first(Cursor* c) noexcept nogil:
-    _go_to_newest(c, node_next((<Walk*>c.impl).table.head, 0))
+    _go_to_newest(c, node_next((<CursorState*>c.impl).table.head, 0))
 
 cdef void _seek_last(Cursor* c) noexcept nogil:
-    _go_to_oldest(c, (<Walk*>c.impl).table.tails[0])
+    _go_to_oldest(c, (<CursorState*>c.impl).table.tails[0])
 
 cdef void _seek(Cursor* c, Slice target) noexcept nogil:
-    cdef Walk* w = <Walk*>c.impl
+    cdef CursorState* w = <CursorState*>c.impl
     cdef size_t size = target.size - TRAILER_SIZE
     cdef uint64_t packed = read_trailer(target.data + size)
     # If `_prefetch_seek` has come down to level 0, it has already found the node.
@@ -634,7 +642,7 @@ cdef void _prefetch_seek(Cursor* c, Slice target, int step) noexcept nogil:
     """Advance the search for a coming seek by one level, and prefetch what the next call needs (CursorOps.ask).
 
     Step 0 searches the Order, and steps 1 to 3 walk the levels from ORDER_LEVEL down to 0."""
-    cdef Walk* w = <Walk*>c.impl
+    cdef CursorState* w = <CursorState*>c.impl
     cdef Search* s = &w.search
     cdef size_t size = target.size - TRAILER_SIZE
     cdef int level = ORDER_LEVEL + 1 - step
@@ -645,13 +653,13 @@ cdef void _prefetch_seek(Cursor* c, Slice target, int step) noexcept nogil:
         if order != NULL:
             w.prefetched_level = level
             _start_from_order(w.table, s, order, target.data, size)
-            nokv_prefetch(<uint8_t*>s.node - 8 * level)
+            nokv_prefetch(<uint8_t*>s.node - LINK_BYTES * level)
         return
     # The search has not begun if there is no Order, and it may have given up. The seek then searches by itself.
     if w.prefetched_level != level + 1:
         return
     if level == ORDER_LEVEL:
-        if not _walk_order(s, target.data, size):
+        if not _try_walk_order(s, target.data, size):
             w.prefetched_level = NOT_PREFETCHED
             return
     else:
@@ -664,7 +672,7 @@ cdef void _prefetch_seek(Cursor* c, Slice target, int step) noexcept nogil:
         nokv_prefetch(<uint8_t*>s.after + CACHE_LINE)
 
 cdef void _move_next(Cursor* c) noexcept nogil:
-    cdef Walk* w = <Walk*>c.impl
+    cdef CursorState* w = <CursorState*>c.impl
     cdef Entry* older = entry_older(w.entry)
     if older != NULL:
         _set_position(c, w.node, older)
@@ -676,7 +684,7 @@ cdef void _move_prev(Cursor* c) noexcept nogil:
 
     A chain only leads to older versions, so this walks it from the front. It compares versions and not pointers, because a
     writer may have replaced or unlinked the current entry."""
-    cdef Walk* w = <Walk*>c.impl
+    cdef CursorState* w = <CursorState*>c.impl
     cdef Entry* entry = <Entry*>nokv_load_acquire(<void**>&w.node.newest)
     cdef Entry* newer = NULL
     while entry != NULL and entry.packed > w.packed:
@@ -689,7 +697,7 @@ cdef void _move_prev(Cursor* c) noexcept nogil:
 
 cdef void _flush_go_to(Cursor* c, uint64_t index) noexcept nogil:
     """Move a flush cursor to the newest version of the node at this index, and prefetch a later node."""
-    cdef Walk* w = <Walk*>c.impl
+    cdef CursorState* w = <CursorState*>c.impl
     cdef uint8_t* ahead
     w.index = index
     if index + FLUSH_AHEAD < w.count:
@@ -703,7 +711,7 @@ cdef void _flush_seek_first(Cursor* c) noexcept nogil:
     _flush_go_to(c, 0)
 
 cdef void _flush_next(Cursor* c) noexcept nogil:
-    cdef Walk* w = <Walk*>c.impl
+    cdef CursorState* w = <CursorState*>c.impl
     cdef Entry* older = entry_older(w.entry)
     if older != NULL:
         _set_position(c, w.node, older)
@@ -711,7 +719,7 @@ cdef void _flush_next(Cursor* c) noexcept nogil:
         _flush_go_to(c, w.index + 1)
 
 cdef void _flush_seek(Cursor* c, Slice target) noexcept nogil:
-    cdef Walk* w = <Walk*>c.impl
+    cdef CursorState* w = <CursorState*>c.impl
     cdef uint64_t low = 0, high = w.count, middle
     cdef size_t size = target.size - TRAILER_SIZE
     while low < high:
@@ -727,13 +735,13 @@ cdef void _flush_seek(Cursor* c, Slice target) noexcept nogil:
             _flush_next(c)
 
 cdef void _flush_seek_last(Cursor* c) noexcept nogil:
-    cdef Walk* w = <Walk*>c.impl
+    cdef CursorState* w = <CursorState*>c.impl
     w.index = w.count - 1           # a flush cursor is never empty
     _go_to_oldest(c, w.nodes[w.index])
 
 cdef void _flush_prev(Cursor* c) noexcept nogil:
     """Like `_move_prev`. The table takes no more writes, so the current entry is still in its chain."""
-    cdef Walk* w = <Walk*>c.impl
+    cdef CursorState* w = <CursorState*>c.impl
     cdef Entry* entry = w.node.newest
     cdef Entry* newer = NULL
     while entry != w.entry:
@@ -749,15 +757,15 @@ cdef void _flush_prev(Cursor* c) noexcept nogil:
 
 cdef void _reset(Cursor* c) noexcept nogil:
     c.valid = False
-    (<Walk*>c.impl).newest = UINT64_MAX         # the next scan will also see entries that are added meanwhile
+    (<CursorState*>c.impl).newest = UINT64_MAX  # the next scan will also see entries that are added meanwhile
 
 cdef void _destroy(Cursor* c) noexcept nogil:
-    free((<Walk*>c.impl).nodes)
-    free((<Walk*>c.impl).key)
+    free((<CursorState*>c.impl).nodes)
+    free((<CursorState*>c.impl).key)
     free(c)
 
 cdef uint64_t _newest(Cursor* c, Slice low, Slice high) noexcept nogil:
-    return (<Walk*>c.impl).newest
+    return (<CursorState*>c.impl).newest
 
 cdef CursorOps _ops
 _ops.newest = _newest

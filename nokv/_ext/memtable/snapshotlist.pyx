@@ -108,13 +108,14 @@ cdef bint snapshots_add(SnapshotList* s, uint64_t value) noexcept nogil:
     if s.count and s.values[end - 1] >= value:
         index = end - 1 if s.values[end - 1] == value else find(s, value)
         if s.values[index] == value:
-            s.unheld -= s.pins[index] == 0
+            if s.pins[index] == 0:
+                s.unheld -= 1
             s.pins[index] += 1
             return True
 
     # Either end may have to move, so both need a free element.
     if s.first == 0 or end == s.capacity:
-        index -= s.first
+        index -= s.first            # `make_room` moves the elements, so count from the first one meanwhile
         if not make_room(s):
             return False
         index += s.first

@@ -54,12 +54,16 @@ from nokv._ext.sst.residency cimport read_clock
 
 from nokv.errors import Closed, Corruption, UsageError
 
+cdef enum Direction:
+    FORWARD
+    BACKWARD
+
 cdef enum:
-    FORWARD = 0
-    BACKWARD = 1
+    LAST_FAMILY = 255               # a family's id is one byte
+    NO_RANGE = -1                   # the result of `recently_changed` if no range has changed
     COMPARISONS_MAX = 64 * RECENT   # beyond this many pairs of a write and a range, `changed` seeks instead
 
-cdef bytes NEWEST = b"\0" * TRAILER_SIZE       # sorts before every real trailer of the same key
+cdef bytes SEEK_TRAILER = b"\0" * TRAILER_SIZE  # sorts before every real trailer of the same key
 
 
 cdef struct Bytes:
@@ -109,7 +113,7 @@ cdef object bounds(int family, start, end, prefix):
             upper = after
     if upper is not None:
         upper = head + upper
-    elif family < 255:
+    elif family < LAST_FAMILY:
         upper = bytes((family + 1,))
     return head + lower, upper
 
@@ -133,10 +137,10 @@ cdef class Iterator:
     cdef uint64_t now_ms            # expiry is judged at this time for the iterator's whole life
     cdef int kind                   # of the current entry
     cdef uint64_t written_at        # the sequence of the entry that the last forward move found
-    cdef bint held                  # the store holds `sequence` and `now_ms` for this iterator
+    cdef bint holds_sequence        # the store holds `sequence` and `now_ms` for this iterator
     cdef bint busy                  # a move is running, which may release the GIL
     cdef bint on_entry
-    cdef int direction              # of the last move
+    cdef Direction direction        # of the last move
     cdef Bytes current              # family || user key of the current entry
     cdef Bytes value_data           # its stored value, going backward
     cdef Slice value_slice          # the live part of its stored value
@@ -156,7 +160,7 @@ cdef class Iterator:
         self.sequence = core.sequence if sequence is None else sequence
         self.now_ms = now_ms
         core.hold(self.sequence)
-        self.held = True
+        self.holds_sequence = True
         if now_ms:
             core.pin_read_time(now_ms)
         self.view = core._view
@@ -180,8 +184,8 @@ cdef class Iterator:
         free(self.value_data.data)
         self.current.data = self.value_data.data = NULL
         self.current.size = self.current.capacity = self.value_data.size = self.value_data.capacity = 0
-        if self.held:
-            self.held = False
+        if self.holds_sequence:
+            self.holds_sequence = False
             self.core.let_go(self.sequence)
             if self.now_ms:
                 self.core.unpin_read_time(self.now_ms)
@@ -215,17 +219,17 @@ cdef class Iterator:
         """Note an entry that gave no value. Return True if the skip cache has moved `c` to the next entry to read."""
         if not self.is_skipping:
             self.begin_skipping()
-        return pass_entry(&self.passage, c, 0, backward)
+        return pass_entry(&self.passage, c, yielded=0, backward=backward)
 
-    cdef inline int begin(self) except -1:
-        """Begin a move. The caller must call `end` afterwards, even if the move fails."""
+    cdef inline int begin_move(self) except -1:
+        """Begin a move. The caller must call `end_move` afterwards, even if the move fails."""
         self.busy = True
         read_clock()                            # pages may have been evicted since the last call
         if self.passage.seek_below != NULL:     # range deletes apply, and their cursor skips entries without telling us
             self.begin_skipping()
         return 0
 
-    cdef inline int end(self) except -1:
+    cdef inline int end_move(self) except -1:
         """End a move, and record in the skip cache what it has found."""
         if self.is_skipping:
             self.is_skipping = False
@@ -238,56 +242,56 @@ cdef class Iterator:
         self.busy = False
         return 0
 
-    cdef int seek_cursor(self, bytes prefix) except -1:
-        """Move the merge cursor to the first entry, visible or not, whose family || user key is >= prefix."""
-        cdef bytes target = joined(prefix, NEWEST)
+    cdef int seek_cursor(self, bytes position) except -1:
+        """Move the merge cursor to the first entry, visible or not, whose family || user key is >= `position`."""
+        cdef bytes target = joined(position, SEEK_TRAILER)
         cdef Slice key
         key.data = <const uint8_t*>PyBytes_AS_STRING(target)
         key.size = <size_t>len(target)
         self.c.ops.seek(self.c, key)
         return 0
 
-    cdef int seek_cursor_below(self, bytes prefix) except -1:
-        """Move the merge cursor to the last entry below `prefix`, or to the very last one if `prefix` is None."""
+    cdef int seek_cursor_below(self, bytes position) except -1:
+        """Move the merge cursor to the last entry below `position`, or to the very last one if `position` is None."""
         cdef bytes target
         cdef Slice key
-        if prefix is None:
+        if position is None:
             self.c.ops.seek_last(self.c)
             return 0
-        target = joined(prefix, NEWEST)
+        target = joined(position, SEEK_TRAILER)
         key.data = <const uint8_t*>PyBytes_AS_STRING(target)
         key.size = <size_t>len(target)
         go_below(&self.passage, self.c, key)
         return 0
 
-    cdef int find_forward(self, bint skip) except -1:
-        """Advance to the first visible entry within the bounds. With `skip`, pass the versions of the current key."""
+    cdef int find_forward(self, bint skip_current) except -1:
+        """Advance to the first visible entry within the bounds. With `skip_current`, pass the versions of the current key."""
         cdef Cursor* c = self.c
         cdef const uint8_t* upper = <const uint8_t*>NULL if self.upper is None else <const uint8_t*>PyBytes_AS_STRING(self.upper)
         cdef size_t upper_size = 0 if self.upper is None else <size_t>len(self.upper)
         cdef const uint8_t* key
         cdef size_t size
-        cdef uint64_t packed
+        cdef uint64_t trailer
         self.on_entry = False
         self.direction = FORWARD
         while c.valid:
             key = c.key.data
             size = c.key.size - TRAILER_SIZE
-            packed = read_trailer(key + size)
+            trailer = read_trailer(key + size)
             # The first version that the reader sees decides about its key. Newer versions, and those after the decision, are
             # passed.
-            if sequence_of(packed) <= self.sequence and not (
-                skip and size == self.current.size and memcmp(key, self.current.data, size) == 0
+            if sequence_of(trailer) <= self.sequence and not (
+                skip_current and size == self.current.size and memcmp(key, self.current.data, size) == 0
             ):
                 if upper != NULL and compare_bytes(key, size, upper, upper_size) >= 0:
                     return 0
                 copy_into(&self.current, key, size)
-                if self.is_live(kind_of(packed), c.value):
-                    self.written_at = sequence_of(packed)
+                if self.take_if_live(kind_of(trailer), c.value):
+                    self.written_at = sequence_of(trailer)
                     self.on_entry = True
                     return 0
-                skip = True                     # deleted: its older versions are hidden
-            if not self.note_skipped(c, False):
+                skip_current = True             # deleted: its older versions are hidden
+            if not self.note_skipped(c, backward=False):
                 c.ops.next(c)
         return 0
 
@@ -301,7 +305,7 @@ cdef class Iterator:
         cdef size_t lower_size = <size_t>len(self.lower)
         cdef const uint8_t* key
         cdef size_t size
-        cdef uint64_t packed
+        cdef uint64_t trailer
         cdef Slice stored
         cdef int kind = 0, versions
         cdef bint has_value
@@ -328,11 +332,11 @@ cdef class Iterator:
                         leave_versions(&self.passage, c)
                         break
                     key = c.key.data
-                packed = read_trailer(key + size)
-                if sequence_of(packed) <= self.sequence:
-                    has_value = kind_of(packed) != KIND_DELETE
+                trailer = read_trailer(key + size)
+                if sequence_of(trailer) <= self.sequence:
+                    has_value = kind_of(trailer) != KIND_DELETE
                     if has_value:
-                        kind = kind_of(packed)
+                        kind = kind_of(trailer)
                         copy_into(&self.value_data, c.value.data, c.value.size)
                 if versions == VERSIONS_MAX:
                     leave_versions(&self.passage, c)
@@ -343,15 +347,15 @@ cdef class Iterator:
             if has_value:
                 stored.data = self.value_data.data
                 stored.size = self.value_data.size
-                if self.is_live(kind, stored):
+                if self.take_if_live(kind, stored):
                     self.on_entry = True
                     return 0
             if c.valid:
-                self.note_skipped(c, True)
+                self.note_skipped(c, backward=True)
         return 0
 
-    cdef bint is_live(self, int kind, Slice value) except -1:
-        """Return True, and set `value_slice`, if a visible entry is a value that has not expired."""
+    cdef bint take_if_live(self, int kind, Slice value) except -1:
+        """Make a visible entry the current value and return True, unless it is a delete or has expired."""
         cdef int live
         if kind != KIND_PUT:
             live = live_value(kind, &value, self.now_ms)
@@ -363,7 +367,7 @@ cdef class Iterator:
         self.value_slice = value
         return True
 
-    cdef bint finish(self) except *:
+    cdef bint move_result(self) except *:
         """Raise the cursor's error if it has one. Otherwise return True if the iterator is on an entry."""
         if self.c.status < 0:
             self.on_entry = False
@@ -391,49 +395,49 @@ cdef class Iterator:
 
     cdef _seek(self, bytes target):
         self.check()
-        self.begin()
+        self.begin_move()
         try:
             self.seek_cursor(target)
-            self.find_forward(False)
-            return self.finish()
+            self.find_forward(skip_current=False)
+            return self.move_result()
         finally:
-            self.end()
+            self.end_move()
 
     cdef _seek_below(self, bytes target):
         self.check()
-        self.begin()
+        self.begin_move()
         try:
             self.seek_cursor_below(target)
             self.find_backward()
-            return self.finish()
+            return self.move_result()
         finally:
-            self.end()
+            self.end_move()
 
     def next(self):
         """Move to the next entry. Return True if there is one. Raise UsageError if the iterator is not on an entry."""
         self.check_on_entry()
-        self.begin()
+        self.begin_move()
         try:
             if self.direction == BACKWARD:
                 self.seek_cursor(self.current.data[:self.current.size])
             else:
                 self.c.ops.next(self.c)
-            self.find_forward(True)
-            return self.finish()
+            self.find_forward(skip_current=True)
+            return self.move_result()
         finally:
-            self.end()
+            self.end_move()
 
     def prev(self):
         """Move to the previous entry. Return True if there is one. Raise UsageError if the iterator is not on an entry."""
         self.check_on_entry()
-        self.begin()
+        self.begin_move()
         try:
             if self.direction == FORWARD:
                 self.seek_cursor_below(self.current.data[:self.current.size])
             self.find_backward()
-            return self.finish()
+            return self.move_result()
         finally:
-            self.end()
+            self.end_move()
 
     def _written_at(self):
         """Return the sequence of the entry that the last forward move found. A compaction may have set it to 0."""
@@ -489,7 +493,7 @@ cdef class Iterator:
         self.close()
 
 
-cdef bint deleted_range(Store core, View view, bytes lower, bytes upper, uint64_t sequence) except *:
+cdef bint has_range_delete(Store core, View view, bytes lower, bytes upper, uint64_t sequence) except *:
     """Return True if a range delete after `sequence` overlaps lower <= key < upper. `upper` may be None."""
     cdef Slice first, end
     first.data = <const uint8_t*>PyBytes_AS_STRING(lower)
@@ -501,7 +505,7 @@ cdef bint deleted_range(Store core, View view, bytes lower, bytes upper, uint64_
 
 
 cdef Py_ssize_t recently_changed(Store core, uint64_t sequence, list ranges) except -2:
-    """Like `changed`, when the memtables remember the keys of all writes since `sequence`. Return the range's index, or -1."""
+    """Like `changed`, when the memtables remember the keys of all writes since `sequence`. Return the range's index, or NO_RANGE."""
     cdef View view = core._view
     cdef Py_ssize_t first_changed = len(ranges), i
     cdef uint64_t written
@@ -516,13 +520,13 @@ cdef Py_ssize_t recently_changed(Store core, uint64_t sequence, list ranges) exc
             for i in range(first_changed):
                 lower, upper = <tuple>ranges[i]
                 if compare_bytes(node_key(node), node_key_size(node), <const uint8_t*>PyBytes_AS_STRING(lower), <size_t>len(lower)) < 0:
-                    break               # they are in order
+                    break               # the ranges are sorted, so the key is below all later ones too
                 if upper is None or compare_bytes(
                     node_key(node), node_key_size(node), <const uint8_t*>PyBytes_AS_STRING(upper), <size_t>len(upper)
                 ) < 0:
                     first_changed = i
                     break
-    return first_changed if first_changed < len(ranges) else -1
+    return first_changed if first_changed < len(ranges) else NO_RANGE
 
 
 def changed(Store core not None, uint64_t sequence, list ranges not None, bint tables):
@@ -539,12 +543,13 @@ def changed(Store core not None, uint64_t sequence, list ranges not None, bint t
     tables = tables or view.version.newest_sequence > sequence      # a flush may have ended since the caller looked
 
     # After few writes, compare their keys with the ranges. That needs no cursor, so the pending keys need not be sorted.
-    if not tables and core.sequence - sequence <= RECENT and (core.sequence - sequence) * len(ranges) <= COMPARISONS_MAX:
+    cdef uint64_t writes = core.sequence - sequence
+    if not tables and writes <= RECENT and writes * len(ranges) <= COMPARISONS_MAX:
         index = recently_changed(core, sequence, ranges)
-        if index >= 0:
+        if index != NO_RANGE:
             return ranges[index]
         for lower, upper in ranges:
-            if deleted_range(core, view, lower, upper, sequence):
+            if has_range_delete(core, view, lower, upper, sequence):
                 return lower, upper
         return None
 
@@ -554,8 +559,8 @@ def changed(Store core not None, uint64_t sequence, list ranges not None, bint t
     c = core.open_raw_cursor(view)
     try:
         for lower, upper in ranges:
-            key = lower + NEWEST
-            if deleted_range(core, view, lower, upper, sequence):
+            key = lower + SEEK_TRAILER
+            if has_range_delete(core, view, lower, upper, sequence):
                 return lower, upper
             target.data = <const uint8_t*>PyBytes_AS_STRING(key)
             target.size = <size_t>len(key)

@@ -40,13 +40,13 @@ cdef struct RangeTombstoneCursor:
     int source_count
     RangeList** lists               # of all sources, one after the other
     int list_count
-    bint known                      # `cover` is right for low <= key < high (a NULL bound is open)
+    bint has_cover                  # `cover` is right for low <= key < high (a NULL bound is open)
     uint64_t cover                  # 0 if no visible range delete covers these keys
     Slice low
     Slice high
-    int hidden                      # entries that were stepped over between low and high
-    uint8_t* target                 # room for a jump's key
-    size_t target_room
+    int hidden_steps                # entries that were stepped over between low and high
+    uint8_t* target                 # the buffer for the key that `try_jump` seeks
+    size_t target_capacity
     Passage* reader                 # of the scan or iterator that uses this cursor; may be NULL
     Passage passage                 # tracks the skipping of hidden entries
 
@@ -57,21 +57,22 @@ cdef void find_cover(RangeTombstoneCursor* rc, const uint8_t* key, size_t size) 
     cdef uint32_t fragment
     cdef uint64_t newest
     cdef RangeSource* source
-    cdef RangeList* list
+    cdef RangeList* ranges
     cdef Slice low, high
-    rc.known = True
-    rc.hidden = 0
+    rc.has_cover = True
+    rc.hidden_steps = 0
     rc.cover = 0
     rc.low.data = rc.high.data = NULL
     rc.low.size = rc.high.size = 0
     for i in range(rc.source_count):
         source = &rc.sources[i]
-        first = 0                   # the first list that ends above the key
+        # Binary search for the first list that ends above the key.
+        first = 0
         last = source.count
         while first < last:
             middle = first + (last - first) // 2
-            list = source.lists[middle]
-            if compare_bytes(list.ends[list.count - 1].data, list.ends[list.count - 1].size, key, size) <= 0:
+            ranges = source.lists[middle]
+            if compare_bytes(ranges.ends[ranges.count - 1].data, ranges.ends[ranges.count - 1].size, key, size) <= 0:
                 first = middle + 1
             else:
                 last = middle
@@ -79,24 +80,24 @@ cdef void find_cover(RangeTombstoneCursor* rc, const uint8_t* key, size_t size) 
         low.data = high.data = NULL
         low.size = high.size = 0
         if first == source.count:       # the key is above all fragments
-            list = source.lists[first - 1]
-            low = list.ends[list.count - 1]
+            ranges = source.lists[first - 1]
+            low = ranges.ends[ranges.count - 1]
         else:
-            list = source.lists[first]
-            fragment = ranges_find(list, key, size)
-            if compare_bytes(list.starts[fragment].data, list.starts[fragment].size, key, size) <= 0:
-                newest = fragment_newest(list, fragment, rc.sequence)
+            ranges = source.lists[first]
+            fragment = ranges_find(ranges, key, size)
+            if compare_bytes(ranges.starts[fragment].data, ranges.starts[fragment].size, key, size) <= 0:
+                newest = fragment_newest(ranges, fragment, rc.sequence)
                 if newest > rc.cover:
                     rc.cover = newest
-                low = list.starts[fragment]
-                high = list.ends[fragment]
+                low = ranges.starts[fragment]
+                high = ranges.ends[fragment]
             else:                   # the key is in the gap before this fragment
-                high = list.starts[fragment]
+                high = ranges.starts[fragment]
                 if fragment:
-                    low = list.ends[fragment - 1]
+                    low = ranges.ends[fragment - 1]
                 elif first:
-                    list = source.lists[first - 1]
-                    low = list.ends[list.count - 1]
+                    ranges = source.lists[first - 1]
+                    low = ranges.ends[ranges.count - 1]
         # The cover stays the same only within the intersection of the intervals of all sources.
         if low.data != NULL and (rc.low.data == NULL or compare_slices(low, rc.low) > 0):
             rc.low = low
@@ -104,20 +105,20 @@ cdef void find_cover(RangeTombstoneCursor* rc, const uint8_t* key, size_t size) 
             rc.high = high
 
 
-cdef bint jump(RangeTombstoneCursor* rc, bint backward) noexcept nogil:
+cdef bint try_jump(RangeTombstoneCursor* rc, bint backward) noexcept nogil:
     """Move every child cursor that is older than the range delete to the other end of the range, which may hide millions of entries.
 
     Return False if there is no memory."""
     cdef Slice* bound = &rc.low if backward else &rc.high  # both bounds are set, because a range delete covers the key
     cdef size_t size = bound.size + TRAILER_SIZE
-    cdef uint8_t* room
+    cdef uint8_t* larger
     cdef Slice target
-    if size > rc.target_room:
-        room = <uint8_t*>realloc(rc.target, size)
-        if room == NULL:
+    if size > rc.target_capacity:
+        larger = <uint8_t*>realloc(rc.target, size)
+        if larger == NULL:
             return False
-        rc.target = room
-        rc.target_room = size
+        rc.target = larger
+        rc.target_capacity = size
     memcpy(rc.target, bound.data, bound.size)
     memset(rc.target + bound.size, 0, TRAILER_SIZE)
     target.data = rc.target
@@ -126,13 +127,13 @@ cdef bint jump(RangeTombstoneCursor* rc, bint backward) noexcept nogil:
     return True
 
 
-cdef bint pass_hidden(RangeTombstoneCursor* rc, bint backward) noexcept nogil:
+cdef bint try_cached_jump(RangeTombstoneCursor* rc, bint backward) noexcept nogil:
     """Look in the skip cache for a run of hidden entries. Return True if the inner cursor has jumped over one."""
     rc.passage.runs = rc.reader.runs
     rc.passage.watch = rc.reader.watch
     rc.passage.sequence = rc.reader.sequence
     rc.passage.now_ms = rc.reader.now_ms
-    return pass_over(&rc.passage, rc.inner, 0, backward)
+    return pass_over(&rc.passage, rc.inner, yielded=0, backward=backward)
 
 
 cdef void skip_hidden(RangeTombstoneCursor* rc, bint backward) noexcept nogil:
@@ -143,17 +144,19 @@ cdef void skip_hidden(RangeTombstoneCursor* rc, bint backward) noexcept nogil:
     while inner.valid:
         size = inner.key.size - TRAILER_SIZE
         # Find the cover again if the key has left the interval, at either end.
-        if not rc.known or (rc.high.data != NULL and compare_bytes(inner.key.data, size, rc.high.data, rc.high.size) >= 0) or (
-            rc.low.data != NULL and compare_bytes(inner.key.data, size, rc.low.data, rc.low.size) < 0
+        if (
+            not rc.has_cover
+            or (rc.high.data != NULL and compare_bytes(inner.key.data, size, rc.high.data, rc.high.size) >= 0)
+            or (rc.low.data != NULL and compare_bytes(inner.key.data, size, rc.low.data, rc.low.size) < 0)
         ):
             find_cover(rc, inner.key.data, size)
         if rc.cover <= sequence_of(read_trailer(inner.key.data + size)):
             break                       # no range delete is newer than the entry
-        rc.hidden += 1
+        rc.hidden_steps += 1
         passed += 1
-        if rc.hidden == HIDDEN_MAX and jump(rc, backward):
+        if rc.hidden_steps == HIDDEN_MAX and try_jump(rc, backward):
             continue
-        if passed % LOOKUP_STEPS == 0 and rc.reader != NULL and pass_hidden(rc, backward):
+        if passed % LOOKUP_STEPS == 0 and rc.reader != NULL and try_cached_jump(rc, backward):
             continue
         if backward:
             inner.ops.prev(inner)
@@ -170,35 +173,35 @@ cdef void skip_hidden(RangeTombstoneCursor* rc, bint backward) noexcept nogil:
 
 cdef void filtered_seek_first(Cursor* self) noexcept nogil:
     cdef RangeTombstoneCursor* rc = <RangeTombstoneCursor*>self.impl
-    rc.hidden = 0
+    rc.hidden_steps = 0
     rc.inner.ops.seek_first(rc.inner)
-    skip_hidden(rc, False)
+    skip_hidden(rc, backward=False)
 
 
 cdef void filtered_seek_last(Cursor* self) noexcept nogil:
     cdef RangeTombstoneCursor* rc = <RangeTombstoneCursor*>self.impl
-    rc.hidden = 0
+    rc.hidden_steps = 0
     rc.inner.ops.seek_last(rc.inner)
-    skip_hidden(rc, True)
+    skip_hidden(rc, backward=True)
 
 
 cdef void filtered_seek(Cursor* self, Slice internal_key) noexcept nogil:
     cdef RangeTombstoneCursor* rc = <RangeTombstoneCursor*>self.impl
-    rc.hidden = 0
+    rc.hidden_steps = 0
     rc.inner.ops.seek(rc.inner, internal_key)
-    skip_hidden(rc, False)
+    skip_hidden(rc, backward=False)
 
 
 cdef void filtered_next(Cursor* self) noexcept nogil:
     cdef RangeTombstoneCursor* rc = <RangeTombstoneCursor*>self.impl
     rc.inner.ops.next(rc.inner)
-    skip_hidden(rc, False)
+    skip_hidden(rc, backward=False)
 
 
 cdef void filtered_prev(Cursor* self) noexcept nogil:
     cdef RangeTombstoneCursor* rc = <RangeTombstoneCursor*>self.impl
     rc.inner.ops.prev(rc.inner)
-    skip_hidden(rc, True)
+    skip_hidden(rc, backward=True)
 
 
 cdef void filtered_reset(Cursor* self) noexcept nogil:
@@ -267,13 +270,13 @@ cdef void filtered_seek_below(Cursor* self, Slice target) noexcept nogil:
     """
     cdef RangeTombstoneCursor* rc = <RangeTombstoneCursor*>self.impl
     cdef Cursor* inner = rc.inner
-    rc.hidden = 0
+    rc.hidden_steps = 0
     inner.ops.seek(inner, target)
     if inner.valid:
         inner.ops.prev(inner)
     elif inner.status == CURSOR_OK:
         inner.ops.seek_last(inner)
-    skip_hidden(rc, True)
+    skip_hidden(rc, backward=True)
 
 
 cdef void use_skip_cache(Cursor* c, Passage* reader) noexcept nogil:

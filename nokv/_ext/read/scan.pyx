@@ -80,23 +80,26 @@ cdef extern from "Python.h":
 
 cdef enum:
     BOUNDS_INLINE = 88              # bounds that fit into this many bytes need no allocation
+    LAST_FAMILY = 255               # a family's id is one byte
+    NO_LIMIT = -1
+    CHUNK_GROWTH = 4                # each chunk has this many times the items of the one before
 
 cdef Py_ssize_t CHUNK_FIRST = 32
 cdef Py_ssize_t CHUNK_MAX = 256
 cdef size_t CHUNK_BYTES_MAX = 32 << 10  # a chunk also ends when its values have this size, so that they stay in the CPU's cache
-cdef uint64_t OTHERS_RUN = 100          # with more unsorted keys than this, the memtable is sorted without the GIL
+cdef uint64_t SORT_WITH_GIL_MAX = 100   # with more unsorted keys than this, other threads may run while the memtable is sorted
 _KNOBS = {
     "CHUNK_FIRST": <size_t>&CHUNK_FIRST,
     "CHUNK_MAX": <size_t>&CHUNK_MAX,
     "CHUNK_BYTES_MAX": <size_t>&CHUNK_BYTES_MAX,
-    "OTHERS_RUN": <size_t>&OTHERS_RUN,
+    "SORT_WITH_GIL_MAX": <size_t>&SORT_WITH_GIL_MAX,
 }
 
 
 cdef object new_scan(Store core, uint8_t family, int64_t sequence, uint64_t now_ms, start, end, prefix, bint reverse,
                      limit, bint keys, bint values):
     cdef bytes lower, upper
-    cdef int64_t items_max = -1
+    cdef int64_t items_max = NO_LIMIT
     cdef Scan scan
     if core._state != STATE_OPEN:
         core.check_open()
@@ -119,8 +122,8 @@ cdef object new_scan(Store core, uint8_t family, int64_t sequence, uint64_t now_
             upper = after
     scan = Scan.__new__(Scan)
     scan.core = core
-    scan.done = False
-    scan.put_bounds(family, lower, upper)
+    scan.released = False
+    scan.set_bounds(family, lower, upper)
     scan.now_ms = now_ms
     scan.reverse = reverse
     scan.remaining = items_max
@@ -131,7 +134,7 @@ cdef object new_scan(Store core, uint8_t family, int64_t sequence, uint64_t now_
     scan.sequence = core.sequence if sequence < 0 else <uint64_t>sequence
     scan.view = core._view
     core.hold(scan.sequence)
-    scan.held = True
+    scan.holds_sequence = True
     if now_ms:
         core.pin_read_time(now_ms)
         scan.time_pinned = True
@@ -142,7 +145,7 @@ cdef object new_scan(Store core, uint8_t family, int64_t sequence, uint64_t now_
 cdef bint trim_keys(object scan, size_t size) noexcept:
     if type(scan) is not Scan:
         return False
-    (<Scan>scan).trimmed = size
+    (<Scan>scan).trim_bytes = size
     return True
 
 
@@ -170,21 +173,21 @@ cdef class Scan:
     cdef Walker* walker
     cdef Cursor* c                  # the walker's cursor, or the only child of it that has entries left
     cdef uint64_t sequence, now_ms  # expiry is judged at `now_ms` for the whole scan
-    cdef int64_t remaining          # the items that the limit still allows, or -1 without a limit
+    cdef int64_t remaining          # the items that the limit still allows, or NO_LIMIT
     cdef PyObject** items           # the chunk; the scan owns the items from `position` to `count`
     cdef Py_ssize_t position, count
-    cdef Py_ssize_t room            # the capacity of `items`
+    cdef Py_ssize_t capacity        # the number of items for which `items` has room
     cdef Py_ssize_t chunk_size      # the number of items to produce next
-    cdef size_t chunk_bytes         # of the values in it
-    cdef size_t trimmed             # a scan without values leaves out this many bytes at the start of each key
+    cdef size_t chunk_bytes         # the total size of the values in the current chunk
+    cdef size_t trim_bytes          # a scan without values leaves out this many bytes at the start of each key
     cdef bint reverse, keys, values     # the user's arguments
-    cdef bint held, time_pinned     # the store holds `sequence`, and `now_ms`, for this scan
+    cdef bint holds_sequence, time_pinned  # the store holds `sequence`, and `now_ms`, for this scan
     cdef bint busy                  # a chunk is being produced, which may release the GIL
-    cdef bint ended                 # the cursor has passed the last key
-    cdef bint done                  # the view is released; only the items in the chunk are left
-    cdef str failed                 # the error that ended the scan, or None
+    cdef bint exhausted             # the cursor has passed the last key
+    cdef bint released              # the view is released; only the items in the chunk are left
+    cdef str failure                # the error that ended the scan, or None
     cdef bint is_skipping           # this chunk has skipped, or may skip, entries that are not values
-    cdef SkipCache* watched         # the skip cache in which puts are being watched, or NULL
+    cdef SkipCache* watched_cache   # the skip cache in which puts are being watched, or NULL
     cdef Watch watch
     cdef bint must_advance          # the cursor is still on the last entry of the previous chunk
     # Each bound is family || key with room for a trailer. Without an end key, `upper` is the next family, or empty for the last one.
@@ -193,28 +196,29 @@ cdef class Scan:
     cdef size_t lower_size, upper_size
     cdef uint8_t[BOUNDS_INLINE] inline_bounds
     cdef const uint8_t* last        # the last user key that was handled; it points into an item or into the walker's `key`
-    cdef size_t last_size           # with the family
-    cdef int reader                 # without the GIL: the number of the reader that may advance the scan without the lock
-    cdef bint avoids_cache          # without the GIL: no table of the view uses the block cache
+    cdef size_t last_size           # its size plus one for the family byte, which `last` does not include
+    # Only a free-threaded Python uses these two, in `_next_unlocked`.
+    cdef int reader                 # the number of the reader that may advance the scan without the engine lock
+    cdef bint avoids_cache          # no table of the view uses the block cache
 
     def __cinit__(self):
-        self.done = True                # only new_scan makes a usable scan
+        self.released = True            # only new_scan makes a usable scan
 
     def __dealloc__(self):
-        self._drop()
+        self._discard_chunk()
         self._release()
         free(self.items)
         if self.lower != self.inline_bounds:
             free(self.lower)
 
-    cdef int put_bounds(self, uint8_t family, bytes lower, bytes upper) except -1:
+    cdef int set_bounds(self, uint8_t family, bytes lower, bytes upper) except -1:
         """Store both bounds as internal keys that sort before all versions of their keys, so that a seek needs no copy."""
         cdef size_t need
         self.lower_size = <size_t>PyBytes_GET_SIZE(lower) + 1
         if upper is not None:
             self.upper_size = <size_t>PyBytes_GET_SIZE(upper) + 1
         else:
-            self.upper_size = 1 if family < 255 else 0
+            self.upper_size = 1 if family < LAST_FAMILY else 0
         need = self.lower_size + self.upper_size + 2 * TRAILER_SIZE
         self.lower = self.inline_bounds
         if need > BOUNDS_INLINE:
@@ -240,7 +244,7 @@ cdef class Scan:
             self.core.check_open()
         return 0
 
-    cdef void _drop(self) noexcept:
+    cdef void _discard_chunk(self) noexcept:
         """Discard the rest of the chunk."""
         while self.position < self.count:
             self._take()
@@ -248,14 +252,14 @@ cdef class Scan:
 
     cdef _release(self):
         """End the scan, and give back its cursor, its sequence, its time and its view. This may be called again."""
-        self.done = True
+        self.released = True
         self.c = NULL
         self._end_watch()
         if self.walker != NULL:
             self.view.give_back(self.walker)
             self.walker = NULL
-        if self.held:
-            self.held = False
+        if self.holds_sequence:
+            self.holds_sequence = False
             self.core.let_go(self.sequence)
             if self.time_pinned:
                 self.core.unpin_read_time(self.now_ms)
@@ -265,9 +269,9 @@ cdef class Scan:
         """Release the scan's view. This also happens when the scan ends or is garbage-collected."""
         if self.busy:
             raise UsageError("the scan is in use by another thread")
-        self._drop()
+        self._discard_chunk()
         self._release()
-        self.failed = None
+        self.failure = None
 
     def __enter__(self):
         self.check()
@@ -281,20 +285,20 @@ cdef class Scan:
 
     def __length_hint__(self):
         """Return a lower bound for the number of remaining items."""
-        return self._ready()
+        return self._available()
 
-    cdef Py_ssize_t _ready(self) except -1:
+    cdef Py_ssize_t _available(self) except -1:
         """Return the number of items that are left in the chunk, after producing a new chunk if there were none."""
         self.check()
         if self.position == self.count:
-            if not self.done:
+            if not self.released:
                 self._fill()
-            elif self.failed is not None:
+            elif self.failure is not None:
                 self._fail_again()
         return self.count - self.position
 
     cdef list take_chunk(self):
-        cdef Py_ssize_t at, count = self._ready()
+        cdef Py_ssize_t at, count = self._available()
         if count == 0:
             return None
         cdef list items = PyList_New(count)
@@ -313,10 +317,10 @@ cdef class Scan:
         if self.core is None or self.core._state != STATE_OPEN:
             self.check()
         if self.position == self.count:
-            if not self.done:
+            if not self.released:
                 self._fill()
             if self.position == self.count:
-                if self.failed is not None:
+                if self.failure is not None:
                     self._fail_again()
                 raise StopIteration
         return self._take()
@@ -334,9 +338,9 @@ cdef class Scan:
             return NULL
         if self.reader == reader_number() and self.core is not None and self.core._state == STATE_OPEN and not self.busy:
             # Only a forward scan of pairs that is under way and has no range deletes can be refilled here.
-            if self.position == self.count and self.must_advance and not self.done and self.walker.kept and self.keys and self.values:
+            if self.position == self.count and self.must_advance and not self.released and self.walker.kept and self.keys and self.values:
                 self.avoids_cache = self.avoids_cache or has_only_records(self.view)
-                if self.avoids_cache and self.chunk_size <= self.room:
+                if self.avoids_cache and self.chunk_size <= self.capacity:
                     self._fill_unlocked()
             if self.position < self.count:
                 item = self.items[self.position]
@@ -348,10 +352,12 @@ cdef class Scan:
         """Fill a chunk forwards while all entries are visible plain values. `_fill` handles any other, and the end."""
         cdef Cursor* c = self.c
         # The last item of a limit is left to `_fill`, which then releases the scan.
-        cdef Py_ssize_t count = 0, want = self.chunk_size if self.remaining < 0 else min(self.chunk_size, self.remaining - 1)
+        cdef Py_ssize_t count = 0
+        cdef Py_ssize_t want = self.chunk_size if self.remaining == NO_LIMIT else min(self.chunk_size, self.remaining - 1)
         cdef const uint8_t* last = self.last
         cdef size_t size, chunk_bytes = 0
-        cdef uint64_t packed
+        cdef uint64_t trailer
+        cdef bint is_visible_put, repeats_key
         self.position = self.count = 0
         self.busy = True
         read_clock()
@@ -363,13 +369,16 @@ cdef class Scan:
             if not c.valid:
                 break
             size = c.key.size - TRAILER_SIZE
-            packed = read_trailer(c.key.data + size)
+            trailer = read_trailer(c.key.data + size)
             # Stop at anything but a new, visible put within the bounds. The cursor stays on that entry, and `_fill` begins with
             # it.
-            if kind_of(packed) != KIND_PUT or sequence_of(packed) > self.sequence or size > self.walker.key_room \
-                    or (size == self.last_size and keys_equal(c.key.data + 1, last, size - 1)) \
-                    or (self.upper_size and compare_bytes(c.key.data, size, self.upper, self.upper_size) >= 0) \
-                    or not load_value(c):
+            is_visible_put = kind_of(trailer) == KIND_PUT and sequence_of(trailer) <= self.sequence
+            if not is_visible_put or size > self.walker.key_room:
+                break
+            repeats_key = size == self.last_size and keys_equal(c.key.data + 1, last, size - 1)
+            if repeats_key or (self.upper_size and compare_bytes(c.key.data, size, self.upper, self.upper_size) >= 0):
+                break
+            if not load_value(c):
                 break
             self.items[count] = try_pair(count, c.key.data + 1, size - 1, c.value.data, c.value.size)
             if self.items[count] == NULL:
@@ -382,7 +391,7 @@ cdef class Scan:
             count += 1
         if count:
             self.last = <const uint8_t*>memcpy(self.walker.key, last, self.last_size - 1)
-        if self.remaining >= 0:
+        if self.remaining != NO_LIMIT:
             self.remaining -= count
         self.count = count
         self.busy = False
@@ -395,8 +404,8 @@ cdef class Scan:
             if self.position < self.count:
                 items.append(self._take())
                 continue
-            if self.done:
-                if self.failed is not None:
+            if self.released:
+                if self.failure is not None:
                     self._fail_again()
                 break
             if self.chunk_size < count - len(items):
@@ -406,24 +415,24 @@ cdef class Scan:
 
     cdef int _fail_again(self) except -1:
         """Raise an error on every call after a failure, so that a failed scan does not look complete."""
-        raise UsageError(f"the scan ended with an error before ({self.failed})", hint="begin a new scan")
+        raise UsageError(f"the scan ended with an error before ({self.failure})", hint="begin a new scan")
 
     cdef void _begin_skipping(self) noexcept:
         """Start watching puts if the scan sees all writes so far. The tombstones that it skips can then be cached for later readers."""
         self.is_skipping = True
-        if self.watched == NULL and self.sequence == self.core.sequence:
-            self.watched = self.view.runs
-            watch_begin(self.watched, &self.watch, self.lower, self.lower_size)
+        if self.watched_cache == NULL and self.sequence == self.core.sequence:
+            self.watched_cache = self.view.runs
+            watch_begin(self.watched_cache, &self.watch, self.lower, self.lower_size)
         if self.walker != NULL:
-            self.walker.passage.watch = &self.watch if self.watched != NULL else NULL
+            self.walker.passage.watch = &self.watch if self.watched_cache != NULL else NULL
 
     cdef void _end_watch(self) noexcept:
         """End the watch after a chunk. Puts between two chunks are not watched, so the walker must not keep a pointer to it."""
         if self.walker != NULL:
             self.walker.passage.watch = NULL
-        if self.watched != NULL:
-            watch_end(self.watched, &self.watch)
-            self.watched = NULL
+        if self.watched_cache != NULL:
+            watch_end(self.watched_cache, &self.watch)
+            self.watched_cache = NULL
 
     cdef inline bint _note_skipped(self, Cursor* c, bint backward) noexcept:
         """Note an entry that gave no value. Return True if the skip cache has moved `c` to the next entry to read."""
@@ -437,7 +446,7 @@ cdef class Scan:
         cdef Cursor* c
         cdef Passage* passage
         # Other threads may put while the memtable is sorted. The watch must begin first, or it would miss those puts.
-        if self.view.mem.t.pending_count > OTHERS_RUN:
+        if self.view.mem.t.pending_count > SORT_WITH_GIL_MAX:
             self._begin_skipping()
         self.walker = self.core.take_walker(self.view, self.sequence)
         passage = &self.walker.passage
@@ -446,6 +455,7 @@ cdef class Scan:
         passage.now_ms = self.now_ms
         self.c = c = self.walker.c
         merge_defer_values(c)
+        # A walker is not `kept` if the view has range deletes. Its cursor then skips the entries that they hide.
         if self.is_skipping or not self.walker.kept:
             self._begin_skipping()
         if not self.walker.kept:
@@ -479,7 +489,7 @@ cdef class Scan:
         self.busy = True
         self.is_skipping = False
         try:
-            self._room_for(want)
+            self._reserve_items(want)
             if want > 0:
                 if self.walker == NULL:
                     self._start()
@@ -501,34 +511,34 @@ cdef class Scan:
                 if self.c.status < 0:
                     self.view.version.raise_status(self.c.status)
         except BaseException as error:
-            self.failed = f"{type(error).__name__}: {error}"        # not the error itself: its traceback may lead back here
-            self._drop()
+            self.failure = f"{type(error).__name__}: {error}"       # not the error itself: its traceback may lead back here
+            self._discard_chunk()
             if self.walker != NULL:
-                self.walker.kept = False
+                self.walker.kept = False    # the next scan must not reuse this cursor
             self._release()
             raise
         finally:
             self.busy = False
             self._end_watch()
-        if self.remaining >= 0:
+        if self.remaining != NO_LIMIT:
             self.remaining -= self.count
-        if self.ended or self.remaining == 0:
+        if self.exhausted or self.remaining == 0:
             self._release()
         if self.chunk_size < CHUNK_MAX:
-            self.chunk_size = min(self.chunk_size * 4, CHUNK_MAX)
+            self.chunk_size = min(self.chunk_size * CHUNK_GROWTH, CHUNK_MAX)
         return 0
 
-    cdef int _room_for(self, Py_ssize_t want) except -1:
-        if want > self.room:
+    cdef int _reserve_items(self, Py_ssize_t want) except -1:
+        if want > self.capacity:
             free(self.items)
-            self.room = 0
+            self.capacity = 0
             self.items = <PyObject**>malloc(want * sizeof(PyObject*))
             if self.items == NULL:
                 raise MemoryError()
-            self.room = want
+            self.capacity = want
         return 0
 
-    cdef int _remember(self, const uint8_t* key, size_t size) except -1:
+    cdef int _copy_last_key(self, const uint8_t* key, size_t size) except -1:
         """Copy a user key to `last`. `size` includes the family byte, which `key` does not have."""
         cdef Walker* walker = self.walker
         cdef uint8_t* larger
@@ -543,7 +553,7 @@ cdef class Scan:
         self.last_size = size
         return 0
 
-    cdef inline void _keep(self, object item) noexcept:
+    cdef inline void _append(self, object item) noexcept:
         Py_INCREF(item)
         self.items[self.count] = <PyObject*>item
         self.count += 1
@@ -558,7 +568,7 @@ cdef class Scan:
         cdef const uint8_t* key = c.key.data
         cdef object user_value
         cdef int live
-        cdef size_t start = min(1 + self.trimmed, size)
+        cdef size_t start = min(1 + self.trim_bytes, size)
         if self.values or kind != KIND_PUT:
             self._load_value(c)
         cdef Slice value = c.value
@@ -583,7 +593,7 @@ cdef class Scan:
         cdef const uint8_t* upper = self.upper
         cdef const uint8_t* last = self.last
         cdef size_t size, upper_size = self.upper_size, last_size = self.last_size
-        cdef uint64_t packed, sequence = self.sequence
+        cdef uint64_t trailer, sequence = self.sequence
         cdef bint pairs = self.keys and self.values
         cdef object item
         if self.must_advance:
@@ -593,41 +603,41 @@ cdef class Scan:
         while c.valid:
             key = c.key.data
             size = c.key.size - TRAILER_SIZE
-            packed = read_trailer(key + size)
+            trailer = read_trailer(key + size)
             if upper_size == 1:         # the bound is the next family, so one byte decides
                 if key[0] >= upper[0]:
                     break
             elif upper_size and compare_bytes(key, size, upper, upper_size) >= 0:
                 break
             # Pass versions that are too new, and those of the key that was handled last.
-            if sequence_of(packed) <= sequence and not (size == last_size and keys_equal(key + 1, last, size - 1)):
+            if sequence_of(trailer) <= sequence and not (size == last_size and keys_equal(key + 1, last, size - 1)):
                 last_size = size
-                if kind_of(packed) == KIND_PUT and pairs:
+                if kind_of(trailer) == KIND_PUT and pairs:
                     # The common case. The pair's own key serves as `last`, which saves a copy.
                     self._load_value(c)
                     item = make_pair(self.count, key + 1, size - 1, c.value.data, c.value.size)
                     last = <const uint8_t*>PyBytes_AS_STRING(<object>PyTuple_GET_ITEM(item, 0))
                     self.chunk_bytes += c.value.size
-                    self._keep(item)
+                    self._append(item)
                 else:
-                    self._remember(key + 1, size)
+                    self._copy_last_key(key + 1, size)
                     last = self.last
-                    item = None if kind_of(packed) == KIND_DELETE else self._item(c, size, kind_of(packed))
+                    item = None if kind_of(trailer) == KIND_DELETE else self._item(c, size, kind_of(trailer))
                     if item is None:
-                        if not self._note_skipped(c, False):
+                        if not self._note_skipped(c, backward=False):
                             c.ops.next(c)
                         continue
-                    self._keep(item)
+                    self._append(item)
                 if self.count == want or self.chunk_bytes >= CHUNK_BYTES_MAX:
                     self.must_advance = True
                     # The caller may free the item that `last` points into, so copy the key now.
                     if last != self.last:
-                        self._remember(last, last_size)
+                        self._copy_last_key(last, last_size)
                     return 0
-            elif self._note_skipped(c, False):
+            elif self._note_skipped(c, backward=False):
                 continue
             c.ops.next(c)
-        self.ended = True
+        self.exhausted = True
         return 0
 
     cdef int _fill_reverse(self, Py_ssize_t want) except -1:
@@ -636,7 +646,7 @@ cdef class Scan:
         cdef const uint8_t* key
         cdef uint8_t family
         cdef size_t size
-        cdef uint64_t packed
+        cdef uint64_t trailer
         cdef int versions
         cdef bint pairs = self.keys and self.values
         cdef Passage* passage = &self.walker.passage
@@ -651,7 +661,7 @@ cdef class Scan:
             if self.count == want or (self.count and self.chunk_bytes >= CHUNK_BYTES_MAX):
                 return 0
             family = key[0]
-            self._remember(key + 1, size)
+            self._copy_last_key(key + 1, size)
             candidate = None
             versions = 0
             while True:
@@ -662,15 +672,15 @@ cdef class Scan:
                         candidate = self._item(c, size, kind_of(read_trailer(c.key.data + size)))
                     leave_versions(passage, c)
                     break
-                packed = read_trailer(key + size)
-                if sequence_of(packed) <= self.sequence and not merge_has_newer(c, self.sequence):
-                    candidate = None            # so that its objects can be filled again
-                    if kind_of(packed) == KIND_PUT and pairs:
+                trailer = read_trailer(key + size)
+                if sequence_of(trailer) <= self.sequence and not merge_has_newer(c, self.sequence):
+                    candidate = None            # free the older version's pair first, so that `make_pair` can reuse it
+                    if kind_of(trailer) == KIND_PUT and pairs:
                         self._load_value(c)
                         candidate = make_pair(self.count, key + 1, size - 1, c.value.data, c.value.size)
                         self.chunk_bytes += c.value.size
-                    elif kind_of(packed) != KIND_DELETE:
-                        candidate = self._item(c, size, kind_of(packed))
+                    elif kind_of(trailer) != KIND_DELETE:
+                        candidate = self._item(c, size, kind_of(trailer))
                 c.ops.prev(c)
                 if not c.valid:
                     break
@@ -681,15 +691,15 @@ cdef class Scan:
             if c.status < 0:
                 return 0
             if candidate is not None:
-                self._keep(candidate)
+                self._append(candidate)
             elif c.valid:
-                self._note_skipped(c, True)
-        self.ended = True
+                self._note_skipped(c, backward=True)
+        self.exhausted = True
         return 0
 
 
 cdef bint has_only_records(View view) noexcept nogil:
-    """Return True if all tables have format 3 or later."""
+    """Return True if all tables have format 3 or later. Such tables are read without the block cache."""
     cdef int i, j
     for i in range(view.version.level_count):
         for j in range(view.version.data[i].count):

@@ -7,6 +7,8 @@ newer version of a key. So a get asks the tables from the top, and its first hit
 Most of those tables do not have the key, and each of their Bloom filters is a cache miss. A get therefore first lists its
 tables in a `Hint` and prefetches all their filters, and only then tests them one by one.
 
+In this file, a `prefix` is an internal key without its trailer: the family byte and the user key.
+
 A range read has one cursor for each table of level 0, and one for each level below, which moves from table to table.
 """
 
@@ -43,6 +45,14 @@ from nokv._ext.sst.tableparts cimport PART_FILTER, nokv_parts
 from nokv._ext.sst.residency import NotInMemory
 from nokv.errors import Corruption, InvariantError
 
+cdef enum:                              # the results of a get; an error is a negative CursorStatus
+    GET_ABSENT = 0
+    GET_FOUND = 1                       # the entry may be a delete
+
+cdef enum Direction:
+    FORWARD
+    BACKWARD
+
 
 # -- a level below 0 as one cursor ------------------------------------------------------------------------------------
 cdef struct LevelCursor:
@@ -51,7 +61,7 @@ cdef struct LevelCursor:
     const Slice* largest
     int count
     int current                         # the table that `inner` reads
-    bint asked                          # level_ask has already opened the table for the next seek
+    bint prefetched                     # level_prefetch_seek has already opened the table for the next seek
     Cursor* inner                       # one table cursor, which is reused for all tables
 
 
@@ -60,13 +70,13 @@ cdef inline void open_table(LevelCursor* lc, int index) noexcept nogil:
     table_cursor_reset(lc.inner, lc.tables[index])
 
 
-cdef void show_inner(LevelCursor* lc, int direction) noexcept nogil:
-    """Show the entry of `inner`. If its table has ended, continue in the next one (`direction` 1) or the previous one (-1)."""
+cdef void settle_on_entry(LevelCursor* lc, Direction direction) noexcept nogil:
+    """Take over the position of `inner`. If its table has ended, continue in the adjacent table in this direction."""
     while not lc.inner.valid and lc.inner.status == CURSOR_OK:
-        if direction > 0 and lc.current + 1 < lc.count:
+        if direction == FORWARD and lc.current + 1 < lc.count:
             open_table(lc, lc.current + 1)
             lc.inner.ops.seek_first(lc.inner)
-        elif direction < 0 and lc.current > 0:
+        elif direction == BACKWARD and lc.current > 0:
             open_table(lc, lc.current - 1)
             lc.inner.ops.seek_last(lc.inner)
         else:
@@ -82,21 +92,21 @@ cdef void level_seek_first(Cursor* self) noexcept nogil:
     cdef LevelCursor* lc = <LevelCursor*>self.impl
     open_table(lc, 0)
     lc.inner.ops.seek_first(lc.inner)
-    show_inner(lc, 1)
+    settle_on_entry(lc, FORWARD)
 
 
 cdef void level_seek_last(Cursor* self) noexcept nogil:
     cdef LevelCursor* lc = <LevelCursor*>self.impl
     open_table(lc, lc.count - 1)
     lc.inner.ops.seek_last(lc.inner)
-    show_inner(lc, -1)
+    settle_on_entry(lc, BACKWARD)
 
 
 cdef void level_seek(Cursor* self, Slice internal_key) noexcept nogil:
     cdef LevelCursor* lc = <LevelCursor*>self.impl
     cdef int index
-    if lc.asked:                        # level_ask has opened the table
-        lc.asked = False
+    if lc.prefetched:
+        lc.prefetched = False
     else:
         index = find_table(lc.largest, lc.count, internal_key.data, internal_key.size - TRAILER_SIZE)
         if index == lc.count:
@@ -104,31 +114,32 @@ cdef void level_seek(Cursor* self, Slice internal_key) noexcept nogil:
             return
         open_table(lc, index)
     lc.inner.ops.seek(lc.inner, internal_key)
-    show_inner(lc, 1)
+    settle_on_entry(lc, FORWARD)
 
 
-cdef void level_ask(Cursor* self, Slice internal_key, int step) noexcept nogil:
+cdef void level_prefetch_seek(Cursor* self, Slice internal_key, int step) noexcept nogil:
+    """Do one step of prefetching for a coming seek (CursorOps.ask). Step 0 opens the table that the seek will read."""
     cdef LevelCursor* lc = <LevelCursor*>self.impl
     cdef int index
     if step == 0:
         index = find_table(lc.largest, lc.count, internal_key.data, internal_key.size - TRAILER_SIZE)
         if index < lc.count:
             open_table(lc, index)
-        lc.asked = index < lc.count
-    if lc.asked:
+        lc.prefetched = index < lc.count
+    if lc.prefetched:
         lc.inner.ops.ask(lc.inner, internal_key, step)
 
 
 cdef void level_next(Cursor* self) noexcept nogil:
     cdef LevelCursor* lc = <LevelCursor*>self.impl
     lc.inner.ops.next(lc.inner)
-    show_inner(lc, 1)
+    settle_on_entry(lc, FORWARD)
 
 
 cdef void level_prev(Cursor* self) noexcept nogil:
     cdef LevelCursor* lc = <LevelCursor*>self.impl
     lc.inner.ops.prev(lc.inner)
-    show_inner(lc, -1)
+    settle_on_entry(lc, BACKWARD)
 
 
 cdef void level_reset(Cursor* self) noexcept nogil:
@@ -157,7 +168,7 @@ cdef uint64_t level_newest(Cursor* self, Slice low, Slice high) noexcept nogil:
 
 cdef CursorOps LEVEL_OPS
 LEVEL_OPS.newest = level_newest
-LEVEL_OPS.ask = level_ask
+LEVEL_OPS.ask = level_prefetch_seek
 LEVEL_OPS.seek_first = level_seek_first
 LEVEL_OPS.seek_last = level_seek_last
 LEVEL_OPS.seek = level_seek
@@ -211,7 +222,7 @@ cdef inline bint can_filter(const TableData* t) noexcept nogil:
 
 cdef inline TableData* table_for_key(const Level* level, const uint8_t* prefix, size_t size) noexcept nogil:
     """Return the only table of a level below 0 that may hold the key, or NULL."""
-    if level.count == 1:                # its filter answers as fast as a comparison
+    if level.count == 1:                # skip the search: the table's filter rejects other keys just as fast
         return level.tables[0]
     cdef int index = find_table(level.largest, level.count, prefix, size)
     return level.tables[index] if index < level.count else NULL
@@ -236,7 +247,7 @@ cdef inline void find_tables(Version version, const uint8_t* prefix, size_t size
             hint.count += 1
 
 
-cdef inline TableData* table_to_ask(Version version, const Hint* hint, int i) noexcept nogil:
+cdef inline TableData* candidate_table(Version version, const Hint* hint, int i) noexcept nogil:
     """Return the i-th table that a get asks: first all of level 0, and then those of the hint."""
     return version.data[0].tables[i] if i < version.data[0].count else hint.tables[i - version.data[0].count]
 
@@ -245,23 +256,23 @@ cdef inline int search(Version version, const uint8_t* prefix, size_t size, uint
                        CachedBlock** pin, const Hint* hint) noexcept nogil:
     """Ask the tables from the newest to the oldest, and return the first answer. The result is that of `Version.get`."""
     cdef int i, found
-    cdef bint tested
+    cdef bint uses_filter
     cdef TableData* t
     for i in range(version.data[0].count + hint.count):
-        t = table_to_ask(version, hint, i)
-        tested = can_filter(t)
-        if not tested or filter_may_hold(t.filter, t.filter_lines, hash):
-            found = table_get(t, prefix, size, hash, sequence, value, kind, pin, &hint.lead, tested)
-            if found != 0:
+        t = candidate_table(version, hint, i)
+        uses_filter = can_filter(t)
+        if not uses_filter or filter_may_hold(t.filter, t.filter_lines, hash):
+            found = table_get(t, prefix, size, hash, sequence, value, kind, pin, &hint.lead, passed_filter=uses_filter)
+            if found != GET_ABSENT:
                 return found
     # A hint has room for SORTED_RUNS_MAX levels. Any deeper ones are asked without prefetching.
     for i in range(hint.next_level, version.filled_count):
         t = table_for_key(version.filled_levels[i], prefix, size)
         if t != NULL:
-            found = table_get(t, prefix, size, hash, sequence, value, kind, pin, &hint.lead, False)
-            if found != 0:
+            found = table_get(t, prefix, size, hash, sequence, value, kind, pin, &hint.lead, passed_filter=False)
+            if found != GET_ABSENT:
                 return found
-    return 0
+    return GET_ABSENT
 
 
 # -- version ----------------------------------------------------------------------------------------------------------
@@ -292,10 +303,10 @@ cdef class Version:
                 self.data[i].tables[j] = &table.t
                 self.newest_sequence = max(self.newest_sequence, table.t.newest_sequence)
                 # Every search below level 0 relies on this order.
-                if i and j and compare_bytes(self.data[i].tables[j - 1].largest.data, self.data[i].tables[j - 1].largest.size,
-                                             table.t.smallest.data, table.t.smallest.size) >= 0:
+                if i > 0 and j > 0 and compare_bytes(self.data[i].tables[j - 1].largest.data, self.data[i].tables[j - 1].largest.size,
+                                                     table.t.smallest.data, table.t.smallest.size) >= 0:
                     raise InvariantError(f"level {i}: {tables[j - 1].path} and {table.path} overlap")
-            if i and tables:
+            if i > 0 and tables:
                 copy_largest(&self.data[i])
                 self.filled_levels[self.filled_count] = &self.data[i]
                 self.filled_count += 1
@@ -350,13 +361,13 @@ cdef class Version:
         cdef Hint hint
         pin[0] = NULL
         if self.level_count == 0:
-            return 0
+            return GET_ABSENT
         find_tables(self, prefix, prefix_size, hash, &hint)
         # Most keys are in the oldest table, so prefetch the key's place there while the filters arrive. That guess is less
         # certain if the table is in level 0, and then it pays only with a hash index, which needs no search.
         cdef int count = self.data[0].count + hint.count
-        if hint.count or (count and has_hash_index(table_to_ask(self, &hint, count - 1))):
-            find_place(table_to_ask(self, &hint, count - 1), Slice(prefix, prefix_size), hash, &hint.lead)
+        if hint.count or (count and has_hash_index(candidate_table(self, &hint, count - 1))):
+            find_place(candidate_table(self, &hint, count - 1), Slice(prefix, prefix_size), hash, &hint.lead)
             prefetch_lines(hint.lead.next, hint.lead.lines)
         return search(self, prefix, prefix_size, hash, sequence, value, kind, pin, &hint)
 
@@ -372,7 +383,7 @@ cdef class Version:
         cdef TableData* t
         cdef int i
         for i in range(self.data[0].count + hint.count):
-            t = table_to_ask(self, hint, i)
+            t = candidate_table(self, hint, i)
             if not can_filter(t) or filter_may_hold(t.filter, t.filter_lines, hash):
                 find_place(t, Slice(prefix, prefix_size), hash, &hint.lead)
                 return t
@@ -389,14 +400,14 @@ cdef class Version:
         if self.level_count:
             for i in range(self.data[0].count):
                 out[n] = table_cursor(self.data[0].tables[i], cached)
+                if out[n] == NULL:
+                    return self._destroy_cursors(out, n)
                 n += 1
-                if out[n - 1] == NULL:
-                    return self._destroy_cursors(out, n - 1)
         for i in range(self.filled_count):
             out[n] = level_cursor(self.filled_levels[i], cached)
+            if out[n] == NULL:
+                return self._destroy_cursors(out, n)
             n += 1
-            if out[n - 1] == NULL:
-                return self._destroy_cursors(out, n - 1)
         return n
 
     cdef int _destroy_cursors(self, Cursor** out, int n) noexcept nogil:
@@ -433,7 +444,7 @@ cdef class Version:
         cdef int found = self.get(p, len(prefix), filter_hash(p, len(prefix)), sequence, &value, &kind, &pin)
         if found < 0:
             self.raise_status(found)
-        if found != 1:
+        if found != GET_FOUND:
             return None
         return kind, PyBytes_FromStringAndSize(<const char*>value.data, <Py_ssize_t>value.size)
 
@@ -446,18 +457,20 @@ cdef class Version:
         cdef int room = self.cursor_count()
         cdef Cursor** children = <Cursor**>calloc(room + 1, sizeof(Cursor*))
         cdef Cursor* merged
+        cdef Cursor* reader
         cdef int n
         cdef int i
         if children == NULL:
             raise MemoryError
-        n = self.add_cursors(children, room, False)
+        n = self.add_cursors(children, room, cached=False)
         if n < 0:
             free(children)
             raise MemoryError
-        for i in range(0 if keep_packed is None else n):
-            # A level cursor reads all of its tables through one table cursor.
-            table_cursor_keep_packed((<LevelCursor*>children[i].impl).inner if children[i].ops == &LEVEL_OPS else children[i],
-                                     <const uint8_t*><const char*>keep_packed, size_max, table_format >= 4)
+        if keep_packed is not None:
+            for i in range(n):
+                # A level cursor reads all of its tables through one table cursor.
+                reader = (<LevelCursor*>children[i].impl).inner if children[i].ops == &LEVEL_OPS else children[i]
+                table_cursor_keep_packed(reader, <const uint8_t*><const char*>keep_packed, size_max, has_format_4=table_format >= 4)
         merged = merge_cursors(children, n)
         if merged == NULL:
             for i in range(n):

@@ -18,7 +18,8 @@ from nokv._ext.redis.replies import NULL_ARRAY, CommandError
 
 cdef enum:
     TRIMMED_TOGETHER = 100              # `MAXLEN ~` removes multiples of this, which is the size of a node in Redis
-    NO_LENGTH = -1
+    NO_LENGTH = -1                      # the command has no `MAXLEN ~ count`
+    MAXLEN_WORDS = 3                    # the number of words in that option
 
 cdef enum:                              # indexes into `Entry.numbers`
     FIRST_NUMBER = 0                    # of a list: the number in the row of its first element
@@ -64,7 +65,7 @@ cdef Py_ssize_t set_fields(Executor call, bytes key, tuple words) except -1:
         raise wrong_arity(call)
     cdef Entry entry = call.open_key(key, HASH)
     cdef Py_ssize_t added = hash_put(call, entry, words)
-    call.save_key(entry, b"hset", True)
+    call.save_key(entry, b"hset", new_version=True)
     return added
 
 
@@ -84,8 +85,8 @@ def hincrby(Keyspace call not None, bytes key not None, bytes field not None, by
     if old is not None and not read_integer(old, len(old), &before):
         raise CommandError("ERR hash value is not an integer")
     cdef object total = checked_sum(before, change)
-    hash_put(call, entry, (field, b"%d" % total), True)
-    call.save_key(entry, b"hincrby", True)
+    hash_put(call, entry, (field, b"%d" % total), keeps_expiries=True)
+    call.save_key(entry, b"hincrby", new_version=True)
     return total
 
 
@@ -150,7 +151,7 @@ cpdef list list_take(Keyspace call, Entry entry, int64_t count, bint right):
 cpdef list list_pop(Keyspace call, Entry entry, int64_t count, bint right):
     """Remove and return up to `count` elements, and save the entry."""
     cdef list values = list_take(call, entry, min(count, entry.size), right)
-    call.save_key(entry, b"rpop" if right else b"lpop", True)
+    call.save_key(entry, b"rpop" if right else b"lpop", new_version=True)
     return values
 
 
@@ -159,15 +160,15 @@ cpdef bytes list_move(Keyspace call, Entry entry, bytes destination, bint from_r
     cdef Entry target = entry if entry.key == destination else call.open_key(destination, LIST)
     cdef list values = list_take(call, entry, 1, from_right)
     list_extend(call, target, values, to_right)
-    call.save_key(target, b"rpush" if to_right else b"lpush", True)
-    call.save_key(entry, b"rpop" if from_right else b"lpop", True)
+    call.save_key(target, b"rpush" if to_right else b"lpush", new_version=True)
+    call.save_key(entry, b"rpop" if from_right else b"lpop", new_version=True)
     return values[0]
 
 
 cdef object push(Keyspace call, bytes key, tuple values, bint right):
     cdef Entry entry = call.open_key(key, LIST)
     list_extend(call, entry, values, right)
-    call.save_key(entry, b"rpush" if right else b"lpush", True)
+    call.save_key(entry, b"rpush" if right else b"lpush", new_version=True)
     return entry.size
 
 
@@ -186,24 +187,24 @@ cdef object pop(Executor call, bytes key, tuple words, bint right):
 
 
 def lpush(Keyspace call not None, bytes key not None, *values):
-    return push(call, key, values, False)
+    return push(call, key, values, right=False)
 
 
 def rpush(Keyspace call not None, bytes key not None, *values):
-    return push(call, key, values, True)
+    return push(call, key, values, right=True)
 
 
 def lpop(Executor call not None, bytes key not None, *words):
-    return pop(call, key, words, False)
+    return pop(call, key, words, right=False)
 
 
 def rpop(Executor call not None, bytes key not None, *words):
-    return pop(call, key, words, True)
+    return pop(call, key, words, right=True)
 
 
 def rpoplpush(Keyspace call not None, bytes source not None, bytes destination not None):
     cdef Entry entry = call.lookup_key(source, LIST)
-    return None if entry is None else list_move(call, entry, destination, True, False)
+    return None if entry is None else list_move(call, entry, destination, from_right=True, to_right=False)
 
 
 def lrange(Keyspace call not None, bytes key not None, bytes first not None, bytes last not None):
@@ -227,22 +228,22 @@ cpdef int stream_append(Keyspace call, Entry entry, uint64_t ms, uint64_t sequen
     return 0
 
 
-cdef int64_t rough_length(tuple words) except -2:
+cdef int64_t approximate_maxlen(tuple words) except -2:
     """Return the count if the words begin with `MAXLEN ~ count` and it is positive. Otherwise return NO_LENGTH."""
-    cdef int64_t longest = 0
-    if len(words) < 3 or not is_word(words[0], b"maxlen") or words[1] != b"~":
+    cdef int64_t maxlen = 0
+    if len(words) < MAXLEN_WORDS or not is_word(words[0], b"maxlen") or words[1] != b"~":
         return NO_LENGTH
-    return longest if read_integer(<bytes?>words[2], len(words[2]), &longest) and longest > 0 else NO_LENGTH
+    return maxlen if read_integer(<bytes?>words[2], len(words[2]), &maxlen) and maxlen > 0 else NO_LENGTH
 
 
 def xadd_shortcut(Keyspace call not None, bytes key not None, *words):
     """Run `XADD key [MAXLEN ~ count] * field value ...` unless it has to trim. Return NotImplemented otherwise."""
-    cdef int64_t longest = rough_length(words) if len(words) > 5 else NO_LENGTH
-    cdef Py_ssize_t id_at = 0 if longest == NO_LENGTH else 3
+    cdef int64_t maxlen = approximate_maxlen(words) if len(words) > MAXLEN_WORDS + 2 else NO_LENGTH
+    cdef Py_ssize_t id_at = 0 if maxlen == NO_LENGTH else MAXLEN_WORDS
     if words[id_at] != b"*" or (len(words) - id_at - 1) % 2:
         return NotImplemented
     cdef Entry entry = call.open_key(key, STREAM)
-    cdef bint must_trim = longest != NO_LENGTH and entry.size + 1 - longest >= TRIMMED_TOGETHER
+    cdef bint must_trim = maxlen != NO_LENGTH and entry.size + 1 - maxlen >= TRIMMED_TOGETHER
     if must_trim or entry.numbers[LAST_SEQUENCE] == UINT64_MAX:
         return NotImplemented
 
@@ -250,7 +251,7 @@ def xadd_shortcut(Keyspace call not None, bytes key not None, *words):
     cdef uint64_t ms = max(<uint64_t>call.step.now_ms, entry.numbers[LAST_MS])
     cdef uint64_t sequence = entry.numbers[LAST_SEQUENCE] + 1 if ms == entry.numbers[LAST_MS] else 0
     stream_append(call, entry, ms, sequence, words[id_at + 1:])
-    call.save_key(entry, b"xadd", True)
+    call.save_key(entry, b"xadd", new_version=True)
 
     cdef char[41] text                  # two numbers of up to 20 digits, and a hyphen
     cdef Py_ssize_t size = write_decimal(text, ms)
@@ -261,5 +262,8 @@ def xadd_shortcut(Keyspace call not None, bytes key not None, *words):
 
 def xtrim_shortcut(Keyspace call not None, bytes key not None, *words):
     """Run `XTRIM key MAXLEN ~ count` unless it has to trim. Return NotImplemented otherwise."""
-    cdef int64_t longest = rough_length(words) if len(words) == 3 else NO_LENGTH
-    return 0 if longest != NO_LENGTH and call.open_key(key, STREAM).size - longest < TRIMMED_TOGETHER else NotImplemented
+    cdef int64_t maxlen = approximate_maxlen(words) if len(words) == MAXLEN_WORDS else NO_LENGTH
+    if maxlen == NO_LENGTH:
+        return NotImplemented
+    cdef Entry entry = call.open_key(key, STREAM)
+    return 0 if entry.size - maxlen < TRIMMED_TOGETHER else NotImplemented

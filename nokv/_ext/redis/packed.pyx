@@ -11,8 +11,15 @@ from libc.string cimport memcpy
 cdef enum:
     LZF_RATIO_MAX = 88              # three bytes stand for at most 264
     ELEMENTS_MAX = 1 << 22          # Redis packs a few thousand at most, unless it is told otherwise
-    END = 0xFF
+    LZF_LONG_COPY = 9               # the longest copy that a control byte can express; a further byte adds to it
+    END = 0xFF                      # the last byte of a listpack or a ziplist
     UNKNOWN_COUNT = 0xFFFF          # the header's count of a value with this many elements or more
+
+cdef enum:                          # the largest sizes that fit into 1, 2, 3 and 4 groups of seven bits
+    SIZE_MAX_1 = (1 << 7) - 1
+    SIZE_MAX_2 = (1 << 14) - 1
+    SIZE_MAX_3 = (1 << 21) - 1
+    SIZE_MAX_4 = (1 << 28) - 1
 
 cdef struct Input:
     const uint8_t* at
@@ -31,7 +38,7 @@ cdef inline const uint8_t* take(Input* source, uint64_t size) except NULL:
     return source.at - size
 
 
-cdef inline uint64_t little(Input* source, int size) except? 1:
+cdef inline uint64_t read_little_endian(Input* source, int size) except? 1:
     cdef const uint8_t* data = take(source, size)
     cdef uint64_t value = 0
     cdef int i
@@ -40,7 +47,7 @@ cdef inline uint64_t little(Input* source, int size) except? 1:
     return value
 
 
-cdef inline bytes text(Input* source, uint64_t size):
+cdef inline bytes read_string(Input* source, uint64_t size):
     return PyBytes_FromStringAndSize(<const char*>take(source, size), <Py_ssize_t>size)
 
 
@@ -70,13 +77,13 @@ def lzf_decompress(bytes data not None, uint64_t size):
     cdef bytes result = PyBytes_FromStringAndSize(NULL, <Py_ssize_t>size)
     cdef char* out = PyBytes_AS_STRING(result)
     while source.left:
-        control = little(&source, 1)
+        control = read_little_endian(&source, 1)
         length, distance = control + 1, 0
         if control >= 32:
             length = (control >> 5) + 2
-            if length == 9:
-                length += little(&source, 1)
-            distance = ((control & 31) << 8 | little(&source, 1)) + 1
+            if length == LZF_LONG_COPY:
+                length += read_little_endian(&source, 1)
+            distance = ((control & 31) << 8 | read_little_endian(&source, 1)) + 1
         if length > size - made or distance > made:
             raise ValueError("a compressed string points outside itself")
         if distance:
@@ -93,39 +100,40 @@ def lzf_decompress(bytes data not None, uint64_t size):
 cpdef int back_length_bytes(uint64_t size) noexcept:
     """Return the length of the size field that follows a listpack element, by the rule of Redis 7.0."""
     # Each byte holds seven bits. From two bytes on, the largest size that would fit gets one byte more.
-    return 1 + <int>(size > 127) + <int>(size >= 16383) + <int>(size >= 2097151) + <int>(size >= 268435455)
+    return 1 + <int>(size > SIZE_MAX_1) + <int>(size >= SIZE_MAX_2) + <int>(size >= SIZE_MAX_3) + <int>(size >= SIZE_MAX_4)
 
 
 def read_listpack(bytes data not None):
     """Return the elements of a listpack. The first bits of each tell its form, and it ends with its own size."""
     cdef Input source = input_of(data)
     cdef list items = []
-    cdef uint64_t count, first, before
+    cdef uint64_t count, first, before, element_bytes
     cdef int size
     take(&source, 4)                                # the total size
-    count = little(&source, 2)
+    count = read_little_endian(&source, 2)
     while len(items) <= ELEMENTS_MAX:
         before = source.left
-        first = little(&source, 1)
+        first = read_little_endian(&source, 1)
         if first < 0x80:                            # a number of 7 bits
-            items.append(decimal(first, 64))
+            items.append(decimal(first, bits=64))
         elif first < 0xC0:                          # a string with a length of 6 bits
-            items.append(text(&source, first & 0x3F))
+            items.append(read_string(&source, first & 0x3F))
         elif first < 0xE0:                          # a signed number of 13 bits
-            items.append(decimal((first & 0x1F) << 8 | little(&source, 1), 13))
+            items.append(decimal((first & 0x1F) << 8 | read_little_endian(&source, 1), bits=13))
         elif first < 0xF0:                          # a string with a length of 12 bits
-            items.append(text(&source, (first & 0x0F) << 8 | little(&source, 1)))
+            items.append(read_string(&source, (first & 0x0F) << 8 | read_little_endian(&source, 1)))
         elif first == 0xF0:                         # a string with a length of 32 bits
-            items.append(text(&source, little(&source, 4)))
+            items.append(read_string(&source, read_little_endian(&source, 4)))
         elif first <= 0xF4:                         # a signed number of 2, 3, 4 or 8 bytes
-            size = 8 if first == 0xF4 else <int>first - 0xEF
-            items.append(decimal(little(&source, size), 8 * size))
+            size = 8 if first == 0xF4 else <int>first - 0xF1 + 2
+            items.append(decimal(read_little_endian(&source, size), bits=8 * size))
         elif first == END:
             return checked(&source, items, count)
         else:
             raise ValueError("a listpack has an unknown encoding")
-        size = back_length_bytes(before - source.left)
-        if before - source.left in (16383, 2097151, 268435455) and source.left and source.at[0] != 0:
+        element_bytes = before - source.left
+        size = back_length_bytes(element_bytes)
+        if element_bytes in (SIZE_MAX_2, SIZE_MAX_3, SIZE_MAX_4) and source.left and source.at[0] != 0:
             size -= 1                               # Redis 8.8 and Valkey 9.1 write these sizes without a leading zero
         take(&source, size)
     raise ValueError(f"a listpack has more than {ELEMENTS_MAX} elements")
@@ -141,25 +149,25 @@ def read_ziplist(bytes data not None):
     cdef uint64_t count, first
     cdef int size
     take(&source, 8)                                # the total size, and the offset of the last element
-    count = little(&source, 2)
+    count = read_little_endian(&source, 2)
     while len(items) <= ELEMENTS_MAX:
-        first = little(&source, 1)                  # the size of the element before
+        first = read_little_endian(&source, 1)      # the size of the element before
         if first == END:
             return checked(&source, items, count)
         if first == 0xFE:                           # that size has four more bytes
             take(&source, 4)
-        first = little(&source, 1)
+        first = read_little_endian(&source, 1)
         size = ZIPLIST_NUMBER_BYTES.get(first, 0)
         if size:
-            items.append(decimal(little(&source, size), 8 * size))
+            items.append(decimal(read_little_endian(&source, size), bits=8 * size))
         elif first < 0x40:                          # strings with a length of 6, 14 or 32 bits
-            items.append(text(&source, first))
+            items.append(read_string(&source, first))
         elif first < 0x80:
-            items.append(text(&source, (first & 0x3F) << 8 | little(&source, 1)))
+            items.append(read_string(&source, (first & 0x3F) << 8 | read_little_endian(&source, 1)))
         elif first < 0xC0:
-            items.append(text(&source, int.from_bytes(text(&source, 4), "big")))
+            items.append(read_string(&source, int.from_bytes(read_string(&source, 4), "big")))
         elif 0xF1 <= first <= 0xFD:                 # the numbers from 0 to 12
-            items.append(decimal(first - 0xF1, 64))
+            items.append(decimal(first - 0xF1, bits=64))
         else:
             raise ValueError("a ziplist has an unknown encoding")
     raise ValueError(f"a ziplist has more than {ELEMENTS_MAX} elements")

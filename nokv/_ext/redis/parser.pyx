@@ -17,21 +17,27 @@ from nokv._ext.redis.text cimport read_integer
 from nokv.errors import UsageError
 
 cdef enum:
-    LINE_BYTES_MAX = 65536
-    WORDS_MAX = 1048576
-    WORD_BYTES_MAX = 67108864
-    REQUEST_BYTES_MAX = 134217728
+    LINE_BYTES_MAX = 64 << 10
+    WORDS_MAX = 1 << 20
+    WORD_BYTES_MAX = 64 << 20
+    REQUEST_BYTES_MAX = 128 << 20
     WORDS_BEFORE_LOGIN_MAX = 10
-    WORD_BYTES_BEFORE_LOGIN_MAX = 16384
-    PEEK_BYTES_MAX = 262144
-    IDLE_BYTES_MAX = 16384
+    WORD_BYTES_BEFORE_LOGIN_MAX = 16 << 10
+    PEEK_BYTES_MAX = 256 << 10          # `peek` looks at this much of the input
+    IDLE_BYTES_MAX = 16 << 10           # an empty buffer that is larger is freed
+    CRLF_BYTES = 2
+    INCOMPLETE = -1                     # the result of `line` if the end of the line has not arrived
+    SIZE_UNREAD = -1                    # the value of `word_bytes` before the header of the next word is read
 
 WORD_BYTES_LIMIT = WORD_BYTES_MAX
 REQUEST_BYTES_LIMIT = REQUEST_BYTES_MAX
 
+# A word of an inline request is a bare part, then perhaps a part in double or in single quotes, and then white space or the
+# end of the line. The three groups are the bare part and the contents of the two kinds of quotes.
 cdef object INLINE_WORD = re.compile(
     rb"""([^\s"']*+)(?:"((?:\\.|[^"\\])*+)"|'((?:\\'|[^'])*+)')?(?:\s+|\Z)""", re.DOTALL
 )
+# An escape within double quotes is a backslash, and then either x and two hexadecimal digits or any one character.
 cdef object ESCAPE = re.compile(rb"\\(?:x([0-9a-fA-F]{2})|(.))", re.DOTALL)
 cdef dict ESCAPED = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"b": b"\b", b"a": b"\a"}
 
@@ -85,7 +91,7 @@ cdef class Parser:
         try:
             while len(found) < most and (words := copy.take()) is not None:
                 found.append(words)
-        except ProtocolError:           # `take` raises it when its turn has come
+        except ProtocolError:           # `take` raises it again when it reaches that request
             pass
         return found
 
@@ -97,7 +103,7 @@ cdef class Parser:
             self.at = 0
 
     cdef Py_ssize_t line(self, uint8_t last, str what) except -2:
-        """Return the number of bytes before `last`, or -1 if the line is incomplete. `what` names the line in an error.
+        """Return the number of bytes before `last`, or INCOMPLETE. `what` names the line in an error.
 
         A CR must be followed by one more byte. `searched` keeps a line that arrives slowly from being searched again."""
         cdef const uint8_t* start = self.buffer.data + self.at
@@ -108,7 +114,7 @@ cdef class Parser:
             raise ProtocolError(f"too big {what}")
         if size + (last == c'\r') >= left:
             self.searched = size
-            return -1
+            return INCOMPLETE
         self.searched = 0
         return size
 
@@ -119,18 +125,21 @@ cdef class Parser:
         cdef const uint8_t* start = self.buffer.data + self.at
         cdef bint array = start[0] == c'*'
         cdef Py_ssize_t size = self.line(c'\r', "mbulk count string") if array else self.line(c'\n', "inline request")
-        if size < 0:
+        if size == INCOMPLETE:
             return False
         if not array:
-            self.words, self.words_left = split_inline(start[:size].strip()), 0
+            self.words = split_inline(start[:size].strip())
+            self.words_left = 0
             self.at += size + 1
             return True
         if not read_integer(start + 1, size - 1, &self.words_left) or self.words_left > WORDS_MAX:
             raise ProtocolError("invalid multibulk length")
         if self.words_left > WORDS_BEFORE_LOGIN_MAX and not self.logged_in:
             raise ProtocolError("unauthenticated multibulk length")
-        self.words, self.word_bytes, self.request_bytes = [], -1, 0
-        self.at += size + 2
+        self.words = []
+        self.word_bytes = SIZE_UNREAD
+        self.request_bytes = 0
+        self.at += size + CRLF_BYTES
         return True
 
     cdef bint read_word(self) except -1:
@@ -140,9 +149,9 @@ cdef class Parser:
         cdef const uint8_t* start = self.buffer.data + self.at
         cdef Py_ssize_t size
         cdef int64_t announced = 0
-        if self.word_bytes < 0:
+        if self.word_bytes == SIZE_UNREAD:
             size = self.line(c'\r', "bulk count string")
-            if size < 0:
+            if size == INCOMPLETE:
                 return False
             if start[0] != c'$':
                 raise ProtocolError(f"expected '$', got '{chr(start[0])}'")
@@ -154,19 +163,20 @@ cdef class Parser:
                 raise ProtocolError("too big request")
             self.word_bytes = announced
             self.request_bytes += announced
-            self.at += size + 2
-            start += size + 2
-        if <size_t>self.word_bytes + 2 > self.buffer.size - self.at:
+            self.at += size + CRLF_BYTES
+            start += size + CRLF_BYTES
+        if <size_t>self.word_bytes + CRLF_BYTES > self.buffer.size - self.at:
             return False
         self.words.append(start[:self.word_bytes])
-        self.at += self.word_bytes + 2
-        self.word_bytes = -1
+        self.at += self.word_bytes + CRLF_BYTES
+        self.word_bytes = SIZE_UNREAD
         self.words_left -= 1
         return True
 
 
 def _unescaped(found):
-    return bytes([int(found[1], 16)]) if found[1] else ESCAPED.get(found[2], found[2])
+    hex_digits, character = found.groups()
+    return bytes([int(hex_digits, 16)]) if hex_digits else ESCAPED.get(character, character)
 
 
 cdef list split_inline(bytes line):

@@ -14,12 +14,14 @@ cimport cython
 from nokv._ext.redis.rows cimport part
 
 cdef enum:
-    CACHE_BYTES_MAX = 67108864
+    CACHE_BYTES_MAX = 64 << 20
     ROW_BYTES = 200                     # what a cached row is assumed to take beside its key and value
-    CREDIT_PER_GET = 8                  # each get allows reading this many rows ahead, which bounds the waste to a constant factor
-    BYTES_PER_CREDIT = 1024             # reading this much ahead costs as much as one more row
+    # Reading ahead is limited by a token bucket, `read_ahead_credit`, so that it wastes at most a constant factor.
+    CREDIT_PER_GET = 8                  # each get adds this many tokens
+    BYTES_PER_CREDIT = 1024             # reading ahead takes one token for each row, and one for this many bytes
+    RANGE_GROWTH = 8                    # a scan extends a known range by this many times its rows, up to READ_AHEAD_ROWS
     SECTION_BYTES = 8                   # rows that share this many first bytes are of one sort, such as the heads of a database
-    COLLECTION_BYTES = 20               # a section and an id
+    COLLECTION_BYTES = 20               # the rows of one hash, list or other collection share a section and an id
 
 cdef Py_ssize_t READ_AHEAD_AFTER_FETCHES = 16
 cdef Py_ssize_t READ_AHEAD_ROWS = 256
@@ -35,6 +37,7 @@ class RowsMissing(Exception):
 
 
 cdef bytes section_end(bytes key):
+    """Return the smallest key above all keys of this key's section."""
     cdef bytes section = part(key, 0, SECTION_BYTES).rstrip(b"\xff")
     return section[:-1] + bytes([section[-1] + 1])
 
@@ -57,14 +60,20 @@ cdef class SnapshotRows:
     cdef Py_ssize_t fetches, read_ahead_credit
 
     def __cinit__(self):
-        self.missing_keys, self.missing_scans, self.incomplete = {}, {}, set()
+        self.missing_keys = {}
+        self.missing_scans = {}
+        self.incomplete = set()
         self.unused_prefixes = set()
         self.read_ahead_credit = 4 * READ_AHEAD_ROWS
         self.forget()
 
     cdef int forget(self) except -1:
-        self.values, self.bounds, self.scanned, self.size_bytes = {}, [], [], 0
-        self.fetched_keys, self.fetched_scans = [], []
+        self.values = {}
+        self.bounds = []
+        self.scanned = []
+        self.size_bytes = 0
+        self.fetched_keys = []
+        self.fetched_scans = []
         return 0
 
     @property
@@ -74,7 +83,9 @@ cdef class SnapshotRows:
     def take_missing(self):
         """Return the keys and the scans that dry runs have asked for, and forget them."""
         missing = list(self.missing_keys), list(self.missing_scans)
-        self.missing_keys, self.missing_scans, self.incomplete = {}, {}, set()
+        self.missing_keys = {}
+        self.missing_scans = {}
+        self.incomplete = set()
         return missing
 
     def get(self, bytes key not None):
@@ -107,7 +118,7 @@ cdef class SnapshotRows:
                 self.fetch(missing, [])
                 return
             # A script that reads many keys one by one often needs their neighbours, too.
-            self.fetch([], [Scan(missing[0], section_end(missing[0]), False, READ_AHEAD_ROWS)])
+            self.fetch([], [Scan(missing[0], section_end(missing[0]), reverse=False, limit=READ_AHEAD_ROWS)])
             self.read_ahead_credit -= READ_AHEAD_ROWS + (self.size_bytes - before) // BYTES_PER_CREDIT
 
     cdef bint is_scanned(self, bytes key) except -1:
@@ -130,7 +141,8 @@ cdef class SnapshotRows:
             wanted = start, end, reverse, limit
             if at % 2:                  # the scan begins in a known range
                 low, high = self.bounds[at - 1], self.bounds[at]
-                first, last = bisect_left(self.scanned, max(low, start)), bisect_left(self.scanned, min(high, end))
+                first = bisect_left(self.scanned, max(low, start))
+                last = bisect_left(self.scanned, min(high, end))
                 if last - first >= limit or (low <= start and end <= high):
                     count = min(limit, last - first)
                     keys = self.scanned[last - count:last][::-1] if reverse else self.scanned[first:first + count]
@@ -138,7 +150,7 @@ cdef class SnapshotRows:
 
                 # Ask for the rows behind that range. Many pops of one queue extend it often, so it grows geometrically.
                 known = bisect_left(self.scanned, high) - bisect_left(self.scanned, low)
-                count = max(limit - (last - first), min(8 * known, <Py_ssize_t>READ_AHEAD_ROWS))
+                count = max(limit - (last - first), min(RANGE_GROWTH * known, <Py_ssize_t>READ_AHEAD_ROWS))
                 wanted = (start, low, True, count) if reverse else (high, end, False, count)
             if self.fetch is None:
                 # A missing row of the same collection may hold bounds that make this scan much cheaper.
@@ -163,7 +175,9 @@ cdef class SnapshotRows:
 
         # Merge the range into `bounds`. Each of its ends is a new bound only if it is outside the known ranges.
         first, last = bisect_left(self.bounds, low), bisect_right(self.bounds, high)
-        self.bounds[first:last] = [low] * (first % 2 == 0) + [high] * (last % 2 == 0)
+        new_start = [] if first % 2 else [low]
+        new_end = [] if last % 2 else [high]
+        self.bounds[first:last] = new_start + new_end
 
     cdef int remember(self, rows) except -1:
         cdef bytes key, value

@@ -2,7 +2,7 @@
 """The rows of strings, and the most frequent commands on strings and keys.
 
 A short string is stored in its head. A long one is stored in chunks, so that APPEND, SETBIT and EXPIRE do not rewrite all
-of it. Bytes that a chunk lacks count as zeros.
+of it. Bytes that a chunk lacks count as zeros. `entry.rows` is the prefix of the chunks' keys, and is empty for a short string.
 """
 
 from libc.stdint cimport INT64_MAX, INT64_MIN, int64_t
@@ -14,8 +14,8 @@ from nokv._ext.redis.rows cimport is_word, numbered
 from nokv._ext.redis.replies import CommandError
 
 cdef enum:
-    SHORT_BYTES_MAX = 32768
-    STRING_BYTES_MAX = 536870912
+    SHORT_BYTES_MAX = 32 << 10
+    STRING_BYTES_MAX = 512 << 20
 
 STRING_BYTES_LIMIT = STRING_BYTES_MAX
 
@@ -35,7 +35,7 @@ def read(Keyspace call not None, Entry entry not None, int64_t start=0, int64_t 
     return b"".join(chunks)[start - first * CHUNK_BYTES:stop - first * CHUNK_BYTES]
 
 
-cdef inline bytes whole(Keyspace call, Entry entry):
+cdef inline bytes value_of(Keyspace call, Entry entry):
     """Return the value of a string, or None for an absent key."""
     if entry is None:
         return None
@@ -43,6 +43,7 @@ cdef inline bytes whole(Keyspace call, Entry entry):
 
 
 cdef bytes overwritten(bytes old, Py_ssize_t start, bytes data):
+    """Return `old` with `data` at the offset `start`. A gap before it is filled with zeros."""
     return old[:start].ljust(start, b"\0") + data + old[start + len(data):]
 
 
@@ -58,7 +59,9 @@ def write(Keyspace call not None, Entry entry not None, int64_t start, bytes dat
         return
     if not entry.rows:                  # the string becomes a long one, so its value moves into chunks
         old = entry.value
-        entry.value, entry.size, entry.rows = b"", 0, call.new_rows()
+        entry.value = b""
+        entry.size = 0
+        entry.rows = call.new_rows()
         write(call, entry, 0, old)
 
     # `first` is the offset of each chunk in the string. A chunk is read only if it may exist and a part of it stays.
@@ -78,7 +81,7 @@ cpdef int store(Keyspace call, bytes key, Entry old, bytes value, int64_t expire
         entry.value, entry.size = value, len(value)
     else:
         write(call, entry, 0, value)
-    return call.save_key(entry, event, True)
+    return call.save_key(entry, event, new_version=True)
 
 
 cpdef int64_t expiry_of(Executor call, bytes unit, bytes amount) except -1:
@@ -93,7 +96,7 @@ cpdef int64_t expiry_of(Executor call, bytes unit, bytes amount) except -1:
 
 # -- commands ---------------------------------------------------------------------------------------------------------
 def get(Keyspace call not None, bytes key not None):
-    return whole(call, call.lookup_key(key, STRING))
+    return value_of(call, call.lookup_key(key, STRING))
 
 
 def mget(Keyspace call not None, *keys):
@@ -101,7 +104,7 @@ def mget(Keyspace call not None, *keys):
     cdef Entry entry
     for key in keys:
         entry = call.lookup_key(key, ANY_KIND)
-        values.append(whole(call, entry) if entry is not None and entry.kind == STRING else None)
+        values.append(value_of(call, entry) if entry is not None and entry.kind == STRING else None)
     return values
 
 
@@ -132,7 +135,7 @@ def set_(Executor call not None, bytes key not None, bytes value not None, *word
 
     cdef int64_t expires_ms = 0 if unit is None else expiry_of(call, unit, amount)
     cdef Entry old = call.lookup_key(key, STRING if wants_old else ANY_KIND)
-    old_value = whole(call, old) if wants_old else None
+    old_value = value_of(call, old) if wants_old else None
     if (if_present and old is None) or (if_absent and old is not None):
         return old_value
     store(call, key, old, value, old.expires_ms if keeps_expiry and old is not None else expires_ms, b"set")

@@ -16,9 +16,11 @@ from hpack import huffman_constants as huffman
 from hpack.table import HeaderTable
 
 cdef enum:
-    TABLE_BYTES_MAX = 4096
-    ENTRY_OVERHEAD = 32
-    END_OF_STRING = 256
+    TABLE_BYTES_MAX = 4096  # the default size of the dynamic table, which is also the most that we allow
+    ENTRY_OVERHEAD = 32  # HPACK adds this to the size of each field
+    END_OF_STRING = 256  # the Huffman symbol after those of the 256 bytes
+    INNER_NODES = 256  # of a binary tree with 257 leaves
+    INTEGER_GROUPS_MAX = 5  # the most groups of seven bits that we accept in a number
 
 cdef enum:  # The highest set bit of a field's first byte gives its kind. The lower bits begin a number (RFC 7541, 6).
     INDEXED = 128
@@ -27,7 +29,7 @@ cdef enum:  # The highest set bit of a field's first byte gives its kind. The lo
     LITERAL_MASK = 15  # for a literal that is not added to the table
     HUFFMAN = 128  # in the first byte of a text
 
-cdef int16_t _tree[256][2]  # the children of each inner node of the Huffman code; a leaf is -1 - symbol
+cdef int16_t _tree[INNER_NODES][2]  # the children of each inner node of the Huffman code; a leaf is -1 - symbol
 
 
 cdef int _build_tree() except -1:
@@ -37,7 +39,7 @@ cdef int _build_tree() except -1:
         for shift in range(length - 1, 0, -1):
             bit = code >> shift & 1
             if not _tree[node][bit]:
-                if nodes == 256:
+                if nodes == INNER_NODES:
                     raise ImportError("the hpack package has an unknown Huffman code")
                 _tree[node][bit] = nodes
                 nodes += 1
@@ -53,7 +55,7 @@ cdef class _Field:
     cdef Py_ssize_t name_bytes, size
 
 
-cdef _Field _field(str name, Py_ssize_t name_bytes, str value, Py_ssize_t value_bytes):
+cdef _Field _new_field(str name, Py_ssize_t name_bytes, str value, Py_ssize_t value_bytes):
     cdef _Field field = _Field.__new__(_Field)
     field.pair = (name, value)
     field.name_bytes = name_bytes
@@ -62,7 +64,7 @@ cdef _Field _field(str name, Py_ssize_t name_bytes, str value, Py_ssize_t value_
 
 
 _build_tree()
-cdef list _STATIC = [_field(n.decode(), len(n), v.decode(), len(v)) for n, v in HeaderTable.STATIC_TABLE]
+cdef list _STATIC = [_new_field(n.decode(), len(n), v.decode(), len(v)) for n, v in HeaderTable.STATIC_TABLE]
 
 
 cdef Py_ssize_t _integer(Reader* r, uint8_t mask) except -1:
@@ -75,7 +77,7 @@ cdef Py_ssize_t _integer(Reader* r, uint8_t mask) except -1:
     value = byte & mask
     if value < mask:
         return value
-    for group in range(5):
+    for group in range(INTEGER_GROUPS_MAX):
         if not read_byte(r, &byte):
             raise ValueError("a number ends half-way")
         value += <Py_ssize_t>(byte & 127) << 7 * group
@@ -173,15 +175,15 @@ cdef class HeaderDecoder:
         else:
             name = self._text(r, &name_bytes)
         value = self._text(r, &value_bytes)
-        return _field(name, name_bytes, value, value_bytes)
+        return _new_field(name, name_bytes, value, value_bytes)
 
     cdef str _text(self, Reader* r, Py_ssize_t* size):
-        cdef bint coded = left(r) and r.pos[0] & HUFFMAN
+        cdef bint is_huffman = left(r) and r.pos[0] & HUFFMAN
         size[0] = _integer(r, HUFFMAN - 1)
         cdef const uint8_t* data = take(r, size[0])
         if data == NULL:
             raise ValueError("a text ends half-way")
-        if coded and size[0]:
+        if is_huffman and size[0]:
             if not reserve(&self._scratch, 2 * size[0]):
                 raise MemoryError
             size[0] = _expand(data, size[0], self._scratch.data)

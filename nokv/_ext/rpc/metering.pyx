@@ -12,8 +12,8 @@ import logging
 from collections import Counter
 
 cdef enum:
-    BOUNDS = 16
-    SIGNIFICANT_BITS = 4            # of a bucket of the Meter
+    BOUND_COUNT = 16                # the length of BOUNDS_S
+    SIGNIFICANT_BITS = 4            # The Meter rounds a duration up to this many significant bits.
     QUIET_NS = 1000000000           # Each histogram logs at most one slow sample in this time.
     SLOW_REPORTS = 4                # The Meter reports this many slow requests in that time, and then only much slower ones.
 
@@ -21,9 +21,12 @@ BOUNDS_S = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.
 SLOW_S = 0.5
 SLOW_REQUEST_MS = 50
 
-cdef double[BOUNDS] bounds_s = BOUNDS_S
+# C copies of the constants above, for the path of every request.
+cdef double[BOUND_COUNT] bounds_s = BOUNDS_S
 cdef double slow_s = SLOW_S
 cdef int64_t slow_request_ns = SLOW_REQUEST_MS * 1_000_000
+
+# Both are indexed by `request.write`.
 cdef tuple PATHS = ("/nokv.v1.Kv/read", "/nokv.v1.Kv/write")
 cdef tuple DESCRIPTIONS = tuple([f"the request {path}" for path in PATHS])
 cdef object logger = logging.getLogger("nokv.slow")
@@ -33,14 +36,14 @@ cdef object logger = logging.getLogger("nokv.slow")
 cdef class Histogram:
     """A latency histogram. `counts[i]` is not cumulative and ends at `BOUNDS_S[i]`. The last bucket has no bound."""
 
-    cdef readonly uint64_t[BOUNDS + 1] counts
+    cdef readonly uint64_t[BOUND_COUNT + 1] counts
     cdef readonly double sum_s
     cdef int64_t quiet_until_ns
 
     cpdef observe(self, double seconds, str what=""):
         """Record a sample. A slow one is logged if `what` describes it."""
         cdef int bucket = 0
-        while bucket < BOUNDS and bounds_s[bucket] < seconds:
+        while bucket < BOUND_COUNT and bounds_s[bucket] < seconds:
             bucket += 1
         self.counts[bucket] += 1
         self.sum_s += seconds
@@ -67,9 +70,10 @@ cdef class Meter:
 
     cdef readonly uint64_t reads, writes, slow
     cdef public object on_answer, on_slow
-    cdef int64_t window_end_ns, slowest_ns
-    cdef int reports
-    cdef dict buckets
+    cdef int64_t window_end_ns      # Reports of slow requests are limited within a window of QUIET_NS, which ends then.
+    cdef int64_t slowest_ns         # the slowest request that was reported in this window
+    cdef int reports                # the number of reports in this window
+    cdef dict buckets               # latency in microseconds -> number of operations
 
     def __cinit__(self):
         self.buckets = {}
@@ -111,7 +115,10 @@ cdef class TimedReply:
     cdef int64_t began_ns
 
     def __cinit__(self, reply, Meter meter not None, histograms, group, client):
-        self.reply, self.meter, self.histograms, self.began_ns = reply, meter, histograms, nokv_monotonic_ns()
+        self.reply = reply
+        self.meter = meter
+        self.histograms = histograms
+        self.began_ns = nokv_monotonic_ns()
         self.group = group
         self.client = client
 

@@ -7,6 +7,9 @@ Each ControlPage object has a slot: a number that is never reused, and a kernel 
 file. The lock word contains a slot. The kernel releases the byte when the process dies, and only then may another process take over
 the lock. A pthread mutex would not work, because it belongs to a thread and not every system has robust mutexes.
 
+A *member* is a process, other than a helper, that has the directory open. The *maintainer* is the process that runs flushes
+and compactions.
+
 An idle process sleeps on the word `events`, which is an event count: `arm` sets its lowest bit, and `wake` adds one if that bit is
 set. A write therefore makes a system call only if a process has gone to sleep since the previous write.
 
@@ -130,12 +133,15 @@ cdef extern from *:
 cdef enum:
     SPINS = 200                     # attempts to get the lock before each sleep; an append holds it only briefly
     PID_BITS = 22                   # the low bits of a slot are the process id, which only messages use
-    MAINTAINER_BYTE = 0                 # the process that has locked this byte is the maintainer
+    PID_MASK = (1 << PID_BITS) - 1
+    TO_THE_END = 0                  # as the length of a range of bytes: up to the end of the file
+    MAINTAINER_BYTE = 0             # the process that has locked this byte is the maintainer
     SLOTS_START = 1 << PID_BITS     # no slot is below this, which leaves the first bytes for other locks
 
 cdef uint64_t HELPER_SLOTS = <uint64_t>1 << 62  # this bit is set in the slot of a helper process
-cdef uint64_t MEMBER_SLOTS = <uint64_t>1 << 61  # this bit is set in all other slots; without it, 0.4.0 would take one for a slot of 0.2.0
-cdef double PAUSE_MIN_S = 0.00005
+# This bit is set in all other slots. Without it, a process of release 0.4.0 would mistake them for slots of release 0.2.0.
+cdef uint64_t MEMBER_SLOTS = <uint64_t>1 << 61
+cdef double PAUSE_MIN_S = 0.00005           # the first sleep of a wait for the lock; it doubles up to PAUSE_MAX_S
 cdef double PAUSE_MAX_S = 0.001
 cdef uint64_t PACE_MIN_NS = 2_000_000       # shorter delays are accumulated
 cdef uint64_t PACE_MAX_NS = 250_000_000     # the longest delay of a single write
@@ -155,7 +161,7 @@ cdef void close_in_child() noexcept nogil:
 pthread_atfork(NULL, NULL, close_in_child)
 
 
-cdef void unlist(Listed* entry) noexcept:
+cdef void close_listed(Listed* entry) noexcept:
     """Unlock and close a descriptor, and remove it from the list. This does nothing if it is closed."""
     cdef Listed** link = &descriptors
     if entry.fd < 0:
@@ -185,7 +191,7 @@ cdef class Descriptor:
         global descriptors
         cdef bytes encoded = os.fsencode(name)
         cdef int failure
-        unlist(&self.entry)
+        close_listed(&self.entry)
         fill_standard_descriptors()
         self.entry.fd = openat(at, encoded, flags | O_CLOEXEC, 0o644)   # keeps the GIL, so no fork happens before it is listed
         if self.entry.fd < 0:
@@ -195,14 +201,14 @@ cdef class Descriptor:
         descriptors = &self.entry
 
     def __dealloc__(self):
-        unlist(&self.entry)
+        close_listed(&self.entry)
 
     def fileno(self):
         """Return the file descriptor, or -1 if it is closed."""
         return self.entry.fd
 
     def close(self):
-        unlist(&self.entry)
+        close_listed(&self.entry)
 
     # The methods below are for a descriptor of the control page's file. None of them sees the locks of this descriptor itself.
     def mark(self, uint64_t byte):
@@ -219,7 +225,7 @@ cdef class Descriptor:
 
     def sees_helper(self):
         """Return True if a helper process has a slot."""
-        return checked(nokv_bytes_are_taken(self.entry.fd, HELPER_SLOTS, 0)) == 1
+        return checked(nokv_bytes_are_taken(self.entry.fd, HELPER_SLOTS, TO_THE_END)) == 1
 
     def outlive_members(self):
         """Block until `sees_members` is false."""
@@ -244,7 +250,7 @@ cdef class ControlPage:
         self.descriptor = descriptor
         self.path = path
         self.timeout_s = timeout_s
-        self.slot = (nokv_count(&self.words.slots) << PID_BITS) | (<uint64_t>getpid() & (SLOTS_START - 1))
+        self.slot = (nokv_count(&self.words.slots) << PID_BITS) | (<uint64_t>getpid() & PID_MASK)
         self.slot |= HELPER_SLOTS if helper else MEMBER_SLOTS
         if not checked(nokv_take_byte(descriptor.entry.fd, self.slot)):
             raise Corruption("the control page assigned the same slot twice", path=path, hint="close the directory in all processes")
@@ -256,7 +262,7 @@ cdef class ControlPage:
         cdef uint64_t slot = self.slot if besides is None else besides.slot
         if slot > SLOTS_START and checked(nokv_bytes_are_taken(fd, SLOTS_START, slot - SLOTS_START)):
             return True
-        return checked(nokv_bytes_are_taken(fd, slot + 1, 0)) == 1
+        return checked(nokv_bytes_are_taken(fd, slot + 1, TO_THE_END)) == 1
 
     def has_maintainer(self):
         """Return True if another slot has claimed the maintainer's role."""
@@ -268,14 +274,14 @@ cdef class ControlPage:
 
     def reserve(self):
         """Keep all other threads and members from appending until `unreserve`. Return False if the log is reserved already."""
-        cdef bint free
+        cdef bint was_free
         self.acquire()
-        free = self.words.reserved == 0
-        if free:
+        was_free = self.words.reserved == 0
+        if was_free:
             self.reserver = <unsigned long>PyThread_get_thread_ident()
             store(&self.words.reserved, self.slot)
         self.release()
-        return free
+        return was_free
 
     def unreserve(self):
         """End this thread's reservation, if it has one."""
@@ -300,9 +306,11 @@ cdef class ControlPage:
 
     cdef int acquire(self) except -1:
         """Take the lock on the end of the log: spin, and then sleep for longer and longer. Raises Busy after `timeout_s`."""
-        cdef double pause_s = PAUSE_MIN_S, waited_s = 0     # the clock is not used, because this process may have been stopped itself
+        # `waited_s` sums the sleeps. A clock would also count the time for which this process itself was stopped.
+        cdef double pause_s = PAUSE_MIN_S, waited_s = 0
         cdef uint64_t owner = 0
         cdef int spin
+        cdef bint owner_lives
         while True:
             if self.descriptor.entry.fd < 0:
                 raise Closed("the database is closed", hint="open it again with nokv.open")
@@ -316,7 +324,8 @@ cdef class ControlPage:
             # The wait is unusually long, so ask the kernel whether the owner has died, and if so take the lock from it.
             # The next `recover_end` deals with the record that it was writing.
             if pause_s >= PAUSE_MAX_S and owner != 0 and owner != self.slot:
-                if not checked(nokv_bytes_are_taken(self.descriptor.entry.fd, owner, 1)) and nokv_swap(&self.words.lock, owner, self.slot):
+                owner_lives = checked(nokv_bytes_are_taken(self.descriptor.entry.fd, owner, 1))
+                if not owner_lives and nokv_swap(&self.words.lock, owner, self.slot):
                     return 0
             if waited_s >= self.timeout_s:
                 raise self.stopped(owner)
@@ -327,7 +336,7 @@ cdef class ControlPage:
 
     def stopped(self, uint64_t slot):
         """Return the error that reports a slot which does not release the lock."""
-        return Busy(f"{self.path}: process {slot & (SLOTS_START - 1)} has stopped in the middle of a write",
+        return Busy(f"{self.path}: process {slot & PID_MASK} has stopped in the middle of a write",
                     hint="let that process continue, or end it")
 
     def check_outside(self):
@@ -375,6 +384,7 @@ cdef class ControlPage:
         All members advance one shared timestamp, `due`, so they share the pace and write in rotation. Time without writes counts as
         waiting. If two members advance it at once, one of the delays is lost, which is harmless."""
         cdef uint64_t now, due
+        # `pace` is in nanoseconds per KiB.
         self.owed_ns += <uint64_t>min(size / 1024.0 * load(&self.words.pace), <double>PACE_MAX_NS)
         if self.owed_ns < PACE_MIN_NS:
             return 0
@@ -416,7 +426,7 @@ cdef class ControlPage:
                 except OSError:
                     store(&self.words.failed, 1)     # every write raises ReadOnly from now on
                 store(&self.words.pending, end)
-        writer.end = end                # not the page's word, which reads as zero if the disk has just refused a store
+        writer.end = end                # do not read `words.end` again: the page reads as zeros after its disk has refused a write
 
     def __getitem__(self, size_t word):
         return load(word_at(self.words, word))
