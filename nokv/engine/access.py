@@ -35,6 +35,7 @@ __all__ = ["Access", "is_held", "is_transient", "lacks_space", "without_tracebac
 
 T = TypeVar("T")
 
+_OPEN = 0  # the compiled store's `_state` before a close; see _ext/read/view.pxd
 ALONE_WAIT_S = 30.0  # how long a nested write waits for an `alone` of another thread, which may be waiting for it
 
 
@@ -57,9 +58,11 @@ class Access:
         self._make_locks()
 
     def _make_locks(self) -> None:
-        self.write, self.view = interrupt_safe(threading.RLock()), interrupt_safe(threading.RLock())
-        self.flush, self.compaction = interrupt_safe(threading.RLock()), interrupt_safe(threading.RLock())
+        self.write = interrupt_safe(threading.RLock())
+        self.flush = interrupt_safe(threading.RLock())
+        self.compaction = interrupt_safe(threading.RLock())
         self.manifest = interrupt_safe(threading.RLock())
+        self.view = interrupt_safe(threading.RLock())
         # held to register a family's handle; no other lock is acquired inside
         self.handles = interrupt_safe(QuietLock())
 
@@ -93,7 +96,7 @@ class Access:
 
     def allows_background_work(self, store: WritableStore) -> bool:
         """Return False once the database is being closed, or has become read-only."""
-        return store._state == 0 and not self.refusal
+        return store._state == _OPEN and not self.refusal
 
     def check_not_inside(self, *others: threading.RLock) -> None:
         """Raise UsageError if this thread holds a lock for writes or flushes, or one of `others`.
@@ -156,8 +159,9 @@ class Access:
 
     def let_writers_in(self, store: WritableStore) -> None:
         """Reopen the compiled write path after a commit or `alone`, unless writes are refused by now."""
-        store._ready = store._state == 0 and not self.refusal and not self.exiting_thread
-        if store._state or self.refusal:  # without the GIL, a refusal may come between the test and the assignment
+        store._ready = store._state == _OPEN and not self.refusal and not self.exiting_thread
+        # Without the GIL, a close or a refusal may come between the test and the assignment above, so test again.
+        if store._state != _OPEN or self.refusal:
             store._ready = False
 
     def refuse_writes(self, store: WritableStore, reason: str) -> None:

@@ -13,6 +13,9 @@ is therefore divided by how often its code runs:
   log, the tables and the threads, or a `Reader` (reader.py) if the database is read-only.
 - The operations that only servers need are functions in server_api.py.
 
+The compiled base class is called the *store*. Its fields are declared in _ext/read/view.pxd and _ext/db/apply.pxd.
+Among them, `_ready` allows compiled writes, and `_port` is the object that gets the writes which they cannot finish.
+
 These invariants hold:
 
 1. A write is in the log before a reader can see it, unless its caller has asked for no log. A log segment is freed only
@@ -86,6 +89,7 @@ __all__ = ["DB"]
 T = TypeVar("T")
 
 _OPEN, _CLOSED = 0, 1  # values of the compiled store's `_state`; see _ext/read/view.pxd
+_PLAIN_FAMILY = 0  # the id of the family that every database has
 _PATH_TYPES = (str, bytes, os.PathLike)
 
 
@@ -156,7 +160,7 @@ class DB(Core, DirectoryMapping):
     _family_type = Family
     _version_marker: tuple[int, int] | None = None  # see keyversions.py
     _dropping: int | None = None  # the id of the family that is being dropped
-    _ticket: Ticket | None = None  # see copies.py
+    _ticket: Ticket | None = None  # identifies this handle to its pickled copies (copies.py)
 
     def __init__(
         self,
@@ -184,15 +188,17 @@ class DB(Core, DirectoryMapping):
         self._claimed_mode = mode
         has_threads = executor is None and not read_only
         self._access = Access(path, read_only=read_only, calls=Undisturbed() if has_threads else None)
-        self._closer = Undisturbed("nokv-close") if has_threads else None  # the thread that waits for all others
-        self._closed_synced = False  # a close has made all writes durable
         self._family_handles: weakref.WeakValueDictionary[str, Family] = weakref.WeakValueDictionary()
         self._on_flush: list[Callable[[], None]] = []
-        self._let_go_mutex = interrupt_safe(threading.RLock())
-        self._has_let_go = False  # a close has finished, and the directory's lock is released
         self.durability = durability
         self._room_bytes = options.write_buffer_bytes
         self._now_ms = clock.time_ms
+
+        # The state of `close`. It first sets `_state`, which refuses new calls, and then runs `_finish_close`.
+        self._closer = Undisturbed("nokv-close") if has_threads else None  # the thread that runs `_finish_close`
+        self._close_mutex = interrupt_safe(threading.RLock())  # held during `_finish_close`
+        self._closed_synced = False  # True once a close has made all writes durable
+        self._close_finished = False  # True once a close has released the directory's lock
 
         if read_only:
             from nokv.engine.reader import Borrower, Reader, Refusal
@@ -205,7 +211,7 @@ class DB(Core, DirectoryMapping):
         else:
             from nokv.engine.parts import Background
 
-            background = self._background = Background(
+            background = Background(
                 self,
                 self._access,
                 files=files,
@@ -216,7 +222,9 @@ class DB(Core, DirectoryMapping):
                 on_flush=self._on_flush,
                 log_type=self._log_type,
             )
-            self._parts, self._port = background, background.writer
+            self._background = background
+            self._parts = background
+            self._port = background.writer
 
         # The store can be used from here on, which the work that `begin` starts relies on.
         self._family_id = self._parts.family_id
@@ -264,27 +272,30 @@ class DB(Core, DirectoryMapping):
         if start is None and end is None:
             self._compact_with(self._versions.compact_all)
         else:
-            self._compact_family(0, start, end)
+            self._compact_family(_PLAIN_FAMILY, start, end)
 
     def _compact_reporting(self, progress: Callable[[int, int], None]) -> None:
-        """Like `compact()`. After each step, `progress` gets the bytes of the replaced tables, and those of all."""
+        """Like `compact()`, but call `progress(replaced_bytes, total_bytes)` after each step.
 
-        def sizes() -> dict[int, int]:
+        Both numbers count only the tables that existed when the compaction began."""
+
+        def table_sizes() -> dict[int, int]:
             return {meta.number: meta.size for level in self._versions.current.files() for meta in level}
 
+        self.flush()
+        initial_sizes = table_sizes()
+
         def report() -> None:
-            replaced = before.keys() - sizes().keys()
-            progress(sum(before[number] for number in replaced), sum(before.values()))
+            replaced = initial_sizes.keys() - table_sizes().keys()
+            progress(sum(initial_sizes[number] for number in replaced), sum(initial_sizes.values()))
 
         def merge(snapshots: Iterable[int], expired_ms: int, after_step: Callable[[], None]) -> bool:
-            def after() -> None:
+            def after_step_and_report() -> None:
                 after_step()
                 report()
 
-            return self._versions.compact_all(snapshots, expired_ms, after)
+            return self._versions.compact_all(snapshots, expired_ms, after_step_and_report)
 
-        self.flush()
-        before = sizes()
         report()
         self._compact_with(merge)
         report()
@@ -304,7 +315,9 @@ class DB(Core, DirectoryMapping):
         compactor.merge(self, merge)
 
     def _reclaim(self) -> None:
-        """Start to clean up all waste above the tolerated amount, however young it is."""
+        """Start to compact away deleted, overwritten and expired data now, without waiting for it to grow old.
+
+        The amount that compaction/cleanup.py tolerates may stay."""
         background = self._writable()
         background.cleaner.hurried = True
         background.compactor.submit(self)
@@ -315,7 +328,7 @@ class DB(Core, DirectoryMapping):
         return self._background is not None and self._state == _OPEN and self._background.writer.nears_stall(self)
 
     def _enable_table_format(self) -> None:
-        """Do nothing, because the newest table format is the default. This name was released."""
+        """Do nothing, because the newest table format is the default. Programs of earlier releases may call this."""
 
     def _call_after_flush(self, callback: Callable[[], None]) -> None:
         """Register `callback()` to run on the thread that finishes a flush, after its manifest edit is durable."""
@@ -369,7 +382,8 @@ class DB(Core, DirectoryMapping):
 
         self._check_open()
         after = check_sequence(after)
-        number, prefix = self._family_number(family), as_bytes(prefix, "prefix")
+        number = self._family_number(family)
+        prefix = as_bytes(prefix, "prefix")
         handle = self._find_family(family if isinstance(family, str) else number)
         if handle is None:
             raise NotFound(f"family {number} does not exist")
@@ -380,7 +394,8 @@ class DB(Core, DirectoryMapping):
         # A watcher learns of a drop from the logged deletion of the family's keys. Another thread may have logged that
         # before the watcher's position. If its drop is still running, tell the watcher. If it has ended, raise.
         watcher._cursor.emptied = self._dropping == number
-        if self._family_number(family) != number or check_family() != number:
+        was_dropped = self._family_number(family) != number or check_family() != number
+        if was_dropped:
             raise NotFound(f"the family {handle.name!r} was dropped")
         return watcher
 
@@ -435,8 +450,9 @@ class DB(Core, DirectoryMapping):
         _check_family_name(name)
         if create and name not in self._versions.families:
             self._make_families((name,))
-        # A drop marks only the listed handle of its family. So there must not be two, and one that is listed during a
-        # drop must be checked afterwards. After such a race the loop ends with NotFound, or with the name's new family.
+        # A drop invalidates only the handle that is in `_family_handles`, so all callers must get that same handle.
+        # Another thread may drop the family while a new handle is being registered. The id is therefore looked up again
+        # afterwards. If it has changed, the next pass raises NotFound, or finds a new family with this name.
         while True:
             number = self._family_id(name)
             handle = self._family_handles.get(name)
@@ -450,7 +466,7 @@ class DB(Core, DirectoryMapping):
             mark_dropped(self._family_handles, self._versions.families)
 
     def _find_family(self, family: str | int) -> Family | None:
-        """Return the handle for a name or an id. Raises NotFound for an unknown name; an unknown id has none."""
+        """Return the handle for a name or an id. An unknown name raises NotFound, and an unknown id gives None."""
         if isinstance(family, str):
             self._family_id(family)  # so that even a malformed name raises NotFound
             return self.family(family)
@@ -475,15 +491,18 @@ class DB(Core, DirectoryMapping):
             if not numbers:  # another thread has just created them
                 return
             self._family_count = max(self._family_count, *(number + 1 for number in numbers.values()))
-            # While the log reaches back to a drop, a watcher may resume from before it, with a name that has a new id.
-            # It reads only the records of that id, so the deletion of the old keys is logged there too.
-            follows_drop = self.mode == STANDALONE and background.wal.segments()[0] <= versions.drop_log_number
+            # A family may be dropped, and created again under another id. A watcher that resumes from before the drop
+            # reads only the records of the new id, and would miss that the old keys are gone. So while the log still
+            # reaches back to the last drop, each new family begins with a logged deletion of all its keys.
+            log_has_drop = self.mode == STANDALONE and background.wal.segments()[0] <= versions.drop_log_number
             try:
                 for number in numbers.values():
-                    # A batch that had the bare id of a dropped family may have written to it after the drop.
-                    if any(Family(self, "", number).scan(limit=1)):
+                    # The id may be that of a dropped family. A batch that names its family by id, and not by a
+                    # handle, may have written to it after the drop.
+                    has_stale_keys = any(Family(self, "", number).scan(limit=1))
+                    if has_stale_keys:
                         self._empty_family(background, number)
-                    elif follows_drop:
+                    elif log_has_drop:
                         background.writer.append(self, _deletion_of(number))
                 versions.apply(VersionEdit(families=numbers))
                 background.compactor.show(self)
@@ -637,7 +656,7 @@ class DB(Core, DirectoryMapping):
 
     def _ingest(self, groups: list[list[str | CheckedTable]]) -> None:
         """Do the work of `ingest_sst`. A shared directory overrides this."""
-        self._ingest_clearing(groups, ())
+        self._ingest_clearing(groups, cleared=())
 
     def _ingest_clearing(self, groups: Sequence[Sequence[str | CheckedTable]], cleared: FamilyRanges) -> None:
         """Ingest the groups, each at a sequence of its own, and delete the older contents of `cleared`."""
@@ -724,8 +743,9 @@ class DB(Core, DirectoryMapping):
         from nokv.engine.directory.checkpoint import write_checkpoint
 
         tables = [meta for level in versions.current.files() for meta in level]
-        families, values = dict(versions.families), list(versions.values.metas.values())
-        write_checkpoint(versions.files, self.path, target, tables, families, versions.last_sequence, values)
+        families = dict(versions.families)
+        value_files = list(versions.values.metas.values())
+        write_checkpoint(versions.files, self.path, target, tables, families, versions.last_sequence, value_files)
 
     def __reduce__(self) -> Any:
         """Pickle a read-only handle. A copy sees the directory as it is when the copy is unpickled."""
@@ -745,6 +765,7 @@ class DB(Core, DirectoryMapping):
             withdraw(self._ticket)
 
     def _place(self) -> tuple[DB, Family | None]:
+        """Return the database and the family on which the methods of `DirectoryMapping` work. None is the plain one."""
         return self, None
 
     def snapshot(self) -> Snapshot:
@@ -796,7 +817,8 @@ class DB(Core, DirectoryMapping):
             self._state = _CLOSED  # do nothing else, because the directory belongs to the parent
             self._parts.end_snapshots(self)
             return
-        if self._has_let_go or is_held(self._let_go_mutex):  # the latter is a handler that has interrupted a close
+        # If this thread holds the mutex, the caller is a signal handler or a finalizer that has interrupted a close.
+        if self._close_finished or is_held(self._close_mutex):
             return
         self._wal.check_outside_sync()  # check this before anything is released
         self._access.check_not_inside(self._access.compaction)
@@ -806,21 +828,21 @@ class DB(Core, DirectoryMapping):
 
         # No write can begin any more. Do the remaining work where Ctrl-C cannot interrupt it.
         if self._closer is None:  # there are no threads
-            self._let_go()
-        elif self._nothing_to_do():
-            finish_first(self._let_go)
+            self._finish_close()
+        elif self._close_is_quick():
+            finish_first(self._finish_close)
         else:
-            self._closer.call(self._let_go, finish=False)
+            self._closer.call(self._finish_close, finish=False)
             self._closer.close()
 
-    def _nothing_to_do(self) -> bool:
+    def _close_is_quick(self) -> bool:
         """Return True if a close has nothing to write or wait for, so that it needs no separate thread."""
         return self._parts.idle and not len(self._view.mem) and not self._view.immutables
 
-    def _let_go(self) -> None:
+    def _finish_close(self) -> None:
         """Do the work of `close`. Every step is safe to repeat, which happens after an interrupt."""
-        with self._let_go_mutex:
-            if self._has_let_go:
+        with self._close_mutex:
+            if self._close_finished:
                 return
             try:
                 self._stop_threads()
@@ -843,7 +865,7 @@ class DB(Core, DirectoryMapping):
         self._on_flush.clear()
         _open_databases.discard(self)
         self._lock.release()
-        self._has_let_go = True  # now another `close` need not wait any more
+        self._close_finished = True  # now another `close` need not wait any more
 
     def __del__(self) -> None:
         """Release the threads, memory and lock of a database that was not closed. This performs no further I/O."""
@@ -863,7 +885,8 @@ class DB(Core, DirectoryMapping):
 
         The disk gets what a close would give it. But the database stays open for this thread, because the finalizers of
         the program's remaining objects run later, and may write."""
-        access, background = self._access, self._background
+        access = self._access
+        background = self._background
         if self.closed or access.in_child:
             self.close()
         elif background is not None:
@@ -871,7 +894,9 @@ class DB(Core, DirectoryMapping):
                 access.exiting_thread = threading.get_ident()
                 self._ready = False
             self._stop_threads()
-            access.calls = self._closer = None
+            # From now on, `undisturbed` and `close` do their work on the calling thread.
+            access.calls = None
+            self._closer = None
             with access.flush, access.compaction:
                 self._on_flush.clear()
                 background.exit(self)
@@ -921,18 +946,23 @@ def _unpickled(ticket: Ticket, path: str, options: dict[str, Any]) -> DB:
 
 def _alias(name: str) -> object:
     """Return a method or a property that stands for the attribute `name`, also where a subclass overrides that."""
-    if callable(method := getattr(DB, name, None)):
+    method = getattr(DB, name, None)
+    if callable(method):
         return wraps(method)(lambda db, /, *arguments, **options: getattr(db, name)(*arguments, **options))
     return property(attrgetter(name), lambda db, value: setattr(db, name, value))
 
 
-# These names were released, so they keep working. Type checkers do not see them, so our own code cannot use them.
+# Earlier releases had these attributes without an underscore, so `db.wal` must keep working as `db._wal`. Type checkers
+# do not see the aliases, so our own code cannot use them.
 for _name in INTERNALS:
-    setattr(DB, _name, _alias("_call_after_flush" if _name == "on_flush" else f"_{_name}"))
+    _private_name = "_call_after_flush" if _name == "on_flush" else f"_{_name}"
+    setattr(DB, _name, _alias(_private_name))
 
 
 def _before_fork() -> None:
-    """Finish sorting the memtables with a scan, because the child could not finish another thread's sort."""
+    """Finish sorting the memtables, because the child could not finish a sort that another thread has begun.
+
+    A memtable sorts its keys when a scan first needs them, so a scan of one key does this."""
     for db in list(_open_databases):
         if not db._access.in_child:
             with contextlib.suppress(NoKVError):

@@ -9,6 +9,8 @@ one from this file derives everything else from those:
 
 These classes cannot declare the compiled methods without hiding them from type checkers, so they call them through
 `cast(Any, self)`. Methods that read and then write are small transactions.
+
+The concrete classes repeat `__hash__` and `__reduce__`, because the compiled base class comes first in the lookup.
 """
 
 from __future__ import annotations
@@ -92,7 +94,7 @@ class ReadMapping(Mapping[bytes, bytes]):
         """Return a view of the values, in the order of the keys. An iteration reads one snapshot."""
         return Values(self)
 
-    typed = blocking_typed
+    typed = blocking_typed  # the method `typed`, which the other blocking handles share (api/typed_method.py)
 
     def __dir__(self) -> list[str]:
         """List only the public names."""
@@ -172,7 +174,9 @@ class StoredMapping(ReadMapping, MutableMapping[bytes, bytes]):
         raise NotImplementedError
 
     def __setitem__(self, key: bytes, value: bytes) -> None:
-        if copies:  # a scan that `__getitem__` answers from would not show this write
+        # `copies` is not empty while a `dict(db)` may be running. `__getitem__` then answers from that call's scan,
+        # which would not show this write.
+        if copies:
             drop_copy()
         handle: Any = self
         handle.put(key, value)
@@ -241,12 +245,14 @@ class DirectoryMapping(StoredMapping):
         """Return the milliseconds until `key` expires, or None if it does not. Raise NotFound if it is missing."""
         db, _ = self._place()
         key = as_bytes(key)
-        now_ms = db._now_ms()
+        now_ms: int = db._now_ms()
         with cast(Any, self).iterator(key, key + b"\0") as entry:
             if not entry.seek_first():
                 raise missing_key(key)
             expires_at_ms: int | None = entry.expires_at_ms
-        return None if expires_at_ms is None else max(expires_at_ms - now_ms, 1)
+        if expires_at_ms is None:
+            return None
+        return max(expires_at_ms - now_ms, 1)  # the key was found, so it has some time left
 
     def increment(
         self, key: Buffer, by: float = 1, *, ttl: Ttl = None, ttl_ms: int | None = None, sync: bool | None = None
@@ -285,7 +291,8 @@ class DirectoryMapping(StoredMapping):
         """The compiled `put_many` calls this if it is given `bulk=True`."""
         from nokv.engine.write.bulk import BulkWrite
 
-        bulk = BulkWrite(*self._place(), ttl_ms, atomic=atomic)
+        db, family = self._place()
+        bulk = BulkWrite(db, family, ttl_ms, atomic=atomic)
         try:
             for part in bulk.slices(pairs):
                 bulk.write(part)

@@ -27,8 +27,9 @@ if TYPE_CHECKING:
 __all__ = ["Sample", "sample_live"]
 
 BLOCKS = 1200
+"""About this many blocks are read for all ranges together."""
 ENTRIES = 4000
-"""About this many blocks are read, and this many entries are drawn, for all ranges together."""
+"""About this many entries are drawn for all ranges together."""
 SHARE_MIN = 0.05
 """A range gets at least this share of both, so that a small family is also estimated well."""
 SEARCHED_ENTRIES_MAX = 50_000
@@ -93,7 +94,7 @@ def sample_live(
         # 2. Share out the entries by the measured sizes, draw them, and keep those that are alive.
         sizes = [sum(source.size for source in listed) for listed in sources]
         for index, share in enumerate(_shares(sizes)):
-            name = ranges[index][0]
+            name, _, _ = ranges[index]
             step = max(sizes[index] / (ENTRIES * share), 1)
             drawn = [entry for source in sources[index] for entry in source.draw(step, snapshot.sequence, rng)]
             references = {table: _references(table, *bounds[index], partial(group_of, name)) for table in tables[index]}
@@ -140,6 +141,7 @@ def _divide(table: Table, low: bytes, high: bytes, count: int) -> list[tuple[byt
         if key > low:  # The versions of one key may fill several blocks.
             parts.append((low, key, size))
             low, size = key, 0
+    # Extend the last part to `high`. If there is none, the whole range becomes one part, with a size above 0.
     first, _, last_size = parts.pop() if parts else (low, high, 1)
     return [*parts, (first, high, last_size + size)]
 
@@ -156,7 +158,8 @@ def _choose_block(table: Table, low: bytes, high: bytes, rng: Random) -> tuple[b
 
 def _references(table: Table, low: bytes, high: bytes, group_of: Callable[[bytes], Hashable]) -> list[Reference]:
     """Return the table's large values in [low, high), or a part that stands for them (SEARCHED_ENTRIES_MAX)."""
-    first, last, total = table.meta.smallest, table.meta.largest, referenced_bytes(table)
+    first, last = table.meta.smallest, table.meta.largest
+    total = referenced_bytes(table)
     is_slow = total and table.meta.entries > SEARCHED_ENTRIES_MAX
     if is_slow and low <= first and last < high and group_of(first[1:]) == group_of(last[1:]):
         entries = list_references(table.cursor(), total // SEARCHED_PART + 1)

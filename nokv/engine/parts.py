@@ -67,14 +67,17 @@ class Background:
         self.access = access
         self.threads = [] if executor is not None else _own_threads()
         flushes, compactions, log_steps = self.threads if executor is None else (executor, executor, executor)
-        # A freed memtable's memory serves the next one. A memtable may have grown past its size.
-        self.arena = ArenaPool(options.write_buffer_bytes * 5 // 4, options.write_buffer_bytes)
+        # The pool keeps a freed memtable's memory for the next one, and a quarter more in case it has grown larger.
+        self.arena = ArenaPool(
+            limit_bytes=options.write_buffer_bytes * 5 // 4, memtable_bytes=options.write_buffer_bytes
+        )
         self.prefaulter = Prefaulter(self.arena) if executor is None else None
         self.versions = VersionSet(access.path, files, lsm_options, clock=clock, lock=access.manifest)
         self.versions.avoids_damage = not options.wal_retainers  # a replica must stop, so that it is replaced
         self.wal = recover(store, self.versions, files, options, self.arena, self.prefaulter, log_type)
 
-        # The parts, each after those that it calls. An autonomous directory cleans up and detects bulk loads by itself.
+        # Create the parts, each after those that it calls. An *autonomous* directory cleans up and detects bulk loads
+        # by itself. That needs working timers, and a log without other users such as Raft.
         self.timers = Timers(store, clock, executor)
         sync_timer = self.timers.add(sync_action(self.wal, self.arena, options.sync_interval_ms / 1000))
         autonomous = self.timers.can_wait and not options.wal_retainers
@@ -216,7 +219,7 @@ class Background:
                 self.prefaulter.close()
             self.versions.close()
             with self.access.view:
-                store._view = View(MemTable(1), (), self.versions.current)
+                store._view = View(MemTable(seed=1), (), self.versions.current)
             self.arena.close()
 
     def exit(self, store: WritableStore) -> None:

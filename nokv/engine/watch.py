@@ -34,6 +34,7 @@ __all__ = ["Change", "LogCursor", "LogRecord", "OwnLog", "Source", "Watcher", "w
 WAIT_S = 1.0  # after this time a waiting watcher notices a closed database, or a writer that died before its wake-up
 POLL_S = 0.02  # the pause between two looks at a log that another process writes
 ATTEMPTS = 3  # attempts to list the log while its files are being replaced
+OLDEST_SEGMENT = 0  # a cursor at this segment searches the log from its beginning
 _RESUME_HINT = "watch again, then scan for the current state"
 
 LogRecord = tuple[int, bytes, bytes | None, bytes | None]
@@ -70,26 +71,36 @@ class LogCursor:
         self.sequence = sequence
         self.pending: deque[LogRecord] = deque()
         self.emptied = False  # the last record has deleted the whole family, as the first step of a drop does
-        self._files, self._log = files, log
+        self._files = files
+        self._log = log  # the path of its directory
         self._check_family = check_family
         self._reader: tuple[LiveSegmentReader, int] | None = None  # the mapped current segment, and its end
 
     def at_the_end(self, source: Source) -> LogCursor:
         """Return a cursor for all families at the end of the same log."""
-        return LogCursor(self._files, self._log, b"", bool, *source.position())
+        segment, sequence = source.position()
+        return LogCursor(
+            self._files, self._log, prefix=b"", check_family=lambda: None, segment=segment, sequence=sequence
+        )
 
     def read(self, target: int) -> None:
         """Advance by about a megabyte, and at most to the sequence `target`. Raises FellBehind and NotFound."""
-        if (reader := self._reader) is not None and self._advance(*reader, target):
-            return
+        mapped = self._reader
+        if mapped is not None:
+            segment, end = mapped
+            has_moved = self._advance(segment, end, target)
+            if has_moved:
+                return
         # The current segment has no more, so list the log again. If no segment has the next sequence, it is lost.
         for _ in range(ATTEMPTS):
             follower = Follower(self._files, self._log)
             follower.number = self.segment
             try:
                 for segment, end, _path in follower.segments():
-                    self.segment, self._reader = segment.number, (segment, end)
-                    if self._advance(segment, end, target):
+                    self.segment = segment.number
+                    self._reader = (segment, end)
+                    has_moved = self._advance(segment, end, target)
+                    if has_moved:
                         return
             except (Corruption, FileNotFoundError):  # a segment was freed meanwhile
                 continue
@@ -112,7 +123,9 @@ class LogCursor:
     def skip_to(self, segment: int, sequence: int) -> None:
         """Move forward to this position without reading."""
         if sequence > self.sequence:
-            self.segment, self.sequence, self._reader = segment, sequence, None
+            self.segment = segment
+            self.sequence = sequence
+            self._reader = None
 
     def release(self) -> None:
         """Unmap the current segment, whose disk space would otherwise stay in use."""
@@ -123,10 +136,11 @@ class LogCursor:
         while True:
             if self.is_over():
                 self.pending.clear()
-                self._check_family()
+                self._check_family()  # raises NotFound
             if not self.pending:
                 return None
-            if (change := self._change(*self.pending.popleft())) is not None:
+            change = self._change(*self.pending.popleft())
+            if change is not None:
                 return change
 
     def is_over(self) -> bool:
@@ -139,7 +153,9 @@ class LogCursor:
         return False
 
     def _change(self, sequence: int, key: bytes, value: bytes | None, end: bytes | None) -> Change | None:
-        """Return a record as a change, without the family's id. Return None if it deletes nothing of the prefix."""
+        """Return a record as a change, without the family's id. Return None if it deletes nothing of the prefix.
+
+        This also sets `emptied`, if the record deletes from the family's first key to beyond its last one."""
         family = self.prefix[:1]
         self.emptied = end is not None and key == family and end > family + b"\xff"
         if end is None:
@@ -168,7 +184,8 @@ class Watcher:
             if after > sequence:  # a crash may have lost writes that were not synced
                 source.close()
                 raise FellBehind(f"the database has no sequence {after}", hint=_RESUME_HINT)
-            segment, sequence = 0, after  # search from the oldest segment
+            segment = OLDEST_SEGMENT
+            sequence = after
         self._source = source
         self._cursor = LogCursor(files, log, bytes([family]) + prefix, check_family, segment, sequence)
         self.closed = False
@@ -187,7 +204,8 @@ class Watcher:
         cursor = self._cursor
         try:
             while not self.closed:
-                if (change := cursor.take()) is not None:
+                change = cursor.take()
+                if change is not None:
                     return change
                 _, newest = self._source.position()
                 if newest > cursor.sequence:
@@ -267,7 +285,8 @@ def watch_read_only(db: Any, family: str | None, prefix: bytes) -> Watcher:
 
     The writer does not know of this watcher and keeps no log for it, so a flush can make it fall behind."""
     check = partial(db._family_number, None if family is None else db.family(family))
-    return Watcher(_PolledLog(db), db._files, f"{db.path}/{WAL_DIRECTORY}", check(), prefix, check)
+    number = check()
+    return Watcher(_PolledLog(db), db._files, f"{db.path}/{WAL_DIRECTORY}", number, prefix, check_family=check)
 
 
 class _PolledLog:
@@ -278,7 +297,7 @@ class _PolledLog:
 
     def position(self) -> tuple[int, int]:
         self._db.refresh()
-        return 0, self._db.sequence  # The watcher searches the log from its oldest segment.
+        return OLDEST_SEGMENT, self._db.sequence
 
     def wait(self, ready: Callable[[], bool], timeout_s: float) -> None:
         time.sleep(min(timeout_s, POLL_S))

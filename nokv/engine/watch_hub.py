@@ -36,7 +36,7 @@ class Subscription:
         self.changes: deque[Change] = deque()
         self.error: Exception | None = None
         self.closed = False
-        self.notify: Callable[[], object] = bool
+        self.notify: Callable[[], object] = lambda: None
         """Called on any thread when the owner should look again."""
         self.cursor = cursor
         self.is_attached = False
@@ -139,9 +139,11 @@ class _Reader:
         self._cursor = cursor
         self._attached = _PrefixIndex()
         cursor.wanted = self._attached.prefixes
-        self._asking: deque[Subscription] = deque()
+        self._asking: deque[Subscription] = deque()  # the queue of `attend_to`
+        # The dicts with None as their values serve as ordered sets.
         self._behind: dict[Subscription, None] = {}  # the detached ones whose owners wait, in the order of their turns
-        self._emptied: dict[int, dict[Subscription, None]] = {}  # by family: the attached ones that may see its drop
+        # By family id, the attached subscriptions whose last record has deleted the whole family. See `_note_emptied`.
+        self._emptied: dict[int, dict[Subscription, None]] = {}
 
     def attend_to(self, subscription: Subscription) -> None:
         """Make the thread look at a subscription that is new, closed or waiting. Any thread may call this."""
@@ -213,7 +215,8 @@ class _Reader:
                 subscription.cursor.feed(records)
                 self._deliver(subscription)
         cursor.pending.clear()
-        self._segment, self.delivered = cursor.segment, cursor.sequence
+        self._segment = cursor.segment
+        self.delivered = cursor.sequence
 
     def _catch_up(self, subscription: Subscription) -> None:
         """Read the next piece of the log for one detached subscription."""

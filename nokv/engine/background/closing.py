@@ -31,10 +31,10 @@ from nokv.errors import Corruption
 __all__ = ["FEW_ENTRIES_MAX", "Written", "earns_survey", "written_in", "written_to"]
 
 STEPS = 32  # hiding one part in this many of the stored bytes earns a survey
-STEP_BYTES_MIN = 256 << 10  # a quarter of the least garbage that is ever cleaned up
+STEP_BYTES_MIN = 256 << 10  # hiding fewer bytes never earns a whole survey; a quarter of `WASTE_BYTES_MIN`
 EXPIRY_WRITES = 32  # this many writes earn a survey while expired values seem to be due
 FEW_ENTRIES_MAX = 1024  # reading more entries than this one by one costs as much as a survey
-FEW_KEYS_MAX = 8192  # and so does looking for more keys than this
+FEW_KEYS_MAX = 8192  # looking up more keys than this costs as much as a survey
 INLINE_BYTES = 64 << 10  # by default, no larger value is stored in a table
 KIND_RANGE_DELETE = 3
 KINDS_OF_REFERENCES = (4, 5)  # the entries whose value is in a value file
@@ -56,7 +56,8 @@ def written_in(mem: MemTable, after: int) -> Written | None:
     if len(mem) > FEW_KEYS_MAX:
         return None
     oldest = {key: sequence for key, sequence, _, _ in mem.walk()}  # The oldest version comes last.
-    ranges = [(start, end) for part in mem.ranges() for start, end, hiding in part.fragments() if hiding[0] > after]
+    fragments = (fragment for part in mem.ranges() for fragment in part.fragments())
+    ranges = [(start, end) for start, end, sequences in fragments if max(sequences) > after]
     writes = min(mem.largest_sequence - after, len(mem) + len(ranges))
     return Written(writes, [key for key, sequence in oldest.items() if sequence > after], ranges)
 
@@ -64,10 +65,12 @@ def written_in(mem: MemTable, after: int) -> Written | None:
 def written_to(segment: SegmentReader, end: int) -> Written | None:
     """Like `written_in`, for the records of the log from the reader's position up to the offset `end`."""
     records = segment.records((TYPE_BATCH,), end, FEW_KEYS_MAX + 1)
-    writes = [write for _, _, payload in records for write in decode_batch(payload)[1]]
+    batches = (decode_batch(payload) for _, _, payload in records)
+    writes = [write for _first_sequence, operations in batches for write in operations]
     if len(writes) > FEW_KEYS_MAX:
         return None
-    keys, ranges = set(), []
+    keys = set()
+    ranges = []
     for kind, family, key, value in writes:
         if kind == KIND_RANGE_DELETE:  # Its value is the end, which begins with a family's id already.
             ranges.append((bytes((family,)) + key, value or b""))
@@ -78,7 +81,8 @@ def written_to(segment: SegmentReader, end: int) -> Written | None:
 
 def earns_survey(versions: VersionSet, written: Written | None, sequence: int, expired_ms: int) -> bool:
     """Return True if a run whose last write has this `sequence` should survey the garbage. It reads no large value."""
-    stored, percent = versions.current.stored_bytes(), versions.options.table_garbage_percent
+    stored = versions.current.stored_bytes()
+    percent = versions.options.table_garbage_percent
     certain, likely = _expired_bytes(versions, expired_ms)
     if written is None or is_due_at_close(certain, stored, percent):
         return True
@@ -87,7 +91,8 @@ def earns_survey(versions: VersionSet, written: Written | None, sequence: int, e
     needed = (sequence**2 * GOLDEN_64 % 2**64 + 1) / 2**64
     if is_due_at_close(likely, stored, percent):
         needed -= written.writes / EXPIRY_WRITES
-    return needed <= 0 or _hides(versions.current, written, needed * max(stored / STEPS, STEP_BYTES_MIN))
+    bytes_per_survey = max(stored / STEPS, STEP_BYTES_MIN)
+    return needed <= 0 or _hides(versions.current, written, enough=needed * bytes_per_survey)
 
 
 def _expired_bytes(versions: VersionSet, expired_ms: int) -> tuple[int, int]:
@@ -96,17 +101,22 @@ def _expired_bytes(versions: VersionSet, expired_ms: int) -> tuple[int, int]:
     A table records how many of its entries have expired, but not their sizes. The low estimate assumes that those
     which never expire are the large ones."""
     files = versions.values.metas.values()
-    value_bytes = sum(file.value_bytes for file in files) // max(sum(file.records for file in files), 1)
+    mean_value_bytes = sum(file.value_bytes for file in files) // max(sum(file.records for file in files), 1)
     certain = likely = 0
     for table in chain.from_iterable(versions.current.levels):
-        meta, properties = table.meta, table.properties
-        if times := properties["expiries"]:  # by each of these times, another equal part of the values has expired
+        meta = table.meta
+        properties = table.properties
+        times = properties["expiries"]  # by each of these times, another equal part of the values has expired
+        if times:
             share = bisect_right(times, expired_ms) / len(times)
             referenced = sum(properties["value_files"].values())
             expired = properties["expiring"] * share
             lasting = meta.entries - properties["expiring"]  # the entries that never expire
-            certain += int(share * max(meta.size + referenced - lasting * max(value_bytes, INLINE_BYTES), 0))
-            likely += int(meta.size * expired / meta.entries + min(referenced * share, expired * value_bytes))
+            lasting_bytes_max = lasting * max(mean_value_bytes, INLINE_BYTES)
+            certain += int(share * max(meta.size + referenced - lasting_bytes_max, 0))
+            likely_in_table = meta.size * expired / meta.entries
+            likely_in_value_files = min(referenced * share, expired * mean_value_bytes)
+            likely += int(likely_in_table + likely_in_value_files)
     return certain, likely
 
 
@@ -129,11 +139,14 @@ def _hides(version: Version, written: Written, enough: float) -> bool:
 
 def _hidden_bytes_max(version: Version, keys: list[bytes]) -> float:
     """Estimate an upper bound of what writes of these sorted keys hide, without reading a file."""
-    inline, referenced = float(INLINE_BYTES), 0
+    inline = float(INLINE_BYTES)  # the most that one key may hide in a table
+    referenced = 0  # the most that all keys may hide in value files
     for table in chain.from_iterable(version.levels):
         meta = table.meta
-        if count := bisect_right(keys, meta.largest) - bisect_left(keys, meta.smallest):
+        count = bisect_right(keys, meta.largest) - bisect_left(keys, meta.smallest)  # the keys in the table's range
+        if count:
             inline = max(inline, meta.size / max(meta.entries, 1))
+            # At worst, each key hides all that the table has in one value file, and these are the largest such amounts.
             referenced += sum(sorted(table.properties["value_files"].values())[-count:])
     return len(keys) * inline + referenced
 

@@ -49,11 +49,11 @@ class Flusher:
         self._buffer_bytes = options.write_buffer_bytes
         self._on_flush = on_flush  # called after each flush
         self._queue: PackQueue | None = None  # the values of the running flush, if writers may pack them
-        self._help_offered = False  # since the last flush chose its encoding
+        self._help_offered = False  # True if a writer has called `help` since the last flush chose its encoding
         self.executor = executor
         self.on_table: Step = lambda _: None  # called after each flush, before `on_flush`
-        self.count = 0
-        self.bytes = 0
+        self.count = 0  # the number of finished flushes
+        self.bytes = 0  # the total size of their memtables
         self.began_ns: int | None = None  # when the running flush began, after its training; None between flushes
         self.training = False  # True while the running flush trains a dictionary
         self.rate = 0.0  # bytes per second, smoothed; 0 until it has been measured
@@ -95,8 +95,9 @@ class Flusher:
                 return False
             self._wal.reserve.fill()
             # One memtable needs the least room, and its flush frees a part of the log for the next.
-            if self._try_oldest(store) is not None:
-                # A merge that cannot succeed would still take the room of the flush.
+            disk_full_error = self._try_oldest(store)
+            if disk_full_error is not None:
+                # Keep merges out during the retry. Even one that is bound to fail would take the room of the flush.
                 with self._compactor.awaited(), self._access.compaction:
                     self._flush_on_full_disk(store)
         self._compactor.size_reserve()
@@ -118,7 +119,8 @@ class Flusher:
             raise error
         has_deletes = any(map(frees_space, store._view.immutables))
         self._help_offered = False
-        # In one table, the deletes of the newer memtables drop what they have deleted from the older ones.
+        # Write all waiting memtables to a single table, which leaves out what the newer ones have deleted from the
+        # older ones. A flush of deletes may use the disk space of the reserve.
         with self._wal.reserve.lend() if has_deletes else contextlib.nullcontext():
             self._write(store, len(store._view.immutables))
 
@@ -140,7 +142,8 @@ class Flusher:
         used = sum(mem.used_bytes for mem in mems)
         entries = sum(map(len, mems))
         # Afterwards the log is needed only from where the oldest remaining memtable begins.
-        log_number = (view.mem, *view.immutables)[-count - 1].first_segment
+        oldest_remaining = -count - 1  # an index into all memtables, newest first
+        log_number = (view.mem, *view.immutables)[oldest_remaining].first_segment
         edit = VersionEdit(log_number=log_number, last_sequence=max(mem.largest_sequence for mem in mems))
 
         # 1. Write the table, and record it in the manifest.
@@ -167,7 +170,7 @@ class Flusher:
         with self._access.view:
             view = store._view
             store._view = View(view.mem, view.immutables[:-count], self._versions.current)
-        del mems, source, view  # the pool has its memory before a writer asks for more
+        del mems, source, view  # return the memory to the arena pool before a waiting writer is woken
         self._count(store, used)
         self._wal.retain(ENGINE, log_number)
 
@@ -178,9 +181,11 @@ class Flusher:
         try:
             encoding = self._versions.flush_encoding(source, self._begin_training)
         finally:
-            if self.training:  # its time says nothing about other flushes
-                self.began_ns, self.training = self._clock.monotonic_ns(), False
-        helped, self._help_offered = self._help_offered, False
+            if self.training:  # restart the clock, because most flushes do not train and `rate` is to predict those
+                self.began_ns = self._clock.monotonic_ns()
+                self.training = False
+        helped = self._help_offered
+        self._help_offered = False
         if not helped or encoding is None or not encoding.needs_packing(self._versions.options, entry_bytes):
             return encoding
         queue = PackQueue(source, encoding.dictionary, encoding.table_format)
@@ -192,7 +197,8 @@ class Flusher:
 
     def _count(self, store: WritableStore, used: int) -> None:
         """Record the end of a flush of `used` bytes, and update the rate by which the pacer plans."""
-        began_ns, self.began_ns = self.began_ns, None
+        began_ns = self.began_ns
+        self.began_ns = None
         if not store._view.immutables:
             self.idle.set()
         if began_ns is not None and used > self._buffer_bytes // 2:  # the time of a small flush is mostly its syncs

@@ -19,7 +19,7 @@ from nokv.env.ports import Clock, Executor, SchedulingClock
 
 __all__ = ["ThreadTimer", "TimedAction", "Timer", "Timers"]
 
-IDLE_S = 10.0
+IDLE_S = 10.0  # a timer's thread calls `on_idle` after this long without a start
 
 
 class TimedAction(NamedTuple):
@@ -82,8 +82,8 @@ class ThreadTimer:
         self._store = store
         self._action = action
         self._mutex = interrupt_safe(QuietLock())
-        self._wakes = Wakeup()
-        self._ends = Wakeup()
+        self._start_or_stop = Wakeup()  # ends the wait of an idle thread
+        self._stop_request = Wakeup()  # ends the wait for the action's delay, which a start must not shorten
         self._stopping = False
         self.thread = DaemonThread(action.name, self._run)
 
@@ -91,13 +91,13 @@ class ThreadTimer:
         with self._mutex:
             if not self._stopping:
                 self.thread.ensure()
-            self._wakes.send()
+            self._start_or_stop.send()
 
     def stop(self) -> None:
         # This takes no lock, because a signal handler may close the database in the middle of `start`.
         self._stopping = True
-        self._ends.send()
-        self._wakes.send()
+        self._stop_request.send()
+        self._start_or_stop.send()
         self.thread.join()
 
     def _run(self, in_charge: Callable[[], bool]) -> None:
@@ -106,31 +106,38 @@ class ThreadTimer:
         finally:
             # Each interrupted start leaves a thread that waits for the same wake-ups, so pass them on.
             if self._stopping:
-                self._ends.send()
-            self._wakes.send()
+                self._stop_request.send()
+            self._start_or_stop.send()
 
     def _serve(self, in_charge: Callable[[], bool]) -> None:
-        delay_s = None
+        """Run the action whenever it is due.
+
+        A start that Ctrl-C has interrupted can leave an extra thread. `in_charge()` is True for only one of them."""
+        delay_s = None  # the time until the next run, or None while the timer waits for a start
         while in_charge():
             if delay_s is None:
                 self._wait_for_start()
                 delay_s = self._action.delay_s
                 continue  # another thread may be in charge by now
-            if self._stopping or self._ends.take(delay_s):  # only `stop` cuts the delay short
+            if self._stopping:
                 return
-            self._wakes.take()
+            was_stopped = self._stop_request.take(delay_s)  # sleep for the delay
+            if was_stopped:
+                return
+            self._start_or_stop.take()  # the coming run also serves the starts during the delay
             if self._stopping:  # the wake-up of `stop` may just have been taken, and none comes after it
                 return
             store = self._store()
             if store is None:
                 return
             delay_s = self._act(store)
-            del store
+            del store  # a waiting thread must not keep the store alive
 
     def _wait_for_start(self) -> None:
-        if not self._wakes.take(IDLE_S):
+        was_woken = self._start_or_stop.take(IDLE_S)
+        if not was_woken:
             self._action.on_idle()
-            self._wakes.take(None)
+            self._start_or_stop.take(None)
 
     def _act(self, store: WritableStore) -> float | None:
         if not self._action.urgent:

@@ -116,11 +116,13 @@ def pick_for_dead_entries(levels: Levels, dead: Mapping[int, Waste], percent: in
         weight = sum(map(read_weight, levels)) + dead[MEMTABLES].size
         if is_due(dead[MEMTABLES], weight, percent):
             return FLUSH
-    for upper in (levels[0], *([f] for level in levels[1:] for f in level if f.number in dead)):
+    # A step takes all of level 0, or a single table of a deeper level.
+    single_tables = [[f] for level in levels[1:] for f in level if f.number in dead]
+    for upper in (levels[0], *single_tables):
         waste = Waste()
         for table in upper:
             waste = waste.plus(dead.get(table.number, Waste()))
-        if is_due(waste, 0, percent):  # most tables fail even this test, which needs no step
+        if is_due(waste, total=0, percent=percent):  # most tables fail even this test, which needs no step
             step = _step(levels, upper[0], is_own=False)
             if is_due(waste, read_weight(step.inputs), percent):
                 return step
@@ -142,7 +144,8 @@ def pick_for_seeks(levels: Levels, writes_per_s: float) -> Compaction | None:
         while inputs and inputs[-1].size > 2 * sum(f.size for f in inputs[:-1]):
             inputs.pop()
         step = Compaction(tuple(inputs), 0, bottom=False, move=False, compress=False, reason=step.reason)
-    if (weight := read_weight(inputs)) < LEVEL0_BYTES_MIN:
+    weight = read_weight(inputs)
+    if weight < LEVEL0_BYTES_MIN:
         return None
     growth = max(writes_per_s, 0) * weight / max(sum(f.entries for f in inputs), 1)
     return step if has_settled(Waste(weight, growth=growth * LEVEL0_PATIENCE)) else None

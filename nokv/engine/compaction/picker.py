@@ -20,6 +20,7 @@ from nokv.engine.manifest.edit import FileMeta, touching
 from nokv.engine.sst.options import NEWEST_TABLE_FORMAT, LsmOptions, codec_for
 
 __all__ = [
+    "COMPRESSED_LEVEL_MIN",
     "Compaction",
     "deepen",
     "due_bytes",
@@ -38,6 +39,7 @@ __all__ = [
 
 Levels = Sequence[Sequence[FileMeta]]
 
+COMPRESSED_LEVEL_MIN = 2  # tables get `compression` from this level on, and `upper_compression` above it
 DEEP_REWRITE_MAX = 2  # bytes of other levels that a merge past level 1 may rewrite for each byte of level 0
 MOVED_TABLE_PART = 4  # tables leave level 0 without a merge if they have this part of `table_bytes` on average
 
@@ -85,13 +87,15 @@ def merge_into(levels: Levels, upper: Sequence[FileMeta], output_level: int, rea
     bottom = is_bottom(levels, output_level, inputs)
     # A single table that overlaps nothing can move as it is. One of level 0 or of an ingest is rewritten all the same.
     move = len(upper) == 1 and not lower and upper[0].level > 0 and upper[0].global_sequence is None
-    return Compaction(inputs, output_level, bottom, move, compress=output_level >= 2, reason=reason)
+    return Compaction(inputs, output_level, bottom, move, compress=output_level >= COMPRESSED_LEVEL_MIN, reason=reason)
 
 
 def in_place(levels: Levels, table: FileMeta, reason: str) -> Compaction:
     """Return the rewrite of one table within its level."""
     bottom = table.level > 0 and is_bottom(levels, table.level, [table])
-    return Compaction((table,), table.level, bottom, move=False, compress=table.level >= 2, reason=reason)
+    return Compaction(
+        (table,), table.level, bottom, move=False, compress=table.level >= COMPRESSED_LEVEL_MIN, reason=reason
+    )
 
 
 def _overlap_ratio(table: FileMeta, below: Sequence[FileMeta]) -> float:
@@ -147,7 +151,7 @@ def pick_sinking(levels: Levels, arrived: Mapping[int, bool]) -> Compaction | No
         table: _depth(levels, table, linked=arrived[table.number]) for table in levels[0] if table.number in arrived
     }
     level = max(depths.values(), default=0)
-    if level < 2:
+    if level < COMPRESSED_LEVEL_MIN:
         return None
     inputs = tuple(table for table in depths if depths[table] == level)
     return Compaction(inputs, level, bottom=False, move=True, compress=True, reason="ingested")

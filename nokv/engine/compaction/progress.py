@@ -117,7 +117,9 @@ class ProgressFile:
             if not named.keys() >= set(record.edit.removed):
                 return None
             inputs = tuple(named[number] for number in record.edit.removed)
-            step = Compaction(inputs, record.output_level, record.bottom, False, record.compress, "resumed")
+            step = Compaction(
+                inputs, record.output_level, record.bottom, move=False, compress=record.compress, reason="resumed"
+            )
             progress = Progress(step, record.lower, record.edit)
             return progress if self._fingerprint(progress, levels, values) == record.fingerprint else None
         except (OSError, Corruption, NotSupported):  # the inputs are all there, so this must not fail an open

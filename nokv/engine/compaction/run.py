@@ -32,7 +32,7 @@ from nokv.env.ports import Files
 
 __all__ = ["CompactionRunner"]
 
-READ_PART = 4  # see `_limit_next_table`
+READ_PART = 4  # after an interruption, the input of one table is limited to the input so far divided by this
 SAVE_TABLES = 16  # a save costs more with each table, so it waits until one in this many tables is new
 
 
@@ -151,20 +151,22 @@ class CompactionRunner:
         )
 
         # 3. Write the tables. A resumable compaction saves its progress between them.
-        whole = True  # it has not been stopped
+        may_continue = True  # False once `save` has noticed a `stop`
         saved = 0  # the number of tables in the progress file
 
         def save(written: list[WrittenTable], lower: bytes) -> bool:
-            nonlocal whole, saved
+            """Run between two tables. Save the progress if that is due, and return False to end the compaction."""
+            nonlocal may_continue, saved
             if self.pacing is not None and written:
                 self.pacing.end_table(written[-1].meta(compaction.output_level).size)
-            whole = not version_filter.stopped
-            if not whole or len(written) - saved >= len(written) // SAVE_TABLES:
+            may_continue = not version_filter.stopped
+            is_save_due = len(written) - saved >= len(written) // SAVE_TABLES
+            if is_save_due or not may_continue:
                 edit = self._edit(start, written, sink)
                 saved = len(written)
                 self._file.save(Progress(compaction, lower, edit), version.files(), self._values.metas)
             self._limit_next_table(version_filter)
-            return whole
+            return may_continue
 
         try:
             if resumable:
@@ -191,7 +193,9 @@ class CompactionRunner:
         finally:
             self._running = None
         self._read_bytes += version_filter.read_bytes
-        return self._edit(start, written, sink) if whole else None, version_filter
+        if not may_continue:
+            return None, version_filter
+        return self._edit(start, written, sink), version_filter
 
     def finish(self) -> None:
         """Remove the progress file after a compaction has ended."""

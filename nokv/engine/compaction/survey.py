@@ -24,7 +24,7 @@ from nokv._ext.sst.table import Table
 from nokv.engine.compaction.cleanup import ENTRY_BYTES, MEMTABLES
 from nokv.errors import Corruption
 
-__all__ = ["Garbage", "Survey", "dead_entries", "deleted_in", "entries_at", "hidden_by"]
+__all__ = ["HIDDEN_BY_MEMTABLES", "Garbage", "Hider", "Survey", "dead_entries", "deleted_in", "entries_at", "hidden_by"]
 
 SAMPLES = 256  # a share of 15 % is then measured with a standard error of about 2 %
 BLOCKS_MAX = 4096  # a table with more blocks is sampled in pieces of several
@@ -35,12 +35,22 @@ KIND_DELETE = 0
 Entry = tuple[bytes, int, int]  # family || user key, sequence, and expiry or 0
 
 
+class Hider(NamedTuple):
+    """The table whose compaction would drop some garbage.
+
+    With `in_place`, the garbage is in that table itself. Otherwise the table hides it, and has to move down to it."""
+
+    table: int  # its number, or MEMTABLES
+    in_place: bool
+
+
+HIDDEN_BY_MEMTABLES = Hider(MEMTABLES, in_place=False)
+
+
 class Garbage(NamedTuple):
     """The bytes of garbage that a survey has found, in two views.
 
-    `homes` has them by the table that holds them or refers to them. `hidden` has them by the table whose compaction
-    would drop them, as (table number or MEMTABLES, in place). In place means that the garbage is in that table itself.
-    Otherwise the table hides it, and has to move down."""
+    `homes` has them by the number of the table that holds them or refers to them. `hidden` has them by `Hider`."""
 
     homes: Counter[int]
     hidden: Counter[tuple[int, bool]]
@@ -53,17 +63,26 @@ class _Sample(NamedTuple):
     home: int  # the number of its table
 
 
+class _Draw(NamedTuple):
+    """Identifies a set of samples, which later surveys can use again."""
+
+    table: int
+    in_files: bool  # True for samples of the values that the table refers to, and False for those of its own bytes
+    samples: int
+
+
 class Survey:
     """The surveys of one directory, one at a time. They read tables.
 
     A damaged part counts as alive. The reads and compactions that need it report the damage."""
 
     def __init__(self) -> None:
-        self._drawn: dict[tuple[int, bool, int], list[_Sample]] = {}  # by table, kind of bytes and count
+        self._drawn: dict[_Draw, list[_Sample]] = {}
+        self._draws = 0  # the number of calls of `redraw`
+        # The result of the last comparison. A *reader* is the sequence of a snapshot, or of the newest write.
         self._hiders: dict[_Sample, int | None] = {}  # the table that hides each sample
         self._compared: set[int] = set()  # the tables that those samples were compared with
-        self._readers: list[int] = []  # and the readers for which that was done
-        self._draws = 0
+        self._readers: list[int] = []  # the readers for which they were compared
 
     def redraw(self) -> None:
         """Use other samples from now on. After a clean-up, the old ones would miss the garbage that it has missed."""
@@ -83,7 +102,7 @@ class Survey:
         `mems` are the memtables that `version` does not hold yet."""
         weights = self._draw(version)
         readers = sorted({newest, *(sequence for sequence in snapshots if sequence < newest)})
-        garbage = Garbage(Counter(), Counter())
+        garbage = Garbage(homes=Counter(), hidden=Counter())
         overwritten: Counter[int] = Counter()
         for sample, hider in self._compare(version, weights, readers).items():
             if 0 < sample.expiry <= expired_ms:
@@ -97,15 +116,16 @@ class Survey:
                     overwritten[sample.home] += weights[sample]
             if hider is not None:
                 garbage.homes[sample.home] += weights[sample]
-                garbage.hidden[hider, hider == sample.home] += weights[sample]
+                garbage.hidden[Hider(hider, in_place=hider == sample.home)] += weights[sample]
         # Overwrites in memory are garbage only as far as they hide more than their flush would add.
-        if (gain := overwritten.total() - sum(mem.used_bytes for mem in mems)) > 0:
+        gain = overwritten.total() - sum(mem.used_bytes for mem in mems)
+        if gain > 0:
             garbage.homes.update({home: size * gain // overwritten.total() for home, size in overwritten.items()})
-            garbage.hidden[MEMTABLES, False] += gain
+            garbage.hidden[HIDDEN_BY_MEMTABLES] += gain
         return garbage
 
     def _compare(self, version: Version, samples: Iterable[_Sample], readers: list[int]) -> dict[_Sample, int | None]:
-        """Return the table that hides each sample, or None. The oldest of several is the nearest one, and counts."""
+        """Return the table that hides each sample, or None. If several tables hide it, return the oldest."""
         tables = [table for level in version.levels for table in level]
         numbers = {table.meta.number for table in tables}
         last = max((table.meta.max_sequence for table in tables), default=0)
@@ -121,31 +141,36 @@ class Survey:
             hiders[sample] = hider if hider in numbers else None
             if hider not in numbers and sample.sequence <= readers[-1]:
                 was_alive = hider is None and sample in known
-                groups[readers[bisect_left(readers, sample.sequence)], was_alive].append(sample)
+                oldest_reader = readers[bisect_left(readers, sample.sequence)]
+                groups[oldest_reader, was_alive].append(sample)
         for (visible, was_alive), group in groups.items():
             entries = [(sample.key, sample.sequence) for sample in group]
             for table in tables:
                 if not (was_alive and table.meta.number in self._compared):
                     with contextlib.suppress(Corruption):
                         hiders |= {group[index]: table.meta.number for index in hidden_by(table, entries, visible)}
-        self._hiders, self._compared, self._readers = hiders, numbers, readers
+        self._hiders = hiders
+        self._compared = numbers
+        self._readers = readers
         return hiders
 
     def _draw(self, version: Version) -> Counter[_Sample]:
         """Return the samples, with the bytes that each stands for."""
-        # A power of two changes seldom, so that the tables keep their samples.
+        # One sample is drawn for each `stride` bytes. It is rounded to a power of two, which changes seldom, so that
+        # the tables keep their samples.
         stride = 1 << round(math.log2(max(version.stored_bytes() / SAMPLES, 1)))
         weights: Counter[_Sample] = Counter()
-        drawn: dict[tuple[int, bool, int], list[_Sample]] = {}
+        drawn: dict[_Draw, list[_Sample]] = {}
         for table in (table for level in version.levels for table in level):
-            meta, referenced = table.meta, sum(table.properties["value_files"].values())
+            meta = table.meta
+            referenced = sum(table.properties["value_files"].values())
             # A fraction that varies by table and draw. It rounds the count without bias, and places the samples.
             offset = (meta.number + self._draws * GOLDEN_RATIO) * GOLDEN_RATIO % 1
             for in_files, size in ((False, meta.size), (True, referenced)):
                 count = int(size / stride + offset)
                 if not count or (in_files and size * READ_TIMES_MAX < meta.size):
                     continue
-                key = meta.number, in_files, count
+                key = _Draw(meta.number, in_files, count)
                 samples = drawn[key] = self._drawn.get(key) or _sample(table, count, offset, in_files=in_files)
                 for sample in samples:
                     # A table below the stride was drawn only by chance, so it also stands for those that were not.
@@ -170,14 +195,17 @@ def dead_entries(version: Version, mems: Iterable[MemTable], oldest: int | None,
 
 def hidden_by(table: Table, entries: Sequence[tuple[bytes, int]], visible: int) -> list[int]:
     """Return the indexes of the sorted (key, sequence) pairs that `table` hides from a reader at `visible`."""
-    meta, ranges = table.meta, table.ranges()
-    first, end = bisect_left(entries, (meta.smallest,)), bisect_left(entries, (meta.largest + b"\0",))
+    meta = table.meta
+    ranges = table.ranges()
+    # A tuple of only a key sorts before all pairs with that key.
+    first = bisect_left(entries, (meta.smallest,))
+    end = bisect_left(entries, (meta.largest + b"\0",))
     in_range = enumerate(entries[first:end], first)
-    near = [(index, key, sequence) for index, (key, sequence) in in_range if sequence < meta.max_sequence]
+    candidates = [(index, key, sequence) for index, (key, sequence) in in_range if sequence < meta.max_sequence]
     # For each key, the first entry at or after it that the reader sees.
-    nearest = seek_each(table.cursor(), [key for _, key, _ in near], visible) if near else []
+    nearest = seek_each(table.cursor(), [key for _, key, _ in candidates], visible) if candidates else []
     hidden = []
-    for (index, key, sequence), entry in zip(near, nearest, strict=True):
+    for (index, key, sequence), entry in zip(candidates, nearest, strict=True):
         entry_key, entry_sequence, _ = entry or (None, 0, 0)
         has_version = entry_key == key and entry_sequence > sequence
         if has_version or (ranges is not None and ranges.cover(key, visible) > sequence):
@@ -199,6 +227,7 @@ def _sample(table: Table, count: int, offset: float, *, in_files: bool) -> list[
     try:
         if in_files:
             referenced = sum(table.properties["value_files"].values())
+            # List four times as many references as needed, at equal distances, and choose irregularly among them.
             found = sample_references(table.cursor(), max(referenced // (4 * count), 1))
             entries = [found[index] for index in _spread(len(found), count, offset)] if found else []
         else:
@@ -210,7 +239,9 @@ def _sample(table: Table, count: int, offset: float, *, in_files: bool) -> list[
 
 def _spread(size: int, count: int, offset: float) -> Iterator[int]:
     """Yield one index from each of `count` equal parts of `size`. Equal distances could meet a period of the data."""
-    return (int(size * (turn + (offset + (turn + 1) * GOLDEN_RATIO) % 1) / count) for turn in range(count))
+    for part in range(count):
+        fraction = (offset + (part + 1) * GOLDEN_RATIO) % 1  # the position within this part
+        yield int(size * (part + fraction) / count)
 
 
 def _stored_entries(table: Table, count: int, offset: float) -> list[Entry]:
@@ -219,7 +250,7 @@ def _stored_entries(table: Table, count: int, offset: float) -> list[Entry]:
 
 def entries_at(table: Table, cursor: OwnedCursor, choose: Callable[[int], Iterable[int]]) -> list[Entry]:
     """Return the entries that own some bytes of a table's blocks. `choose(size)` yields their ascending offsets."""
-    blocks = table.outline(b"", b"", min(table.meta.entries, BLOCKS_MAX))
+    blocks = table.outline(b"", b"", min(table.meta.entries, BLOCKS_MAX))  # empty bounds select the whole table
     if not blocks:
         return []
     bounds = [b"", *(key + b"\0" for key, _ in blocks)]
@@ -227,5 +258,6 @@ def entries_at(table: Table, cursor: OwnedCursor, choose: Callable[[int], Iterab
     places = []  # the key range of a block, and the fraction of it that precedes the byte
     for byte in choose(starts[-1]):
         block = bisect_right(starts, byte) - 1
-        places.append((bounds[block], bounds[block + 1], (byte - starts[block]) / (starts[block + 1] - starts[block])))
+        fraction = (byte - starts[block]) / (starts[block + 1] - starts[block])
+        places.append((bounds[block], bounds[block + 1], fraction))
     return [entry for entry in sample_ranges(cursor, places) if entry is not None]

@@ -26,7 +26,7 @@ from nokv._ext.read.version import Version
 from nokv._ext.sst.blockcache import BlockCache
 from nokv._ext.sst.table import Table
 from nokv._ext.sst.valuefile import ValueFile, ValueSink, check_references
-from nokv.engine.compaction.picker import Compaction
+from nokv.engine.compaction.picker import COMPRESSED_LEVEL_MIN, Compaction
 from nokv.engine.manifest.edit import FileMeta, ValueFileMeta, VersionEdit
 from nokv.engine.sst.options import LsmOptions, codec_for
 from nokv.env.ports import Files, WritableFile
@@ -60,7 +60,7 @@ def open_value_file(files: Files, path: str, meta: ValueFileMeta, cache: BlockCa
 
 def rewrite_of(table: FileMeta, reason: str, value_files: tuple[int, ...] = ()) -> Compaction:
     """Return the rewrite of one table within its level, which keeps its deletes and moves the values of these files."""
-    compress = table.level >= 2  # see `LsmOptions`
+    compress = table.level >= COMPRESSED_LEVEL_MIN
     return Compaction(
         (table,), table.level, bottom=False, move=False, compress=compress, reason=reason, rewrite=value_files
     )

@@ -35,7 +35,7 @@ FORMAT_VERSION = 1
 HEADER = struct.Struct("<8sIQQI")  # magic, version, number, reserved, crc
 RECORD = struct.Struct("<BIII")  # mark, length, CRC of the header, CRC of the payload
 CRC_BYTES = 4
-MARKER = struct.Struct("<QQQQQQ")
+MARKER = struct.Struct("<QQQQQQ")  # a durability marker (see `manifest_marker`), which the log stores
 MARKER_VERSION = 1
 MARK = 0xED  # as the first byte of a record it keeps a zero length from looking like a hole
 SECTOR_BYTES = 512
@@ -166,7 +166,8 @@ def read_manifest(
         raise Corruption("the manifest has no complete record", path=path, offset=HEADER.size, hint=REPAIR)
     if decoded is not None:
         decoded.data, decoded.edits = data[:offset], tuple(edits)
-    return edits, offset if offset < len(data) else None
+    torn_at = offset if offset < len(data) else None
+    return edits, torn_at
 
 
 def _read_record(data: bytes, offset: int, path: str, number: int) -> bytes | None:

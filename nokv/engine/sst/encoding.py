@@ -1,5 +1,8 @@
 """Chooses how a new table of format 3 or 4 stores its records: with which dictionary, and whether as deltas.
 
+To *pack* a value is to compress it on its own, with the table's dictionary if there is one. The *packed share* of some
+values is their size after packing, divided by their size before.
+
 Training takes tens of milliseconds, and a compaction copies a packed value unchanged if its output has the same
 dictionary. Both favour keeping a dictionary, so a new one replaces it only if it is clearly better. A directory with
 uniform values ends up with a single dictionary, and each value is compressed once.
@@ -27,18 +30,24 @@ SAMPLE_BYTES_MIN = 2 << 10
 SAMPLE_BYTES_MAX = 896 << 10
 SAMPLE_DIVISOR = 8  # a sample has at most one in this many bytes of the values
 SAMPLE_RUN_BYTES = 4 << 10  # a compaction samples runs of consecutive values of this size
-PILOT_SAMPLE_BYTES_MIN = 512 << 10  # with a sample this large, a pilot decides whether to train
+# For a sample this large, a quick trial training (the pilot) first shows whether the full one is worth its time.
+PILOT_SAMPLE_BYTES_MIN = 512 << 10
 GAIN_MIN = 0.05  # the share of the size that a new dictionary must save
-CANDIDATES_MAX = 3  # dictionaries of its inputs that a compaction compares
-RETRAIN_GROWTH = 8  # flushes train again when their total has grown by this factor since a small sample,
-RETRAIN_BYTES = 1 << 30  # or after this many bytes of values,
-DRIFT = 0.15  # or when the values' mean size or their compression has changed by this share
-SYMBOLS_BYTES_MAX = 4095  # format 4 packs longer values without a dictionary
-DELTAS_STORED_BYTES_MAX = 32  # records become deltas if the mean packed value has at most this size,
-DELTAS_ZSTD_BYTES_MAX = 128  # or, with zstd, the mean value
-ZSTD_DICTIONARY_DIVISOR = 128  # a dictionary of zstd has one in this many bytes of a table's input,
-ZSTD_DICTIONARY_BYTES = (2 << 10, 110 << 10)  # within these bounds
-ZSTD_BYTES_PER_SAMPLE = 80  # a group is sampled for this many bytes of the dictionary
+CANDIDATES_MAX = 3  # a compaction compares at most this many dictionaries of its inputs
+
+# A flush trains a new dictionary in each of these three cases.
+RETRAIN_GROWTH = 8  # the last sample was small, and the total of the flushed values has since grown by this factor
+RETRAIN_BYTES = 1 << 30  # this many bytes of values have been flushed since the last training
+DRIFT = 0.15  # the mean size or the packed share of the values has changed by this fraction
+
+SYMBOLS_BYTES_MAX = 4095  # format 4 packs longer values without a dictionary (a table of symbols)
+DELTAS_STORED_BYTES_MAX = 32  # records become deltas if the mean packed value has at most this size
+DELTAS_ZSTD_BYTES_MAX = 128  # with zstd, they become deltas if the mean uncompressed value has at most this size
+
+ZSTD_DICTIONARY_DIVISOR = 128  # the size of a zstd dictionary is the input of one output table divided by this
+ZSTD_DICTIONARY_BYTES_MIN = 2 << 10  # a smaller dictionary is not trained at all
+ZSTD_DICTIONARY_BYTES_MAX = 110 << 10
+ZSTD_BYTES_PER_SAMPLE = 80  # one group of records is sampled for each this many bytes of the dictionary
 
 
 class Encoding(NamedTuple):
@@ -87,17 +96,22 @@ def _with_deltas(table_format: int, stored_bytes: float, values: int) -> bool:
     return table_format >= 4 and stored_bytes <= DELTAS_STORED_BYTES_MAX * values
 
 
+class _ValueProfile(NamedTuple):
+    """The properties of a flush's values by which a change of the data is noticed."""
+
+    mean_bytes: float
+    packed_share: float
+
+
 class FlushEncodings:
     """Remembers the encoding of a directory's flushes. Only one flush runs at a time."""
 
     def __init__(self, options: LsmOptions) -> None:
         self._options = options
         self._encoding = Encoding()
-        self._flushed_bytes = 0  # of values
-        self._train_at_bytes = 0
-        self._expected: tuple[float, float] | None = (
-            None  # the mean value size and packed share after the last training
-        )
+        self._flushed_bytes = 0  # the total size of the values of all flushes
+        self._train_at_bytes = 0  # a flush trains once `_flushed_bytes` has reached this
+        self._expected: _ValueProfile | None = None  # that of the first flush after the last training
 
     def choose(self, source: OwnedCursor, table_format: int, on_training: Callable[[], None]) -> Encoding:
         """Return the encoding for the entries of `source`. This may move the cursor.
@@ -110,10 +124,11 @@ class FlushEncodings:
         if self._flushed_bytes < self._train_at_bytes and self._encoding.table_format == table_format:
             return self._encoding
         bytes_max = _symbols_bytes_max(self._options, table_format)
-        values, total, others = count_values(source, bytes_max, _table_value_bytes_max(self._options))
+        # `total` is the size of the values that a dictionary can pack, and `other_bytes` that of the rest.
+        values, total, other_bytes = count_values(source, bytes_max, _table_value_bytes_max(self._options))
         size = _sample_bytes(total)
         if not size:
-            return Encoding(table_format, deltas=_with_deltas(table_format, total + others, values))
+            return Encoding(table_format, deltas=_with_deltas(table_format, total + other_bytes, values))
 
         # Train on a sample, and keep the present dictionary unless the new one is clearly better.
         on_training()
@@ -121,8 +136,8 @@ class FlushEncodings:
         sample.take_evenly(source, total // size, size)
         kept = [] if self._encoding.dictionary is None else [self._encoding.dictionary]
         dictionary = _best(sample, kept, total, tables=1, train=True)
-        stored = total * sample.packed_share(dictionary) + others
-        self._encoding = Encoding(table_format, dictionary, _with_deltas(table_format, stored, values))
+        stored = total * sample.packed_share(dictionary) + other_bytes
+        self._encoding = Encoding(table_format, dictionary, deltas=_with_deltas(table_format, stored, values))
 
         # Schedule the next training. It comes sooner after a small sample, which may not have been typical.
         done = self._flushed_bytes + total
@@ -138,7 +153,8 @@ class FlushEncodings:
         self._flushed_bytes += raw
         if not _sample_bytes(raw):
             return
-        observed = (raw / (properties["entries"] - properties["deletes"]), properties["stored_value_bytes"] / raw)
+        values = properties["entries"] - properties["deletes"]
+        observed = _ValueProfile(mean_bytes=raw / values, packed_share=properties["stored_value_bytes"] / raw)
         if self._expected is None:
             self._expected = observed
         elif any(abs(now - before) > DRIFT * before for now, before in zip(observed, self._expected, strict=True)):
@@ -155,7 +171,8 @@ def merge_encoding(inputs: Version, options: LsmOptions, compression: str, table
     outputs = 1 + sum(table.meta.size for table in tables) // options.table_bytes
     if _is_zstd(compression, table_format):
         deltas = total <= DELTAS_ZSTD_BYTES_MAX * values
-        return Encoding(table_format, None, deltas, _train_zstd(inputs, tables, outputs, options, deltas=deltas))
+        zstd_dictionary = _train_zstd(inputs, tables, outputs, options, deltas=deltas)
+        return Encoding(table_format, deltas=deltas, zstd_dictionary=zstd_dictionary)
     size = _sample_bytes(total)
     if not size:
         return Encoding(table_format, deltas=_with_deltas(table_format, total, values))
@@ -169,18 +186,20 @@ def merge_encoding(inputs: Version, options: LsmOptions, compression: str, table
     most_used = (owners[digest].dictionary() for digest, _ in weights.most_common(CANDIDATES_MAX))
     kept = [dictionary for dictionary in most_used if dictionary is not None]
     # Train if no input had a comparable sample, or if the compaction is so large that the time does not matter.
-    train = size >= 2 * _sample_bytes(max(map(_value_bytes, packed), default=0)) or total >= RETRAIN_BYTES // 2
+    largest_earlier_sample = _sample_bytes(max(map(_value_bytes, packed), default=0))
+    train = size >= 2 * largest_earlier_sample or total >= RETRAIN_BYTES // 2
     stored: float = sum(table.properties["stored_value_bytes"] for table in packed)
     if len(weights) == 1 and len(packed) == len(tables) and not train:  # all inputs agree, so no sample is needed
-        return Encoding(table_format, kept[0] if kept else None, _with_deltas(table_format, stored, values))
+        return Encoding(table_format, kept[0] if kept else None, deltas=_with_deltas(table_format, stored, values))
 
     # Compare the candidates, and perhaps a new dictionary, on a sample of all inputs.
     sample = Sample(_symbols_bytes_max(options, table_format))
     starts = _sample_starts(tables, _value_bytes, max(size // SAMPLE_RUN_BYTES, 1))
     sample.take_at(inputs.cursor(), starts, size // len(starts))
     dictionary = _best(sample, kept, total, tables=outputs, train=train or len(weights) > CANDIDATES_MAX)
-    stored += (total - sum(weights.values())) * sample.packed_share(dictionary)
-    return Encoding(table_format, dictionary, _with_deltas(table_format, stored, values))
+    unpacked_bytes = total - sum(weights.values())  # the values of the inputs that are not packed yet
+    stored += unpacked_bytes * sample.packed_share(dictionary)
+    return Encoding(table_format, dictionary, deltas=_with_deltas(table_format, stored, values))
 
 
 def _train_zstd(inputs: Version, tables: Sequence[Table], outputs: int, options: LsmOptions, *, deltas: bool) -> bytes:
@@ -189,9 +208,9 @@ def _train_zstd(inputs: Version, tables: Sequence[Table], outputs: int, options:
         import zstandard
     except ImportError:  # The system's libzstd can write the tables all the same.
         return b""
-    least, most = ZSTD_DICTIONARY_BYTES
-    size = min(sum(table.meta.size for table in tables) // outputs // ZSTD_DICTIONARY_DIVISOR, most)
-    if size < least:
+    input_bytes_per_output = sum(table.meta.size for table in tables) // outputs
+    size = min(input_bytes_per_output // ZSTD_DICTIONARY_DIVISOR, ZSTD_DICTIONARY_BYTES_MAX)
+    if size < ZSTD_DICTIONARY_BYTES_MIN:
         return b""
     starts = _sample_starts(tables, lambda table: table.properties["raw_bytes"], size // ZSTD_BYTES_PER_SAMPLE)
     groups = sample_groups(inputs.cursor(), starts, deltas=deltas)
@@ -219,7 +238,8 @@ def _sample_starts(tables: Sequence[Table], weight: Callable[[Table], int], coun
     total = sum(map(weight, tables))
     passed = 0
     for table in tables:
-        before, passed = passed, passed + weight(table)
+        before = passed
+        passed += weight(table)
         share = passed * count // total - before * count // total  # rounded so that the shares add up to `count`
         if share:
             ends = table.outline(b"", b"", share) if share > 1 else []
@@ -228,19 +248,26 @@ def _sample_starts(tables: Sequence[Table], weight: Callable[[Table], int], coun
 
 
 def _best(sample: Sample, kept: Iterable[Dictionary], total: int, *, tables: int, train: bool) -> Dictionary | None:
-    """Return the dictionary with which `total` bytes of values take the least room in this many tables."""
+    """Return the dictionary with which `total` bytes of values take the least room in this many tables.
+
+    The candidates are no dictionary, those in `kept`, and with `train` a new one. Each table stores a copy of it."""
 
     def size_with(dictionary: Dictionary | None) -> float:
         return total * sample.packed_share(dictionary) + (tables * len(dictionary.encode()) if dictionary else 0)
 
-    best, size = None, size_with(None)
-    worthwhile = size * (1 - GAIN_MIN)
+    best = None
+    best_size = size_with(None)
     for dictionary in kept:  # the most used one comes first, and wins unless another is clearly better
-        if (candidate_size := size_with(dictionary)) < size * (1 - GAIN_MIN):
-            best, size = dictionary, candidate_size
+        size = size_with(dictionary)
+        if size < best_size * (1 - GAIN_MIN):
+            best = dictionary
+            best_size = size
+    size_to_beat = best_size * (1 - GAIN_MIN)
     # If no known dictionary helps, the values may be incompressible. A quick pilot then saves the full training.
     if train and best is None and sample.size >= PILOT_SAMPLE_BYTES_MIN:
-        train = size_with(sample.train(pilot=True)) < worthwhile
-    if train and size_with(trained := sample.train()) < size * (1 - GAIN_MIN):
-        return trained
+        train = size_with(sample.train(pilot=True)) < size_to_beat
+    if train:
+        trained = sample.train()
+        if size_with(trained) < size_to_beat:
+            return trained
     return best

@@ -4,10 +4,13 @@ An external table holds one version of each key, all with sequence 0, and the na
 The directory that takes it in gives it one sequence as a whole (`FileMeta.global_sequence`), so no byte of it is
 rewritten. Exports use table format 2, because the receiver may run an older release.
 
-An export may also *link* tables of the directory, which then travel as they are, with their own sequences. These mean
-nothing beside the receiver's, so it takes such a table only where it has no entry at all. A linked table that was
-ingested as an external one has no sequences, and gets a new one from each receiver. So can any linked table that
-has only one version of each key. It is then *renumbered*, and may replace entries of the receiver.
+An export may also hard-link tables of the directory instead of rewriting them. Such a *linked* table keeps the
+sequences of its entries. They cannot be compared with the receiver's sequences, so the receiver takes the table only if
+it has no entry in the table's key range. In two cases a linked table gets one new sequence as a whole:
+
+- The exporting directory had itself ingested it as an external table, so its entries have no sequences.
+- It has only one version of each key, and the receiver asks for it to be *renumbered*. It may then replace entries of
+  the receiver.
 """
 
 from __future__ import annotations
@@ -67,13 +70,15 @@ class ExportedFile:
     entries: int
     smallest: bytes
     largest: bytes
-    linked: bool = False
-    ingested: bool = False  # it is linked, and the exporting directory has given it one sequence as a whole
+    linked: bool = False  # True if it is a hard link to a table of the exporting directory
+    ingested: bool = False  # True if it is linked, and the exporting directory has given it one sequence as a whole
 
     @classmethod
     def of(cls, name: str, meta: FileMeta, *, linked: bool = False) -> ExportedFile:
         ingested = linked and meta.global_sequence is not None
-        return cls(name, meta.size, meta.crc32c, meta.entries, meta.smallest, meta.largest, linked, ingested)
+        return cls(
+            name, meta.size, meta.crc32c, meta.entries, meta.smallest, meta.largest, linked=linked, ingested=ingested
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,7 +152,8 @@ def _linkable(version: Version, bounds: Sequence[tuple[bytes, bytes | None]], se
     chosen: list[Table] = []
 
     def qualifies(table: Table) -> bool:
-        meta, end = table.meta, table.meta.largest + b"\0"
+        meta = table.meta
+        end = meta.largest + b"\0"  # the first key after the table
         return (
             any(first <= meta.smallest and (last is None or meta.largest < last) for first, last in bounds)
             and (not table.properties["external"] or meta.global_sequence is not None)
@@ -155,6 +161,7 @@ def _linkable(version: Version, bounds: Sequence[tuple[bytes, bytes | None]], se
             and not table.properties["value_files"]
             # Range deletes are not exported, so the receiver would see what they hide.
             and not any(ranges.cut(meta.smallest, end) for ranges in deleted)
+            # It overlaps neither a table that is chosen already, nor any older data.
             and not touching([other.meta for other in chosen], meta.smallest, end)
             and not touches(_below(version, table), meta.smallest, end)
         )
@@ -167,8 +174,9 @@ def _linkable(version: Version, bounds: Sequence[tuple[bytes, bytes | None]], se
 
 
 def _below(version: Version, table: Table) -> Version:
-    """Return the tables that a reader asks after `table`."""
-    level0, level = version.levels[0], table.meta.level
+    """Return the tables that a read searches after `table`, because they hold older data."""
+    level0 = version.levels[0]  # newest first
+    level = table.meta.level
     older_in_level0 = level0[level0.index(table) + 1 :] if level == 0 else ()
     return Version([older_in_level0, *version.levels[level + 1 :]])
 
@@ -189,11 +197,14 @@ def export(
 ) -> list[ExportedFile]:
     """Write the external tables for `export_tables` in tree/ingest.py.
 
+    `ranges` has (family id, start, end), and the data is read at `sequence`. Values that have expired by `expired_ms`
+    are left out. With `tombstones`, the tables delete the keys. With `link`, tables are linked where that is possible.
+
     The files and their names are synced when this returns. If it raises, no file is left.
     """
     bounds = key_bounds(ranges)
     exported_ids = {family for family, _, _ in ranges}
-    named = {name: family for name, family in families.items() if family in exported_ids}
+    exported_families = {name: family for name, family in families.items() if family in exported_ids}
     files.makedirs(directory)
     if any(table_number(name) is not None for name in files.listdir(directory)):
         raise PreconditionFailed(f"{directory} holds tables already", hint="give a new or an empty directory")
@@ -204,8 +215,8 @@ def export(
     if linked:
         version = Version([[t for t in level if t not in linkable] for level in version.levels], version.values)
     source = version.cursor()
-    parts = version.ranges()
-    ranges_below = Ranges.merged(parts, [sequence]) if parts else None
+    deletes_by_table = version.ranges()
+    range_deletes = Ranges.merged(deletes_by_table, [sequence]) if deletes_by_table else None
     made: list[WrittenTable] = []
     # An exported table holds its large values itself.
     sink = ValueSink(version.values, inlines=True) if version.values else None
@@ -223,7 +234,7 @@ def export(
                 export=True,
                 tombstones=tombstones,
                 on_top=bool(linked),
-                ranges=ranges_below,
+                ranges=range_deletes,
                 now_ms=expired_ms,
             )
             more = source.valid
@@ -238,7 +249,7 @@ def export(
                     compression=options.upper_compression if linked else options.compression,
                     created_ms=created_ms,
                     external=True,
-                    families=encode_families(named),
+                    families=encode_families(exported_families),
                     sink=sink,
                 ) as (builder, written):
                     more = builder.fill(source, version_filter, options.table_bytes, last)
@@ -250,8 +261,9 @@ def export(
             for path in (*placed, *(written.path for written in made)):
                 files.remove(path)
         raise
-    as_they_are = [ExportedFile.of(name, table.meta, linked=True) for name, table in linked.items()]
-    return as_they_are + [ExportedFile.of(table_name(w.number), w.meta(0)) for w in made]
+    linked_files = [ExportedFile.of(name, table.meta, linked=True) for name, table in linked.items()]
+    written_files = [ExportedFile.of(table_name(written.number), written.meta(level=0)) for written in made]
+    return linked_files + written_files
 
 
 def write_external(
@@ -260,13 +272,20 @@ def write_external(
     """Write and sync one external table from sorted (family id, user key, value or None for a delete) entries.
 
     The caller syncs the directory. Return None if there are no entries."""
-    options, names = LsmOptions(), encode_families(families)
+    options = LsmOptions()
     with write_table(
-        files, 0, path, options, compression=options.compression, created_ms=0, external=True, families=names
+        files,
+        number=0,  # the directory that ingests the table gives it a number
+        path=path,
+        options=options,
+        compression=options.compression,
+        created_ms=0,
+        external=True,
+        families=encode_families(families),
     ) as (builder, written):
         for family, key, value in entries:
             builder.add(bytes([family]) + key, value)
-    return ExportedFile.of(path.rsplit("/", 1)[-1], written.meta(0)) if written.properties else None
+    return ExportedFile.of(path.rsplit("/", 1)[-1], written.meta(level=0)) if written.properties else None
 
 
 def check_table(files: Files, path: str) -> CheckedTable:
@@ -281,8 +300,10 @@ def check_table(files: Files, path: str) -> CheckedTable:
         raise UsageError(f"{path}: not an external table", hint="make it with export_sst")
     if properties["value_files"]:
         raise UsageError(f"{path}: its values are stored in separate value files", hint="make it with export_sst")
-    # Unmapping the pages that were read takes time. With a new mapping this thread spends it, and not the ingest.
-    return CheckedTable(Table(_content(files, path), path, BlockCache(0)), memoryview(data).nbytes, crc32c(data))
+    # The check has touched every page of the mapping, and unmapping so many pages takes time. Return a fresh mapping,
+    # so that this thread spends that time, and not the thread that ingests the table.
+    untouched = Table(_content(files, path), path, BlockCache(0))
+    return CheckedTable(untouched, size=memoryview(data).nbytes, crc32c=crc32c(data))
 
 
 def open_linked(files: Files, path: str, checksum: int, *, renumber: bool = False) -> CheckedTable:
@@ -300,7 +321,7 @@ def open_linked(files: Files, path: str, checksum: int, *, renumber: bool = Fals
             Table(_content(files, path), path, BlockCache(0), global_sequence=1).verify()
         except Corruption as error:
             raise PreconditionFailed(f"a linked table cannot get a single sequence: {error}") from error
-    return CheckedTable(table, memoryview(data).nbytes, checksum, linked=True, renumbered=renumber)
+    return CheckedTable(table, size=memoryview(data).nbytes, crc32c=checksum, linked=True, renumbered=renumber)
 
 
 def check_group(files: Files, group: Sequence[str | CheckedTable]) -> list[CheckedTable]:
@@ -372,7 +393,7 @@ def _removed_after_error(files: Files, path: str) -> Iterator[None]:
 def ingested_meta(checked: CheckedTable, number: int, sequence: int) -> FileMeta:
     """Return the manifest's entry for an ingested table. Only a linked one may keep its own sequences."""
     properties = checked.table.properties
-    is_numbered = properties["external"] or checked.renumbered
+    has_one_sequence = properties["external"] or checked.renumbered
     return FileMeta(
         number=number,
         level=0,
@@ -381,7 +402,7 @@ def ingested_meta(checked: CheckedTable, number: int, sequence: int) -> FileMeta
         entries=properties["entries"],
         smallest=properties["smallest"],
         largest=properties["largest"],
-        min_sequence=sequence if is_numbered else properties["min_sequence"],
-        max_sequence=sequence if is_numbered else properties["max_sequence"],
-        global_sequence=sequence if is_numbered else None,
+        min_sequence=sequence if has_one_sequence else properties["min_sequence"],
+        max_sequence=sequence if has_one_sequence else properties["max_sequence"],
+        global_sequence=sequence if has_one_sequence else None,
     )

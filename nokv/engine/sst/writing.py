@@ -1,7 +1,7 @@
 """Writes tables through the file port. `nokv._ext.sst` has the byte layout and the loops.
 
-A table is written from front to back under its final name and is then synced. It is part of the database once the
-manifest names it. Until then it is a leftover, which the next open removes.
+A table is written from front to back under a temporary name, and is then synced and renamed. It is part of the
+database once the manifest names it. Until then it is a leftover, which the next open removes.
 
 A table has format 3 or 4 if the caller gives an `Encoding`. Otherwise it has format 1 or 2, which all releases read.
 """
@@ -29,7 +29,9 @@ EVERYTHING = 1 << 62  # a `table_bytes` that no table reaches
 
 
 class WrittenTable:
-    """A finished, synced file that nothing refers to yet."""
+    """A table that `write_table` writes, and that nothing refers to yet.
+
+    `properties` is empty until the file is complete and synced. It stays empty if there was nothing to write."""
 
     def __init__(self, number: int, path: str, properties: dict[str, Any]) -> None:
         self.number = number
@@ -105,7 +107,7 @@ def write_table(
     The file is removed if nothing was added or if the block raised."""
     partial = partial_path(path)
     file = files.create(partial)
-    written = WrittenTable(number, path, {})
+    written = WrittenTable(number, path, properties={})
     try:
         builder = new_builder(
             file,

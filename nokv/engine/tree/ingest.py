@@ -171,8 +171,9 @@ def ingest_tables(
         added = []
         waiting = []  # the numbers of the tables that cannot move down until the replaced data is gone
         if deletes:
-            added.append(_write_deletes(versions, deletes))
-            placed.append(join(versions.path, table_name(added[0].number)))
+            deletes_table = _write_deletes(versions, deletes)
+            added.append(deletes_table)
+            placed.append(join(versions.path, table_name(deletes_table.number)))
         for incoming, sequence in checked:
             path = incoming.table.path
             number, target = versions.new_file()
@@ -180,7 +181,9 @@ def ingest_tables(
             external.place(versions.files, path, target, link=link, synced=incoming.synced)
             placed.append(target)
             added.append(external.ingested_meta(incoming, number, sequence))
-            if incoming.linked or (any_linked and incoming.size >= versions.options.table_bytes // SINKING_SHARE):
+            # A *sinking* table later moves to a deep level without a merge (`pick_sinking` in compaction/picker.py).
+            is_large = incoming.size >= versions.options.table_bytes // SINKING_SHARE
+            if incoming.linked or (any_linked and is_large):
                 versions.sinking[number] = incoming.linked and path not in replacing
             if path in replacing:
                 waiting.append(number)
@@ -188,7 +191,7 @@ def ingest_tables(
             edit = VersionEdit(added=added, families=families, last_sequence=max(sequences))
             versions.apply(edit, removes_files=False)
         if deletes and waiting:
-            versions.replacements.append((added[0].number, waiting))
+            versions.replacements.append((deletes_table.number, waiting))
     except Exception:
         if not versions.failure:  # otherwise the edit may be on disk, and would need these tables
             for target in placed:
@@ -204,7 +207,7 @@ def _write_deletes(versions: VersionSet, deletes: Ranges) -> FileMeta:
     files, options, now_ms = versions.files, versions.options, versions.now_ms()
     with write_table(files, number, path, options, compression="none", created_ms=now_ms) as (builder, table):
         builder.set_ranges(deletes)
-    return table.meta(0)
+    return table.meta(level=0)
 
 
 def _new_families(versions: VersionSet, path: str, stated: dict[str, int]) -> dict[str, int]:

@@ -80,7 +80,7 @@ def outline(
         for table in near:
             first, deeper = table.meta.smallest, metas[table.meta.level + 1 :]
             if pieces > 1 and first > low and not any(overlapping(files, first, first) for files in deeper):
-                found.append(Piece(name, first[1:], 0, 0, edge=True))
+                found.append(Piece(name, first[1:], size=0, entries=0, edge=True))
             # Tables of level 0 overlap, so their errors would add up.
             is_minor = pieces == 1 or (table.meta.level > 0 and referenced_bytes(table) <= piece_bytes)
             skips = quick or (table in inside and is_minor)
@@ -100,7 +100,7 @@ def _table_pieces(table: Table, name: str, low: bytes, high: bytes, pieces: int,
             found = [Piece(name, key[1:], int(size * copies), copies) for key, _, size, copies in references]
             spread = 0
             if is_small:  # list each key, and let the large values add only their sizes
-                own = [Piece(name, key, meta.size // meta.entries, 1) for key in _keys(table, low, high)]
+                own = [Piece(name, key, meta.size // meta.entries, entries=1) for key in _keys(table, low, high)]
                 return own + [piece._replace(entries=0) for piece in found]
 
     # The index gives the remaining pieces. Values that were not located are shared out in proportion to the blocks.
@@ -146,7 +146,7 @@ def thinned(references: list[Reference], count: int) -> list[Reference]:
         times = 0
         while due < passed:
             times += 1
-            due = int(due) + 1 + rng.random()
+            due = int(due) + 1 + rng.random()  # the point of the next step
         if times:
             kept.append(reference._replace(copies=reference.copies * times * step / weight))
     return kept

@@ -22,6 +22,9 @@ would succeed without them. Appends and syncs therefore raise ReadOnly from then
 As in etcd's log, the next segment is prepared in the background. As in RocksDB's, the files of freed segments may be
 recycled, and a record's checksum covers its segment's number, so that old content is never taken for new.
 
+The compiled base class `WalCore` (_ext/wal/segment.pyx) has the fields that a compiled put uses: the `active` segment,
+the counters `appended` and `appended_bytes`, the `soft_limit` at which `attend` is due, and the log's `failure`.
+
 Any thread may call the methods. `append` to a mapped log needs no lock, because it holds the GIL from the check for
 room until it has moved the end. Rotation, retention and the unmapped path hold `_lock`. Syncs are a group commit: one
 caller becomes the leader and syncs for all, and holds no lock while it waits for the disk.
@@ -80,25 +83,33 @@ __all__ = ["LogPosition", "Wal"]
 SEGMENT_BYTES_MIN = 1024
 FIRST_SEGMENT_BYTES = 256 << 10  # a log starts small and grows to segment_bytes: an empty directory stays cheap
 GROWTH = 4  # each segment is this many times as large as the one before
-# Growth after a first segment that filled quickly; small segments are slow to create, as they are zeroed.
+# The growth after a first segment that filled rapidly. It skips the small sizes, which are slow to create (zeroed).
 RAPID_GROWTH = 16
 FREE_SEGMENTS_MAX = 1  # the files that are kept for recycling; further ones are removed
 RECYCLE_SYNCS = 1000  # minimum number of syncs during a segment's life for its file to be recycled
 PAGE = 4096
-MUCH_BYTES = 256 << 10  # before a background sync of this size, the writer moves to a new page
+# If this many bytes are unsynced, a background sync writes only the used pages, and appends move on to the next page.
+MUCH_BYTES = 256 << 10
 # The bytes that a segment with one record needs besides the payload.
 OVERHEAD = DATA_START + LINK_RECORD_BYTES + HEADER_SIZE
-READY_BYTES = 256 << 10  # the part of the next segment that is faulted in before its first append
+PREFAULTED_BYTES = 256 << 10  # the part of the next segment that is faulted in before its first append
 AHEAD_BYTES = 8 << 20  # the next segment is created when this much room is left
-RAPID_BYTES = 1 << 20  # if this much is appended between syncs, the whole next segment is prepared
-SUSTAINED_SEGMENTS = 2  # RAPID_BYTES applies once this many segments' worth has been appended in total
-LINK_SYNCS = 64  # check every this many foreground syncs whether the active segment has been hard-linked
+# Writes are *rapid* if they append this much for each sync, or an eighth of the segment if that is less.
+RAPID_BYTES = 1 << 20
+# For rapid writes the whole next segment is zeroed in advance, once this many times its size has been appended.
+SUSTAINED_SEGMENTS = 2
+LINK_SYNCS = 64  # one in this many foreground syncs checks whether a backup has hard-linked the active segment
 WATCHED_SEGMENTS = 4  # how many full-size segments a watcher may lag behind
-RESERVE_BYTES = 4 << 20  # the room for the deletes on a full disk, which is kept in addition to `Reserve.step_bytes`
-SCARCE_SEGMENT_BYTES = 64 << 10  # the size of a segment that the reserve has to pay for
+# The *reserve* is disk space that is set aside for getting out of a full disk (reserve.py). This part is for logging
+# deletes, and comes in addition to `Reserve.step_bytes`.
+RESERVE_BYTES = 4 << 20
+SCARCE_SEGMENT_BYTES = 64 << 10  # the size of a segment whose disk space may be taken from the reserve
 NEVER = (1 << 64) - 1  # an offset or a segment number that is never reached
 NO_SEGMENT = 0  # the numbers of segments begin at 1
-NOTHING_SYNCED = -1  # as a count of synced appends: not even the records that the open has found
+ALL_SEGMENTS = 0  # as the oldest segment that is needed, this keeps every segment
+# Two special counts of the appends that syncs have covered. The count begins at each open.
+NOTHING_SYNCED = -1  # not even the records that the open has found are known to be durable
+FOUND_SYNCED = 0  # those records are durable, but no append of this process is
 
 _SYNCED = struct.Struct("<QQ")  # the segment and the offset up to which a sync has reached
 
@@ -137,7 +148,7 @@ class Takeover:
 class Wal(WalCore):
     """A write-ahead log in one directory. No segment is freed before each of `retainers` has called `retain`."""
 
-    has_refused = False  # a caller has got the error of the failed log, and not only background work
+    has_refused = False  # True once a caller, and not only background work, has been told that the log has failed
 
     def __init__(
         self,
@@ -165,7 +176,7 @@ class Wal(WalCore):
             raise UsageError(
                 f"wal segments of {segment_bytes} bytes are too small", hint=f"at least {SEGMENT_BYTES_MIN}"
             )
-        self.is_watched: Callable[[], bool] = bool  # the owner replaces it if there may be watchers
+        self.is_watched: Callable[[], bool] = lambda: False  # the owner replaces it if there may be watchers
         self._files = files
         self._directory = directory
         self._segment_bytes = segment_bytes
@@ -178,28 +189,37 @@ class Wal(WalCore):
         # The locks, in the order in which they are taken.
         self._freeing = interrupt_safe(QuietLock())  # held while segments are removed
         self._making = interrupt_safe(QuietLock())  # held while a segment is made, taken or dropped
-        self._lock = self._end_lock = interrupt_safe(QuietLock())  # a subclass may wrap `_lock`
+        # A subclass may replace `_lock` by a wrapper. `is_locked` needs the lock itself.
+        self._lock = self._unwrapped_lock = interrupt_safe(QuietLock())
 
         # What the next sync has to do.
-        self._group_commit = GroupCommit(NOTHING_SYNCED)  # its `covered` is `appended` at the start of the last sync
+        self._group_commit = GroupCommit(NOTHING_SYNCED)  # its `covered` counts the appends that are durable
         self._takeover = Takeover()
         self._unsynced: list[SegmentWriter | FoundSegment] = []  # rotated away, not synced yet, oldest first
         self._syncing_from = NEVER  # the oldest segment that a running sync uses
         # These count the removals of segments that were never synced. See `_sync_removals`.
-        self._removals_running = self._removals_done = self._removals_synced = 0
+        self._removals_running = 0  # those that `free_unneeded` is working on
+        self._removals_done = 0  # all that have ended since the open
+        self._removals_synced = 0  # those among them that a sync of the directory has made durable
 
         # Retention, and the files for later appends.
-        self._retained: dict[str, int | None] = dict.fromkeys(retainers, 0)  # 0 means unknown, and keeps all
+        # `_retained` has the oldest segment that each retainer needs, or None if it needs none.
+        self._retained: dict[str, int | None] = dict.fromkeys(retainers, ALL_SEGMENTS)
         self._spare: SegmentWriter | None = None  # the next segment, if it has been prepared
         self._free: list[str] = []  # the paths of the files that wait to be recycled
 
-        self._sync_count = self._syncs_at_release = self._syncs_at_switch = 0
-        self._rotations = self._freed = self._recycled = 0
+        # Counters. The frequency of syncs decides how the next segment is prepared, and whether a file is recycled.
+        self._sync_count = 0
+        self._syncs_at_release = 0  # `_sync_count` when a segment was last freed
+        self._syncs_at_switch = 0  # `_sync_count` when the active segment was begun
+        self._rotations = 0
+        self._freed = 0
+        self._recycled = 0
 
         log = self._read(walk, first_needed, create=create, has_companion=companion is not None)
         self._segments: list[SegmentInfo] = log.segments  # oldest first; the last one is active
-        self._highest = log.highest_number  # of any segment file, even one outside the log
-        self._recorded_end = log.closed_at if log.segments else NO_END  # see end.py
+        self._highest = log.highest_number  # the highest number of any segment file, even outside the log
+        self._recorded_end = log.closed_at if log.segments else NO_END  # what `record_end` last wrote (end.py)
         self._take_over(log, companion, sync_found=sync_found)
         self._remove_outside(log)
 
@@ -215,8 +235,9 @@ class Wal(WalCore):
         if not create and not log.segments:
             raise missing_log(files, directory)
         check_age(directory, log.highest_number, first_needed)
-        # `create` means that there is no manifest. Segments are freed only after a flush, so there has been one.
-        if create and has_companion and log.segments and log.segments[0].previous:
+        # With a companion, `create` means that the directory has no manifest. But a segment is freed only after a flush
+        # has been recorded in the manifest. So if the oldest segment had a predecessor, the manifest has been lost.
+        if create and has_companion and log.segments and log.segments[0].previous != NO_SEGMENT:
             raise Corruption(
                 f"WAL segment {log.segments[0].previous} is missing, and all that a manifest would name",
                 path=directory,
@@ -229,7 +250,7 @@ class Wal(WalCore):
         for path in log.free:
             if not path.endswith(f"/{RESERVE_NAME}"):
                 self._files.remove(path)
-        if log.closed_at != self._recorded_end:  # it belongs to a log that has been removed
+        if log.closed_at != self._recorded_end:  # an end is recorded, but the log that it describes has been removed
             self._files.remove(f"{self._directory}/{END_NAME}")
 
         # 1. Find the segments that may not be on disk. If the companion does not recognise its marker, the directory
@@ -249,7 +270,8 @@ class Wal(WalCore):
                 self._renew(info)
             self._sync_removals()
             unsynced = []
-        self.settled = not unsynced and self._takeover.is_complete  # all was known to be on disk at the end of the open
+        # `settled` is True if the open leaves nothing for the first sync to do.
+        self.settled = not unsynced and self._takeover.is_complete
         self._synced_end = log.mark if self.settled else NO_END
         last = log.segments[-1] if log.segments else None
         resumed = last if log.may_resume else None
@@ -260,7 +282,7 @@ class Wal(WalCore):
             if resumed in unsynced:
                 self._takeover.resumed_segment = resumed.number
             if self.settled:
-                self._group_commit = GroupCommit(0)  # a sync has nothing to do before the first append
+                self._group_commit = GroupCommit(FOUND_SYNCED)  # a sync has nothing to do before the first append
             self._resume(resumed)
         else:
             self._switch(self._create_first(last), last)
@@ -284,8 +306,8 @@ class Wal(WalCore):
         """Remove the segments that are not part of the log. They stay outside: a new segment's header is durable and
         names its predecessor, and one that was never used is skipped by the next recovery too."""
         oldest = self._segments[0].number
-        # The older ones are removed when `retain` passes them.
-        self._older = [(number, path) for number, path in log.leftovers if number < oldest]
+        # `free_unneeded` removes the older ones, as soon as no retainer needs their numbers.
+        self._older_leftovers = [(number, path) for number, path in log.leftovers if number < oldest]
         # Remove the newest first, and make each removal durable before the next. Each segment names its predecessor,
         # and if the log resumes in its last segment, no newer header excludes them from the log.
         newer = [path for number, path in reversed(log.leftovers) if number > oldest]
@@ -412,9 +434,10 @@ class Wal(WalCore):
         if writer is None:
             return
         if writer.end > self._soft_limit(writer):
-            syncs = self._sync_count - self._syncs_at_switch
-            stored = writer.end - writer.large_bytes  # large payloads need no prepared pages
-            self.prepare(rapid=stored >= min(RAPID_BYTES, writer.capacity // 8) * (1 + syncs))
+            sync_intervals = 1 + self._sync_count - self._syncs_at_switch
+            stored_bytes = writer.end - writer.large_bytes  # large payloads need no prepared pages
+            rapid_bytes_per_sync = min(RAPID_BYTES, writer.capacity // 8)
+            self.prepare(rapid=stored_bytes >= rapid_bytes_per_sync * sync_intervals)
         with self._lock:
             if self.active is writer:
                 self.soft_limit = self._soft_limit(writer)
@@ -434,14 +457,14 @@ class Wal(WalCore):
         with self._making:  # not `_lock`, so that appends and syncs continue
             if self._closed or self.failure is not None or self._spare is not None:
                 return
-            spare = self._create_next(0, rapid)
+            spare = self._create_next(0, rapid)  # no particular payload has to fit
             # Writing zeros over the whole segment speeds up a rapid writer's page faults. That work is wasted if the
             # writes stop, so it is done only when the log has taken more than that already.
             sustained = self.appended_bytes >= SUSTAINED_SEGMENTS * spare.capacity
             # A writer in a smaller segment would need the spare before it has been zeroed.
             grown = self._segments[-1].capacity >= spare.capacity
             zeroes = rapid and sustained and grown and spare.capacity >= RAPID_BYTES
-            spare.make_ready(READY_BYTES, zeros_for=self if zeroes else None)
+            spare.make_ready(PREFAULTED_BYTES, zeros_for=self if zeroes else None)
             self._spare = spare
 
     def _create_next(self, payload_size: int, rapid: bool = False, *, deletes: bool = False) -> SegmentWriter:
@@ -450,14 +473,15 @@ class Wal(WalCore):
         last = self._segments[-1]
         growth = RAPID_GROWTH if rapid and last.capacity == FIRST_SEGMENT_BYTES else GROWTH
         capacity = self._next_capacity(payload_size, growth)
-        smallest = SCARCE_SEGMENT_BYTES if deletes else FIRST_SEGMENT_BYTES
-        least = min(max(smallest, _whole_pages(OVERHEAD + payload_size)), capacity)
+        small_segment = SCARCE_SEGMENT_BYTES if deletes else FIRST_SEGMENT_BYTES
+        needed = _whole_pages(OVERHEAD + payload_size)
+        capacity_min = min(max(small_segment, needed), capacity)
         if deletes:
-            return self.reserve.spend(partial(self._create, least, last))
-        if capacity > least:
+            return self.reserve.spend(partial(self._create, capacity_min, last))
+        if capacity > capacity_min:
             with _unless_full():
                 return self.reserve.allocate_beside(capacity, partial(self._create, capacity, last))
-        return self.reserve.allocate_beside(least, partial(self._create, least, last))
+        return self.reserve.allocate_beside(capacity_min, partial(self._create, capacity_min, last))
 
     def _next_capacity(self, payload_size: int, growth: int) -> int:
         """Return the size of the next segment. Only one for a larger record exceeds `segment_bytes`."""
@@ -497,12 +521,13 @@ class Wal(WalCore):
 
     def _switch(self, writer: SegmentWriter, previous: SegmentInfo | None) -> None:
         """Make `writer` the active segment. Its first record says where the segment before it ended."""
-        number, end = (previous.number, previous.end) if previous is not None else (NO_SEGMENT, 0)
+        previous_number = previous.number if previous is not None else NO_SEGMENT
+        previous_end = previous.end if previous is not None else 0
         path = f"{self._directory}/{segment_name(writer.number)}"
-        info = SegmentInfo(writer.number, path, writer.capacity, previous=number)
+        info = SegmentInfo(writer.number, path, writer.capacity, previous=previous_number)
         soft_limit = self._soft_limit(writer)
         with self._removed_if_full(writer):
-            writer.append(TYPE_LINK, encode_link(number, end))
+            writer.append(TYPE_LINK, encode_link(previous_number, previous_end))
         # Nothing can fail after the append, even without memory, so the last of `_segments` is always the active one.
         self._segments.append(info)
         self.active = writer
@@ -558,7 +583,8 @@ class Wal(WalCore):
         target = self.appended
         covered = NOTHING_SYNCED
         try:
-            if self._group_commit.enter(target, not background):
+            is_leader = self._group_commit.enter(target, not background)  # a foreground leader waits for other callers
+            if is_leader:
                 self._check_usable()  # the log may have failed or been closed while we waited
                 covered = self._sync_now(background)
                 self._sync_count += 1
@@ -588,7 +614,7 @@ class Wal(WalCore):
 
     def is_locked(self) -> bool:
         """Return True if this thread holds a lock of the log."""
-        return self._end_lock._is_owned() or self._making._is_owned() or self._freeing._is_owned()
+        return self._unwrapped_lock._is_owned() or self._making._is_owned() or self._freeing._is_owned()
 
     def is_interrupted(self) -> bool:
         """Return True if this thread is in the middle of a call of the log: the caller is a finalizer or a handler."""
@@ -612,18 +638,18 @@ class Wal(WalCore):
         A sync writes a file's dirty pages and write-protects them, so the next store into one waits for the file
         system. A foreground sync also writes prepared pages that are still empty, which saves later syncs a journal
         commit. A background sync of a busy log writes only the used pages, and the writer continues after them."""
-        # 1. Complete the takeover, and leave a segment that a backup has linked. That check costs a system call, so
-        # the foreground makes it only now and then.
+        # 1. Complete the takeover, and rotate away from a segment that a backup has hard-linked. Checking for a hard
+        # link costs a system call, so only one in LINK_SYNCS foreground syncs does it.
         takeover = self._takeover
         if takeover.companion is not None:
             with collector_paused:  # a finalizer's sync would be refused here
                 takeover.companion.make_durable()
                 takeover.companion = None
-        checks_links = background or self._sync_count % LINK_SYNCS == LINK_SYNCS - 1
-        if takeover.resumed_segment != NO_SEGMENT or checks_links:
+        checks_hard_links = background or self._sync_count % LINK_SYNCS == LINK_SYNCS - 1
+        if takeover.resumed_segment != NO_SEGMENT or checks_hard_links:
             self._leave()
 
-        # 2. Fix what this sync covers. Appends continue meanwhile, and belong to the next one.
+        # 2. Determine what this sync covers. Appends continue meanwhile, and belong to the next one.
         with self._lock:
             active = self.active
             assert active is not None
@@ -689,7 +715,7 @@ class Wal(WalCore):
                     raise
             assert self.active is not None
             end = self.active.end
-        if needs_copy:  # there is no room for one, so the old records are stored again in place
+        if needs_copy:  # there is no room for a copy, so the old records are stored again in place
             self.reserve.spend(partial(store_again, self._files, last.path, last.capacity, end))
             self._takeover.resumed_segment = NO_SEGMENT
 
@@ -764,7 +790,8 @@ class Wal(WalCore):
                 unsynced = [writer for writer in self._unsynced if writer.number < floor]
                 unsynced_count = len(unsynced)
                 self._removals_running += unsynced_count
-                del self._segments[: len(segments)], self._unsynced[: len(unsynced)]
+                del self._segments[: len(segments)]
+                del self._unsynced[: len(unsynced)]
                 self._group_commit.unfinished = bool(self._unsynced)
 
             # 2. Free their files, oldest first. This is outside `_lock`, so that appends and syncs continue.
@@ -775,9 +802,10 @@ class Wal(WalCore):
                     if unsynced and unsynced[0].number == number:
                         self._removals_done += 1
                         unsynced.pop(0).close()
-                for number, path in [(number, path) for number, path in self._older if number < floor]:
+                leftovers = [(number, path) for number, path in self._older_leftovers if number < floor]
+                for number, path in leftovers:
                     self._files.remove(path)
-                    self._older.remove((number, path))
+                    self._older_leftovers.remove((number, path))
             finally:
                 if segments:  # they could not be removed, so they stay in the log
                     with self._lock:
@@ -795,7 +823,7 @@ class Wal(WalCore):
             behind += info.end
             if behind >= WATCHED_SEGMENTS * self._segment_bytes:
                 return info.number
-        return 0
+        return ALL_SEGMENTS
 
     def _release(self, info: SegmentInfo) -> None:
         """Remove a segment's file, or keep it for recycling.
@@ -804,10 +832,12 @@ class Wal(WalCore):
         If it was not synced, the log ends inside it, and `_sync_removals` ensures that no synced record follows."""
         # A sync of a recycled file is cheaper, because the file system has no new extent to record. But zeroing the
         # file costs as much IO as the log itself, so it pays only if the log is synced often.
-        syncs, self._syncs_at_release = self._sync_count - self._syncs_at_release, self._sync_count
-        pays = syncs >= self._recycle_syncs and info.capacity == self._segment_bytes
+        syncs = self._sync_count - self._syncs_at_release
+        self._syncs_at_release = self._sync_count
+        recycling_pays = syncs >= self._recycle_syncs and info.capacity == self._segment_bytes
         target = info.path.removesuffix(".wal") + FREE_SUFFIX
-        if pays and len(self._free) < FREE_SEGMENTS_MAX and not file_mode(self._files, target):
+        # `file_mode` is 0 if no file has that name.
+        if recycling_pays and len(self._free) < FREE_SEGMENTS_MAX and not file_mode(self._files, target):
             self._files.rename(info.path, target)
             self._free.append(target)
         else:
@@ -853,7 +883,7 @@ class Wal(WalCore):
                 "rotations": self._rotations,
                 "freed": self._freed,
                 "recycled": self._recycled,
-                "unsynced_records": self.appended - max(self._group_commit.covered, 0),
+                "unsynced_records": self.appended - max(self._group_commit.covered, FOUND_SYNCED),
             }
 
     def check(self) -> None:
@@ -872,7 +902,8 @@ class Wal(WalCore):
         # The segments that wait for a sync are consecutive ones at the end. The active one is among them only after a
         # rotation has failed.
         unsynced = [writer.number for writer in self._unsynced if writer.number != active.number]
-        assert unsynced == numbers[len(numbers) - 1 - len(unsynced) : -1]
+        sealed = numbers[:-1]
+        assert unsynced == sealed[len(sealed) - len(unsynced) :]
         assert self._unsynced or not group_commit.unfinished
 
         # No sync has claimed more than exists, or has succeeded before the takeover was done.
@@ -885,7 +916,7 @@ class Wal(WalCore):
     def forked(self) -> None:
         """Replace the lock in the child of a fork, where the thread that held it does not exist. The log stays
         readable."""
-        self._lock = self._end_lock = interrupt_safe(QuietLock())
+        self._lock = self._unwrapped_lock = interrupt_safe(QuietLock())
 
     # -- closing ------------------------------------------------------------------------------------------------------
     def record_end(self) -> None:
@@ -909,7 +940,9 @@ class Wal(WalCore):
             self._group_commit.settle()
             with self._freeing, self._making, self._lock:
                 self.soft_limit = 0
-                writers = [*self._unsynced, *([self.active] if self.active is not None else [])]
+                writers = list(self._unsynced)
+                if self.active is not None:
+                    writers.append(self.active)
                 if self._spare is not None:
                     writers.append(self._spare)
                 self.active = None

@@ -30,8 +30,8 @@ T = TypeVar("T")
 RESERVE_NAME = "0000000000.free"  # no segment has this number
 PIECE_BYTES = 64 << 10  # the file grows and shrinks by multiples of this
 SPARE_TIMES = 4  # a database without large tables holds a reserve only if this many times as much is free
-CLOSED_PART = 64  # a closed directory keeps this part of its size,
-CRAMPED_PART = 8  # or this part if it has run out of room, or if its disk has less than ROOMY_BYTES free
+CLOSED_PART = 64  # the reserve of a closed directory is normally the directory's size divided by this
+CRAMPED_PART = 8  # the divisor instead, if it has run out of room or its disk has less than ROOMY_BYTES free
 ROOMY_BYTES = 1 << 30
 LEAST_BYTES = 256 << 10  # enough to open the directory and to drop whole tables
 
@@ -80,7 +80,8 @@ class Reserve:
     def allocate_beside(self, size: int, allocate: Callable[[], T]) -> T:
         """Call `allocate`, which takes `size` bytes. Raise OSError instead if it would need a part of the reserve."""
         if self.step_bytes:
-            is_held, free = self.fill(), self._free_bytes()
+            is_held = self.fill()
+            free = self._free_bytes()
             wanted = size + self._delete_bytes + self.step_bytes
             is_cramped = free > 0 and free + self._held_bytes() < wanted  # 0 means that the free space is unknown
             if not is_held or is_cramped:
@@ -115,7 +116,10 @@ class Reserve:
             try:
                 return step()
             except OSError as error:
-                if error.errno not in NO_SPACE or not self._release(size):
+                if error.errno not in NO_SPACE:
+                    raise
+                has_released = self._release(size)
+                if not has_released:
                     raise
             size *= 2
 

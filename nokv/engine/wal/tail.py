@@ -52,14 +52,17 @@ class LogTail:
         self._files = files
         self._directory = directory
         self._held: dict[int, _Segment] = {}  # the mapped segments, by number
-        self._number, self._offset = 0, DATA_START
+        self._number = 0  # the current segment
+        self._offset = DATA_START  # the position in it
         self._skip_to = 0  # batches up to this sequence precede the start; 0 once the end has been reached
         self._anchor: tuple[int, bytes] | None = None  # the offset and the header of the current segment's last batch
         self._hold()
 
     def start(self, segment: int, sequence: int) -> None:
         """Begin after `sequence`. No later batch is in a segment before this one."""
-        self._number, self.sequence, self._skip_to = segment, sequence, sequence
+        self._number = segment
+        self.sequence = sequence
+        self._skip_to = sequence
 
     def read(self, size_max: int) -> tuple[bytearray, Stop]:
         """Return the operations of the next whole batches, in about `size_max` bytes. Raises Corruption and OSError."""
@@ -85,7 +88,9 @@ class LogTail:
                     path = self._held[self._number].info.path
                     raise Corruption("a segment ends before its successor says", path=path, offset=reached)
                 self.has_missed = True
-            self._number, self._offset, self._anchor = following, DATA_START, None
+            self._number = following
+            self._offset = DATA_START
+            self._anchor = None
 
     def close(self) -> None:
         self._held = {}
@@ -157,4 +162,6 @@ class LogTail:
             return Stop.END, reached
         if unread == self.sequence + 1:
             return Stop.FULL, reached
-        return Stop.HOLE if unread > self.sequence else Stop.REWRITTEN, reached
+        if unread > self.sequence:
+            return Stop.HOLE, reached
+        return Stop.REWRITTEN, reached

@@ -60,12 +60,13 @@ class Pacer:
         self._prefaulter = prefaulter
         self._has_threads = has_threads
         self._slice_ns = 0  # when the slice that is being written was handed out
-        self._slice_bytes = 0  # the size of the memtable at that time
+        self._used_at_slice = 0  # the size of the memtable at that time
         self._slice_sequence = self._slice_batches = 0  # the store's counters at that time
-        self._next_bytes = self._least_bytes = max(options.write_buffer_bytes // SLICES, 1)  # the size of a slice
+        self._slice_bytes_min = max(options.write_buffer_bytes // SLICES, 1)
+        self._next_slice_bytes = self._slice_bytes_min
         self._overshoots = 0  # the pauses since the memtable has been full
         self._owed_s = 0.0  # pauses that have not been made yet
-        self._timer = Signal()  # never set
+        self._timer = Signal()  # never set, so that a wait for it is a plain sleep
         self._due = 0.0  # the last result of `due_bytes`
         self._due_steps = 0  # the number of flushes and compactions before it
         self.pauses = 0
@@ -73,7 +74,8 @@ class Pacer:
 
     def begin(self, store: WritableStore) -> None:
         """Start pacing a fresh memtable."""
-        self._owed_s, self._overshoots = 0.0, 0
+        self._owed_s = 0.0
+        self._overshoots = 0
         self._hand_out(store)
 
     def pace(self, store: WritableStore) -> None:
@@ -81,15 +83,17 @@ class Pacer:
         now = self._clock.monotonic_ns()
         # Keep no view during the pause. It would keep a compaction from removing its inputs, and leave that to a flush.
         immutables = [mem.used_bytes for mem in store._view.immutables]
-        waiting = sum(immutables)
-        used, capacity = store._view.mem.used_bytes, self._options.write_buffer_bytes
-        written, took_s = used - self._slice_bytes, (now - self._slice_ns) / 1e9
+        waiting_bytes = sum(immutables)
+        used = store._view.mem.used_bytes
+        capacity = self._options.write_buffer_bytes
+        written = used - self._used_at_slice
+        took_s = (now - self._slice_ns) / 1e9
 
         # 1. Find the pauses that the flush and the compaction of level 0 need. The longer one serves both.
         for_flush = for_level0 = 0.0
-        if waiting and not self._flusher.idle.is_set():
+        if waiting_bytes and not self._flusher.idle.is_set():
             rate = self._flusher.rate or FLUSH_RATE_GUESS
-            left_s = FLUSH_MARGIN * waiting / rate
+            left_s = FLUSH_MARGIN * waiting_bytes / rate
             if self._flusher.training:
                 left_s += TRAINING_S
             elif (began_ns := self._flusher.began_ns) is not None:  # the previous flush may still be freeing its log
@@ -107,9 +111,10 @@ class Pacer:
         pause = max(for_flush, for_level0)
 
         # 2. Size the next slice. Single writes get large ones, so that few of them meet a pause.
-        writes, batches = store.sequence - self._slice_sequence, store._batches - self._slice_batches
-        was_enlarged = not batches and self._next_bytes > self._least_bytes
-        self._next_bytes = slice_bytes(
+        writes = store.sequence - self._slice_sequence
+        batches = store._batches - self._slice_batches
+        was_enlarged = not batches and self._next_slice_bytes > self._slice_bytes_min
+        self._next_slice_bytes = slice_bytes(
             capacity=capacity,
             write_bytes=0 if batches else written / max(writes, 1),
             pause_s_per_byte=pause / max(written, 1),
@@ -150,11 +155,12 @@ class Pacer:
         """Return True if the writer has paused and got another slice of a memtable that is already full.
 
         This replaces waiting for the flush, as long as the memtable exceeds its size only a little."""
-        used, capacity = store._view.mem.used_bytes, self._options.write_buffer_bytes
+        used = store._view.mem.used_bytes
+        capacity = self._options.write_buffer_bytes
         most = capacity + capacity // OVERSHOOT
         if not self._has_threads or used >= most or not self.backlog_is_full(store):
             return False
-        self._pause(overshoot_pause_s(capacity, used - self._slice_bytes, self._overshoots), self._flusher.idle)
+        self._pause(overshoot_pause_s(capacity, used - self._used_at_slice, self._overshoots), self._flusher.idle)
         self._overshoots += 1
         if not self.backlog_is_full(store):
             return False
@@ -166,18 +172,17 @@ class Pacer:
         capacity = self._options.write_buffer_bytes
         used = store._view.mem.used_bytes
         if (store._view.immutables and self._has_threads) or self._level0_is_due():
-            store._room_bytes = used + overshoot if overshoot else min(capacity, used + self._next_bytes)
-            self._slice_sequence, self._slice_batches = store.sequence, store._batches
+            store._room_bytes = used + overshoot if overshoot else min(capacity, used + self._next_slice_bytes)
+            self._slice_sequence = store.sequence
+            self._slice_batches = store._batches
             self._slice_ns = self._clock.monotonic_ns()
-            self._slice_bytes = used
+            self._used_at_slice = used
         else:
             store._room_bytes = capacity
 
     def backlog_is_full(self, store: WritableStore) -> bool:
         """Return True if too many memtables, or too many bytes in them, wait for their flush."""
         immutables = store._view.immutables
-        most = self._options.immutables_max
-        return (
-            len(immutables) >= most
-            or sum(m.used_bytes for m in immutables) > 2 * most * self._options.write_buffer_bytes
-        )
+        count_max = self._options.immutables_max
+        bytes_max = 2 * count_max * self._options.write_buffer_bytes  # a large batch can overfill a memtable
+        return len(immutables) >= count_max or sum(mem.used_bytes for mem in immutables) > bytes_max
