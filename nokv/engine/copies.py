@@ -8,8 +8,6 @@ open, so that closing the original releases the directory. shared/workers.py doe
 Any thread may use this module.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import sys

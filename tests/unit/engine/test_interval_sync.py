@@ -37,7 +37,7 @@ def test_an_end_that_comes_as_the_interval_ends_is_seen() -> None:
         def take(self, timeout_s: float | None = 0) -> bool:
             """End the interval, and let another thread stop the syncer before it continues."""
             threading.Thread(target=stop, daemon=True).start()
-            while not syncer._wakes.is_pending():
+            while not syncer._start_or_stop.is_pending():
                 time.sleep(0)
             return False
 
@@ -47,6 +47,6 @@ def test_an_end_that_comes_as_the_interval_ends_is_seen() -> None:
 
     db, stopped = Database(), threading.Event()
     syncer = ThreadTimer(weakref.ref(db), TimedAction("nokv-sync", 0.001, lambda _: None))  # type: ignore[arg-type]
-    syncer._ends = Ends()
+    syncer._stop_request = Ends()
     syncer.start()
     assert stopped.wait(30)
