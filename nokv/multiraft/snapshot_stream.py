@@ -63,7 +63,7 @@ class SnapshotStreams:
         self._deliver = deliver
         self._slots = asyncio.Semaphore(endpoint.options.snapshots_max)
         self._to_node: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
-        self._counting = threading.Lock()
+        self._counting = threading.Lock()  # guards the counter that the receiving threads raise
         self._free_at = 0.0
         """The loop time at which `snapshot_bytes_per_s` allows more data to be sent."""
 
@@ -72,6 +72,7 @@ class SnapshotStreams:
         self, node_id: int, message: GroupMessage, payload: SnapshotPayload | None, done: Callable[[bool], None]
     ) -> None:
         """Stream the MsgSnap and its files, then call `done` with True if the receiver accepted everything."""
+        group_id, _ = message
         accepted = False
         try:
             async with self._to_node[node_id], self._slots:
@@ -80,7 +81,7 @@ class SnapshotStreams:
                 accepted = await self._stream(node_id, message, payload)
         except (*FAILURES, NoKVError, ValueError) as error:
             self._endpoint.counters["failures"] += 1
-            self._endpoint.last_failure = f"node {node_id}: snapshot of group {message[0]}: {reason_of(error)}"
+            self._endpoint.last_failure = f"node {node_id}: snapshot of group {group_id}: {reason_of(error)}"
         finally:
             if payload is not None:
                 payload.close()
@@ -89,11 +90,13 @@ class SnapshotStreams:
             done(accepted)
 
     async def _stream(self, node_id: int, message: GroupMessage, payload: SnapshotPayload | None) -> bool:
+        """Make one InstallSnapshot call. Return True once the receiver has accepted everything, and otherwise raise."""
         address = self._endpoint.address_of(node_id)
         if address is None:
             raise OSError("no address")
+        group_id, _ = message
         header = raft_pb2.SnapshotHeader(
-            group_id=message[0],
+            group_id=group_id,
             from_node=self._endpoint.node_id,
             to_node=node_id,
             message=encode_messages([message]),
@@ -101,21 +104,29 @@ class SnapshotStreams:
             total_bytes=payload.total_bytes if payload is not None else 0,
         )
         contents = [(name, memoryview(data)) for name, data in payload.contents()] if payload is not None else []
+
+        # `stalled` ends a transfer that stops advancing. Each call of `_sent` postpones it, and the first starts it.
         async with self._endpoint.open_channel(address) as channel, asyncio.timeout(None) as stalled:
             await self._sent(0, stalled)
             call = raft_pb2_grpc.RaftTransportStub(channel).InstallSnapshot(metadata=self._endpoint.introduction())
             try:
+                # 1. Send the header. A port other than 0 in it offers to send the files unframed.
                 await call.wait_for_connection()
                 connection, open_file = channel.live(), payload.open if payload is not None else None
                 if connection is not None and open_file is not None:
-                    header.port = connection.ports()[0]
+                    own_port, _ = connection.ports()
+                    header.port = own_port
                     header.pieces.extend(raft_pb2.SnapshotPiece(file=name, size=len(data)) for name, data in contents)
                 await call.write(raft_pb2.SnapshotChunk(header=header))
+
+                # 2. Send the files in the way that the receiver has chosen.
                 if (await self._answer(call)).unframed and header.port:
                     assert connection is not None and open_file is not None
                     await self._send_unframed(connection, header, open_file, stalled)
                 else:
                     await self._send_chunks(call, contents, stalled)
+
+                # 3. Wait until the receiver has verified them.
                 await call.done_writing()
                 await self._answer(call)
             finally:
@@ -124,6 +135,7 @@ class SnapshotStreams:
 
     async def _send_chunks(self, call: Any, contents: list[tuple[str, memoryview]], stalled: asyncio.Timeout) -> None:
         for name, content in contents:
+            # An empty file needs one chunk too.
             for at in range(0, len(content) or 1, CHUNK_BYTES):
                 data = bytes(content[at : at + CHUNK_BYTES])
                 await call.write(raft_pb2.SnapshotChunk(file=name, data=data, crc32c=crc32c(data)))
@@ -136,6 +148,7 @@ class SnapshotStreams:
         open_file: Callable[[str], BinaryIO],
         stalled: asyncio.Timeout,
     ) -> None:
+        """Send the pieces that `header` lists straight from their files to the connection's socket."""
         # Under a rate limit, each send takes an eighth of a second's bytes, which keeps the bursts short.
         step = self._endpoint.options.snapshot_bytes_per_s // 8 or UNFRAMED_SEND_BYTES
 
@@ -165,6 +178,7 @@ class SnapshotStreams:
 
     @staticmethod
     async def _answer(call: Any) -> raft_pb2.SnapshotAck:
+        """Return the receiver's next acknowledgement. Raises OSError if it has refused or gone away."""
         ack = await call.read()
         if not isinstance(ack, raft_pb2.SnapshotAck):
             raise OSError("the receiver went away")
@@ -191,7 +205,11 @@ class SnapshotStreams:
 
             # 2. Receive the files. They may bypass the framing of HTTP/2 only on a direct connection. A proxy, which
             #    may read the frames, connects from another port than the one that the sender has named.
-            if staging is not None and 0 < first.header.port == context.connection.ports()[1]:
+            is_direct = False
+            if staging is not None and first.header.port:
+                _, peer_port = context.connection.ports()
+                is_direct = peer_port == first.header.port
+            if staging is not None and is_direct:
                 _check_pieces(first.header)
                 with _borrowed(context.connection) as (incoming, thread):
                     yield raft_pb2.SnapshotAck(accepted=True, unframed=True)
@@ -206,7 +224,7 @@ class SnapshotStreams:
             if staging is not None:
                 await _verified(staging)
                 staging.finish()
-                staging = None
+                staging = None  # A finished staging must not be aborted below.
         except (NoKVError, OSError) as error:
             self._endpoint.counters["snapshots_refused"] += 1
             self._endpoint.last_failure = f"arriving snapshot: {error}"
@@ -228,18 +246,19 @@ class SnapshotStreams:
             self._endpoint.counters["snapshot_bytes_received"] += size
 
     def _offer(self, header: Any) -> SnapshotOffer:
+        """Check the header of an incoming snapshot, and convert it. Raises UsageError or Corruption."""
         if header.to_node != self._endpoint.node_id:
             raise UsageError(f"this is node {self._endpoint.node_id}, not {header.to_node}")
         if header.from_node in self._endpoint.blocked:
             raise UsageError(f"node {header.from_node} is blocked")
         messages = decode_messages(header.message)
-        if len(messages) != 1 or messages[0][0] != header.group_id or messages[0][1].type is not MessageType.SNAP:
+        snaps = [one for group_id, one in messages if group_id == header.group_id and one.type is MessageType.SNAP]
+        if len(messages) != 1 or not snaps:
             raise Corruption("snapshot stream: the header holds no single MsgSnap of its group")
-        return SnapshotOffer(
-            header.from_node, header.group_id, messages[0][1], bytes(header.manifest), header.total_bytes
-        )
+        return SnapshotOffer(header.from_node, header.group_id, snaps[0], bytes(header.manifest), header.total_bytes)
 
     async def _stage(self, requests: AsyncIterator[Any], offer: SnapshotOffer, staging: SnapshotStaging | None) -> None:
+        """Check each chunk and write it to `staging`. Raises Corruption unless they add up to the offered size."""
         total = 0
         async for chunk in requests:
             name, data = chunk.file, chunk.data
@@ -279,6 +298,7 @@ def _receive(
     # A mapping is aligned to pages, which writes past the page cache require.
     buffer = memoryview(mmap.mmap(-1, UNFRAMED_WRITE_BYTES, mmap.MAP_PRIVATE))
     for piece in header.pieces:
+        # An empty file needs one write too.
         for at in range(0, piece.size or 1, len(buffer)):
             unfilled = data = buffer[: piece.size - at]
             while unfilled:
@@ -301,6 +321,7 @@ def _check_pieces(header: raft_pb2.SnapshotHeader) -> None:
 
 
 async def _verified(staging: SnapshotStaging) -> None:
+    """Wait for `staging.verify`, and raise its error if it has one."""
     ended: asyncio.Future[BaseException | None] = asyncio.get_running_loop().create_future()
     staging.verify(lambda error: None if ended.done() else ended.set_result(error))
     if (error := await ended) is not None:
@@ -308,6 +329,7 @@ async def _verified(staging: SnapshotStaging) -> None:
 
 
 def _is_base_name(name: str) -> bool:
+    """Return True if `name` is safe as the name of a file, and cannot lead out of the staging directory."""
     return (
         0 < len(name.encode()) <= FILE_NAME_BYTES_MAX
         and name not in (".", "..")

@@ -38,6 +38,7 @@ SLOW_BYTES_PER_S = 256 << 10
 DOUBLINGS_MAX = 16
 """The backoff has reached its maximum long before this. The limit only keeps the number from growing forever."""
 _REFUSED = f"{StatusCode.FAILED_PRECONDITION.name}: "
+"""The beginning of a failure's reason if the other process has refused this one."""
 
 
 class PeerStream:
@@ -64,7 +65,7 @@ class PeerStream:
         self.sending_bytes = 0  # the size of the batch that is being written or retried
         self.address: str | None = None
         self.channel: Channel | None = None
-        self.call: Any = None
+        self.call: Any = None  # the open Step call, or None until the next batch dials
         self.consecutive_failures = 0
         self.last_failure = ""
         self.logged_refusal = ""  # the refusal that was logged last
@@ -72,9 +73,9 @@ class PeerStream:
         self.dropped = 0
         self.last_batch: list[GroupMessage] = []  # reported as undelivered if the other process ends the stream
         self.writing = False  # True while `_send` dials or writes, and so handles a failure of the stream itself
-        self.wake = asyncio.Event()
+        self.wake = asyncio.Event()  # tells `_run` that messages are queued
         self.end_backoff = asyncio.Event()  # ends a backoff early
-        self._endings: set[asyncio.Task[None]] = set()
+        self._endings: set[asyncio.Task[None]] = set()  # the running calls of `_note_stream_end`
         self._task = self._loop.create_task(self._run(), name=f"raft-transport-{node_id}")
 
     # -- queue --------------------------------------------------------------------------------------------------------
@@ -82,6 +83,7 @@ class PeerStream:
         """Send or queue `messages`. Return True if they were sent at once, which needs an empty queue."""
         if self.call is not None and not (self.queue or self.sending_bytes) and self._send_now(messages):
             return True
+
         options, refused = self._endpoint.options, []
         for item in messages:
             _, message = item
@@ -116,6 +118,7 @@ class PeerStream:
         return True
 
     def _sent(self, batch: list[GroupMessage]) -> None:
+        """Record that a batch has been written, which ends a series of failures."""
         self._endpoint.counters["successes"] += 1
         self._endpoint.counters["sent_messages"] += len(batch)
         self.consecutive_failures = 0
@@ -144,6 +147,7 @@ class PeerStream:
         return batch
 
     def drop_all(self) -> list[GroupMessage]:
+        """Empty the queue, and return its messages."""
         dropped = [item for item, _ in self.queue]
         self.queue.clear()
         self.queued_bytes = 0
@@ -151,6 +155,7 @@ class PeerStream:
 
     # -- stream -------------------------------------------------------------------------------------------------------
     async def _run(self) -> None:
+        """Send the queued messages in batches, until `close` cancels this task."""
         while True:
             await self.wake.wait()
             self.wake.clear()
@@ -180,6 +185,8 @@ class PeerStream:
             if attempt:
                 counters["retries"] += 1
             counters["sends"] += 1
+
+            # A large batch gets more time, because the link may be slow.
             must_dial = self.call is None
             self.writing = True
             try:
@@ -199,10 +206,12 @@ class PeerStream:
                 self.writing = False
             self._sent(batch)
             return
+
         counters["retry_exhausted"] += 1
         self._give_up(batch)
 
     async def _dial(self) -> None:
+        """Open the Step call, on a new channel if there is none or the address has changed."""
         self._endpoint.counters["dials"] += 1
         address = self._endpoint.address_of(self.node_id)
         if address is None:
@@ -231,6 +240,7 @@ class PeerStream:
         self._report_undelivered(self.node_id, last)
 
     async def _connected(self, channel: Channel) -> None:
+        """Wait until the channel is ready. Raises OSError if it cannot connect."""
         state = channel.get_state(try_to_connect=True)
         while state is not Connectivity.READY:
             if state in (Connectivity.TRANSIENT_FAILURE, Connectivity.SHUTDOWN):
@@ -262,6 +272,7 @@ class PeerStream:
                 await self.end_backoff.wait()
 
     def _count_failure(self, reason: str) -> None:
+        """Record a failure. Log a refusal unless it was logged last, and a silence once it reaches the threshold."""
         self.consecutive_failures += 1
         self.last_failure = reason
         self._endpoint.counters["failures"] += 1

@@ -97,6 +97,7 @@ class RaftTransport:
         """Add the service to `server`, which must not be started yet and must accept MESSAGE_BYTES_MAX."""
         servicer = _Servicer(self, self._snapshots)
         raft_pb2_grpc.add_RaftTransportServicer_to_server(servicer, server)
+        # Step is registered again with the compiled decoder, which avoids a protobuf object for each batch.
         step = grpc.stream_unary_rpc_method_handler(
             servicer.Step, decode_raft_batch, raft_pb2.RaftBatchAck.SerializeToString
         )
@@ -143,7 +144,7 @@ class RaftTransport:
         """Queue messages for a process. Return False if they leave only when the event loop runs again."""
         endpoint = self.endpoint
         if endpoint.closed:
-            return True
+            return True  # The messages are dropped, so nothing waits for the loop.
         if node_id == endpoint.node_id:
             self._loop.call_soon(self._loopback, messages)
             return True
@@ -151,6 +152,7 @@ class RaftTransport:
             endpoint.counters["blocked_messages"] += len(messages)
             self._loop.call_soon(self._report_undelivered, node_id, messages)
             return True
+
         stream = self._streams.get(node_id)
         if stream is None:
             stream = self._streams[node_id] = PeerStream(endpoint, node_id, self._report_undelivered, self._rng)
@@ -170,6 +172,7 @@ class RaftTransport:
         payload: SnapshotPayload | None,
         done: Callable[[bool], None],
     ) -> None:
+        """Start to stream a MsgSnap and its files. `done` is called with True if the receiver has accepted them."""
         task = self._loop.create_task(self._snapshots.send(node_id, (group_id, message), payload, done))
         self._sending_snapshots.add(task)
         task.add_done_callback(self._sending_snapshots.discard)
@@ -207,6 +210,8 @@ class RaftTransport:
             is_accepted = True
             if endpoint.closed:
                 await context.abort(grpc.StatusCode.UNAVAILABLE, "closing")
+
+            # End the call if the batch is meant for another process or is malformed. `abort` raises.
             if to_node != endpoint.node_id:
                 endpoint.counters["rejected_batches"] += 1
                 await context.abort(
@@ -218,6 +223,7 @@ class RaftTransport:
                 endpoint.counters["rejected_batches"] += 1
                 endpoint.last_failure = f"from node {from_node}: {error}"
                 await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
+
             if from_node in endpoint.blocked:
                 endpoint.counters["blocked_messages"] += len(messages)
                 continue
@@ -227,6 +233,7 @@ class RaftTransport:
         return raft_pb2.RaftBatchAck()
 
     def _take(self, from_node: int, messages: list[GroupMessage]) -> None:
+        """Count a batch that has arrived, and deliver its messages."""
         counters = self.endpoint.counters
         counters["received_batches"] += 1
         counters["received_messages"] += len(messages)
@@ -252,6 +259,7 @@ class RaftTransport:
     def stats(self) -> ServerStats:
         """Return the connection and message counters, the last failure and the watchdog's state."""
         endpoint = self.endpoint
+        # The watchdog is active while some stream has failed `watchdog_threshold` times in a row.
         worst = max(self._streams.values(), key=lambda stream: stream.consecutive_failures, default=None)
         consecutive = worst.consecutive_failures if worst is not None else 0
         active = consecutive >= endpoint.options.watchdog_threshold

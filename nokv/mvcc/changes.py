@@ -31,7 +31,7 @@ INDEXING = 0
 """The `resolved_ts` of an empty page that says that the store is still indexing the changes of the range."""
 
 _HEAD = struct.Struct(">BQ")  # kind, commit_ts
-_PUT, _DELETE, _DELETE_RANGE, _PUT_WITH_EXPIRY = 1, 2, 3, 4
+_PUT, _DELETE, _DELETE_RANGE, _PUT_WITH_EXPIRY = 1, 2, 3, 4  # the kinds of change
 
 
 class RawChange(NamedTuple):
@@ -62,13 +62,15 @@ class ChangePage(NamedTuple):
 def encode_page(page: ChangePage) -> bytes:
     """Pack a page as four results of reads: its changes as the pairs of a scan, `end`, `resolved_ts` and `lock`."""
     put = _PUT_WITH_EXPIRY if page.has_expiries else _PUT
+    # After its head, a range delete has the end of its range, a put has its value, and a delete has nothing.
     pairs = [
         (key, _HEAD.pack(_DELETE_RANGE, commit_ts) + end)
         if end is not None
         else (key, _HEAD.pack(_DELETE if value is None else put, commit_ts) + (value or b""))
         for commit_ts, key, value, end in page.changes
     ]
-    return pack_results([(PackedPairs(pairs), False), page.end, page.resolved_ts, page.lock])
+    has_more = False  # a part of every scan's result, which a page does not use
+    return pack_results([(PackedPairs(pairs), has_more), page.end, page.resolved_ts, page.lock])
 
 
 def decode_page(packed: bytes) -> ChangePage:
@@ -80,13 +82,14 @@ def decode_page(packed: bytes) -> ChangePage:
     match results:
         case [(list(pairs), _), bytes(end), int(resolved_ts), None | KeyLocked() as lock]:
             changes = [_decode_change(key, data) for key, data in pairs]
-            kinds = {data[0] for _, data in pairs}
+            kinds = {data[0] for _, data in pairs}  # A head begins with the kind.
             if not (_PUT in kinds and _PUT_WITH_EXPIRY in kinds):  # Either all puts of a page have an expiry, or none.
-                return ChangePage(changes, end, resolved_ts, lock, _PUT_WITH_EXPIRY in kinds)
+                return ChangePage(changes, end, resolved_ts, lock, has_expiries=_PUT_WITH_EXPIRY in kinds)
     raise Corruption("a request for changes was answered with something else")
 
 
 def _decode_change(key: bytes, data: bytes) -> RawChange:
+    """Decode one pair of a page. Raises Corruption."""
     kind = data[0] if data else 0
     size_min = _HEAD.size + (EXPIRY.size if kind == _PUT_WITH_EXPIRY else 0)
     if not _PUT <= kind <= _PUT_WITH_EXPIRY or len(data) < size_min:

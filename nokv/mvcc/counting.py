@@ -6,6 +6,8 @@ Values that were written before have version 1.
 Every replica computes the same versions, because they do not depend on garbage collection: a deleted or expired value
 counts as absent whether or not its record still exists. For the same reason, a promoted value with a time to live
 counts as absent from the start.
+
+A *promoted* value is one that the directory held before it became a store. It has no commit record.
 """
 
 from __future__ import annotations
@@ -32,6 +34,7 @@ __all__ = ["present_token", "present_version", "write_counted"]
 
 def present_version(view: ReadView, key: bytes, now_ms: int, ts: int = TS_MAX) -> int:
     """Return the version of the key at `ts`, or 0 if it has no value or the value has expired by `now_ms`."""
+    # The newest put or delete decides. Records of other kinds, such as rollbacks, are skipped.
     last = versioned_key(key, 0) + b"\0"
     for _, record in view.family(FAMILY_WRITE).scan(versioned_key(key, ts), last):
         kind, _, _ = decode_write(record)
@@ -39,7 +42,8 @@ def present_version(view: ReadView, key: bytes, now_ms: int, ts: int = TS_MAX) -
             return 0
         if kind == KIND_PUT:
             expires_ms, version = write_extras(record)
-            return 0 if 0 < expires_ms <= now_ms else version or 1
+            return 0 if 0 < expires_ms <= now_ms else version or 1  # A put from before the counting has version 0.
+
     promoted = view.promoted if isinstance(view, RegionView) else PromotedData(view)
     return 0 if promoted.get(key) is None or promoted.expires(key) else 1
 
@@ -60,6 +64,7 @@ def present_token(view: ReadView, key: bytes, now_ms: int, ts: int = TS_MAX) -> 
             _, commit_ts = split_versioned_key(place)
             return 0 if 0 < expires_ms <= now_ms else commit_ts
     promoted = view.get(key)
+    # The bit above the 32 bits of the checksum keeps the token from being 0.
     return 0 if promoted is None else 1 << 32 | crc32c(promoted)
 
 
@@ -74,8 +79,10 @@ def write_counted(payload: bytes, view: ReadView, batch: WriteBatch, write_famil
                 known[key] = 0
                 batch.put(place, encode_write(KIND_DELETE, commit_ts), write_family)
                 continue
+
             before = known[key] if key in known else present_version(view, key, physical_ms(commit_ts))
             version = known[key] = before + 1
+            # A long value goes into the family `default`, and a short one into its commit record.
             if len(value) > SHORT_VALUE_MAX:
                 batch.put(place, value, default_family)
                 record = encode_write(KIND_PUT, commit_ts, version=version)

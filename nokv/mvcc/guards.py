@@ -3,6 +3,9 @@
 The steps in `steps.py` trust their sender to follow the protocol, for example to finish no lock before the primary key
 is decided. Callers of the gRPC service `TxnKv` are not trusted with that. Each of their steps has a guard, which the
 leader runs immediately before the step and on the same view. A guard refuses its step by raising an error.
+
+A *step* is one command of a transaction for one region, such as a prewrite or a commit. The *primary* key is the one
+whose commit or rollback decides the whole transaction, and its other keys are *secondary*.
 """
 
 from __future__ import annotations
@@ -66,7 +69,7 @@ def guard_prewrite(step: Prewrite, view: RegionView) -> None:
         if lock is None:
             continue
         stored = lock.value
-        if lock.kind == KIND_PUT and stored is None:
+        if lock.kind == KIND_PUT and stored is None:  # A long value is stored outside of its lock.
             stored = view.family(FAMILY_DEFAULT).get(versioned_key(key, step.start_ts))
         if lock.primary != step.primary or stored != value:
             raise UsageError(
@@ -90,6 +93,7 @@ def guard_finish(step: Step, decided: bytes | None, view: RegionView) -> None:
     a step, because it may have been acknowledged while all its keys are still locked.
     """
     locks = {key: lock for key in step.keys if (lock := lock_of(view, key, step.start_ts)) is not None}
+    # The step cannot decide a primary key whose lock it does not finish, or that belongs to a parallel commit.
     undecided_or_parallel = {
         primary
         for primary in {lock.primary for lock in locks.values()}
@@ -120,8 +124,8 @@ def guard_whole_commit(step: CommitLocks, others: Answer, decided: bytes | None,
     if others.outcome is Outcome.ALIVE:
         raise UsageError("one of other_keys is not locked", hint="commit after all prewrites have succeeded")
     if others.outcome is Outcome.ROLLED_BACK:
-        raise Refused(others)
-    if step.commit_ts < others.ts:
+        raise Refused(others)  # A transaction that is rolled back on one key must not commit any.
+    if step.commit_ts < others.ts:  # `others.ts` is the lowest timestamp at which all other locks may commit.
         raise Refused(Answer(Outcome.TOO_EARLY, others.ts))
 
 
@@ -135,6 +139,7 @@ def guard_resolve(step: Resolve, region: Region, decided: bytes | None, view: Re
 
 
 def _require_decided(key: bytes, lock: Lock, decided: bytes | None) -> None:
+    """Raise unless `decided`, the primary key whose outcome the sender has looked up, is that of this lock."""
     if decided is None:
         raise Undecided(key, lock)
     if lock.primary != decided:

@@ -1,6 +1,8 @@
 """Records of the family `lock`: locks, and outcomes of transactions over several regions.
 
-See docs/internals/formats/mvcc.md.
+An *outcome* is a record beside a transaction's primary key that holds its commit timestamp, for readers that meet its
+other locks. A *parallel commit* counts as committed once all its keys are locked. Until it is decided, its outcome is
+*pending* and lists those keys. See docs/internals/formats/mvcc.md.
 """
 
 from __future__ import annotations
@@ -39,7 +41,7 @@ SCAN_LOCK_OWNERS = 10
 KIND_PUT = 1
 KIND_DELETE = 2
 _KIND_OUTCOME = 8
-_KIND_RANGE = 9  # ranges.py
+_KIND_RANGE = 9  # a range lock or a range tombstone, which ranges.py encodes
 _VERSION = 1 << 4
 """The first byte of a record has the version of the format in its upper half, and the kind in its lower half."""
 _KIND_MASK = 0x0F
@@ -71,6 +73,7 @@ class Lock:
     """The Unix time in milliseconds at which the value of a put expires, or 0 if it never does."""
 
     def expires_ms(self) -> int:
+        """Return the Unix time in milliseconds after which the transaction's client counts as dead."""
         return physical_ms(self.start_ts) + self.ttl_ms
 
 
@@ -84,6 +87,7 @@ def outcome_key(primary: bytes, start_ts: int) -> bytes:
 
 
 def encode_lock(lock: Lock) -> bytes:
+    """Encode a lock: the fixed fields, the primary key, the value's expiry if it has one, and a short value."""
     flags = _LONG if lock.kind == KIND_PUT and lock.value is None else 0
     expiry = b""
     if lock.value_expires_ms:
@@ -97,22 +101,26 @@ def decode_lock(record: bytes) -> Lock:
     """Decode a lock record. Raises Corruption if it is malformed."""
     if len(record) < _LOCK.size:
         raise _malformed(record)
+
+    # 1. Check the fixed fields: the version, the kind and the flags must be known, and a delete has no flags.
     head, start_ts, flags, ttl_ms, min_commit_ts, size = _LOCK.unpack_from(record)
     kind = head & _KIND_MASK
     if head & ~_KIND_MASK != _VERSION or kind not in (KIND_PUT, KIND_DELETE) or flags & ~(_LONG | _EXPIRES):
         raise _malformed(record)
     if kind == KIND_DELETE and flags:
         raise _malformed(record)
-    end = _LOCK.size + size
-    value_at = end + 8 if flags & _EXPIRES else end
+
+    # 2. The primary key follows, then the expiry, which is never 0, and then the value if it is stored inline.
+    primary_end = _LOCK.size + size
+    value_at = primary_end + 8 if flags & _EXPIRES else primary_end
     inline = kind == KIND_PUT and not flags & _LONG
     if len(record) < value_at or (len(record) > value_at and not inline):
         raise _malformed(record)
-    expires_ms = int.from_bytes(record[end:value_at], "big")
+    expires_ms = int.from_bytes(record[primary_end:value_at], "big")
     if flags & _EXPIRES and not expires_ms:
         raise _malformed(record)
     value = record[value_at:] if inline else None
-    return Lock(start_ts, record[_LOCK.size : end], ttl_ms, min_commit_ts, kind, value, expires_ms)
+    return Lock(start_ts, record[_LOCK.size : primary_end], ttl_ms, min_commit_ts, kind, value, expires_ms)
 
 
 def blocks_reader(record: bytes, ts: int, passing: Container[int]) -> bool:
@@ -142,7 +150,7 @@ def decode_pending(record: bytes) -> list[bytes]:
     if not is_pending(record):
         raise _malformed(record)
     keys, at = [], _OUTCOME.size
-    while at < len(record):
+    while at < len(record):  # Each key follows its length, which has 4 bytes.
         end = at + 4 + int.from_bytes(record[at : at + 4], "big")
         if end > len(record):
             raise _malformed(record)
@@ -152,6 +160,7 @@ def decode_pending(record: bytes) -> list[bytes]:
 
 
 def is_pending(record: bytes) -> bool:
+    """Return True for the outcome of an undecided parallel commit, whose commit timestamp is still 0."""
     return is_outcome(record) and record[_COMMIT_TS] == bytes(8)
 
 
@@ -172,10 +181,12 @@ class LockedKeys(set[bytes]):
     """
 
     def load(self, view: Any) -> None:
+        """Replace the contents with the locked keys of `view`, a DB or a snapshot."""
         self.clear()
         self.update(key for key, record in view.family("lock").scan() if is_lock(record))
 
     def between(self, low: bytes, high: bytes | None) -> Iterator[bytes]:
+        """Return the keys in [low, high) in order. A `high` of None means no bound."""
         return iter(sorted(key for key in self if low <= key and (high is None or key < high)))
 
 

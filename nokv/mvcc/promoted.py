@@ -2,6 +2,10 @@
 
 A promotion rewrites nothing. Plain keys stay in the engine's plain family, and each named family stays in its own
 engine family, whose id becomes its id in the cluster. This module maps raw keys to those places.
+
+A *promotion* turns a standalone directory into a store. A *raw key* is a key as the cluster sees it: that of a named
+family begins with a prefix for the family. These prefixes form the *reserved area* of the key space, and a plain key
+that would fall into it is *escaped* with a prefix too.
 """
 
 from __future__ import annotations
@@ -69,6 +73,7 @@ class PromotedData:
         return engine.family(space.name) if space.id else engine
 
     def get(self, raw: bytes, snapshot: Any = None) -> bytes | None:
+        """Return the promoted value of a raw key, or None. It is read from `snapshot` if one is given."""
         space = self._space_of(raw)
         return None if space is None else self.family(space, snapshot).get(space.unwrap(raw))
 
@@ -85,6 +90,7 @@ class PromotedData:
     def expires(self, raw: bytes) -> bool:
         """Return True if this key has a promoted value with a time to live."""
         space = self._space_of(raw)
+        # A DB knows whether any of its values may expire. An engine without that flag has to be searched.
         if space is None or not getattr(self._engine, "_expiring", True):
             return False
         key = space.unwrap(raw)
@@ -102,8 +108,12 @@ class PromotedData:
 
     def segments(self, low: bytes, high: bytes) -> list[Segment]:
         """Divide [low, high) into segments, in order."""
-        parts = ((segment, intersection(low, high, segment.low, segment.high)) for segment in self._segments)
-        return [segment._replace(low=part[0], high=part[1]) for segment, part in parts if part is not None]
+        found = []
+        for segment in self._segments:
+            if (common := intersection(low, high, segment.low, segment.high)) is not None:
+                start, end = common
+                found.append(segment._replace(low=start, high=end))
+        return found
 
     def joined_segments(self, low: bytes, high: bytes) -> list[Segment]:
         """Like `segments`, but those that hold no promoted record have no `space`, and such neighbours are joined."""
@@ -114,7 +124,7 @@ class PromotedData:
             elif joined and joined[-1].space is None:
                 joined[-1] = joined[-1]._replace(high=segment.high)
             else:
-                joined.append(Segment(segment.low, segment.high, None))
+                joined.append(Segment(segment.low, segment.high, space=None))
         return joined
 
     def engine_ranges(self, low: bytes, high: bytes) -> list[tuple[str, bytes | None, bytes | None]]:
@@ -133,9 +143,11 @@ class PromotedData:
         return PLAIN.wrap(key) if family == PLAIN_NAME else family_prefix(self.families[family]) + key
 
     def _space_of(self, raw: bytes) -> Keyspace | None:
+        """Return the family to which a raw key belongs, or None if that was not promoted."""
         return self._by_prefix.get(raw[:PREFIX_BYTES]) if in_area(raw) else PLAIN
 
     def _scan(self, segment: Segment, *, reverse: bool = False, values: bool) -> Iterator[Pair]:
+        """Yield the records of one segment under their raw keys. The keys need a translation only if `skip` is set."""
         space = segment.space
         assert space is not None
         rows: Iterator[Any] = self.family(space).scan(*segment.engine_range(), reverse=reverse, values=values)
@@ -152,13 +164,14 @@ def _segments_of(spaces: list[Keyspace]) -> list[Segment]:
     """
     segments = [
         Segment(b"", RESERVED, PLAIN),
-        Segment(RESERVED, PLAIN.prefix, None),
-        Segment(PLAIN.prefix, AREA_START, PLAIN, len(RESERVED), PREFIX_BYTES),
+        Segment(RESERVED, PLAIN.prefix, space=None),
+        Segment(PLAIN.prefix, AREA_START, PLAIN, keep=len(RESERVED), skip=PREFIX_BYTES),
     ]
     for space in spaces:
-        segments.append(Segment(segments[-1].high, space.prefix, None))
-        segments.append(Segment(*space.bounds(b"", b""), space, 0, PREFIX_BYTES))
-    return [*segments, Segment(segments[-1].high, AREA_END, None), Segment(AREA_END, b"", PLAIN)]
+        segments.append(Segment(segments[-1].high, space.prefix, space=None))
+        low, high = space.bounds(b"", b"")
+        segments.append(Segment(low, high, space, keep=0, skip=PREFIX_BYTES))
+    return [*segments, Segment(segments[-1].high, AREA_END, space=None), Segment(AREA_END, b"", PLAIN)]
 
 
 _PLAIN_SEGMENTS = _segments_of([])

@@ -2,6 +2,9 @@
 
 Both may be repeated and may come late, like those in `steps.py`. A late lock of a finished transaction is harmless:
 the next reader resolves it, which writes the same tombstone again or removes the lock.
+
+A *step* is one command of a transaction for one region. A range *tombstone* is a record that hides all older versions
+of the keys in its range (ranges.py).
 """
 
 from __future__ import annotations
@@ -54,7 +57,9 @@ def lock_ranges(
     range cannot starve the delete. Clients of 0.3.0 send a step without ranges to ask if it is supported.
     """
     if ranges and start_ts < collected_ts:
-        return Answer(Outcome.TOO_OLD, collected_ts, ranges[0][0])
+        # Records below `collected_ts` may be gone, including those that show whether this transaction has ended.
+        first_key, _ = ranges[0]
+        return Answer(Outcome.TOO_OLD, collected_ts, first_key)
 
     # 1. Take nothing while another transaction has locked an overlapping range.
     for low, high in ranges:
@@ -66,7 +71,7 @@ def lock_ranges(
     # 2. Take the range locks that an earlier attempt has not taken.
     kind = RangeKind.DROP_LOCK if drops else RangeKind.LOCK
     for low, high in ranges:
-        record = RangeRecord(kind, low, high, start_ts, 0, primary, ttl_ms)
+        record = RangeRecord(kind, low, high, start_ts, primary=primary, ttl_ms=ttl_ms)
         if record.key not in view.ranges.locks:
             batch.put(record.key, encode_range(record), FAMILY_LOCK)
 
@@ -75,6 +80,8 @@ def lock_ranges(
         for key, lock in scan_locks(view, low, high):
             if lock.start_ts != start_ts:
                 return Answer(Outcome.LOCKED, lock.start_ts, key, encode_lock(lock))
+
+    # The answer names the earliest timestamp for the commit, which must be after the start.
     return Answer(Outcome.DONE, max(min_commit_ts, start_ts + 1))
 
 

@@ -72,7 +72,10 @@ class RangeRecord:
         return encode_key(self.low) + blake2b(identity, digest_size=_HASH_BYTES).digest()
 
     def as_lock(self) -> bytes:
-        """Return the lock record that stands for this range lock on a single key."""
+        """Return the lock record that stands for this range lock on a single key.
+
+        Its `min_commit_ts` is the lowest possible one, just after `start_ts`.
+        """
         return encode_lock(Lock(self.start_ts, self.primary, self.ttl_ms, self.start_ts + 1, KIND_DELETE, None))
 
 
@@ -97,10 +100,12 @@ def decode_range(key: bytes, value: bytes) -> RangeRecord:
     body = value[_VALUE.size :]
     high, primary = body[:high_bytes], body[high_bytes:]
     record = RangeRecord(kind, low, high, start_ts, commit_ts, primary, ttl_ms)
+
+    # The record must be complete, be stored under its own key, and cover a range that is not empty.
     if tag != _TAG or len(high) < high_bytes or record.key != key or (high and high <= low):
         raise _malformed(value)
     is_lock = kind in (RangeKind.LOCK, RangeKind.DROP_LOCK)
-    if is_lock != (commit_ts == 0):
+    if is_lock != (commit_ts == 0):  # Locks have no commit timestamp, and all other kinds have one.
         raise _malformed(value)
     return record
 
@@ -142,6 +147,7 @@ class _Floors:
         return self._floors[bisect_right(self._starts, key) - 1]
 
     def pieces(self, low: bytes, high: bytes, *, reverse: bool) -> Iterator[Piece]:
+        """Yield the intervals that overlap [low, high), clipped to that range."""
         starts = self._starts
         first = bisect_right(starts, low) - 1
         last = bisect_left(starts, high) if high else len(starts)
@@ -186,6 +192,7 @@ class Rewrites:
         return self._known.get(floor, False)
 
     def between(self, low: bytes, high: bytes) -> list[bytes]:
+        """Return the noted keys in [low, high). An empty `high` means no bound."""
         return self.keys[bisect_left(self.keys, low) : bisect_left(self.keys, high) if high else None]
 
     def note(self, added: Iterable[RangeRecord], ranges: RangeDeletes, ts_before: int) -> None:
@@ -260,6 +267,7 @@ class RangeDeletes:
         if not rewrites.useful:
             return
         for key in keys:
+            # Only keys under a tombstone or a range lock are noted.
             if self._newest().at(key) or (self.locks and self.lock_in(key, key + b"\0", TS_MAX, ())):
                 if len(rewrites.keys) >= REWRITES_MAX:
                     self.rewrites = Rewrites(self.tombstones.values())  # a long scan may still use the old one

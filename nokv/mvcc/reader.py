@@ -10,6 +10,9 @@ timestamp takes the time from its `lifetimes` (docs/reference/guarantees.md).
 
 The view may be over a DB only where nothing is written between two calls, as on the store's event loop. Elsewhere use a
 snapshot. docs/internals/formats/mvcc.md has the layout.
+
+*Promoted* data is what a directory held before it became a store. The *floor* of a key is the commit timestamp of the
+newest range tombstone over it that the reader sees, or 0.
 """
 
 from __future__ import annotations
@@ -149,6 +152,7 @@ class MvccReader:
     def _get_many_compiled(
         self, core: Core, keys: Sequence[bytes], ts: int, lifetimes: Lifetimes, bytes_max: int
     ) -> list[bytes | KeyLocked | None]:
+        """Like `_get_each`, in a compiled loop. `missing` has the positions of the keys that no commit decides."""
         with core.snapshot() as view:  # all families are read from one snapshot
             families = self._write.id, self._default.id
             values, missing = committed_many(core, view.sequence, keys, ts, *families, lifetimes, bytes_max)
@@ -259,6 +263,7 @@ class MvccReader:
         )
 
     def _pieces(self, spans: list[KeyRange], ts: int, reverse: bool) -> Iterator[Piece]:
+        """Divide `spans` into pieces with one floor each, in the order of the scan."""
         for low, high in reversed(spans) if reverse else spans:
             yield from self._ranges.pieces(low, high, ts, reverse=reverse)
 
@@ -270,6 +275,7 @@ class MvccReader:
         while True:
             versions = list(self._write.scan(low, high, limit=count))
             found, value = resolve(key, versions, self._default.get, lifetimes)
+            # Without a commit at or above the floor, a tombstone decides that the key has no value.
             if found or len(versions) < count:
                 return found or floor > 0, value
             last_key, _ = versions[-1]
@@ -329,4 +335,5 @@ def _key_locked(key: bytes, record: bytes) -> KeyLocked:
 
 def _lock_bytes(error: KeyLocked) -> int:
     assert isinstance(error.lock, tuple)
-    return len(error.lock[1])
+    _, record = error.lock
+    return len(record)

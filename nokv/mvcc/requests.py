@@ -8,6 +8,8 @@ when it admits the request. Later the leader calls `carry_out`, which turns the 
 and an `Answer` for the client.
 
 `steps.py` describes what each step does. The layout of the bytes is in docs/internals/formats/command.md.
+
+A step is *dated* if it needs a fresh timestamp. A *parallel commit* counts as committed once all its keys are locked.
 """
 
 from __future__ import annotations
@@ -132,7 +134,10 @@ class Step:
 
     def first_key(self, default: bytes) -> bytes:
         """Return the first key of the step, or `default` if it has no key."""
-        return self.mutations[0][0] if self.mutations else default
+        if not self.mutations:
+            return default
+        key, _ = self.mutations[0]
+        return key
 
 
 @dataclass(slots=True)
@@ -359,6 +364,8 @@ def decode_step(data: bytes, start: bytes, end: bytes, *, in_group: bool = False
     kind = _KINDS[number]
     if in_group and (kind not in GROUPED_KINDS or not mutations):
         raise UsageError(_BAD_GROUP)
+
+    # Only these two kinds may have checks, and only a prewrite may have secondary keys.
     if kind is CommitAtOnce.kind and secondaries is None:
         return CommitAtOnce(
             start_ts,
@@ -381,11 +388,13 @@ def decode_step(data: bytes, start: bytes, end: bytes, *, in_group: bool = False
             lock_ttl_ms=ttl_ms,
             secondaries=secondaries,
         )
+
     if checks is not None or secondaries is not None:
         raise UsageError("malformed step: this kind has no checks or secondary keys")
     if kind is StepGroup.kind:
         if not mutations:
             raise UsageError(_BAD_GROUP)
+        # Each mutation of a group is the first key of a member, and that member in encoded form.
         return StepGroup([decode_step(packed or b"", start, end, in_group=True) for _, packed in mutations])
     if kind is CommitLocks.kind:
         return CommitLocks(start_ts, mutations, commit_ts=ts, records_outcome=flag)
@@ -410,6 +419,7 @@ def decode_step(data: bytes, start: bytes, end: bytes, *, in_group: bool = False
 
 def check_step(step: Step) -> int:
     """Raise UsageError for a step that decodes but makes no sense. Return the largest timestamp that it names."""
+    # 1. Check each part. Find the newest timestamp, and the bytes that the locks will spend on the primary key.
     newest_ts = primaries_bytes = 0
     for part in step.parts:
         count = len(part.mutations)
@@ -427,6 +437,8 @@ def check_step(step: Step) -> int:
         # The step would write a lock or its value once for each mention, so a small request could make a huge entry.
         if count > 1 and isinstance(part, (Prewrite, CommitLocks, RollBack)) and len(dict(part.mutations)) < count:
             raise UsageError("malformed step: it names a key twice")
+
+    # 2. Check the step as a whole.
     if not step.mutations and isinstance(step, (CheckStatus, Heartbeat, Forget)):
         raise UsageError("malformed step: the primary key is missing")
     if isinstance(step, Resolve) and 0 < step.commit_ts <= step.start_ts:
@@ -502,6 +514,8 @@ def carry_out(
             view.ranges.check_not_dropped((key for key, _ in step.mutations), TS_MAX)
         elif isinstance(step, Resolve):
             range_steps.resolve_ranges(view, records, start_ts=start_ts, commit_ts=step.commit_ts)
+
+    # A commit must be later than the start of its transaction and than `after_ts`, hence each `+ 1` below.
     match step:
         case CommitAtOnce():
             after_ts = _after_ts(step)
@@ -622,6 +636,7 @@ def _expiries(step: CommitAtOnce, commit_ts: int, now_ms: int) -> dict[bytes, in
     """Return the times at which the values of a one-step commit expire."""
     if step.checks is None or not step.value_ttl_ms:
         return step.expiries
+    # Round up to the next millisecond, so that a value never expires early.
     committed_ms = max(now_ms, physical_ms(commit_ts)) + 1
     expires_ms = min(committed_ms + step.value_ttl_ms, EXPIRY_MS_LIMIT)
     return {key: expires_ms for key, _ in step.mutations}
@@ -647,6 +662,7 @@ def _checked(step: WriteStep, answer: Answer, records: Records, reader: MvccRead
 def _put_if_version(
     step: PutIfVersion, view: ReadView, records: Records, commit_ts: int, collected_ts: int, counts: bool
 ) -> Answer:
+    """Carry out the step. Unless the region `counts` versions already, it begins to do so."""
     if not counts:
         records.count_versions()
     return steps.put_if_version(

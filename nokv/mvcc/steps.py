@@ -233,6 +233,7 @@ def commit_at_once(
 
     Every attempt of the transaction commits above `after_ts`, so a repeated step does not search older records.
     """
+    # 1. Check all keys before anything is written. The values of the `overtaken` keys will be stored inline.
     overtaken = {key for key, _ in mutations if key in written} if written else set()
     for key, _ in mutations:
         refusal = _refuse(view, key, start_ts, collected_ts, after_ts)
@@ -242,6 +243,8 @@ def commit_at_once(
             if after_ts and _blocks_rollback_record(view, key, start_ts):
                 return refusal
             overtaken.add(key)
+
+    # 2. Write the commit records.
     for key, value in mutations:
         version = _next_version(view, key, commit_ts) if counts and value is not None else 0
         _put_committed(batch, key, value, start_ts, commit_ts, expiries.get(key, 0), version, inline=key in overtaken)
@@ -315,6 +318,7 @@ def commit(
     `recorded` says that the first key is the primary and that other regions have locks. The outcome is then kept until
     `forget` is called.
     """
+    # 1. Find the locks, and check that all of them may commit at `commit_ts`.
     locked: list[tuple[bytes, Lock]] = []
     decided = False  # True once a key shows that the transaction has committed
     for key in keys:
@@ -330,6 +334,8 @@ def commit(
         if commit_ts < lock.min_commit_ts:
             return Answer(Outcome.TOO_EARLY, lock.min_commit_ts, key)
         locked.append((key, lock))
+
+    # 2. Commit them.
     for key, lock in locked:
         _commit_lock(view, batch, key, lock, commit_ts, counts)
     if recorded and locked:
@@ -342,6 +348,7 @@ def roll_back(view: ReadView, batch: Batch, keys: Sequence[bytes], *, start_ts: 
 
     Even a very old transaction gets a rollback record, because the next leader may not have swept as far as this one.
     """
+    # 1. Find the keys on which the transaction has not ended. One committed key forbids the rollback.
     undecided: list[tuple[bytes, Lock | None]] = []
     for key in keys:
         lock = lock_of(view, key, start_ts)
@@ -352,6 +359,8 @@ def roll_back(view: ReadView, batch: Batch, keys: Sequence[bytes], *, start_ts: 
                     return fate
                 continue
         undecided.append((key, lock))
+
+    # 2. Roll them back. If none was locked, a very old transaction may have committed without a trace.
     for key, lock in undecided:
         _roll_back_lock(view, batch, key, start_ts, lock)
     if any(lock is not None for _, lock in undecided):
@@ -429,6 +438,8 @@ def check_status(
             lock.min_commit_ts = reader_ts + 1
             batch.put(lock_key(primary), encode_lock(lock), FAMILY_LOCK)
         return Answer(Outcome.ALIVE, lock.min_commit_ts)
+
+    # The primary key is not locked, so the transaction has either ended or not reached it yet.
     fate = _fate(view, primary, start_ts)
     if fate is not None:
         return fate
@@ -560,6 +571,7 @@ def _is_own(commit_ts: int, kind: int, started: int, start_ts: int) -> bool:
 
 
 def _ended(commit_ts: int, kind: int, key: bytes) -> Answer:
+    """Return the answer for a transaction whose own rollback or commit record has been found."""
     return Answer(Outcome.ROLLED_BACK, key=key) if kind == _ROLLBACK else Answer(Outcome.COMMITTED, commit_ts, key)
 
 
@@ -598,6 +610,7 @@ def _next_version(view: ReadView, key: bytes, commit_ts: int) -> int:
 
 
 def _commit_lock(view: ReadView, batch: Batch, key: bytes, lock: Lock, commit_ts: int, counts: bool) -> None:
+    """Replace a lock with its commit record. A long value stays where the prewrite has put it."""
     version = _next_version(view, key, commit_ts) if counts and lock.kind == KIND_PUT else 0
     record = encode_write(lock.kind, lock.start_ts, lock.value, expires_ms=lock.value_expires_ms, version=version)
     batch.put(versioned_key(key, commit_ts), record, FAMILY_WRITE)

@@ -3,6 +3,9 @@
 Steps look at one key at a time, and know nothing of ranges or promoted families. `RegionView` shows them a range lock
 as a lock on each key that it covers, and a range tombstone as a delete record. So conflict detection and versions treat
 a deleted range exactly like deleted keys.
+
+A *step* is one command of a transaction, such as a prewrite. *Promoted* families hold what the directory had before it
+became a store. The *floor* of a key is the commit timestamp of the newest range tombstone over it.
 """
 
 from __future__ import annotations
@@ -70,7 +73,7 @@ class RegionView:
         self.engine = engine
         self.promoted = PromotedData(engine, promoted)
         self._families = {name: engine.family(name) for name in MVCC_FAMILIES}
-        self._own_ts = 0
+        self._own_ts = 0  # the transaction whose range locks this view leaves out, or 0 for none
         stored = self._families[FAMILY_LOCK].scan(encode_key(start), encode_key(end) if end else None)
         self.ranges = RangeDeletes(stored)
 
@@ -81,9 +84,11 @@ class RegionView:
         return families[FAMILY_LOCK].id, families[FAMILY_WRITE].id, families[FAMILY_DEFAULT].id
 
     def get(self, key: bytes, /) -> bytes | None:
+        """Return the promoted value of a key, even if a later commit has replaced it."""
         return self.promoted.get(key)
 
     def family(self, name: str, /) -> NamedView:
+        """Return an MVCC family, together with the locks or deletes that the range records imply."""
         stored = self._families[name]
         if name == FAMILY_WRITE and self.ranges.tombstones:
             return _Writes(stored, self.ranges)
@@ -97,7 +102,7 @@ class RegionView:
         view.engine, view.promoted = snapshot, PromotedData(snapshot, self.promoted.families)
         view._families = {name: snapshot.family(name) for name in MVCC_FAMILIES}
         view.ranges = RangeDeletes((key, encode_range(record)) for key, record in self.ranges.records.items())
-        view.ranges.rewrites = self.ranges.rewrites  # later keys do no harm
+        view.ranges.rewrites = self.ranges.rewrites  # It is shared: keys that are added later only cost a scan a seek.
         return view
 
     def for_transaction(self, start_ts: int) -> RegionView:
@@ -142,7 +147,10 @@ class _Locks(_Overlay):
             return record
         raw = decode_key(key)
         found = self._ranges.lock_in(raw, raw + b"\0", TS_MAX, self._own)
-        return None if found is None else found[1]
+        if found is None:
+            return None
+        _, range_lock = found
+        return range_lock
 
 
 class _Writes(_Overlay):
@@ -163,6 +171,7 @@ class _Writes(_Overlay):
         return self._stored.scan(start, end, reverse=reverse, limit=limit)
 
     def _with_delete(self, start: bytes, end: bytes, place: bytes, floor: int) -> Iterator[Pair]:
+        """Yield the stored versions in [start, end), with a delete record for the tombstone at `place` among them."""
         # A put with the tombstone's own timestamp was made after the delete, in the same transaction.
         yield from self._stored.scan(start, place + b"\0")
         yield place, encode_write(KIND_DELETE, floor)

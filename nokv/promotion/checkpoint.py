@@ -7,6 +7,9 @@ replaced atomically, so any process may read it, even while the store runs.
                          -> raft-seed-initialized -> seeded-finalized          then, per operator command:
     expand-rollout-started -> (expand-target-pending -> expand-target-hosted)*
     transfer-leader-started -> transfer-leader-finished      remove-peer-started -> remove-peer-finished
+
+A *promotion* turns a standalone directory into the first store of a cluster, and passes *milestones*. Its *rollout*
+consists of the later commands that change the members of the region.
 """
 
 from __future__ import annotations
@@ -42,6 +45,7 @@ CHECKPOINT_NAME = "MIGRATION.json"
 _START = re.compile(rb'"format":\s*\d+,\s*"crc32c":')
 FORMAT = 1
 SIZE_MAX = 1 << 20
+"""A larger file counts as corrupt."""
 
 MILESTONES = (  # the steps of `init`, in order
     "mode-preparing-written",
@@ -70,7 +74,8 @@ class Stage(StrEnum):
     @property
     def step(self) -> str:
         """The name of the work in messages, such as "remove-peer". The last word of a value is its progress."""
-        return self.value.rpartition("-")[0]
+        work, _, _progress = self.value.rpartition("-")
+        return work
 
 
 @dataclass(slots=True, frozen=True)
@@ -106,6 +111,7 @@ class Checkpoint:
     rollout: Rollout | None = None
 
     def reached(self, milestone: str) -> bool:
+        """Return True if the promotion has passed `milestone`. During a rollback it has passed none."""
         return self.milestone in MILESTONES and MILESTONES.index(self.milestone) >= MILESTONES.index(milestone)
 
 
@@ -129,6 +135,7 @@ def decode_checkpoint(data: bytes, path: str) -> Checkpoint:
         found = document["crc32c"]
     except (ValueError, KeyError, TypeError, RecursionError) as error:
         raise Corruption(f"not a migration checkpoint: {error}", path=path, hint=hint) from None
+
     if found_format != FORMAT:
         raise Corruption("unknown checkpoint format", path=path, expected=FORMAT, found=found_format, hint=hint)
     if not isinstance(body, dict):
@@ -195,7 +202,7 @@ def check_checkpoint_name(workdir: str, files: Files) -> None:
 
 def _is_checkpoint(path: str, files: Files) -> bool:
     """Return True for a checkpoint, even if it is damaged further on or an editor has changed its layout."""
-    head = read_part(files, path, 0, 100)
+    head = read_part(files, path, 0, 100)  # The first two fields fit into the first 100 bytes.
     return head is not None and _START.search(head) is not None
 
 

@@ -6,6 +6,9 @@
 The directory stays locked throughout, so a running writer makes the command fail before any change. Each step is
 durable before its milestone is recorded, and is safe to repeat. A rerun starts at the first missing milestone.
 `nokv.open` refuses the directory from the first step on. No data file is rewritten.
+
+The *seed* is the first replica of the first region. Its *snapshot* is a folder of links to the directory's tables. A
+*milestone* is the name under which MIGRATION.json records a finished step.
 """
 
 from __future__ import annotations
@@ -60,6 +63,8 @@ DEFAULT_IDS = _Ids(store_id=1, region_id=1, peer_id=101)
 
 @dataclass(slots=True, frozen=True)
 class InitResult:
+    """The result of `init`. `snapshot_files` counts the tables of the seed, and `next` is the command to run now."""
+
     outcome: str  # promoted, resumed, already
     workdir: str
     mode: str
@@ -95,6 +100,8 @@ def init(
     """
     files = files if files is not None else OsFiles()
     require_directory(files, workdir)
+
+    # 1. Refuse what can be refused without opening the directory for writing.
     found = read_mode(workdir, files)
     record = _preparing_record(workdir, found, store_id, region_id, peer_id)
     if found.mode == STANDALONE:
@@ -105,6 +112,8 @@ def init(
             mode=found.mode,
             hint=f"nokv migrate status --db {quote(workdir)}",
         )
+
+    # 2. Take the missing steps while the directory is locked, and check the result.
     with open_seed(workdir, found.mode, files, executor) as db:
         if read_mode(workdir, files) != found:
             raise PreconditionFailed(f"another process changed the mode of {workdir}", hint="run the command again")
@@ -114,6 +123,7 @@ def init(
         manifest_files = validate(db, workdir, record, files)
         _note_finished(workdir, record, files)
     failpoints.hit("seeded-finalized")
+
     outcome = {STANDALONE: "promoted", PREPARING: "resumed", SEEDED: "already"}[found.mode]
     return InitResult(
         outcome=outcome,
@@ -146,6 +156,7 @@ def _preparing_record(
 
 
 def _refuse_blockers(workdir: str, files: Files, leave_behind: Sequence[str], planned: Plan | None) -> None:
+    """Raise PreconditionFailed with the first reason for which `plan` does not allow the promotion."""
     blockers = plan(workdir, files=files, leave_behind=leave_behind, earlier=planned).blockers
     if blockers:
         raise PreconditionFailed(
@@ -202,6 +213,7 @@ def _promote(
         write_mode(workdir, record._replace(mode=SEEDED), files)
 
     region = seed_region(record)
+    # Each step has its milestone, the line that reports it, and its action.
     steps: tuple[tuple[str, str, Callable[[], object]], ...] = (
         ("mode-preparing-written", "the directory is closed to other programs", write_mode_preparing),
         (
@@ -220,7 +232,7 @@ def _promote(
     for milestone, result, step in steps:
         is_done = checkpoint.reached(milestone)
         if is_done and milestone == "seed-snapshot-exported":
-            is_done = _intact(workdir, files)
+            is_done = _intact(workdir, files)  # A damaged snapshot is exported again.
         if is_done:
             say(f"{result} (done before)")
             continue
@@ -255,6 +267,7 @@ def validate(db: DB, workdir: str, record: ModeRecord, files: Files) -> int:
         raise PreconditionFailed(
             f"the local catalog disagrees: it holds {catalog}, expected {expected}", hint="do not serve this directory"
         )
+
     manifest = load_seed(workdir, files)
     if manifest is None:
         raise Corruption("the seed snapshot has no manifest", path=f"{workdir}/{SEED_DIRECTORY}")
@@ -264,6 +277,7 @@ def validate(db: DB, workdir: str, record: ModeRecord, files: Files) -> int:
             hint="do not serve this directory",
         )
     verify_seed(workdir, manifest, files)
+
     bootstrap.check_raft_seed(db, expected)
     return len(manifest.files)
 

@@ -25,7 +25,10 @@ __all__ = ["OverlayFiles", "open_for_reading"]
 
 
 def open_for_reading(workdir: str, mode: str, files: Files, *, wal_retainers: tuple[str, ...] = ()) -> DB:
-    """Open a directory so that all writes are discarded. Raises Locked if it is open for writing elsewhere."""
+    """Open a directory so that all writes are discarded. Raises Locked if it is open for writing elsewhere.
+
+    `mode` is the mode that the directory must have. `wal_retainers` names the users of its log, such as Raft.
+    """
     return nokv.open(
         workdir,
         create=False,
@@ -51,6 +54,8 @@ class _NoBackground:
 
 
 class _NoLock:
+    """Takes the place of the lock of a directory that has no lock file."""
+
     def release(self) -> None:
         return
 
@@ -76,6 +81,8 @@ class _MemoryFile:
 
 
 class _MemoryLog:
+    """A log file of a fixed size in memory. Syncing it does nothing."""
+
     def __init__(self, capacity: int) -> None:
         self.capacity = capacity
         self.data = bytearray(capacity)
@@ -154,7 +161,10 @@ class OverlayFiles:
 
     def identity(self, path: str) -> tuple[int, int, int, int, int]:
         found = self._require(path)
-        return self._base.identity(found) if isinstance(found, str) else (0, id(found), 1, 0, len(found.data))
+        if isinstance(found, str):
+            return self._base.identity(found)
+        device, inode, links, changed_ns = 0, id(found), 1, 0
+        return device, inode, links, changed_ns, len(found.data)
 
     # -- changing the overlay -----------------------------------------------------------------------------------------
     def create(self, path: str) -> WritableFile:
@@ -185,6 +195,7 @@ class OverlayFiles:
     def makedirs(self, path: str) -> None:
         with self._mutex:
             folder = posixpath.normpath(path)
+            # Add the missing parents too. The root is its own parent.
             while folder and folder != posixpath.dirname(folder) and not self.exists(folder):
                 self._folders.add(folder)
                 folder = posixpath.dirname(folder)

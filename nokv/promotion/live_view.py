@@ -1,6 +1,9 @@
 """Asks a running store about a region, for `nokv migrate status` and `report`.
 
 The clients are imported late, because the status of a directory alone must not need grpcio.
+
+A *rollout* is the operator's last command that changes the members of a region, and its *stage* says how far that has
+come (checkpoint.py).
 """
 
 from __future__ import annotations
@@ -60,11 +63,14 @@ def view_at(address: str, region_id: int, stage: str, cluster: str, tls: Tls | N
             store = StoreRegions.ask(client, cluster)
         except NoKVError as error:
             return ClusterView(address, region_id, error=str(error))
-    peers = status.region.peers if status.region is not None else ()
+
+    # Name one piece of unfinished work in the other regions: a removal, else an expansion, else a transfer.
     remaining = store.after_removal(region_id) if stage in (Stage.REMOVAL_STARTED, Stage.REMOVAL_FINISHED) else ""
     remaining = remaining or store.after_expansion()
     if stage in (Stage.TRANSFER_STARTED, Stage.TRANSFER_FINISHED):
         remaining = remaining or store.after_transfer(status.leader_store_id)
+
+    peers = status.region.peers if status.region is not None else ()
     return ClusterView(
         address=address,
         region_id=region_id,
@@ -93,13 +99,16 @@ def view_through(coordinators: list[str], region_id: int | None, tls: Tls | None
     try:
         facts = gather(coordinators, tls=tls)
     except Unavailable as error:
-        return ClusterView(name, region_id or 1, error=str(error))
+        return ClusterView(name, region_id or 1, error=str(error))  # A promotion creates region 1 by default.
+
     regions = [region for region in facts.regions if region_id in (None, region.region_id)]
     if not regions:
         if region_id is not None:
             raise NotFound(f"the cluster has no region {region_id}", hint="nokv regions")
-        return ClusterView(name, 0, error=NO_REGION)
+        return ClusterView(name, region_id=0, error=NO_REGION)
+
+    # Prefer the leader, and then any store that has answered.
     region = regions[0]
     stores = [facts.stores[peer.store_id] for peer in region.peers]
     best = max(stores, key=lambda store: (region.region_id in store.leads, not store.error))
-    return view_at(best.address, region.region_id, "", name, tls)
+    return view_at(best.address, region.region_id, stage="", cluster=name, tls=tls)

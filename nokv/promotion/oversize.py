@@ -34,6 +34,7 @@ def check_sizes(db: DB, families: Sequence[str] = ()) -> tuple[str, list[str]]:
     for family in (PLAIN_NAME, *families):
         # In a cluster, the keys of a named family get a prefix, which counts towards the limits.
         prefix = 0 if family == PLAIN_NAME else PREFIX_BYTES
+        # `larger` returns the records beyond the lowest limits. Each is then listed under all limits that it exceeds.
         for walk in walks(db, db.sequence, db.family(family).id):
             for key, value_size in walk.larger(WRITE_KEY_MAX - prefix, min(VALUE_MAX, READ_MAX)):
                 for named, size, limit in (
@@ -48,6 +49,7 @@ def check_sizes(db: DB, families: Sequence[str] = ()) -> tuple[str, list[str]]:
 
 
 def _blocker(values: list[str], keys: list[str]) -> str:
+    """Describe the unreadable values, or else the unreadable keys. Return "" if there are none."""
     if values:
         return f"a cluster reads values up to {READ_MAX >> 20} MiB; too large: {_list(values)}"
     if keys:
@@ -57,6 +59,7 @@ def _blocker(values: list[str], keys: list[str]) -> str:
 
 
 def _warnings(values: list[str], keys: list[str], families: Sequence[str]) -> list[str]:
+    """Return a warning for the values, and one for the keys, that a cluster can read but not write."""
     value_limit = f"values above {VALUE_MAX >> 20} MiB can be read in a cluster, but not written"
     key_limit = f"keys above {WRITE_KEY_MAX:,} bytes can be read in a cluster, but not written or deleted"
     if families:

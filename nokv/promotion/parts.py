@@ -3,6 +3,9 @@
 A part is an ordinary region, which its leader splits off as for any other copy. The parts go in descending order, so
 the first region, which keeps the id of the promotion, is finished last. Nothing is recorded: the members of the regions
 say what is done. A leader sends one snapshot at a time to each target, so an interrupted call repeats at most one part.
+
+A *target* is a store that is to get a replica, and the *sources* are the other stores that have one. A *promoted*
+directory is a standalone one that has become the first store of a cluster.
 """
 
 from __future__ import annotations
@@ -22,6 +25,7 @@ from nokv.rpc.tls import Tls
 __all__ = ["PART_BYTES", "Parts", "progress", "targets_in"]
 
 PART_BYTES = 256 << 20
+"""The default size above which a part is halved before it is copied."""
 GROWN_REPLICAS = 3
 """A region with this many replicas besides the targets is no longer being promoted, and is expanded alone."""
 
@@ -42,7 +46,7 @@ class Parts:
         self._tls = tls
         self._is_promoted = not first.region.start_key and len(self._sources) < GROWN_REPLICAS
         # The parts of a promoted directory cover all keys, and those of a grown region only its range.
-        self._span = Region(0) if self._is_promoted else first.region
+        self._span = Region(region_id=0) if self._is_promoted else first.region
         self._sizes: dict[tuple[int, int], int] = {}  # by region id and the version of its range
 
     @classmethod
@@ -57,6 +61,7 @@ class Parts:
         return parts if sum(map(parts.size, parts.regions)) > part_bytes else None
 
     def size(self, part: Region) -> int:
+        """Return the bytes of a part, as they were when it was first seen with its present range."""
         return self._sizes[part.region_id, part.epoch.version]
 
     def effect(self, target: Target) -> str:
@@ -64,6 +69,7 @@ class Parts:
         return "would be added in parts" if self._unfinished({target.store_id}) else "already"
 
     def bytes_left(self) -> int:
+        """Ask the store again, and return the size of the parts that some target still lacks."""
         self._refresh()
         return sum(map(self.size, self._unfinished(self._targets)))
 
@@ -75,7 +81,10 @@ class Parts:
             large = [part for part in parts if self.size(part) > self._part_bytes and part.region_id not in indivisible]
             if not large:
                 return parts
-            indivisible.update(part.region_id for part in large if not self._halve(part, say))
+            for part in large:
+                was_halved = self._halve(part, say)
+                if not was_halved:
+                    indivisible.add(part.region_id)
             self._refresh()
 
     def current(self, part: Region) -> Region | None:
@@ -87,6 +96,7 @@ class Parts:
 
         def split(leader: AdminClient, status: RegionStatus) -> None:
             if status.region is not None and status.region.epoch.version == part.epoch.version:
+                # An empty key lets the leader choose the middle.
                 leader.split_region(part.region_id, b"", self._waiter.left(), for_copy=True)
 
         try:
@@ -101,6 +111,7 @@ class Parts:
         return {peer.store_id for peer in region.peers} - self._targets
 
     def _unfinished(self, stores: set[int]) -> list[Region]:
+        """Return the parts in which one of `stores` is not a voter yet."""
         return [part for part in self.regions if not stores <= part.voter_stores()]
 
     def _refresh(self) -> None:
@@ -117,7 +128,7 @@ class Parts:
                     if (key := (region.region_id, region.epoch.version)) not in self._sizes:
                         self._sizes[key] = store.region_status(region.region_id).used_bytes
             self.regions = sorted(hosted, key=lambda region: region.start_key)
-            return ""
+            return ""  # Nothing is left to wait for. `until` only repeats the call while the store is unavailable.
 
         self._waiter.until(ask)
 

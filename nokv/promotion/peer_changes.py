@@ -1,6 +1,8 @@
 """`nokv migrate transfer-leader` and `remove-peer`, which each change one peer of a region.
 
 Both check the request, record it, make the leader take the step, and wait until the leader and the peer's store agree.
+
+Each command has a function `waits_for`, which describes what is still missing, or returns "" once it is done.
 """
 
 from __future__ import annotations
@@ -61,13 +63,18 @@ def transfer_leader(request: PeerRequest) -> PeerChange:
             return f"the target disagrees: at {request.target_address} peer {seen.leader_peer_id} leads"
         return ""
 
+    # 1. Check the request against the present state of the region.
     before, preview = _check(Stage.TRANSFER_STARTED, request, check_transfer)
     if request.dry_run:
         return preview
+
+    # 2. Transfer. `after` is None if the caller does not want to wait.
     result: PeerChange = {"region_id": region_id, "leader_before": before.leader_peer_id}
     after = _change(Stage.TRANSFER_STARTED, Stage.TRANSFER_FINISHED, request, before.address, transfer, waits_for)
     if after is None:
         return {**result, "leader": 0, "outcome": "started"}
+
+    # 3. Tell the operator about other regions that the old leader still leads.
     peer = None if before.region is None else before.region.peer(peer_id)
     others = StoreRegions.at(before.address, request.cluster, request.tls)
     if peer and (remaining := others.after_transfer(peer.store_id)):
@@ -102,14 +109,19 @@ def remove_peer(request: PeerRequest) -> PeerChange:
             return f"the target disagrees: {request.target_address} still hosts peer {peer_id}"
         return ""
 
+    # 1. Check the request against the present state of the region.
     before, preview = _check(Stage.REMOVAL_STARTED, request, check_removal)
     assert before.region is not None
     result: PeerChange = {"region_id": region_id, "peer_id": peer_id, "membership_before": membership(before.region)}
     if request.dry_run:
         return {**result, **preview}
+
+    # 2. Remove the peer. `after` is None if the caller does not want to wait.
     after = _change(Stage.REMOVAL_STARTED, Stage.REMOVAL_FINISHED, request, before.address, remove, waits_for)
     if after is None:
         return {**result, "outcome": "started"}
+
+    # 3. Tell the operator about the replicas of other regions that are still on the peer's store.
     peer = before.region.peer(peer_id)
     others = StoreRegions.at(after.address, request.cluster, request.tls)
     # If an earlier run has removed the peer, only the other regions can tell which store it was on.
@@ -134,6 +146,7 @@ def check_transfer(status: RegionStatus, peer_id: int) -> str:
         )
     if status.leader_peer_id == peer_id:
         return f"nothing: peer {peer_id} leads region {region.region_id}"
+    # `members` has what the leader knows about each peer. If it is empty, the transfer is simply tried.
     if members and not (peer_id in members and members[peer_id].ready):
         able = ", ".join(str(m.peer_id) for m in members.values() if m.voter and m.ready)
         raise MembersMissing(
@@ -153,6 +166,8 @@ def check_removal(status: RegionStatus, peer_id: int) -> str:
     peer = region.peer(peer_id)
     if peer is None:
         return f"nothing: region {region.region_id} has no peer {peer_id}"
+
+    # The leader must hand over first, so suggest a successor.
     if status.leader_peer_id == peer_id:
         others = [p.peer_id for p in region.peers if p.peer_id != peer_id and p.role is PeerRole.VOTER]
         if not others:
@@ -164,6 +179,8 @@ def check_removal(status: RegionStatus, peer_id: int) -> str:
         raise PreconditionFailed(
             f"peer {peer_id} leads the region: it cannot be removed", hint=f"{command}, then this command again"
         )
+
+    # Any other peer may go if the remaining voters still have a majority.
     change = plan_removal(region, peer_id, leader_peer_id=status.leader_peer_id)
     if members:
         check_majority(region, change, members)

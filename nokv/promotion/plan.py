@@ -10,6 +10,8 @@ Each kind of blocker has a name, so that a program can act on it:
   incompatible-state    a family whose name a store needs for itself holds data
   comparator            the keys have their own order (nokv.compat.plyvel), but a cluster orders them by their bytes
   oversized             a cluster could not read some keys or values
+
+A *promotion* turns a standalone directory into the first store of a cluster. A *blocker* is a reason that forbids it.
 """
 
 from __future__ import annotations
@@ -36,9 +38,9 @@ if TYPE_CHECKING:
 
 __all__ = ["Blocker", "Plan", "families_to_promote", "family_in_use", "named_families", "plan", "store_regions"]
 
-CLUSTER_FAMILIES = ("lock", "write", "default")
-LOCAL_FAMILY = "local"
-ORDER_FAMILY = "plyvel.order"
+CLUSTER_FAMILIES = ("lock", "write", "default")  # A store keeps the data of transactions in these.
+LOCAL_FAMILY = "local"  # A store keeps its own metadata here, such as its regions.
+ORDER_FAMILY = "plyvel.order"  # It holds data only if the keys have a plyvel comparator.
 _BLOCKING_MODES = {
     PREPARING: "a promotion of this directory was interrupted",
     SEEDED: "this directory is already promoted",
@@ -85,6 +87,8 @@ def plan(
     """
     files = files if files is not None else OsFiles()
     require_directory(files, workdir)
+
+    # 1. Look for the blockers that keep the directory from being opened. Each of them ends the check.
     try:
         mode = read_mode(workdir, files).mode
     except NoKVError as error:
@@ -98,6 +102,8 @@ def plan(
         detail = "another process has the directory open"
         answer.blockers.append(Blocker("locked", detail, "stop the program that writes it; its writes must end first"))
         return _finish(answer)
+
+    # 2. Collect all other blockers: files whose names a promotion needs, and unsuitable data.
     try:
         check_checkpoint_name(workdir, files)
         check_seed_names(workdir, files)
@@ -118,6 +124,7 @@ def named_families(db: DB) -> list[str]:
 
 
 def _lock_is_free(workdir: str, files: Files) -> bool:
+    """Return True if no process has the directory open for writing."""
     path = f"{workdir}/LOCK"
     if is_shared(workdir):
         return False
@@ -134,11 +141,14 @@ def _look_inside(answer: Plan, files: Files, leave_behind: Sequence[str], earlie
     """Open the directory, and add its families, its sequence, and the blockers and warnings of its data to `answer`."""
     try:
         with open_for_reading(answer.workdir, answer.mode, files) as db:
+            # 1. Find the `foreign` families, which hold a user's data under a name that a store needs.
             answer.local_catalog_regions = store_regions(db)
             foreign = [name for name in CLUSTER_FAMILIES if family_in_use(db, name)]
             if not answer.local_catalog_regions and family_in_use(db, LOCAL_FAMILY):
                 foreign.append(LOCAL_FAMILY)
             renames = [_rename_command(answer.workdir, name, db.families()) for name in foreign]
+
+            # 2. Divide the named families into those that are promoted and those that stay behind.
             answer.families = families_to_promote(db, leave_behind)
             left = [name for name in named_families(db) if name not in answer.families]
             answer.families_left_behind = [name for name in left if family_in_use(db, name)]
@@ -146,6 +156,8 @@ def _look_inside(answer: Plan, files: Files, leave_behind: Sequence[str], earlie
             answer.warnings += [
                 f"--leave-behind {name} has no effect: there is no such named family" for name in unknown
             ]
+
+            # 3. Check the sizes, unless an earlier plan has accepted the same data.
             answer.sequence = db.sequence
             is_checked = earlier is not None and earlier.eligible and earlier.sequence == db.sequence
             too_large, warnings = ("", []) if is_checked else check_sizes(db, answer.families)
@@ -159,6 +171,8 @@ def _look_inside(answer: Plan, files: Files, leave_behind: Sequence[str], earlie
         hint = error.hint or "restore the directory from a copy; nothing was changed"
         answer.blockers.append(Blocker("recovery-incoherent", str(error), hint))
         return
+
+    # 4. Turn the findings into blockers.
     if answer.local_catalog_regions:
         detail = f"region records exist in a standalone directory: {answer.local_catalog_regions}"
         answer.blockers.append(Blocker("local-catalog", detail, "this was a store's directory: restore its MODE.json"))
@@ -173,6 +187,7 @@ def _look_inside(answer: Plan, files: Files, leave_behind: Sequence[str], earlie
 
 
 def _rename_command(workdir: str, name: str, taken: Container[str]) -> str:
+    """Return a command that gives the family a name that is not `taken`."""
     new = f"app_{name}"
     while new in taken:
         new += "_"
@@ -180,6 +195,7 @@ def _rename_command(workdir: str, name: str, taken: Container[str]) -> str:
 
 
 def _judge_families(answer: Plan, leave_behind: Sequence[str]) -> None:
+    """Add a blocker for keys with an order of their own, and a warning about the data that is left behind."""
     if ORDER_FAMILY in answer.families_left_behind and ORDER_FAMILY not in leave_behind:
         option = " ".join(f"--leave-behind {shlex.quote(name)}" for name in answer.families_left_behind)
         detail = "its keys have an order of their own (a plyvel comparator); a cluster orders keys by their bytes"
@@ -195,6 +211,7 @@ def _judge_families(answer: Plan, leave_behind: Sequence[str]) -> None:
 
 
 def family_in_use(db: DB, name: str) -> bool:
+    """Return True if the family exists and has a key."""
     try:
         family = db.family(name)
     except NotFound:
@@ -209,6 +226,7 @@ def store_regions(db: DB) -> list[int]:
     """
     if not family_in_use(db, LOCAL_FAMILY):
         return []
+    # The key of a region is "region/" and its id in 8 bytes, of which the first is zero.
     keys = db.family(LOCAL_FAMILY).scan(prefix=b"region/\0", values=False)
     return [int.from_bytes(key[-8:], "big") for key in keys if len(key) == len(b"region/") + 8]
 

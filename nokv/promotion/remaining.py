@@ -1,4 +1,7 @@
-"""Describes the work that a command on one region has left in the other regions of a promoted directory."""
+"""Describes the work that a command on one region has left in the other regions of a promoted directory.
+
+A large directory that is promoted to a cluster is split into several regions, while a command changes only one.
+"""
 
 from __future__ import annotations
 
@@ -23,11 +26,13 @@ class StoreRegions:
     store_id: int
     regions: tuple[Region, ...]
     led: frozenset[int]
+    """The ids of the regions that the store leads."""
     cluster: str
     """The value of --db in commands."""
 
     @classmethod
     def ask(cls, store: AdminClient, cluster: str) -> StoreRegions:
+        """Ask a store for its regions. Raises Unavailable if it does not answer."""
         status = store.execution_status(brief=True)
         regions = tuple(sorted(store.hosted_regions(), key=lambda region: region.start_key))
         return cls(store.address, status.store_id, regions, frozenset(status.leader_region_ids), cluster)
@@ -41,7 +46,7 @@ class StoreRegions:
             with AdminClient(address, tls=tls) as store:
                 return cls.ask(store, cluster)
         except Unavailable:
-            return cls(address, 0, (), frozenset(), cluster)
+            return cls(address, store_id=0, regions=(), led=frozenset(), cluster=cluster)
 
     def after_removal(self, region_id: int) -> str:
         """Describe the replicas of a store that the given region no longer has, and the other regions do."""
@@ -55,9 +60,10 @@ class StoreRegions:
         """Describe the replicas that a store still has."""
         if not (left := self._peers_on(store_id)):
             return ""
+        region, peer = left[0]
         return (
             f"store {store_id} still has replicas of {_others(len(left))}; empty it with `{self._drain(store_id)}`, "
-            f"or remove the next with `{self._command('remove-peer', *left[0])}`"
+            f"or remove the next with `{self._command('remove-peer', region, peer)}`"
         )
 
     def after_transfer(self, successor: int) -> str:
@@ -65,9 +71,11 @@ class StoreRegions:
         left = [(region, peer) for region, peer in self._peers_on(successor) if region.region_id in self.led]
         if not left or successor == self.store_id:
             return ""
+        region, peer = left[0]
         return (
             f"store {self.store_id} still leads {_others(len(left))}; hand the next over with "
-            f"`{self._command('transfer-leader', *left[0])}`, or empty the store with `{self._drain(self.store_id)}`"
+            f"`{self._command('transfer-leader', region, peer)}`, "
+            f"or empty the store with `{self._drain(self.store_id)}`"
         )
 
     def after_expansion(self) -> str:

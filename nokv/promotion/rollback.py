@@ -47,6 +47,8 @@ STEPS = ("rollback-started", "mode-closed", "store-forgotten", "seed-snapshot-re
 
 @dataclass(slots=True, frozen=True)
 class RollbackResult:
+    """The result of `rollback`. `next` says what the user can do now."""
+
     outcome: str  # rolled-back, already
     workdir: str
     mode: str
@@ -97,6 +99,8 @@ def rollback(
                 raise PreconditionFailed(f"another process changed the mode of {workdir}", hint="run the command again")
             _check_unchanged(db, workdir, record)
             _undo(db, workdir, record, files, failpoints, say)
+
+    # This comes last, and also for a standalone directory, whose rollback may have been interrupted just here.
     remove_checkpoint(workdir, files)
     outcome = "already" if record.mode == STANDALONE else "rolled-back"
     return RollbackResult(outcome, workdir, STANDALONE, f"open it: nokv.open({workdir!r})")
@@ -120,11 +124,14 @@ def _undo(
     db: DB, workdir: str, record: ModeRecord, files: Files, failpoints: Failpoints, say: Callable[[str], None]
 ) -> None:
     """Take the steps of the module docstring, except for the last. Each of them can be repeated."""
-    ids = record.store_id, record.region_id, record.peer_id
+    store_id, region_id, peer_id = record.store_id, record.region_id, record.peer_id
+
+    def record_start() -> None:
+        save_checkpoint(workdir, Checkpoint(ROLLBACK_STARTED, store_id, region_id, peer_id), files)
 
     def close_mode() -> None:
         if record.mode != PREPARING:
-            write_mode(workdir, ModeRecord(PREPARING, *ids), files)
+            write_mode(workdir, ModeRecord(PREPARING, store_id, region_id, peer_id), files)
 
     def forget() -> None:
         forget_store(db)
@@ -136,7 +143,7 @@ def _undo(
         files.sync_dir(workdir)
 
     steps: tuple[tuple[str, Callable[[], None]], ...] = (
-        ("the rollback has begun", lambda: save_checkpoint(workdir, Checkpoint(ROLLBACK_STARTED, *ids), files)),
+        ("the rollback has begun", record_start),
         ("the directory is closed to stores", close_mode),
         ("the store's Raft log and catalog are gone", forget),
         ("the seed snapshot is gone", remove_snapshot),

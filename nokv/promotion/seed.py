@@ -39,31 +39,38 @@ __all__ = [
 SEED_DIRECTORY = "seed-snapshot"
 SEED_MANIFEST = "SEED.json"
 SEED_START = b'{\n  "format": 1,\n  "crc32c": '
+"""The first bytes of every manifest, which tell it from a user's file with the same name."""
 FORMAT = 1
 SIZE_MAX = 64 << 20
+"""A larger manifest counts as corrupt."""
 
 
 @dataclass(slots=True, frozen=True)
 class SeedFile:
+    """One table of the snapshot. `smallest` and `largest` are its first and last key, in hexadecimal."""
+
     name: str
     size: int
     crc32c: int
     entries: int
-    smallest: str  # hex
+    smallest: str
     largest: str
 
 
 @dataclass(slots=True, frozen=True)
 class SeedManifest:
+    """The contents of SEED.json. The bounds are hexadecimal, and both are empty for the whole key space."""
+
     region_id: int
     peer_id: int
-    start_key: str  # hex; both empty: the whole key space
+    start_key: str
     end_key: str
     files: tuple[SeedFile, ...]
 
 
 def open_seed(workdir: str, mode: str, files: Files, executor: Executor | None = None) -> DB:
     """Open a directory for a step of its promotion. Compactions are left to the store, as the application is down."""
+    # Without compactions level 0 only grows, so its size must never make a write wait.
     db = nokv.open(
         workdir, create=False, mode=mode, wal_retainers=("raft",), files=files, executor=executor, l0_files_slow=1 << 20
     )
@@ -78,14 +85,16 @@ def export_seed(db: DB, workdir: str, region_id: int, peer_id: int, files: Files
     check_seed_names(workdir, files)
     remove_seed(workdir, files)
     files.makedirs(staging)
+
     exported = db._link_tables(staging)
     manifest = SeedManifest(
         region_id,
         peer_id,
-        "",
-        "",
-        tuple(SeedFile(f.name, f.size, f.crc32c, f.entries, f.smallest.hex(), f.largest.hex()) for f in exported),
+        start_key="",
+        end_key="",
+        files=tuple(SeedFile(f.name, f.size, f.crc32c, f.entries, f.smallest.hex(), f.largest.hex()) for f in exported),
     )
+
     write_synced(f"{staging}/{SEED_MANIFEST}", encode_seed(manifest), files)
     files.sync_dir(staging)
     files.rename(staging, final)
@@ -109,6 +118,7 @@ def check_seed_names(workdir: str, files: Files) -> None:
 
 
 def _directories(workdir: str) -> tuple[str, str]:
+    """Return the paths of the staging directory and of the finished snapshot."""
     return f"{workdir}/{SEED_DIRECTORY}.tmp", f"{workdir}/{SEED_DIRECTORY}"
 
 
@@ -139,6 +149,7 @@ def decode_seed(data: bytes, path: str) -> SeedManifest:
 
 
 def load_seed(workdir: str, files: Files) -> SeedManifest | None:
+    """Return the manifest, or None if there is no snapshot. Raises Corruption."""
     path = f"{workdir}/{SEED_DIRECTORY}/{SEED_MANIFEST}"
     return decode_seed(files.read_file(path), path) if files.exists(path) else None
 

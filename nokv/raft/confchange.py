@@ -69,6 +69,8 @@ class ConfChangeTransition(enum.IntEnum):
 
 @dataclass(slots=True, frozen=True)
 class SingleChange:
+    """One operation on one member."""
+
     kind: ConfChangeKind
     node_id: int
 
@@ -150,7 +152,8 @@ def decode_conf_change(kind: EntryKind, data: bytes) -> ConfChange | ConfChangeV
         raise Corruption("conf change: the entry is of another kind", found=kind)
     if len(v2.changes) != 1:
         raise Corruption("conf change: number of changes in a simple change", expected=1, found=len(v2.changes))
-    return ConfChange(v2.changes[0].kind, v2.changes[0].node_id, v2.context)
+    (single,) = v2.changes
+    return ConfChange(single.kind, single.node_id, v2.context)
 
 
 def _decode_v2(data: bytes) -> ConfChangeV2:
@@ -232,7 +235,8 @@ class Changer:
             return self.leave_joint()
         if change.transition is ConfChangeTransition.AUTO and len(change.changes) == 1:
             return self.simple(change.changes)
-        return self.enter_joint(change.transition is not ConfChangeTransition.JOINT_EXPLICIT, change.changes)
+        auto_leave = change.transition is not ConfChangeTransition.JOINT_EXPLICIT
+        return self.enter_joint(auto_leave, change.changes)
 
     def enter_joint(self, auto_leave: bool, changes: tuple[SingleChange, ...]) -> tuple[Configuration, ProgressMap]:
         """Enter a joint configuration: keep the voters as the outgoing half, and change the incoming one."""
@@ -400,6 +404,7 @@ def restore(
 
 def next_conf_state(conf_state: ConfState, change: ConfChangeV2) -> ConfState:
     """Return the membership after `change`, without needing a node. Raises ConfChangeError."""
+    # The progress is discarded, so any index and limits will do.
     membership, progress = restore(conf_state, last_index=1, inflight_max=1, inflight_bytes_max=1)
     changer = Changer(membership, progress, last_index=1, inflight_max=1, inflight_bytes_max=1)
     changed, _ = changer.apply(change)

@@ -47,6 +47,7 @@ class ReadLease:
         state = self._state
         if state.config.read_mode is not ReadMode.LEASE or not state.now_ns:
             return context
+        # Without a read round the number is 0, which keeps the time at its offset.
         return (context or bytes(_SENT_TIME_OFFSET)) + state.now_ns.to_bytes(8, "big")
 
     def learn(self, answer: Message) -> None:

@@ -78,8 +78,12 @@ class Inflights:
     def free_to(self, index: int) -> None:
         """Remove the messages that are acknowledged up to and including `index`."""
         window = self._window
-        while window and window[0][0] <= index:
-            self.bytes -= window.popleft()[1]
+        while window:
+            last_index, size_bytes = window[0]
+            if last_index > index:
+                break
+            window.popleft()
+            self.bytes -= size_bytes
         if self.full:
             self.full = len(window) >= self.messages_max or self.bytes >= self.bytes_max
 
@@ -88,7 +92,8 @@ class Inflights:
 
     def clear(self) -> None:
         self._window.clear()
-        self.bytes, self.full = 0, False
+        self.bytes = 0
+        self.full = False
 
     def copy(self) -> Inflights:
         other = Inflights(self.messages_max, self.bytes_max)
@@ -167,12 +172,14 @@ class Progress:
     def become_replicate(self) -> None:
         """Start pipelining after `match`, where the logs are now known to agree."""
         self._reset(_REPLICATE)
-        self.next, self.restoring = self.match + 1, False
+        self.next = self.match + 1
+        self.restoring = False
 
     def become_snapshot(self, index: int) -> None:
         """Pause replication while a snapshot that ends at `index` is on its way."""
         self._reset(_SNAPSHOT)
-        self.pending_snapshot, self.restoring = index, True
+        self.pending_snapshot = index
+        self.restoring = True
         self.next = index + 1
         self.sent_commit = index
 

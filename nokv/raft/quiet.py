@@ -66,6 +66,7 @@ class Quiescence:
         state = self._state
         if state.lead_transferee != NO_NODE or not self._reads.idle:
             return False
+        # The leader must be a voter of a final configuration, and must have applied an entry of its own term.
         own = state.progress.get(state.id)
         if own is None or own.is_learner or state.membership.is_joint or not self._log_is_settled():
             return False
@@ -143,12 +144,14 @@ class Quiescence:
         leads = state.activity is Activity.QUIET_LEADER
         self._enter(_AWAKE)
         state.idle_ticks = 0
+
         if not leads:
             # These ticks count towards the election timeout. The randomized part still decides which member campaigns
             # first.
             limit = max(state.election_elapsed, state.config.election_ticks + state.grace_ticks())
             state.election_elapsed = min(state.election_elapsed + unheard_ticks, limit)
             return
+
         state.election_elapsed = 0
         state.heartbeat_elapsed = state.config.heartbeat_ticks - 1  # The next tick sends heartbeats.
         for node_id, progress in state.progress.items():

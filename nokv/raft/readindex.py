@@ -49,6 +49,7 @@ class ReadIndex:
 
     @property
     def idle(self) -> bool:
+        """True if no read is pending."""
         return not self.waiting and not self.rounds.waiting
 
     # -- requests ------------------------------------------------------------------------------------------------------
@@ -145,6 +146,7 @@ class ReadIndex:
         return True
 
     def _send_heartbeats(self, context: bytes, members: Iterable[int]) -> None:
+        """Send a heartbeat with `context` to each of `members` except this leader."""
         state = self._state
         context = self.lease.with_send_time(context)
         committed = state.log.committed

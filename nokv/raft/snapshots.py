@@ -17,6 +17,8 @@ __all__ = ["Snapshots"]
 
 
 class Snapshots:
+    """The leader's and the follower's side of replacing a log with a snapshot."""
+
     __slots__ = ("_changes", "_state")
 
     def __init__(self, state: MemberState, changes: MembershipChanges) -> None:
@@ -36,6 +38,7 @@ class Snapshots:
         except SnapshotTemporarilyUnavailable:
             state.logger.debug(f"member {state.id} has no snapshot ready for member {to} yet")
             return False
+
         metadata = snapshot.metadata
         if metadata.index == 0:
             raise InvariantError("storage gave an empty snapshot for a log that was compacted")
@@ -49,6 +52,7 @@ class Snapshots:
             f"member {state.id} sends member {to} a snapshot at entry {metadata.index} of term {metadata.term}, "
             f"because its log begins at entry {state.log.first_index()}"
         )
+
         progress.become_snapshot(metadata.index)
         state.send(Message(MessageType.SNAP, to=to, snapshot=snapshot))
         return True
@@ -98,6 +102,7 @@ class Snapshots:
                 f"member {state.id} refuses a snapshot whose membership does not include it: {conf_state}"
             )
             return False
+
         if log.matches(metadata.index, metadata.term):
             # This member already has these entries and perhaps later ones, so it keeps its log.
             state.logger.info(
@@ -106,6 +111,7 @@ class Snapshots:
             )
             log.commit_to(metadata.index)
             return False
+
         # The log ends before the snapshot or conflicts with it, so none of its entries after the commit index can be
         # needed. The membership is replaced too, because the entries that changed it will never be applied here.
         log.restore(snapshot)
@@ -124,4 +130,5 @@ class Snapshots:
 
 
 def _members_of(state: ConfState) -> tuple[int, ...]:
+    """Return the ids of all members, including the outgoing voters of a joint configuration."""
     return (*state.voters, *state.learners, *state.voters_outgoing)

@@ -22,9 +22,10 @@ def entry_size_bytes(entry: Entry) -> int:
     etcd-io/raft counts the same way, and its test cases depend on where a batch ends.
     """
     # Each field takes one byte for its tag, and a varint takes one byte for every 7 bits.
-    size = 2 + (entry.term.bit_length() + 6) // 7 + (entry.index.bit_length() + 6) // 7
+    size = 2 + (entry.term.bit_length() + 6) // 7 + (entry.index.bit_length() + 6) // 7  # two tags and two varints
     if entry.kind:
-        size += 2
+        size += 2  # a tag and one byte; the default kind, 0, is left out
+    # The data has a tag and its length before it, and is left out if it is empty.
     length = len(entry.data)
     return size + 1 + (length.bit_length() + 6) // 7 + length if length else size
 
@@ -43,10 +44,11 @@ def limit_size(entries: list[Entry], max_size: int) -> list[Entry]:
         total += len(entry.data)
     if total <= max_size:
         return entries
+
     total = 0
     for position, entry in enumerate(entries):
         total += entry_size_bytes(entry)
-        if total > max_size and position:
+        if total > max_size and position > 0:
             return entries[:position]
     return entries
 
@@ -54,7 +56,9 @@ def limit_size(entries: list[Entry], max_size: int) -> list[Entry]:
 class LogStorage(Protocol):
     """The stable log of one group: the entries from `first_index()` to `last_index()`, and the term before them."""
 
-    def initial_state(self) -> tuple[HardState, ConfState]: ...
+    def initial_state(self) -> tuple[HardState, ConfState]:
+        """Return the stored term, vote and commit index, and the membership with which the member starts."""
+        ...
 
     def entries(self, lo: int, hi: int, max_size: int) -> list[Entry]:
         """Return the entries [lo, hi), limited to `max_size` bytes but at least one.

@@ -4,6 +4,9 @@
 down keeps serving, and its events wait in a visible retry queue (`topology/outbox.py`). All methods are called from the
 store's event loop. `Unavailable`, its subclasses and `RetryError` mean that the call can be retried later. Any other
 NoKVError is a final refusal.
+
+The *meta-root* keeps the cluster's metadata in its *rooted log*. The *TSO* is the coordinators' timestamp oracle, and
+an *incarnation* is the number of one start of a store.
 """
 
 from __future__ import annotations
@@ -23,6 +26,8 @@ CONTROL_TIMEOUT_S = 3.0
 
 
 class ControlPort(OraclePort, Protocol):
+    """The calls to the coordinators. Its attributes hold what the answers to heartbeats have said."""
+
     safe_point: int
     """The newest GC safe point from a heartbeat's answer, or 0 if unknown. No client reads below it any more."""
     range_safe_points: RangeSafePoints
@@ -36,6 +41,7 @@ class ControlPort(OraclePort, Protocol):
     format_v4: bool
     """True if an answer to the latest heartbeat has said that the format cluster-v4 is on."""
     format_v5: bool
+    """The same for the format cluster-v5."""
 
     @property
     def views(self) -> Mapping[str, str]:
@@ -44,7 +50,8 @@ class ControlPort(OraclePort, Protocol):
     async def put_store(self, store: Store) -> None:
         """Register the store's id and address in the meta-root. This is idempotent."""
 
-    async def get_store(self, store_id: int) -> Store | None: ...
+    async def get_store(self, store_id: int) -> Store | None:
+        """Return the registration of a store, or None if it has none."""
 
     async def slow_stores(self) -> set[int]:
         """Return the ids of the stores whose disks are far slower than the others."""
@@ -55,7 +62,8 @@ class ControlPort(OraclePort, Protocol):
     async def store_heartbeat(self, report: StoreReport) -> tuple[int, list[StoreOperation]]:
         """Send a heartbeat. Return a recent timestamp of the TSO, or 0, and the operations to execute."""
 
-    async def region_heartbeat(self, reports: Sequence[LeaderReport]) -> None: ...
+    async def region_heartbeat(self, reports: Sequence[LeaderReport]) -> None:
+        """Report the state of regions that this store leads."""
 
     async def publish(self, event: RootEvent) -> None:
         """Append the event to the rooted log, and return once it is durable there. This is idempotent."""
@@ -78,6 +86,7 @@ class ControlPort(OraclePort, Protocol):
     async def all_regions(self) -> list[Region]:
         """Read all regions from the meta-root, bypassing the coordinator's view."""
 
-    async def region_known(self, region_id: int) -> Region | None: ...
+    async def region_known(self, region_id: int) -> Region | None:
+        """Return the cluster's descriptor of a region, or None if it knows no such region."""
 
     async def close(self) -> None: ...

@@ -1,6 +1,10 @@
 """The diagnostics of the execution plane: admissions, topology transitions, and the state found at the restart.
 
 The records are bounded and kept in memory. No decision depends on them. Everything runs on one thread.
+
+The *execution plane* consists of the stores. An *admission* is a store's decision to accept or refuse a request. A
+*transition* is a change of a region's members or range. Its *planned* event is published to the meta-root before it is
+proposed, and its *terminal* event after it is applied.
 """
 
 from __future__ import annotations
@@ -64,6 +68,8 @@ _ACCEPTED = AdmissionOutcome.ACCEPTED
 
 
 class TopologyOutcome(Enum):
+    """How far a transition has come: QUEUED, PROPOSED and then APPLIED, unless it is REJECTED or has FAILED."""
+
     REJECTED = "rejected"
     QUEUED = "queued"
     PROPOSED = "proposed"
@@ -72,6 +78,8 @@ class TopologyOutcome(Enum):
 
 
 class PublishState(Enum):
+    """What the meta-root has been told about a transition. BLOCKED means that its plan could not be published."""
+
     NOT_REQUIRED = "not-required"
     PLANNED_PUBLISHED = "planned-published"
     TERMINAL_PENDING = "terminal-pending"
@@ -108,6 +116,7 @@ class RestartPosture:
     region_count: int = 0
     raft_group_count: int = 0
     missing_raft_pointers: list[int] = field(default_factory=list)
+    """The ids of the regions whose Raft log ends before their data."""
 
     @property
     def state(self) -> str:
@@ -151,8 +160,10 @@ class Diagnostics:
     ) -> None:
         """Update the record of one transition. An argument that is None leaves its field unchanged.
 
-        Only a call with a `kind` creates the record, and publishing does not change its time, because a new leader
-        publishes old changes again, including those from before its start."""
+        `attempts` is added to the number of attempts to publish. Only a call with a `kind` creates the record, and
+        publishing does not change its time, because a new leader publishes old changes again, including those from
+        before its start.
+        """
         record = self.topology.get(transition_id)
         if record is None:
             if not kind:
@@ -182,4 +193,5 @@ _OUTCOMES: tuple[tuple[type[NoKVError], AdmissionOutcome], ...] = (
 
 
 def admission_outcome(error: NoKVError) -> AdmissionOutcome:
+    """Return the outcome under which a request that was refused with `error` is counted."""
     return next((outcome for kind, outcome in _OUTCOMES if isinstance(error, kind)), AdmissionOutcome.INVALID)

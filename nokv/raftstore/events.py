@@ -2,6 +2,9 @@
 
 This is the only way from a replica to the layers above it. A region's local descriptor changes in four places only:
 when an entry is applied, when a snapshot is published, when the replica is removed, and when the store loads it.
+
+To *publish* a snapshot is to make its data the replica's own. To publish an event is to queue it for the meta-root,
+which only a leader does.
 """
 
 from __future__ import annotations
@@ -56,11 +59,13 @@ class ReplicaEvents:
     """Called after the role or the leader of a replica has changed."""
 
     def started(self, peer: StorePeer) -> None:
+        """Connect a replica that has just been opened to the exports, the merges and the garbage collector."""
         peer.log.snapshot_source = partial(self.exports.source, peer)
         self.merges.opened(peer)
         self.garbage.opened(peer)
 
     def applied(self, peer: StorePeer, done: Applied) -> None:
+        """Wake the watchers of the region, if it has an index for them, and count the writes that were applied."""
         if peer.applier.index is not None:
             self.watchers.applied(peer)
         if done.writes:
@@ -72,6 +77,7 @@ class ReplicaEvents:
             self.garbage.written(peer, commands, size, done.batch)
 
     def leadership_changed(self, peer: StorePeer, was_leader: bool) -> None:
+        """Handle a new role or leader. A new leader resumes the publishing and the swaps of voters in its region."""
         if peer.is_leader and not was_leader:
             self.outbox.add_unpublished(peer.region_id)
             self.swaps.follow(peer)
@@ -94,6 +100,7 @@ class ReplicaEvents:
         return self.exports.payload(peer.region_id, message)
 
     def snapshot_received(self, peer: StorePeer, snapshot: RaftSnapshot) -> None:
+        """Replace the replica's data and descriptor with those of a snapshot that has arrived."""
         self.watchers.indexes.data_arrived()
         region, state = self.snapshots.publish(peer, snapshot)
         self.garbage.opened(peer)
@@ -102,6 +109,7 @@ class ReplicaEvents:
 
     # -- changes of the region ----------------------------------------------------------------------------------------
     def change_applied(self, peer: StorePeer, applied: AppliedChange) -> None:
+        """Handle an applied change of the members, which may have removed this replica."""
         self.storage.raftlog.sync()  # After a power loss, the replica must not wait for a member that has left.
         change, region = applied.change, applied.region
         if change.address:
@@ -115,18 +123,23 @@ class ReplicaEvents:
         self._publish(peer, region, applied.event)
 
     def split_applied(self, peer: StorePeer, applied: AppliedSplit) -> None:
+        """Handle an applied split, and start the replica of the new region."""
         self._note_applied(peer, applied.split.transition_id, "split")
         self._region_changed(peer)
-        if (child := self.new_replicas.start_child(peer, applied.child)) is not None:
+        child = self.new_replicas.start_child(peer, applied.child)
+        if child is not None:
             self.garbage.split(peer, child)
             self._flush_soon()
         self._publish(peer, applied.parent, applied.event)
 
     def source_of(self, step: MergeEntry) -> Applier:
+        """Return the applier of the local replica that this entry merges into its neighbour."""
         return self.merges.source_of(step)
 
     def merge_applied(self, peer: StorePeer, applied: AppliedMerge) -> None:
-        if (source := self.merges.applied(peer, applied)) is not None:
+        """Handle an applied entry of a merge. `source` is the absorbed replica, if this entry completes the merge."""
+        source = self.merges.applied(peer, applied)
+        if source is not None:
             assert applied.source is not None
             self.garbage.merged(peer, source, applied.source)
             self._flush_soon()
@@ -141,6 +154,7 @@ class ReplicaEvents:
         self.watchers.changed(peer)
 
     def _note_applied(self, peer: StorePeer, transition_id: str, kind: str) -> None:
+        """Record in the diagnostics that a change of the region has been applied."""
         if peer.applied_index <= peer.last_index_at_start:
             return  # The log is replayed after a restart, and does not say when the change happened.
         publish = PublishState.TERMINAL_PENDING if peer.is_leader else PublishState.NOT_REQUIRED

@@ -5,6 +5,9 @@ saves the new identity and starts again as an empty learner. The order matters: 
 crash could leave the old log under the new identity.
 
 The meta-root and the etcd server have different protocols between members, so each supplies these calls as a `Member`.
+
+An *incarnation* is a number that a member raises at each start and once a minute. The other members remember it, so a
+directory with a lower number is an old copy (decide.py).
 """
 
 from __future__ import annotations
@@ -82,6 +85,10 @@ class MembershipDriver:
     """The identity of the member in `workdir`. Not thread-safe.
 
     `noun` is the word for a member in messages, and `scale` is its `timeout_scale`.
+
+    A member begins with `takes_part` and `must_rejoin` both False, while it asks the others and calls `decide`. Then
+    either `begin` sets the first or `abandon_identity` sets the second. A successful `rejoin` leads back to taking
+    part.
     """
 
     def __init__(self, node_id: int, noun: str, workdir: str, files: Files, scale: float = 1.0) -> None:
@@ -97,12 +104,12 @@ class MembershipDriver:
         self._noun = noun
         self._workdir = workdir
         self._files = files
-        self._floor = NO_FLOOR  # that of the last judgement
-        self._known = Incarnations()  # as they are stored
+        self._floor = NO_FLOOR  # how far a copied directory must catch up, according to the last judgement
+        self._known = Incarnations()  # the contents of INCARNATIONS.json
         self._newest = 0  # the newest incarnation of this directory that any member has reported
         self._informed: set[int] = set()  # the members that know this incarnation
-        self._renew_at_s: float | None = None
-        self._remind_at_s = 0.0
+        self._renew_at_s: float | None = None  # when to take a new incarnation; None until `uninformed` sets it
+        self._remind_at_s = 0.0  # when `uninformed` may name members again
 
     def load(self) -> bool:
         """Read `record` from the directory. Return False if the directory has none. Raises Corruption."""
@@ -136,6 +143,7 @@ class MembershipDriver:
 
     def note_round(self, judgement: Judgement, seconds: float) -> None:
         """Allow more time after a round of questions that timed out, because the others may be distant or busy."""
+        # A round that has used nearly all of its time counts as timed out.
         if judgement.verdict is Verdict.WAIT and seconds >= 0.9 * self.ask_s:
             self.ask_s = min(2 * self.ask_s, ASK_GROWTH_MAX * ASK_S * self.scale)
 
@@ -150,6 +158,7 @@ class MembershipDriver:
     # -- incarnations -------------------------------------------------------------------------------------------------
     def begin(self) -> None:
         """Durably take a new incarnation. Call this before the member takes part in Raft."""
+        # The number must exceed all that this directory has had, including those that only other members remember.
         self._store(replace(self._known, own=max(self._known.own, self._newest) + 1, behind=self.record.copied))
         self.takes_part = True
         self._informed = set()
@@ -234,7 +243,8 @@ class MembershipDriver:
 
         Nothing is written until `rejoin` succeeds.
         """
-        self.must_rejoin, self.takes_part = True, False
+        self.must_rejoin = True
+        self.takes_part = False
         self.record = MemberRecord(random_id(rng), self.record.peer_id)
 
     async def rejoin(self, member: Member) -> bool:
@@ -244,6 +254,7 @@ class MembershipDriver:
         peer_id = await member.request_peer_id()
         if not peer_id:
             return False
+
         # After a crash, this mark tells a log that was discarded from one that has gone missing.
         self._store(replace(self._known, behind=True))
         member.discard_log()

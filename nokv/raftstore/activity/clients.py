@@ -25,6 +25,8 @@ def lock_clients() -> LockClients:
 
 @dataclass(slots=True)
 class WatchedRange:
+    """The keys [low, high) that a client watches, with the times of its first and its latest request."""
+
     client: str
     low: bytes
     high: bytes
@@ -45,18 +47,23 @@ class WatchClients:
         if known is not None and now_ns < self._sweep_at_ns:
             known.asked_ns = now_ns
             return
+
+        # Long bounds are stored shortened, so the lookup above may have missed a known range.
         if now_ns >= self._sweep_at_ns:
             self._sweep(now_ns)
-        key = (client, low[:KEY_BYTES_MAX], high[:KEY_BYTES_MAX])
+        short_low, short_high = low[:KEY_BYTES_MAX], high[:KEY_BYTES_MAX]
+        key = (client, short_low, short_high)
         if key in self._ranges:
             self._ranges[key].asked_ns = now_ns
         elif len(self._ranges) < RANGES_MAX:
-            self._ranges[key] = WatchedRange(*key, now_ns, now_ns)
+            self._ranges[key] = WatchedRange(client, short_low, short_high, since_ns=now_ns, asked_ns=now_ns)
 
     def current(self, now_ns: int) -> list[WatchedRange]:
+        """Return the ranges that are still being watched."""
         self._sweep(now_ns)
         return list(self._ranges.values())
 
     def _sweep(self, now_ns: int) -> None:
+        """Forget the ranges that no client has asked for within WATCHING_NS."""
         self._sweep_at_ns = now_ns + WATCHING_NS
         self._ranges = {key: known for key, known in self._ranges.items() if now_ns - known.asked_ns < WATCHING_NS}

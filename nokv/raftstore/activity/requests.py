@@ -1,6 +1,9 @@
 """Keeps a store's latest slow requests, and feeds the samples of hot keys. One thread.
 
 The compiled `Meter` times every request anyway, and calls this module only for a slow one or while a sample runs.
+
+A *sample* counts the keys of all requests while one `nokv hot` runs (sample.py). A *step* is one command of a
+transaction, such as a prewrite.
 """
 
 from __future__ import annotations
@@ -74,6 +77,7 @@ class RequestActivity:
     def _was_slow(
         self, request: KvRequest, group: RegionCommands, client: str, error: Exception | None, took_ns: int
     ) -> None:
+        """Record a slow request. `group` is the message in which it has arrived."""
         try:
             kind, first_key, count = _describe(request)
         except NoKVError:  # The request has been refused for the same reason.
@@ -98,9 +102,16 @@ def _describe(request: KvRequest) -> tuple[str, bytes, int]:
         count = sum(len(part.mutations) for part in step.parts)
         kind = "commit" if isinstance(first, CommitAtOnce) else first.kind.name.lower().replace("_", "-")
         return kind, first.first_key(b""), count
+
     if not isinstance(request, ReadRequest):
         keys = written_keys(request.commands)
         return "write", min(keys, default=b""), len(keys)
-    reads = request.reads or unpack_reads(request.commands, b"", b"")[0]
+
+    reads = request.reads
+    if not reads:  # The commands have not been unpacked. The empty bounds admit every key.
+        reads, _all_gets = unpack_reads(request.commands, b"", b"")
     read = reads[0] if reads else b""
-    return ("get", read, len(reads)) if isinstance(read, bytes) else ("scan", read[0], len(reads))
+    if isinstance(read, bytes):
+        return "get", read, len(reads)
+    start, _end, _limit, _flags = read
+    return "scan", start, len(reads)

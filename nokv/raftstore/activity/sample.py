@@ -1,4 +1,7 @@
-"""Counts the keys that a store's requests read, write and conflict on, in bounded memory. Pure."""
+"""Counts the keys that a store's requests read, write and conflict on, in bounded memory. Pure.
+
+A *step* is one command of a transaction, such as a prewrite. All other requests are plain reads or writes.
+"""
 
 from __future__ import annotations
 
@@ -42,6 +45,7 @@ class KeyCounts:
         self._by_client: Counter[tuple[bytes, str]] = Counter()
 
     def add(self, keys: Sequence[bytes], client: str) -> None:
+        """Count one use of each key by `client`."""
         self.total += len(keys)
         counted = [key[:KEY_BYTES_MAX] for key in keys[:REQUEST_KEYS_MAX]]
         self._by_key.update(counted)
@@ -52,6 +56,7 @@ class KeyCounts:
             self._by_client = Counter(dict(self._by_client.most_common(KEPT)))
 
     def busiest(self, limit: int) -> list[BusyKey]:
+        """Return up to `limit` keys, the most used one first."""
         clients: dict[bytes, str] = {}
         for (key, client), _ in self._by_client.most_common():
             clients.setdefault(key, client)
@@ -85,7 +90,8 @@ class KeySample:
         """Count a request that was answered with these packed results."""
         if len(self.clients) >= COUNTED_MAX:
             self.clients = self.busiest_clients(KEPT)
-        work, writes_before = self.clients.setdefault(client, ClientWork()), self.writes.total
+        work = self.clients.setdefault(client, ClientWork())
+        writes_before = self.writes.total
         if (step := step_of(request)) is not None:
             self._add_step(step, results, client)
         else:
@@ -93,10 +99,13 @@ class KeySample:
         work.writes += self.writes.total - writes_before
 
     def busiest_clients(self, limit: int) -> dict[str, ClientWork]:
-        busy = [(client, work) for client, work in self.clients.items() if work.rows]
-        return dict(sorted(busy, key=lambda pair: pair[1].rows, reverse=True)[:limit])
+        """Return up to `limit` clients, the one with the most rows first."""
+        busy = [client for client, work in self.clients.items() if work.rows]
+        busy.sort(key=lambda client: self.clients[client].rows, reverse=True)
+        return {client: self.clients[client] for client in busy[:limit]}
 
     def _add_commands(self, request: KvRequest, results: bytes, client: str, work: ClientWork) -> None:
+        """Count a plain read or write. A lock in its way is a conflict, and a write then has written nothing."""
         unpacked = unpack_results(results)
         locks: list[Any] = [result.lock for result in unpacked if isinstance(result, KeyLocked)]
         if locks:
@@ -105,8 +114,11 @@ class KeySample:
             # A number stands for a key that the client has to read again. A partial answer has fewer results.
             answered = zip(request.reads, unpacked, strict=False)
             reads = [read for read, result in answered if not isinstance(result, (int, KeyLocked))]
+            # A get is its key. A scan is a tuple, and counts as a read of its first field, the start of its range.
             self.reads.add([read if isinstance(read, bytes) else read[0] for read in reads], client)
             work.reads += sum(isinstance(read, bytes) for read in reads)
+
+            # The result of a scan is its pairs, and whether more are left.
             scans = (result for result in unpacked if isinstance(result, tuple))
             for page in (pairs for pairs, _more in scans if pairs):
                 first_key, _ = page[0]

@@ -61,7 +61,7 @@ class StoreIdClaim:
         self.heartbeat_number = storage.meta.heartbeat_number()
         self.removed: list[Region] = []
         """The regions that have removed this store's replica while it was away."""
-        self._recorded_drains = False
+        self._recorded_drains = False  # True if the truth says that the store drains: gives its replicas away
         self._is_counting = False  # True while a new heartbeat number is being synced in the background
         self.done = False
         self.allowed = False
@@ -73,6 +73,7 @@ class StoreIdClaim:
 
         # 1. Compare this directory with what the truth has recorded about the store.
         record = await self._read_record()
+        # The format must be on, either in the record or because this directory has seen that earlier.
         has_seen_v3 = bool(record.cluster_id and self.identity.cluster_id) and storage.meta.format_v3()
         if not record.v3 and not has_seen_v3:
             self.waits_for = f"the format {FORMAT_V3} is not on yet; the coordinator's log says why"
@@ -176,6 +177,7 @@ class StoreIdClaim:
         storage.meta.save_identity(self.identity)
 
     async def _publish_start(self, number: int, *, format_v4: bool) -> None:
+        """Record the start with this incarnation `number` in the truth, together with whether the store drains."""
         storage, token = self._storage, self.identity.next_token
         started = StoreStarted(storage.store_id, number, token, storage.address)
         drains = legacy.says_drains(token) or (format_v4 and storage.drains)
@@ -301,6 +303,7 @@ class StoreIdClaim:
         for region in known:
             mine = here.get(region.region_id)
             own = mine.peer_on(storage.store_id) if mine is not None else None
+            # Only a newer membership than the local one can prove a removal.
             if mine is None or own is None or region.epoch.conf_version <= mine.epoch.conf_version:
                 continue
             if region.peer(own.peer_id) is None:
@@ -324,12 +327,16 @@ class StoreIdClaim:
         storage = self._storage
         here = {region.region_id: region for region in storage.meta.regions()}
         lost: list[LostReplica] = []
+
+        # 1. Take the newer descriptor of each region.
         newest = dict(here)
         for region in known:
             mine = here.get(region.region_id)
             # After `nokv region recover`, this directory has a membership that the cluster has not heard of yet.
             if mine is None or mine.epoch.conf_version <= region.epoch.conf_version:
                 newest[region.region_id] = region
+
+        # 2. A replica is lost if it is here, or if it is missing although it may have voted.
         for region in newest.values():
             own = region.peer_on(storage.store_id)
             mine = here.get(region.region_id)

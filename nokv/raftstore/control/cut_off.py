@@ -1,9 +1,9 @@
 """Moves the leaderships of a store that gets no timestamps to stores that do. One event loop.
 
-A leader without timestamps can only write undated, and its region then refuses scans and transactions
-(meta/undated.py). It cannot publish splits or receive operations either. If no store reaches a coordinator, moving
-would not help. So a leadership only goes to a store that has heard a clearly later timestamp, which also keeps it from
-moving in circles.
+A store is *cut off* while it reaches no coordinator. Its leaders can only write *undated*, without a fresh timestamp,
+and their regions then refuse scans and transactions (meta/undated.py). They cannot publish splits or receive operations
+either. If no store reaches a coordinator, moving would not help. So a leadership only goes to a store that has heard a
+clearly later timestamp, which also keeps it from moving in circles.
 """
 
 from __future__ import annotations
@@ -36,10 +36,15 @@ TRANSFERS_MAX = 256
 
 def hand_over_all(router: Router, targets: Sequence[int], reason: str) -> None:
     """Start to transfer up to TRANSFERS_MAX leaderships of a store, each to the first of `targets` that can take it."""
-    moved, recorded = 0, reason.replace("this store", f"store {router.store_id}")
+    moved = 0
+    recorded = reason.replace("this store", f"store {router.store_id}")  # The other stores show this text too.
     for mine in router.leaders.led():
         if moved < TRANSFERS_MAX and not mine.raw.state.lead_transferee:
-            moved += any(hand_over(mine, recorded, {target}) for target in targets if mine.region.peer_on(target))
+            for target in targets:
+                has_begun = mine.region.peer_on(target) and hand_over(mine, recorded, {target})
+                if has_begun:
+                    moved += 1
+                    break
     if moved:
         logger.warning("%s: it hands %d of its regions to the stores %s", reason, moved, sorted(targets))
 
@@ -64,7 +69,7 @@ class CutOffLeaders:
         self._gate = gate
         self._peers = peers
         self._interval_s = interval_s
-        self._questions: dict[int, asyncio.Task[int]] = {}  # by store id
+        self._questions: dict[int, asyncio.Task[int]] = {}  # the open calls of `_heard_by`, by store id
         self._connected_ns: dict[int, int] = {}  # when each store was first seen with a later timestamp
 
     async def run(self) -> None:
@@ -83,6 +88,7 @@ class CutOffLeaders:
         return self._gate.unreachable
 
     async def _check(self) -> None:
+        """Hand the leaderships over if this store is cut off, and others have had timestamps for long enough."""
         if not self._is_cut_off():
             self._forget_questions()
             return
@@ -110,9 +116,15 @@ class CutOffLeaders:
         await asyncio.wait(self._questions.values(), timeout=self._interval_s / CHECKS_PER_HEARTBEAT)
         answered = [store_id for store_id, question in self._questions.items() if question.done()]
         later_ms = physical_ms(self._timestamps.newest) + self._interval_s * 1000
-        return [store_id for store_id in answered if physical_ms(self._questions.pop(store_id).result()) > later_ms]
+        connected = []
+        for store_id in answered:
+            heard_ts = self._questions.pop(store_id).result()
+            if physical_ms(heard_ts) > later_ms:
+                connected.append(store_id)
+        return connected
 
     async def _heard_by(self, store_id: int) -> int:
+        """Return the newest timestamp that a store has heard, or 0 if it cannot be asked."""
         address = self._other_stores.address_of(store_id)
         try:
             return await self._peers.heard_timestamp(address) if address else 0
@@ -123,4 +135,5 @@ class CutOffLeaders:
     def _forget_questions(self) -> None:
         self._connected_ns.clear()
         while self._questions:
-            self._questions.popitem()[1].cancel()
+            _, question = self._questions.popitem()
+            question.cancel()

@@ -2,6 +2,9 @@
 
 reporting.py decides which regions are reported, and operations/runner.py runs the operations that come back. The
 data path does not depend on this module. Everything runs on one event loop.
+
+Only the *leaseholder*, the coordinator that runs the timestamp oracle (TSO), answers with a timestamp. A *view* is a
+coordinator's collection of reports in memory, which gets a new id when they are lost.
 """
 
 from __future__ import annotations
@@ -78,9 +81,9 @@ class Heartbeats:
         self._refused = refused
         self._leader_reports = LeaderReports(sizes.of, load_of=loads.of, is_measured=sizes.is_measured)
         self._views: frozenset[str] = frozenset()  # the view ids of the coordinators that have received every report
-        self._known_addresses: object = None
+        self._known_addresses: object = None  # the mapping that was learned last; a change replaces the object
         self._missed = 0  # consecutive failed heartbeats
-        self._undated_since_ns: int | None = None  # since when the answers have had no timestamp
+        self._undated_since_ns: int | None = None  # since when the answers have had no timestamp, or None
         self._soon = asyncio.Event()
 
     def soon(self) -> None:
@@ -97,6 +100,7 @@ class Heartbeats:
         return ""
 
     async def run(self) -> None:
+        """Send a heartbeat at each interval, or earlier after `soon`, until the task is cancelled."""
         while True:
             self._soon.clear()
             try:
@@ -124,7 +128,8 @@ class Heartbeats:
     def _answered(self) -> None:
         if self._missed >= MISSED_MAX:
             logger.info("a coordinator takes the heartbeats of this store again")
-        self._missed, self.last_error = 0, ""
+        self._missed = 0
+        self.last_error = ""
 
     async def _send(self) -> None:
         """Send one heartbeat of the store, act on the answer, and then report the regions that have changed."""
@@ -157,7 +162,7 @@ class Heartbeats:
     def _learn_timestamps(self, timestamp: int, asked_ns: int) -> None:
         """Record the timestamp and the safe points of an answer. Only a leaseholder's answer has a timestamp."""
         timestamps, control = self._timestamps, self._control
-        if timestamp > CLOCK_LAG_TS:
+        if timestamp > CLOCK_LAG_TS:  # An answer without a timestamp has 0.
             timestamps.heard(timestamp - CLOCK_LAG_TS, asked_ns)
             timestamps.heard_fence(timestamp - CLOCK_LAG_TS, control.timestamp_fence)
             self._undated_since_ns = None

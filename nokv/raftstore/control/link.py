@@ -2,6 +2,9 @@
 
 `ControlLink` assembles the other modules of this folder, and hands each the parts of the store that it uses. The data
 path does not depend on this module. Everything runs on one event loop.
+
+The *claim* establishes that this process is the only one with its store id, and an *incarnation* is the number of one
+start of the store (claim.py).
 """
 
 from __future__ import annotations
@@ -57,10 +60,12 @@ class ControlLink:
         self._operations = operations
         self._labels = labels
         self._interval_ns = int(interval_s * 1e9)
-        self._count_at_ns = 0
+        self._count_at_ns = 0  # the earliest time at which a heartbeat gets a new number
         self._processor = ProcessorUse(store.runtime.now_ns, store.runtime.busy_clock)
         self._region_count = 0
         self._counted_at_changes = -1  # the value of `leaders.changes` when the hosted regions were last counted
+
+        # The claim, and the heartbeats that it allows.
         claim = self.claim = StoreIdClaim(store.storage, store.replicas, control, peers, new_token)
         heartbeats = self.heartbeats = Heartbeats(
             store.storage,
@@ -76,12 +81,17 @@ class ControlLink:
             report=self._report,
             refused=refused,
         )
+        # A wish for a timestamp, a change of leadership and the end of an operation each cause an early heartbeat.
         store.timestamps.ask = store.events.on_leadership = operations.runner.on_end = heartbeats.soon
+
+        # The requests for timestamps, and the hand-over of leaderships if these fail.
         self._gate = TimestampGate(control, store.timestamps.heard, store.runtime.now_ns, store.runtime.lease_clock)
         store.timestamps.gate = self._gate
         self._cut_off = CutOffLeaders(
             store.router, store.storage.other_stores, store.timestamps, self._gate, peers, store.runtime, interval_s
         )
+
+        # The repair of lost replicas, and the loop that repeats the claim.
         self._rebuilder = ReplicaRebuilder(store.storage, store.replicas, control, peers, store.size_limits)
         self.catch_up = CatchUpMonitor(
             store.storage, store.replicas.catching_up, store.snapshots, peers, store.runtime.now_ns
@@ -97,6 +107,7 @@ class ControlLink:
         )
 
     def start(self, tasks: StoreTasks, transport: RaftTransport) -> None:
+        """Start the background loops of all parts."""
         tasks.loop(self._gate.run())
         tasks.loop(self.registrar.run(transport))
         tasks.loop(self._rebuilder.run(self.heartbeats.registered))
@@ -136,6 +147,7 @@ class ControlLink:
         if store.runtime.now_ns() >= self._count_at_ns:  # Counting costs a sync, and heartbeats may come in bursts.
             self._count_at_ns = store.runtime.now_ns() + self._interval_ns // 2
             self.claim.count_heartbeat(store.host.syncs)
+
         free_bytes, size_bytes = disk_space(store.storage.files, store.storage.db.path)
         limits = store.size_limits()
         return StoreReport(

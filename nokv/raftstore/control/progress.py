@@ -2,6 +2,8 @@
 
 Only the leaders know how much is still to come, so a store that is behind asks the other stores once a second. A store
 that merely replays a log has no progress here. Everything runs on one event loop.
+
+The *owed* bytes are those of the snapshots that the leaders on other stores still have to send to this one.
 """
 
 from __future__ import annotations
@@ -31,11 +33,15 @@ CHECK_S = 1.0
 
 @dataclass(frozen=True, slots=True)
 class _Start:
+    """The last time at which the store was not behind, and the snapshot bytes that it had installed by then."""
+
     at_ns: int
     installed_bytes: int
 
 
 class CatchUpMonitor:
+    """Keeps the store's `progress`, which is empty unless snapshots are owed to it."""
+
     def __init__(
         self,
         storage: Storage,
@@ -75,6 +81,7 @@ class CatchUpMonitor:
         return sum(await asyncio.gather(*map(self._owed_by, filter(None, addresses))))
 
     async def _owed_by(self, address: str) -> int:
+        """Return the bytes that the store at `address` owes, or 0 if it does not answer."""
         try:
             async with self._peers.at(address) as other:
                 answer = await other.execution_status(brief=True)
@@ -84,9 +91,11 @@ class CatchUpMonitor:
         return int(answer.snapshot_bytes_owed.get(self._storage.store_id, 0))
 
     def _measure(self, start: _Start, owed_bytes: int) -> CatchUpProgress:
+        """Return the bytes done and left, and the time that the rest takes at the average rate since `start`."""
         snapshots = self._snapshots
         arrived_bytes = snapshots.arrived_bytes()  # A leader counts a snapshot in full until it is installed.
         done_bytes = snapshots.installed_bytes - start.installed_bytes + arrived_bytes
+        # At least one byte is left while anything is owed, so that the work never looks finished.
         left_bytes = max(owed_bytes - arrived_bytes, 1) + self._bytes_behind_first_part()
         elapsed_s = (self._now_ns() - start.at_ns) / 1e9
         left_s = math.ceil(elapsed_s * left_bytes / done_bytes) if done_bytes else 0
@@ -99,4 +108,5 @@ class CatchUpMonitor:
         """
         pairs = self._snapshots.replacements()
         rest = without(key_ranges(present for present, _ in pairs), key_ranges(coming for _, coming in pairs))
-        return sum(region_size(self._storage.db, Region(0, *keys), quick=True).used_bytes for keys in rest)
+        parts = (Region(region_id=0, start_key=low, end_key=high) for low, high in rest)
+        return sum(region_size(self._storage.db, part, quick=True).used_bytes for part in parts)

@@ -3,6 +3,8 @@
 A step asks the region's leader for a membership change, as an operator would. This also works with leaders of the
 previous release, and after a crash the next step is derived from the region's current members. The data arrives between
 the steps, in an ordinary Raft snapshot. Everything runs on one event loop.
+
+A replica is *lost* if it may have forgotten votes or entries. The *truth* is the cluster's metadata in the meta-root.
 """
 
 from __future__ import annotations
@@ -84,6 +86,7 @@ class ReplicaRebuilder:
                 self._obstacles.pop(lost.region_id, None)
 
     async def _step(self, lost: LostReplica) -> None:
+        """Take the next step for one lost replica. Raises a NoKVError if that is not possible now."""
         storage, region_id = self._storage, lost.region_id
 
         # 1. Record the wish for a new replica first. After the removal, nothing else shows that the store wants one.
@@ -103,7 +106,7 @@ class ReplicaRebuilder:
 
         # 3. Take the step that the leader's descriptor calls for.
         peer = self._replicas.router.find(region_id)
-        hosted = peer.peer_id if peer is not None and peer.hosted else 0
+        hosted = peer.peer_id if peer is not None and peer.hosted else 0  # the local peer with data, or 0
         step = next_step(region, storage.store_id, lost, hosted_peer=hosted)
         match step:
             case RebuildStep.REMOVE:
@@ -137,9 +140,11 @@ class ReplicaRebuilder:
         async with self._peers.at(leader) as other:
             with suppress(PreconditionFailed):  # A region without a middle is copied in one piece.
                 while await self._is_large(region_id, other):
+                    # An empty key lets the leader choose the middle.
                     await other.split_region(region_id, b"", CHANGE_TIMEOUT_S, for_copy=True)
 
     async def _is_large(self, region_id: int, leader: StoreCalls) -> bool:
+        """Return True if this store joins regions, and this one is too large to be copied in one piece."""
         limits = self._limits()
         return limits.join_bytes > 0 and (await leader.region_status(region_id)).used_bytes > limits.part_bytes
 
@@ -152,7 +157,10 @@ class ReplicaRebuilder:
             if store_id != self._storage.store_id and address:
                 with suppress(NoKVError):  # another store may know
                     end = await self._peers.end_of(address, region_id)
-                    if end is not None and not (here and here.epoch.is_recovered_since(end[0].epoch)):
+                    if end is None:
+                        continue
+                    last_region, _target_id = end
+                    if not (here and here.epoch.is_recovered_since(last_region.epoch)):
                         return True
         return False
 
@@ -170,7 +178,7 @@ class ReplicaRebuilder:
                 region, leader_store = await self._peers.leader_of(address, region_id)
                 if region is None:
                     continue
-                if leader_store not in (0, store_id):
+                if leader_store not in (0, store_id):  # 0 means that the member knows no leader.
                     address, store_id = storage.other_stores.address_of(leader_store), leader_store
                     region, leader_store = await self._peers.leader_of(address, region_id)
                 if region is not None and leader_store == store_id:

@@ -2,6 +2,9 @@
 
 claim.py has the steps of one attempt. This module decides when to try, what the replicas do meanwhile, and which
 stores to ask when no coordinator answers. It runs on one event loop.
+
+The *truth* is the cluster's metadata in the meta-root. A claim is `allowed` once the store may serve and vote, and
+`done` once the truth has recorded its start under a new *incarnation*, which is the number of that start.
 """
 
 from __future__ import annotations
@@ -66,6 +69,7 @@ class Registrar:
     async def run(self, transport: RaftTransport) -> None:
         """Try until the truth has recorded the start, and then renew it periodically."""
         while True:
+            # 1. Complete the claim.
             try:
                 while not self._claim.done:
                     await self._try()
@@ -73,6 +77,8 @@ class Registrar:
                 self._refused(error)
             for store_id in self._storage.other_stores.known():
                 transport.hang_up(store_id)  # the next stream announces the new incarnation
+
+            # 2. Wait until a renewal is due, or until the truth is wrong about whether the store drains.
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(self._renewal_s):
                     while self._claim.is_drain_recorded or not self._claim.done:
@@ -87,7 +93,7 @@ class Registrar:
     async def _try(self) -> None:
         """Make one attempt to register the store, and pause afterwards unless the registration is complete."""
         claim, heartbeats = self._claim, self._heartbeats
-        allowed = claim.allowed
+        was_allowed = claim.allowed
         try:
             async with asyncio.timeout(2 * CONTROL_TIMEOUT_S):
                 await claim.attempt()
@@ -95,12 +101,14 @@ class Registrar:
             raise
         except (NoKVError, TimeoutError) as error:
             heartbeats.last_error = str(error) or type(error).__name__
-            if not allowed:
+            if not was_allowed:
                 await self._ask_others()
+
+        # Act on the state that the claim has reached. Each reason for waiting is logged once.
         if claim.waits_for != self._logged_wait and not claim.allowed:
             self._logged_wait = claim.waits_for
             logger.warning("store %d waits: %s", self._storage.store_id, self._logged_wait)
-        if claim.allowed and not allowed:
+        if claim.allowed and not was_allowed:
             self._on_allowed()
             heartbeats.soon()
         if claim.done:
@@ -121,7 +129,10 @@ class Registrar:
             claim.waits_for = f"no coordinator answers, and not every other store does: {error}"
 
     async def check_born(self) -> None:
-        """Check the regions again, because a separately promoted directory may have registered first."""
+        """Check the regions again, because a separately promoted directory may have registered first.
+
+        The publisher calls this once the truth has recorded a region that was promoted on this store.
+        """
         try:
             async with asyncio.timeout(CONTROL_TIMEOUT_S):
                 await self._claim.check_regions()

@@ -50,7 +50,7 @@ class LeaderReports:
         """Maps a region id to its last report. The oldest report comes first."""
         self._repeats = 0  # the number of regions that some coordinator has not received yet
         self._heartbeats = 0  # heartbeats since the regions were last examined
-        self._state: object = None  # the state at that time, if all of its reports were delivered
+        self._state: object = None  # the `state` of `due` at that time, or None until its reports are delivered
 
     def repeat(self) -> None:
         """Report every region again in the following heartbeats, because a coordinator may know none of them."""
@@ -61,6 +61,8 @@ class LeaderReports:
 
         While `state` stays the same, no region has changed, and the regions are examined only every CHECK_HEARTBEATS
         heartbeats. If `state` is None, they are examined every time.
+
+        `state` is any value that changes whenever a region does, such as a tuple of counters.
         """
         self._heartbeats += 1
         if state is not None and state == self._state and not self._repeats and self._heartbeats < CHECK_HEARTBEATS:
@@ -89,12 +91,13 @@ class LeaderReports:
         self._state = state  # not reached if the caller fails to send a message and stops iterating
 
     def _is_news(self, peer: StorePeer) -> bool:
+        """Return True if the region's last report is missing, or differs enough from its present state."""
         told = self._told.get(peer.region_id)
         if told is None or told.term != peer.term or told.region.epoch != peer.region.epoch:
             return True
         if told.unmeasured and self._is_measured(peer.region):
             return True
-        if (told.reads_per_s, told.writes_per_s) != self._load_of(peer.region_id):  # It only changes in steps.
+        if (told.reads_per_s, told.writes_per_s) != self._load_of(peer.region_id):  # Small changes do not show.
             return True
         used_bytes, _ = self._size_of(peer.region_id)
         change = abs(used_bytes - told.used_bytes)
@@ -112,6 +115,9 @@ class LeaderReports:
         leader = peer.leader
         if leader is None or not (peer.hosted and peer.is_leader):
             return None
-        size, load = self._size_of(peer.region_id), self._load_of(peer.region_id)
+        used_bytes, keys = self._size_of(peer.region_id)
+        reads, writes = self._load_of(peer.region_id)
         unmeasured = not self._is_measured(peer.region)
-        return LeaderReport(peer.region, leader, peer.term, peer.applied.index, *size, *load, unmeasured=unmeasured)
+        return LeaderReport(
+            peer.region, leader, peer.term, peer.applied.index, used_bytes, keys, reads, writes, unmeasured=unmeasured
+        )

@@ -10,6 +10,9 @@
 
 This module decides when to ask and acts on the answers. peer_stores.py makes the calls. Everything runs on one event
 loop.
+
+The *rooted log* holds the cluster's metadata in the meta-root. A *gap* is a range whose split this store has missed,
+and *outdated* data is what it still has of such a range.
 """
 
 from __future__ import annotations
@@ -41,6 +44,8 @@ ASK_TIMEOUT_S = 4.0
 
 
 class StalePeerChecker:
+    """Asks the questions of one store. Call `tick` once per Raft tick."""
+
     def __init__(
         self,
         storage: Storage,
@@ -62,7 +67,7 @@ class StalePeerChecker:
         self._leaderless: dict[int, int] = {}  # region id -> ticks without a leader
         self._to_ask: dict[int, StorePeer] = {}  # in the order in which they became due
         self._asking: asyncio.Task[None] | None = None
-        self._unknown_peers: set[tuple[int, int]] = set()
+        self._unknown_peers: set[tuple[int, int]] = set()  # (region id, peer id) of those being identified
         self._ticks = 0
         self._checked_group_ticks = -1  # the host's `group_ticks` when all replicas were last checked
 
@@ -90,6 +95,7 @@ class StalePeerChecker:
             self._asking = self._tasks.spawn(self._ask_memberships())
 
     async def _ask_memberships(self) -> None:
+        """Ask about each replica that is due and still hears no leader, and then about the missing regions."""
         while self._to_ask:
             peer = self._to_ask.pop(next(iter(self._to_ask)))
             if not peer.removed and peer.isolated:
@@ -98,6 +104,7 @@ class StalePeerChecker:
             await self._find_awaited()
 
     async def _ask_membership(self, peer: StorePeer) -> None:
+        """Ask the region's other stores about the peer, and the rooted log if one knows nothing or is lost."""
         stores = [other.store_id for other in peer.region.peers if other.store_id != self._storage.store_id]
         addresses = [address for address in map(self._storage.other_stores.address_of, stores) if address]
         unknown_at: list[str] = []
@@ -109,6 +116,7 @@ class StalePeerChecker:
             await self._ask_rooted_log(peer)
 
     async def _ask_rooted_log(self, peer: StorePeer) -> None:
+        """Remove the peer if its region has dropped it, or if its keys were recovered on other stores."""
         try:
             async with asyncio.timeout(ASK_TIMEOUT_S):
                 region = await self._control.region_known(peer.region_id)
@@ -135,7 +143,8 @@ class StalePeerChecker:
             if peer.removed:
                 logger.info("peer %d of region %d was removed meanwhile", peer.peer_id, peer.region_id)
         if end is not None and not peer.removed:
-            self._replicas.peer_was_merged(*end)
+            last_region, target_id = end
+            self._replicas.peer_was_merged(last_region, target_id)
             if peer.removed:
                 logger.info("region %d was merged meanwhile, without its replica here", peer.region_id)
 
@@ -151,6 +160,8 @@ class StalePeerChecker:
         except (NoKVError, TimeoutError) as error:
             logger.debug("the next round asks again which replicas are missing: %s", error)
             return
+
+        # The awaited replicas that have arrived still have to catch up.
         gaps, hosted = self._storage.gaps, {peer.region_id: peer for peer in self._router.all_hosted()}
         self._replicas.catching_up.add(hosted[region_id] for region_id in sorted(gaps.awaited & hosted.keys()))
         gaps.awaited = {
@@ -175,6 +186,10 @@ class StalePeerChecker:
 
     # -- peers that were not announced --------------------------------------------------------------------------------
     def on_unknown_peer(self, from_store: int, region_id: int, peer_id: int, by_leader: bool) -> None:
+        """Ask the sender of a message about the unknown peer that it addresses, unless that is being done already.
+
+        `by_leader` is True if the message is of a type that only a leader sends.
+        """
         if (region_id, peer_id) not in self._unknown_peers:
             self._unknown_peers.add((region_id, peer_id))
             self._tasks.spawn(self._identify_peer(from_store, region_id, peer_id, by_leader))

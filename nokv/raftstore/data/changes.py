@@ -26,6 +26,8 @@ _TS_BYTES = 8  # A versioned key ends with its timestamp, which is inverted.
 
 
 class Changes(NamedTuple):
+    """One page of writes. The next page begins at `next_key`."""
+
     found: list[RawChange]
     next_key: bytes
     locked: bool
@@ -39,6 +41,7 @@ def changes(db: DB, region: tuple[bytes, bytes], low: bytes, high: bytes, after_
     """
     found: list[RawChange] = []
     with db.snapshot() as snapshot:
+        # 1. Collect the puts and deletes. A full page ends between two keys, never among the versions of one.
         size, previous = 0, b""
         rows = snapshot.family(FAMILY_WRITE).scan(encode_key(low), encode_key(high) if high else None)
         for looked_at, (versioned, record) in enumerate(rows):
@@ -48,11 +51,18 @@ def changes(db: DB, region: tuple[bytes, bytes], low: bytes, high: bytes, after_
                 break
             previous = encoded
             commit_ts = TS_MAX - int.from_bytes(versioned[-_TS_BYTES:], "big")
-            if after_ts < commit_ts <= read_ts and decode_write(record)[0] in (KIND_PUT, KIND_DELETE):
+            if not after_ts < commit_ts <= read_ts:
+                continue
+            kind, _, _ = decode_write(record)
+            if kind in (KIND_PUT, KIND_DELETE):
                 key = decode_key(encoded)
-                found.append(RawChange(commit_ts, key, value_of(snapshot, key, record), None))
-                size += len(key) + len(found[-1].value or b"")
-        deletes = RegionView(snapshot, *region).ranges
+                value = value_of(snapshot, key, record)
+                found.append(RawChange(commit_ts, key, value, end=None))
+                size += len(key) + len(value or b"")
+
+        # 2. Look for a range lock, or a lock on a key, whose transaction may still commit at or below `read_ts`.
+        region_start, region_end = region
+        deletes = RegionView(snapshot, region_start, region_end).ranges
         locked = deletes.lock_in(low, high, read_ts, ()) or any(
             lock.min_commit_ts <= read_ts for _, lock in scan_locks(snapshot, low, high, max_ts=read_ts)
         )
@@ -71,8 +81,9 @@ def value_of(view: ReadView, key: bytes, record: bytes) -> bytes | None:
 
 def range_deletes(deletes: RangeDeletes, low: bytes, high: bytes, after_ts: int, read_ts: int) -> list[RawChange]:
     """Return the parts in [low, high) of the range deletes with after_ts < commit_ts <= read_ts."""
-    return [
-        RawChange(record.commit_ts, common[0], None, common[1])
-        for record in deletes.tombstones.values()
-        if after_ts < record.commit_ts <= read_ts and (common := intersection(low, high, record.low, record.high))
-    ]
+    found = []
+    for record in deletes.tombstones.values():
+        if after_ts < record.commit_ts <= read_ts and (common := intersection(low, high, record.low, record.high)):
+            start, end = common
+            found.append(RawChange(record.commit_ts, start, value=None, end=end))
+    return found

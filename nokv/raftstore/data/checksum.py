@@ -2,6 +2,10 @@
 
 Unlike a digest, the checksum of a range is the sum of those of its parts. So each replica reads in pages of its own
 choice, and the result does not depend on the borders of regions.
+
+A *promotion* turns a standalone directory into a store, and its earlier records are the *promoted* ones. A *segment* is
+a range whose promoted records are in one engine family. The *floor* of a range is the commit timestamp of the newest
+range delete over it, or 0.
 """
 
 from __future__ import annotations
@@ -34,6 +38,8 @@ class Checksum:
 
 @dataclass(slots=True)
 class ChecksumPage:
+    """The checksums of the first part of a range."""
+
     promoted: Checksum
     """Covers the records from before the promotion, including those that later writes hide."""
     visible: Checksum
@@ -61,7 +67,10 @@ class ChecksumReader:
         self._read_bytes = 0
         for low, high, floor in self._view.ranges.pieces(start, end, self._ts):
             for segment in self._view.promoted.segments(low, high):
-                page.next_key = self._add(page, segment, floor) if self._read_bytes < PAGE_BYTES else segment.low
+                if self._read_bytes < PAGE_BYTES:
+                    page.next_key = self._add(page, segment, floor)
+                else:
+                    page.next_key = segment.low
                 if page.next_key:
                     return page
         return page
@@ -70,7 +79,9 @@ class ChecksumReader:
         """Add the beginning of a segment to the page. Return the key at which its rest begins, if it has one."""
         written, hidden, rest = self._commits(segment.low, segment.high, floor)
         if (space := segment.space) is not None:
-            walk = self._walk(space.id, *segment._replace(high=rest or segment.high).engine_range())
+            # Sum the promoted records of the same keys. Those that were written again are `hidden` from readers.
+            start, end = segment._replace(high=rest or segment.high).engine_range()
+            walk = self._walk(space.id, start, end)
             promoted, shown = walk.checksums(list(map(space.unwrap, hidden)))
             self._read_bytes += walk.read_bytes
             page.promoted += Checksum(*promoted)
@@ -93,5 +104,6 @@ class ChecksumReader:
         return Checksum(*written), keys, b"" if walk.next_key is None else decode_key(walk.next_key)
 
     def _walk(self, family: int, start: bytes | None, end: bytes | None, *, whole: bool = False) -> Walk:
+        """Return a walk over an engine family, which stops after PAGE_BYTES unless it must read the `whole` range."""
         bytes_max = 1 << 62 if whole else PAGE_BYTES
         return Walk(self._db, self._sequence, family, start, end, bytes_max=bytes_max, expired_ms=self._expired_ms)

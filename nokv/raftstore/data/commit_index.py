@@ -7,6 +7,9 @@ a page nor the store's memory grows with the backlog.
 A range is indexed from the first request for it: its new commits get their rows in the batch that applies them. Older
 commits are *filled in* when a watcher asks for them, by one pass over the stored versions. The index is never
 replicated and does not outlive its process, because it can always be filled in again. One thread, unless stated.
+
+A watcher's *position* is the timestamp after which it wants changes. The *safe point* is the timestamp below which old
+versions may be removed.
 """
 
 from __future__ import annotations
@@ -60,6 +63,7 @@ class Fill:
     next_key: bytes
     """The versioned key at which the pass goes on."""
     running: bool = False
+    """True while a step of the fill is under way, so that its range must not be forgotten."""
 
 
 @dataclass(slots=True, eq=False)
@@ -104,6 +108,7 @@ class CommitIndex:
     def range_for(self, low: bytes, high: bytes, after_ts: int, max_ts: int) -> IndexedRange:
         """Return the indexed range that serves a watcher. `max_ts` is the largest applied timestamp of the region."""
         indexed = self.ranges.get((low, high))
+        # A wider range serves too if it reaches back far enough. Otherwise the watcher gets a range of its own.
         if indexed is None and _is_inside(bisect_right(self._borders, encode_key(low))):
             wider = (other for other in self.ranges.values() if other.contains(low, high) and other.will_have(after_ts))
             indexed = next(wider, None)
@@ -150,6 +155,7 @@ class CommitIndex:
 
     # -- older commits ------------------------------------------------------------------------------------------------
     def begin_fill(self, indexed: IndexedRange, after_ts: int, old_sequence: int) -> Fill:
+        """Plan to lower the floor of `indexed` to `after_ts`. `find_rows` and `write_rows` carry that out."""
         indexed.fill = Fill(after_ts, indexed.floor, old_sequence, encode_key(indexed.low))
         return indexed.fill
 
@@ -204,6 +210,8 @@ class CommitIndex:
         The safe point stays at the position of a watcher that is away. Raises Busy or ReadOnly.
         """
         self._forget_ranges(safe_point)
+
+        # Keep the rows that a recent watcher or an unfinished fill still needs.
         fills = [indexed.fill.after_ts for indexed in self.ranges.values() if indexed.fill is not None]
         until_ts = min(safe_point, self._oldest_asked_ts, *fills)
         self._oldest_asked_ts = TS_MAX
@@ -214,6 +222,7 @@ class CommitIndex:
                 indexed.floor = max(indexed.floor, until_ts)
 
     def _forget_ranges(self, safe_point: int) -> None:
+        """Drop the idle ranges whose position is below the safe point, or is not among the IDLE_RANGES_MAX newest."""
         idle = []
         for indexed in self.ranges.values():
             is_filling = indexed.fill is not None and indexed.fill.running

@@ -1,4 +1,7 @@
-"""Lists the times at which values expire, so that a copy of the cluster's data can keep them."""
+"""Lists the times at which values expire, so that a copy of the cluster's data can keep them.
+
+A *promoted* value is one that the directory held before it became a store. Later writes have commit records.
+"""
 
 from __future__ import annotations
 
@@ -19,17 +22,20 @@ __all__ = ["expiries"]
 ROWS_MAX = 50_000
 """Maximum number of records that one call reads of each promoted family, and of the commit records."""
 FOUND_MAX = 5_000
+"""Maximum number of results of one call among the promoted values, and among the later ones."""
 READ_BYTES_MAX = 32 << 20
 OLD_VERSIONS_MAX = 8
 """After this many older versions of one key, a seek to the next key is cheaper than stepping over the rest."""
 
 # A commit record begins with its kind and flags, and its key ends with a timestamp (docs/internals/formats/mvcc.md).
+_KIND_AT, _FLAGS_AT = 0, 1
 _KIND_MASK = 0x0F
 _FLAG_EXPIRES = 0x02
 _TS_BYTES = 8
 _AFTER_ALL_VERSIONS = b"\xff" * (_TS_BYTES + 1)
 
 Found = list[tuple[bytes, int]]
+"""Raw keys, each with the Unix time in milliseconds at which its value expires."""
 
 
 def expiries(db: DB, low: bytes, high: bytes, ts: int) -> tuple[Found, bytes]:
@@ -43,7 +49,9 @@ def expiries(db: DB, low: bytes, high: bytes, ts: int) -> tuple[Found, bytes]:
         if server_api.may_expire(db):
             promoted, high = _promoted(db, snapshot, low, high)
         written, rewritten, high = _written(snapshot, low, high, ts)
-    kept = [one for one in promoted if (not high or one[0] < high) and encode_key(one[0]) not in rewritten]
+
+    # Each of the two searches may have lowered `high`. A promoted value counts only if no later write has replaced it.
+    kept = [(key, at_ms) for key, at_ms in promoted if (not high or key < high) and encode_key(key) not in rewritten]
     return kept + written, high
 
 
@@ -77,13 +85,19 @@ def _written(view: ReadView, low: bytes, high: bytes, ts: int) -> tuple[Found, s
     for looked_at, (versioned, record) in enumerate(rows):
         key = versioned[:-_TS_BYTES]
         is_newer_than_reader = int.from_bytes(versioned[-_TS_BYTES:], "big") < reader_suffix
-        if key in decided or is_newer_than_reader or record[0] & _KIND_MASK > KIND_DELETE:
+        is_put_or_delete = record[_KIND_AT] & _KIND_MASK <= KIND_DELETE
+        if key in decided or is_newer_than_reader or not is_put_or_delete:
             continue  # Only the newest put or delete that the reader sees decides.
+
+        # A call never stops at the key at which it began, because the next one would then make no progress.
         if key != first and (looked_at >= ROWS_MAX or len(found) >= FOUND_MAX):
-            return found, decided, split_versioned_key(versioned)[0]
+            next_key, _ = split_versioned_key(versioned)
+            return found, decided, next_key
         decided.add(key)
-        if record[1] & _FLAG_EXPIRES:
-            found.append((split_versioned_key(versioned)[0], write_extras(record)[0]))
+        if record[_FLAGS_AT] & _FLAG_EXPIRES:
+            raw_key, _ = split_versioned_key(versioned)
+            expires_ms, _ = write_extras(record)
+            found.append((raw_key, expires_ms))
     return found, decided, high
 
 
@@ -91,9 +105,11 @@ def _without_long_histories(writes: FamilyView, start: bytes, end: bytes | None,
     """Yield the commit records in [start, end), except most of those whose key the caller has added to `decided`.
 
     A hot key, such as a counter, has thousands of versions until they are swept."""
-    rows, passed = writes.scan(start, end), 0
+    rows = writes.scan(start, end)
+    passed = 0  # the number of consecutive records whose key is decided
     while (row := next(rows, None)) is not None:
-        key = row[0][:-_TS_BYTES]
+        versioned, _ = row
+        key = versioned[:-_TS_BYTES]
         passed = passed + 1 if key in decided else 0
         if passed <= OLD_VERSIONS_MAX:
             yield row

@@ -63,7 +63,9 @@ class OutdatedRange:
     region: Region
     state: ApplyState
     collected_ts: int = 0
+    """Versions below this timestamp may have been removed."""
     counts_versions: bool = False
+    """True if the region counted the writes of each key (mvcc/counting.py)."""
 
     @property
     def record_key(self) -> bytes:
@@ -102,6 +104,7 @@ class OutdatedRanges:
         return len(self._ranges)
 
     def overlapping(self, region: Region) -> list[OutdatedRange]:
+        """Return the outdated ranges that share a key with `region`."""
         return [outdated for outdated in self._ranges if outdated.region.overlaps(region)]
 
     def plan(self, *, added: Sequence[OutdatedRange] = (), given_up: Sequence[KeyRange] = ()) -> OutdatedChange:
@@ -132,6 +135,7 @@ class OutdatedRanges:
         return OutdatedChange(ranges, [(family, key, value) for (family, key), value in rows.items()])
 
     def commit(self, change: OutdatedChange) -> None:
+        """Adopt a planned change, whose rows the caller has written."""
         self._ranges = change.ranges
 
     def _narrowed_range_records(self, region: Region, parts: list[KeyRange]) -> dict[tuple[int, bytes], bytes | None]:
@@ -144,7 +148,8 @@ class OutdatedRanges:
         rows: dict[tuple[int, bytes], bytes | None] = {}
         for key, record in region_view(self._db, region).ranges.records.items():
             pieces = _inside((record.low, record.high), parts)
-            if pieces and pieces[0][0] == record.low:
+            # The old record is deleted only if its key stays here. Otherwise it goes with the data that is given up.
+            if any(low == record.low for low, _ in pieces):
                 rows[lock_family, key] = None
             for low, high in pieces:
                 piece = replace(record, low=low, high=high)

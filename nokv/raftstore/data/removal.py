@@ -8,6 +8,8 @@ A store usually learns of a split from the parent's log, which creates the child
 Replicas that belong in a gap are new, and get their own snapshot. Until then the old data stays as an outdated range
 (outdated.py). The tombstone of a removed replica is permanent. Stopping the replica is the job of hosting/replicas.py.
 Everything runs on one thread.
+
+A *tombstone* is the stored descriptor of a removed replica, which keeps that peer from being created again.
 """
 
 from __future__ import annotations
@@ -37,8 +39,8 @@ class RemovedReplicas:
         self._db = db
         self._meta = meta
         self._outdated = outdated
-        self._tombstones: dict[int, Region] = {}
-        self._clearing: list[KeyRange] = []
+        self._tombstones: dict[int, Region] = {}  # by region id
+        self._clearing: list[KeyRange] = []  # the ranges that the next `tick` deletes
 
     def found(self, tombstone: Region, *, clear: bool) -> None:
         """Register a tombstone that is already stored. With `clear`, also call that method for it."""
@@ -53,7 +55,7 @@ class RemovedReplicas:
         with self._meta.durably() as batch:
             self._meta.put_region(batch, tombstone)
             self._meta.delete_applied(batch, region_id)
-            self._meta.put_frozen(batch, region_id, None)
+            self._meta.put_frozen(batch, region_id, None)  # This deletes the record of a merge in progress.
             self._meta.put_records(batch, removed_records(self._db, region_id))
             if kept is not None:
                 kept.add_to(batch)
@@ -92,7 +94,8 @@ class RemovedReplicas:
             return
         kept = [*self._meta.regions(), *(outdated.region for outdated in self._outdated)]  # lost replicas too
         spans = without(self._clearing, key_ranges(kept))
-        server_api.clear_ranges(self._db, [one for span in spans for one in region_ranges(self._db, Region(0, *span))])
+        regions = (Region(region_id=0, start_key=low, end_key=high) for low, high in spans)
+        server_api.clear_ranges(self._db, [one for region in regions for one in region_ranges(self._db, region)])
         self._clearing.clear()
 
 
@@ -114,10 +117,10 @@ class Gaps:
         `after`, because a region keeps the lower part in a split.
         """
         if not before or not after.end_key:
-            return None
+            return None  # Nothing was here before, or no key is above `after`.
         end = _furthest(region.end_key for region in before)
         if end == after.end_key or (end and end < after.end_key):
-            return None
+            return None  # `after` reaches at least as far as the regions that it replaces.
         known = self._gaps.get(after.region_id)
         if known is not None:
             end = _furthest((end, known.end_key))
@@ -153,6 +156,7 @@ class Gaps:
     def is_new(self, region: Region) -> bool:
         """Return True if it is certain that no local replica of the region has forgotten a vote or an entry."""
         raftlog, region_id = self._raftlog, region.region_id
+        # A log with entries, or a damaged one, shows that a replica has been here.
         if region_id in raftlog.damaged() or (raftlog.has_group(region_id) and raftlog.group(region_id).last_index()):
             return False
         return any(gap.contains(region.start_key) for gap in self._gaps.values())

@@ -2,6 +2,8 @@
 
 Limits bound the result of a scan but not its work, because deleted, expired and newer rows are read too. So a scan
 pauses after `ROWS_PER_STEP` rows. If it has found a pair by then it answers, and the client asks for the rest.
+
+The work between two such pauses is a *step*.
 """
 
 from __future__ import annotations
@@ -39,7 +41,13 @@ SCAN_GROUP_MAX = 8
 
 
 def wants_versions(reads: Sequence[bytes | Scan]) -> bool:
-    return any(not isinstance(command, bytes) and command[3] & VERSIONS for command in reads)
+    """Return True if one of these reads is a scan that asks for versions. A read that is only a key is a get."""
+    for command in reads:
+        if not isinstance(command, bytes):
+            _start, _end, _limit, flags = command
+            if flags & VERSIONS:
+                return True
+    return False
 
 
 def run_scan(
@@ -56,12 +64,16 @@ def run_scan(
 
     It yields after each step that has found nothing. Only a caller whose view is a snapshot may resume it. With
     `client_resumes`, the result may be the last key that it has stepped over.
+
+    `passing` names the transactions whose locks do not stop this reader, and `lifetimes` says which values have
+    expired.
     """
     start, end, limit, flags = command
     if flags == SCAN_LOCK_OWNERS:
         return (yield from _lock_owners(reader, start, end))
     if flags & LOCKS:
         return _locks(view, start, end, limit)
+
     keys_only, reverse = bool(flags & KEYS_ONLY), bool(flags & REVERSE)
     for steps in itertools.count(1):
         budget = Budget(ROWS_PER_STEP)
@@ -82,14 +94,14 @@ def run_scan(
         except KeyLocked as error:
             return error
         if (stop := budget.stopped_at) is None:
-            break
+            break  # The scan has reached its end or its limit.
 
         # The budget has ended the step, so the range shrinks to the keys beyond `stop`. It may have none left.
         start, end = (start, stop) if reverse else (stop + b"\0", end)
         if (end or reverse) and start >= end and (not pairs or pairs.last == stop):
             more = False
         if pairs or not more:
-            break
+            break  # There is something to answer.
         if client_resumes and steps == EMPTY_STEPS_MAX:
             return stop
         yield
@@ -102,6 +114,7 @@ def run_scan(
 
 
 def _lock_owners(reader: MvccReader, start: bytes, end: bytes) -> Generator[None, None, bytes]:
+    """Return the start timestamps of the transactions with locks in the range, sorted and with 8 bytes each."""
     owners: set[int] = set()
     for count, start_ts in enumerate(reader.lock_owners(start, end), 1):
         owners.add(start_ts)
@@ -111,8 +124,10 @@ def _lock_owners(reader: MvccReader, start: bytes, end: bytes) -> Generator[None
 
 
 def _locks(view: ReadView, start: bytes, end: bytes, limit: int) -> PackedResult:
+    """Return the locked keys of the range with their lock records, and whether more are left."""
     pairs = PackedPairs()
-    for key, lock in () if end and start >= end else scan_locks(view, start, end):
+    is_empty_range = end and start >= end
+    for key, lock in () if is_empty_range else scan_locks(view, start, end):
         if 0 < limit <= len(pairs) or pairs.total >= ANSWER_BYTES_MAX:
             return pairs, True
         pairs.append(key, encode_lock(lock))

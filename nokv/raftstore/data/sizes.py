@@ -2,6 +2,9 @@
 
 Unflushed data is not counted, while old versions and deletes are. The estimates therefore measure how much work a
 region causes, not how much data a reader sees.
+
+An *outline* divides a range into *pieces*, each with a key and an estimated size, without reading the data. A
+*promoted* table is one that the directory had before it became a store.
 """
 
 from __future__ import annotations
@@ -60,7 +63,8 @@ def middle_key(db: DB, region: Region, share: float = 0.5) -> bytes:
 
     # The best key is the nearest edge of a promoted table. Without one, it is the first key beyond the share.
     promoted = promoted_data(db)
-    choices, passed = [], 0
+    choices = []  # The smallest is the best: edges sort first, and then the smaller error.
+    passed = 0  # the bytes of the pieces so far
     for key, piece in sorted((user_key(piece.family, piece.key, promoted), piece) for piece in pieces):
         passed += piece.size
         error = abs(passed / (total * share) - 1)
@@ -94,10 +98,12 @@ def user_key(family: str, stored: bytes, promoted: PromotedData) -> bytes:
 
 
 def _middle_of_all(db: DB, region: Region) -> bytes:
-    name, low, high = next(each for each in region_ranges(db, region) if each[0] == FAMILY_WRITE)
+    """Read all keys of the region, and return their median. Raises PreconditionFailed if that cannot divide it."""
+    low, high = next((low, high) for family, low, high in region_ranges(db, region) if family == FAMILY_WRITE)
     with db.snapshot() as view:
         keys = {key for key, _ in promoted_data(view).scan(region.start_key, region.end_key)}
-        keys.update(split_versioned_key(key)[0] for key in view.family(name).scan(low, high, values=False))
+        versioned = view.family(FAMILY_WRITE).scan(low, high, values=False)
+        keys.update(key for key, _ in map(split_versioned_key, versioned))
     middle = sorted(keys)[len(keys) // 2] if keys else b""
     if not divides(region, middle):
         raise PreconditionFailed(f"region {region.region_id} has too few keys to have a middle", hint="name a key")

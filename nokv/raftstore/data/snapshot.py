@@ -31,9 +31,11 @@ __all__ = ["MANIFEST_NAME", "SnapshotFile", "SnapshotManifest", "decode_manifest
 
 MANIFEST_NAME = "manifest.json"
 MANIFEST_START = b'{\n "format": 1,\n "crc32c": '
+"""The first bytes of a manifest of format 1, by which a folder is recognised as a snapshot."""
 MANIFEST_BYTES_MAX = 4 << 20
 FILES_MAX = 10_000
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,60}\.sst")
+"""The name of a table: letters, digits, _ and -, and then .sst. It cannot lead out of its directory."""
 _FORMAT_OF_FIELD = {"linked": 2, "ingested": 3, "move": 4, "boundary": 5}
 """The format of the manifest that introduced each of these optional fields."""
 _FAMILY_NAME_BYTES_MAX = 255
@@ -44,6 +46,8 @@ _RESERVED_FAMILY_IDS = 16
 
 @dataclass(frozen=True, slots=True)
 class SnapshotFile:
+    """One table of a snapshot."""
+
     name: str
     size: int
     crc32c: int
@@ -56,10 +60,12 @@ class SnapshotFile:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotManifest:
+    """The description of a snapshot: its region, its point in the Raft log, and its files."""
+
     region: Region
     applied_index: int
     applied_term: int
-    max_ts: int
+    max_ts: int  # the largest timestamp that the region has applied
     conf_state: ConfState
     families: dict[str, int]  # the ids of the MVCC families and of the promoted families
     files: tuple[SnapshotFile, ...]
@@ -67,8 +73,8 @@ class SnapshotManifest:
     keys: int = 0
     collected_ts: int = 0  # versions below this timestamp may be missing
     merged: tuple[Frozen, ...] = ()  # the merges into this region
-    counts_versions: bool = False
-    undated: Spans | None = None
+    counts_versions: bool = False  # True if the region counts the writes of each key
+    undated: Spans | None = None  # the timestamps of writes made without a coordinator; None if it records none
     kept: tuple[RangeHistory, ...] = ()  # the ranges that have older versions than `collected_ts` says
 
     @property
@@ -86,6 +92,7 @@ class SnapshotManifest:
 
 
 def encode_manifest(manifest: SnapshotManifest) -> bytes:
+    """Encode a manifest as JSON, with its format and a checksum."""
     region, conf = manifest.region, manifest.conf_state
     body = {
         "region": {
@@ -131,6 +138,8 @@ def encode_manifest(manifest: SnapshotManifest) -> bytes:
         body["linked"] = manifest.linked
     if ingested := [file.name for file in manifest.files if file.ingested]:
         body["ingested"] = ingested
+
+    # The checksum covers a canonical form of the body, so it does not depend on the layout of the file.
     text = json.dumps(body, sort_keys=True, separators=(",", ":"))
     outer = {"format": _format_of(body), "crc32c": crc32c(text.encode()), "manifest": body}
     return json.dumps(outer, indent=1).encode() + b"\n"
@@ -164,7 +173,7 @@ def decode_manifest(data: bytes, where: str = "region snapshot manifest") -> Sna
 
 def _manifest(body: dict[str, Any]) -> SnapshotManifest:
     """Convert untrusted JSON. `decode_manifest` turns the errors of a wrong shape or value into Corruption."""
-    region = body["region"]
+    # 1. Check the files. Every ingested table is a linked one.
     linked, ingested = set(body.get("linked", ())), set(body.get("ingested", ()))
     files = tuple(
         SnapshotFile(str(name), _natural(size), _natural(checksum), _natural(entries), name in linked, name in ingested)
@@ -177,6 +186,9 @@ def _manifest(body: dict[str, Any]) -> SnapshotManifest:
     for file in files:
         if not _NAME.fullmatch(file.name):
             raise ValueError(f"not a name of a snapshot file: {file.name[:80]!r}")
+
+    # 2. Convert the other fields.
+    region = body["region"]
     conf = body["conf_state"]
     move = {name: tuple(map(_natural, ids)) for name, ids in body.get("move", {}).items()}
     spans = tuple((_natural(low), _natural(high)) for low, high in body.get("undated", ()))
@@ -213,6 +225,7 @@ def _manifest(body: dict[str, Any]) -> SnapshotManifest:
 
 
 def _families(stated: dict[str, Any]) -> dict[str, int]:
+    """Return the ids of the families by name. Raises ValueError for a name or id that no store can have."""
     for name, number in stated.items():
         is_valid_name = 0 < len(name.encode()) <= _FAMILY_NAME_BYTES_MAX and "\n" not in name
         is_reserved = name in MVCC_FAMILIES
@@ -222,6 +235,7 @@ def _families(stated: dict[str, Any]) -> dict[str, int]:
 
 
 def _natural(value: object) -> int:
+    """Return `value` if it is an unsigned integer of 64 bits, and otherwise raise ValueError."""
     if type(value) is not int or not 0 <= value < 1 << 64:
         raise ValueError(f"not a number of 64 bits: {value!r}")
     return value
@@ -238,7 +252,11 @@ def export_region(
     *,
     link: bool = False,
 ) -> SnapshotManifest:
-    """Write the region's tables and manifest durably into the new `directory`. Any thread may call this."""
+    """Write the region's tables and manifest durably into the new `directory`. Any thread may call this.
+
+    `view` is a snapshot of `db` in the state `applied`, and `merged` lists the merges into the region. With `link`, the
+    engine's own tables are linked where possible, instead of being written again.
+    """
     files.makedirs(directory)
     ranges = region_ranges(view, region)
     if link:

@@ -20,6 +20,12 @@ HANDED_OVER_NS = 300_000_000
 
 
 class Leaders:
+    """The leading and the leaderless replicas of one store, by region id.
+
+    For the log, a region is first in `_had_leader`. When it loses its leader it moves to `_lost_ns`, and after
+    HANDED_OVER_NS it is also in `_logged`. A new leader moves it back.
+    """
+
     def __init__(self, clock: Clock) -> None:
         self.changes = 0
         """A counter that increases whenever the role, leader or descriptor of a replica may have changed."""
@@ -31,6 +37,7 @@ class Leaders:
         self._logged: set[int] = set()  # regions whose loss of a leader has been logged
 
     def led(self) -> list[StorePeer]:
+        """Return the hosted peers that lead their regions."""
         return list(self._led.values())
 
     def leaderless(self) -> list[StorePeer]:

@@ -17,6 +17,7 @@ __all__ = ["IDLE", "ProcessorUse", "RegionLoad", "RegionLoads", "rate_to_report"
 SAMPLE_NS = 500_000_000
 """The use of the processor is measured over at least this time, however often heartbeats are sent."""
 CHECK_TICKS = 20
+"""The number of Raft ticks between two samples of the regions' counts."""
 STEP = 10
 """The reported rate stays the same if the real rate differs from it by less than this, or by less than a quarter."""
 
@@ -50,7 +51,7 @@ class RegionLoads:
         self._rates: dict[int, tuple[float, float]] = {}  # smoothed rates of the regions that are not idle
         self._reported: dict[int, RegionLoad] = {}
         self._sampled_ns = now_ns()
-        self._activity = -1  # the host's activity at the last sample
+        self._activity = -1  # the host's count of group ticks and checked reads at the last sample
         self._ticks = 0
 
     def of(self, region_id: int) -> RegionLoad:
@@ -83,10 +84,12 @@ class RegionLoads:
             self._update_reported()
 
     def _measure_rates(self, seconds: float) -> None:
+        """Update the smoothed rates from the requests of the last `seconds`."""
         counts, rates = {}, {}
         for peer in self._leaders.led():
             region_id = peer.region_id
-            reads, writes = counts[region_id] = peer.requests.reads_taken, peer.requests.writes_taken
+            reads, writes = peer.requests.reads_taken, peer.requests.writes_taken
+            counts[region_id] = (reads, writes)
             # A new leader begins at its present counts, because it may have answered reads as a follower.
             reads_before, writes_before = self._counts.get(region_id, (reads, writes))
             read_rate, write_rate = self._rates.get(region_id, (0.0, 0.0))
@@ -97,12 +100,14 @@ class RegionLoads:
         self._counts, self._rates = counts, rates
 
     def _update_reported(self) -> None:
+        """Let the reported loads follow the rates that have moved far enough, and count those changes."""
         reported = {}
         for region_id in self._reported.keys() | self._rates.keys():
             reads, writes = self._rates.get(region_id, (0.0, 0.0))
             old = self.of(region_id)
             load = RegionLoad(rate_to_report(old.reads_per_s, reads), rate_to_report(old.writes_per_s, writes))
-            self.changes += load != old
+            if load != old:
+                self.changes += 1
             if load != IDLE:
                 reported[region_id] = load
         self._reported = reported

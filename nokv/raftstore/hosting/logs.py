@@ -44,7 +44,11 @@ def cut_logs(peers: Sequence[StorePeer], meta: LocalMeta, options: StoreOptions,
 def _cut_log(
     peer: StorePeer, meta: LocalMeta, options: StoreOptions, exported: Exported, share: float, *, crowded: bool
 ) -> None:
-    """Truncate one log. It may keep this `share` of its entries for a member that is away."""
+    """Truncate one log. It may keep this `share` of its entries for a member that is away.
+
+    `crowded` means that the logs of the store together exceed their limit, so that this one keeps nothing for others.
+    """
+    # 1. Decide whether a truncation is due. `stale` is the index up to which the log holds back old segments, or 0.
     log = peer.log
     first, last = log.first_index(), log.last_index()
     has_many_entries = last - first >= _usual_entries(options)
@@ -54,11 +58,12 @@ def _cut_log(
         return
     flushed = meta.flushed_applied(peer.region_id)
     if flushed is None:
-        return
+        return  # The engine has flushed nothing of this region, so a restart needs the whole log.
 
+    # 2. Choose the last entry to remove.
     target = flushed.index
     if not crowded:
-        # Followers that are slightly behind keep a tail of entries, and a member that is away keeps its share.
+        # Followers that are slightly behind keep the latest entries, and a member that is away keeps its share.
         wanted = peer.applied.index - options.log_entries_slack if has_many_entries else 0
         if has_many_bytes:
             wanted = max(wanted, log.suffix_start(options.log_bytes_max // 2) - 1)
@@ -73,6 +78,7 @@ def _cut_log(
 
 def logs_need_flush(peers: Sequence[StorePeer], meta: LocalMeta, options: StoreOptions) -> bool:
     """Return True if so much of a log is unflushed that the memtable should be flushed to allow its truncation."""
+    # The limits are twice those at which a truncation is due.
     entries, size = 2 * _usual_entries(options), 2 * options.log_bytes_max
     for peer in peers:
         log = peer.log
@@ -80,6 +86,7 @@ def logs_need_flush(peers: Sequence[StorePeer], meta: LocalMeta, options: StoreO
             flushed = meta.flushed_applied(peer.region_id)
             if flushed is None or log.last_index() - flushed.index > entries:
                 return True
+            # The unflushed entries do not all fit into `size` bytes.
             if log.suffix_start(size, after=flushed.index) > flushed.index + 1:
                 return True
     return False

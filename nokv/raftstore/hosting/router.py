@@ -1,4 +1,7 @@
-"""Finds the replica that serves a region on this store, and builds the errors for misrouted requests. One thread."""
+"""Finds the replica that serves a region on this store, and builds the errors for misrouted requests. One thread.
+
+A peer is *hosted* if it has its region's data. A *step* is one command of a transaction, such as a prewrite.
+"""
 
 from __future__ import annotations
 
@@ -66,7 +69,7 @@ class Router:
         """Return the descriptors of up to DESCENDANTS_MAX hosted regions that descend from this one by splits."""
         found: list[Region] = []
         ids = [region_id]
-        for parent_id in ids:
+        for parent_id in ids:  # The list grows during the loop, which makes this a breadth-first search.
             for child_id in reversed(self._children.get(parent_id, ())):
                 peer = self._peers.get(child_id)
                 if peer is not None and peer.hosted and child_id not in ids and len(found) < DESCENDANTS_MAX:
@@ -118,6 +121,7 @@ class Router:
         return RegionNotFound(f"store {self.store_id} does not host region {region_id}", region_id=region_id)
 
     def _merged_or_not_hosted(self, region_id: int, version: int) -> EpochNotMatch | RegionNotFound:
+        """Return the error for a region that is not here. It names the successor if a local region has absorbed it."""
         successor = self._peers.get(self._merged.successor_of(region_id))
         if successor is None or not successor.hosted:
             return self._not_hosted(region_id)
@@ -162,15 +166,22 @@ class Router:
             raise NotLeader("the store stops", region_id=region_id)
         peer = self.leading(region_id)
         region = peer.region
+
+        # `touched_keys` leaves out steps on which no other depends, so the first key of each member is added.
         members = step.members if isinstance(step, StepGroup) else ()
         keys = request.touched_keys().union([member.mutations[0][0] for member in members])
         if min(keys) < region.start_key or (region.end_key and max(keys) >= region.end_key):
             raise KeyNotInRegion(f"a key is not in the range of region {region_id}")
-        request.count, request.range_version = len(members), region.epoch.version
+
+        request.count = len(members)
+        request.range_version = region.epoch.version
         peer.submit(request)
         self._runtime.diagnostics.admit(AdmissionKind.WRITE, AdmissionOutcome.ACCEPTED, region_id)
 
     def submit_group(self, region_id: int, steps: list[Step], reply: Reply) -> None:
         """Like `submit_step`, for steps of the store itself."""
-        request = StepRequest(0, b"", reply, self._runtime.deadline_ns(), region_id, step=StepGroup(steps))
+        request_id, commands = 0, b""  # No client has sent this request, so it has neither an id nor a packed form.
+        request = StepRequest(
+            request_id, commands, reply, self._runtime.deadline_ns(), region_id, step=StepGroup(steps)
+        )
         self.submit_step(region_id, request)
