@@ -13,7 +13,10 @@ ACCESS_TIMES_MAX = 256  # beyond this number, neighbouring access times are coun
 
 
 class Cutoff:
-    """Evicts all entries older than `access_time`, and the given share of those that have exactly this access time."""
+    """Evicts all entries older than `access_time`, and the given share of those that have exactly this access time.
+
+    With the default arguments it evicts nothing.
+    """
 
     def __init__(self, access_time: int = -1, share: float = 0.0, owed: float = 0.5) -> None:
         self.access_time = access_time
@@ -21,6 +24,7 @@ class Cutoff:
         self.owed = owed  # the fraction of an eviction that is carried over to the next entry
 
     def evicts(self, access_time: int) -> bool:
+        """Return True if an entry with this access time is to go. Call this once per entry: it updates `owed`."""
         if access_time != self.access_time:
             return access_time < self.access_time
         evicted, self.owed = divmod(self.owed + self.share, 1)
@@ -44,6 +48,7 @@ class Census:
         self.sizes = {} if sizes is None else sizes
 
     def add(self, access_time: int, size: int) -> None:
+        """Count an entry of `size` bytes."""
         self.sizes[access_time] = self.sizes.get(access_time, 0) + size
         if len(self.sizes) > ACCESS_TIMES_MAX:
             # Merge pairs in the older half. The newer entries keep their exact times.

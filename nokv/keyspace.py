@@ -8,7 +8,8 @@ cannot reach the keys of a later family with the same name.
                    ^ RESERVED           ^ AREA_START                            ^ AREA_END
 
 A plain key that begins with `RESERVED` is escaped, which keeps its order, so every byte string is a valid plain key.
-Stores leave [AREA_START, AREA_END) out of ordinary scans. In every range here, an empty upper bound means "no bound".
+The *area* [AREA_START, AREA_END) holds the catalog and the families, and stores leave it out of ordinary scans. In
+every range here, an empty upper bound means "no bound".
 """
 
 from __future__ import annotations
@@ -50,11 +51,14 @@ __all__ = [
 KeyRange = tuple[bytes, bytes]
 
 RESERVED = b"\xff\xffnokv\x9d\x4b\xe1\xc7\xa3\x5f"
-PREFIX_BYTES = len(RESERVED) + 4
+PREFIX_BYTES = len(RESERVED) + 4  # with the four bytes of a family's id
 PLAIN_NAME = "plain"
 FIRST_PROMOTED_ID = 16
 FIRST_CREATED_ID = 256
-"""A promoted family keeps the id that it has in its directory, which is below this."""
+"""The first id of a family that is created in a cluster.
+
+A family that came with a promoted directory keeps the id that it has there, between FIRST_PROMOTED_ID and this.
+"""
 ID_MAX = 0xFFFFFFFE
 FAMILIES_MAX = 240
 """The limit of a directory, so that every cluster can be collapsed into one."""
@@ -68,7 +72,7 @@ def family_prefix(family_id: int) -> bytes:
 
 _ESCAPED = family_prefix(0)
 AREA_START = CATALOG_KEY = family_prefix(1)
-AREA_END = RESERVED[:-1] + bytes((RESERVED[-1] + 1,))
+AREA_END = RESERVED[:-1] + bytes((RESERVED[-1] + 1,))  # the first key above all that begin with RESERVED
 
 
 def in_area(raw: bytes) -> bool:
@@ -79,7 +83,7 @@ def in_area(raw: bytes) -> bool:
 def intersection(low: bytes, high: bytes, start: bytes, end: bytes) -> KeyRange | None:
     """Return the keys that [low, high) and [start, end) have in common, or None if there are none."""
     low = max(low, start)
-    high = min(high, end) if high and end else high or end
+    high = min(high, end) if high and end else high or end  # An empty bound is the larger one.
     return (low, high) if not high or low < high else None
 
 
@@ -113,7 +117,8 @@ def disjoint(ranges: list[KeyRange]) -> list[KeyRange]:
 
 def complement(ranges: list[KeyRange]) -> list[KeyRange]:
     """Return the keys that are in none of `ranges`, as sorted ranges."""
-    gaps, reached = [], b""
+    gaps = []
+    reached = b""  # the end of the last range
     for low, high in disjoint(ranges):
         if reached < low:
             gaps.append((reached, low))
@@ -239,14 +244,17 @@ def decode_catalog(data: bytes | None) -> Catalog:
 
 
 def _parse_catalog(data: bytes) -> Catalog:
+    """Parse a header, an entry with a name for each family, and a checksum. Raises ValueError or struct.error."""
     body = data[: -_CRC.size]
     version, next_id, count = _HEAD.unpack_from(body)
-    if _CRC.unpack(data[-_CRC.size :])[0] != crc32c(body):
+    (checksum,) = _CRC.unpack(data[-_CRC.size :])
+    if checksum != crc32c(body):
         raise ValueError("wrong checksum")
     if version != _VERSION:
         raise ValueError(f"unknown version {version}")
     if count > FAMILIES_MAX or not FIRST_CREATED_ID <= next_id <= ID_MAX:
         raise ValueError("too many families, or an impossible next id")
+
     catalog = Catalog(next_id=next_id)
     offset = _HEAD.size
     for _ in range(count):

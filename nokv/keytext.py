@@ -6,6 +6,9 @@
     cache("ns", "key")      an entry of a cache; cache("ns/c") is any of its other rows, by the bytes after their mark
     redis(0, "key")         a key of the Redis server, after its space; redis("!") is any of its other rows
 
+A *mark* is the prefix with which all rows of a cache, or of the Redis server, begin. A *space* is the number that
+stands for a Redis database in its rows.
+
 A database does not record its types, so they are recognized from the bytes. Printable text always stays text. Other
 bytes may match by chance, which does no harm, because `parse_typed` gives the same bytes back. Nothing is evaluated or
 unpickled, and no result contains a control character.
@@ -67,6 +70,7 @@ def format_key(key: bytes, *, limit: int = 0) -> str:
     """Return `key` as a typed value if it is one, and otherwise as a literal. `limit` cuts a key with more bytes."""
     typed = typed_text(key)
     if typed is not None:
+        # The notation is longer than its bytes, so it gets two characters for each byte of the limit.
         if limit and len(key) > limit and len(typed) > 2 * limit:
             return f"{typed[: 2 * limit]}... ({len(key):,} bytes)"
         return typed
@@ -105,6 +109,8 @@ def typed_text(key: bytes) -> str | None:
     """Return `key` in the notation of this module, or None if it is text or other bytes."""
     if is_text(key):
         return None
+
+    # The rows of caches and of the Redis server. The two groups of each pattern are the namespace or space and the key.
     if key.startswith(CACHE_MARK):
         row = key[len(CACHE_MARK) :]
         entry = re.fullmatch(_CACHE_ENTRY, row)
@@ -113,6 +119,8 @@ def typed_text(key: bytes) -> str | None:
         row = key[len(REDIS_MARK) :]
         head = re.fullmatch(_REDIS_KEY, row)
         return f"redis({int.from_bytes(head[1])}, {_string(head[2])})" if head else f"redis({_string(row)})"
+
+    # The keys of typed databases: a plain integer, or parts that make up the whole key.
     if len(key) == 8 and key[0] in _INT_HEADS:
         return f"int({key_codec(int).decode(key)})"
     parts = leading_parts(key)
@@ -147,6 +155,7 @@ def next_prefix(key: bytes, known: int) -> bytes:
     """Return the shortest natural prefix of `key` that has more than `known` bytes, or else the whole key.
 
     Such a prefix ends after a part of a typed key, or after a separator such as `:` or `/` in text."""
+    # After a mark, skip the namespace or space: group 2 of each pattern is the user's own key.
     for mark, pattern in ((CACHE_MARK, _CACHE_ENTRY), (REDIS_MARK, _REDIS_KEY)):
         if key.startswith(mark):
             if known < len(mark):
@@ -154,9 +163,11 @@ def next_prefix(key: bytes, known: int) -> bytes:
             if named := re.compile(pattern).match(key, len(mark)):
                 known = max(known, named.start(2))
             break
-    else:
+    else:  # The key has no mark.
         if typed_text(key) is not None:
             return next((key[:end] for _, end in leading_parts(key) if end > known), key)
+
+    # Extend the prefix by one word, or by one byte if no word begins here.
     word = re.compile(_WORD).match(key, known)
     return key[: word.end() if word else known + 1]
 
@@ -184,25 +195,29 @@ def parse_typed(text: str) -> bytes | None:
     if typed_end(text) != len(text):
         return None
     try:
-        return _encode(text.partition("(")[0], [_parse_part(part) for part in re.findall(_PART, text)])
+        name, _, _ = text.partition("(")
+        return _encode(name, [_parse_part(part) for part in re.findall(_PART, text)])
     except (ValueError, OverflowError) as error:
         raise UsageError(f"{text[:80]!r} is not a valid key: {error}") from None
 
 
 def unfinished_prefix(text: str) -> bytes:
     """Return a prefix of all keys that begin with this unfinished notation, such as `("ada", UUID("6f`."""
-    name = text.partition("(")[0]
+    name, _, _ = text.partition("(")
     if name in ("cache", "redis"):
         # Close the text if it has reached its second part, so that it parses as a key.
         endings = ('")', ")") if "," in text else ()
         whole = next((text + end for end in endings if typed_end(text + end) and text[-1] not in ", "), "")
         return parse_typed(whole) or (CACHE_MARK if name == "cache" else REDIS_MARK)
+
     # Match the opening parenthesis and the parts that a comma has ended, or else the empty string.
     finished = re.match(rf"\((?:\s*{_PART}\s*,)*\s*|", text)
     assert finished is not None, "the pattern matches the empty string"
     prefix = parse_typed(finished[0] + ")") or b""
     last_part = text[finished.end() :]
-    # An unfinished UUID or string adds its tag and the bytes that have been typed so far.
+
+    # An unfinished UUID or string adds its tag (u or s) and the bytes that have been typed so far: the complete pairs
+    # of digits of a UUID, or the text of a string up to its first escape.
     if digits := re.match(r'UUID\("?((?:[0-9a-f]{2}-?)*)', last_part):
         return prefix + b"u" + bytes.fromhex(digits[1].replace("-", ""))
     if letters := re.match(r'"([^"\\]*)', last_part):
@@ -211,6 +226,7 @@ def unfinished_prefix(text: str) -> bytes:
 
 
 def _encode(name: str, parts: list[Any]) -> bytes:
+    """Return the key with these parts. `name` is the word before the parenthesis, which is empty for a tuple."""
     if name not in ("int", "cache", "redis"):
         return Parts([type(part) for part in parts]).encode(parts)
     match name, [part.encode() if isinstance(part, str) else part for part in parts]:
@@ -226,6 +242,7 @@ def _encode(name: str, parts: list[Any]) -> bytes:
 
 
 def _parse_part(text: str) -> Any:
+    """Return the Python value of a text that matches `_PART`."""
     from uuid import UUID
 
     if is_uuid(text):

@@ -29,13 +29,15 @@ __all__ = [
 ]
 
 _BARE = re.compile(r"[^\s\"'\\|>;$@\-][^\s\"'\\|>;]*")
+"""A word without blanks, quotes, backslashes or the shell's | > and ; that does not begin with $, @ or a hyphen."""
 _SIMPLE_ESCAPES = {"n": 0x0A, "t": 0x09, "r": 0x0D, "\\": 0x5C, '"': 0x22, "0": 0x00}
 _PRINTED_ESCAPES = {0x0A: "\\n", 0x09: "\\t", 0x0D: "\\r", 0x5C: "\\\\", 0x22: '\\"'}
 _FORM = (
-    r"hex:(?:[0-9a-fA-F]{2})+"
-    r"|b64:(?=.)(?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?"
-    r"|text:(?:hex:|b64:|text:|0[xX]|[@-]).*"
+    r"hex:(?:[0-9a-fA-F]{2})+"  # one or more bytes in hexadecimal
+    r"|b64:(?=.)(?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?"  # padded base 64, not empty
+    r"|text:(?:hex:|b64:|text:|0[xX]|[@-]).*"  # text that would be misread without the prefix
 )
+"""A *form* is a word whose prefix names its encoding. Text that looks like one has to be printed in quotes."""
 
 
 def has_form(word: str) -> bool:
@@ -67,12 +69,16 @@ def _unescape(whole: str, body: str, *, as_bytes: bool) -> bytes:
         char = body[position]
         if char == '"':
             raise UsageError(f'{whole!r}: a quote inside is written \\"')
+
+        # An ordinary character stands for its bytes in UTF-8.
         if char != "\\":
             if as_bytes and not " " <= char <= "~":
                 raise UsageError(f'{whole!r}: only printable ASCII and \\xNN inside b"..."')
             out += char.encode("utf-8", "surrogateescape")
             position += 1
             continue
+
+        # A backslash begins either \xNN or an escape of one character.
         escape = body[position + 1 : position + 2]
         if position + 1 >= end:
             raise UsageError(f"{whole!r} ends within an escape")
@@ -132,6 +138,7 @@ def _decode_prefix(data: bytes) -> str:
     try:
         return data.decode("utf-8")
     except UnicodeDecodeError as error:
+        # A character has at most four bytes, so a cut leaves at most three of them.
         if error.start < len(data) - 3 or error.reason != "unexpected end of data":
             raise
         return data[: error.start].decode("utf-8")
@@ -149,6 +156,7 @@ def printable(text: str) -> str:
 
 
 def _escape_char(char: str) -> str:
+    """Return Python's escape for a character. The slice removes the quotes that `ascii` adds."""
     return f"\\x{ord(char):02x}" if char <= "\xff" else ascii(char)[1:-1]
 
 

@@ -110,10 +110,11 @@ class EtcdServer:
         roster = directory.machine.roster
         listening = self._listen(roster) if config.urls is None else self._listen_at(config.urls)
         server, peer_server, peer_address, client_address = listening
-        if config.urls is not None and roster.cluster_id:  # As in etcd, --initial-cluster is ignored from now on.
+        if config.urls is not None and roster.cluster_id:  # As in etcd, --initial-cluster counts only until founding.
             if config.urls.keeps_address and config.node_id in roster.members:
                 peer_address = roster.members[config.node_id].peer_address
             config.peers = {config.node_id: peer_address}
+        # With --force-new-cluster, continue alone. The old cluster is left if it has other members, or its log is gone.
         if config.forces_new_cluster:
             config.peers = {config.node_id: peer_address}
             config.joins = False
@@ -190,23 +191,29 @@ class EtcdServer:
         config = self.config
         server, self.address = self._open_server(config.address)
         host, _, port = self.address.rpartition(":")
-        everywhere = split_address(self.address)[0] in WILDCARDS
+        bare_host, _ = split_address(self.address)  # without the brackets of an IPv6 address
+        everywhere = bare_host in WILDCARDS
         if everywhere and not config.peers and len(roster.members) > 1:
             hint = f"add --peer {config.node_id}=HOST:PORT"
             raise UsageError(f"the other members cannot reach this one at {self.address}", hint=hint)
+
         peer_address = config.peers.get(config.node_id, self.address)
         peer_host, _, peer_port = peer_address.rpartition(":")
         peer_server = server
         if peer_port != port:
             peer_server, _ = self._open_server(f"{host}:{peer_port}" if everywhere else peer_address)
-        return server, peer_server, peer_address, f"{peer_host}:{port}" if everywhere else self.address
+
+        # A wildcard cannot be called, so clients are then told the host at which the members call.
+        client_address = f"{peer_host}:{port}" if everywhere else self.address
+        return server, peer_server, peer_address, client_address
 
     def _listen_at(self, urls: Urls) -> tuple[Any, Any, str, str]:
         """Like `_listen`, for the options of etcd."""
         server, peer_server = self._ports.open_server(), self._ports.open_server()
         self.address = self._bind_all(server, urls.clients)
         self._bind_all(peer_server, urls.peers)
-        return server, peer_server, urls.peer_address, urls.client_urls[0].partition("://")[2]
+        _, _, client_address = urls.client_urls[0].partition("://")
+        return server, peer_server, urls.peer_address, client_address
 
     def _bind_all(self, server: Server, listeners: list[Listener]) -> str:
         """Bind `listeners` and return the first address.
@@ -229,6 +236,7 @@ class EtcdServer:
         return server, bind(server, address, self._ports.tls)
 
     def _ended(self, task: asyncio.Task[None]) -> None:
+        """End the process with the error of the membership's task, unless `stop` has cancelled that."""
         if not task.cancelled():
             self.refuse(task.exception())
 

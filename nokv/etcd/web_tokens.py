@@ -22,8 +22,12 @@ class WebTokens:
             import jwt
         except ModuleNotFoundError:
             raise UsageError("JWT tokens need the package PyJWT", hint="pip install 'PyJWT[crypto]'") from None
-        self._jwt, self._method, self._ttl_s = jwt, method, ttl_s
+        self._jwt = jwt
+        self._method = method
+        self._ttl_s = ttl_s
         self._claims = lru_cache(CACHED_TOKENS_MAX)(self._verified_claims)
+
+        # Check the options. An HMAC (HS256 and so on) needs its secret, but other methods can do with a public key.
         algorithm: Any = jwt.algorithms.get_default_algorithms().get(method)
         if algorithm is None or method == "none":
             raise UsageError(f"--auth-token: the sign-method {method!r} is unknown", hint="such as RS256 or HS256")
@@ -42,16 +46,19 @@ class WebTokens:
                 """PyJWT 3 takes only a key that is bound to its algorithm."""
                 return jwt.PyJWK(algorithm.to_jwk(key, as_dict=True), method)
 
-            self._private_key, self._public_key = bound(signing) if private_key else None, bound(verifying)
-            if private_key and self.user(self.issue("root", 1), 1) is None:
+            self._private_key = bound(signing) if private_key else None
+            self._public_key = bound(verifying)
+            if private_key and self.user(self.issue("root", revision=1), revision=1) is None:
                 raise UsageError("--auth-token: pub-key does not belong to priv-key")
         except (jwt.PyJWTError, ValueError, TypeError, AttributeError) as error:
             raise UsageError(f"--auth-token: the keys do not suit {method}: {error}") from None
 
     def issue(self, user: str, revision: int) -> str:
+        """Return a signed token for `user`. `revision` is the current revision of the users and roles."""
         if self._private_key is None:
             raise RpcError(StatusCode.FAILED_PRECONDITION, "auth: JWT token provider has only a public key")
-        claims = {"username": user, "revision": revision, "exp": int(time.time() + self._ttl_s) + 1}
+        expiry_s = int(time.time() + self._ttl_s) + 1  # rounded up, so that the token lasts for its whole TTL
+        claims = {"username": user, "revision": revision, "exp": expiry_s}
         return self._jwt.encode(claims, self._private_key, self._method)
 
     def user(self, token: str, revision: int | None) -> str | None:

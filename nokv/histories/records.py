@@ -14,10 +14,13 @@ __all__ = ["Finding", "Record", "around", "is_number", "malformed", "needed", "r
 
 LINE_SHOWN_MAX = 200
 AROUND_MAX = 8
+"""A finding shows at most this many overlapping operations, and half as many that ended before."""
 
 
 @dataclass(slots=True)
 class Record:
+    """One operation. `line` is its line number, `text` that line, and `fields` the parsed JSON object."""
+
     line: int
     call: float
     ret: float | None
@@ -55,10 +58,11 @@ def _record(number: int, text: str) -> Record:
         raise UsageError(f'line {number} needs "call", a number: when the operation began')
     if ret is not None and (not is_number(ret) or ret < call):
         raise UsageError(f'line {number}: "return" must be a number not below "call", or null for an unknown outcome')
-    return Record(number, call, ret, fields.get("process"), fields, bool(fields.get("failed")), text)
+    return Record(number, call, ret, fields.get("process"), fields, failed=bool(fields.get("failed")), text=text)
 
 
 def is_number(value: Any) -> TypeGuard[float]:
+    """Return True for a finite JSON number. Python's booleans are integers, but do not count."""
     return isinstance(value, (int, float)) and not isinstance(value, bool) and isfinite(value)
 
 
@@ -85,5 +89,7 @@ def around(records: Sequence[Record], middle: Record) -> list[tuple[int, str]]:
     together = [other for other in records if other.call <= end and (other.ret is None or other.ret >= middle.call)]
     before = [other for other in records if other.ret is not None and other.ret < middle.call]
     before.sort(key=lambda other: other.ret or 0.0)
-    near = {id(other): other for other in (*before[-AROUND_MAX // 2 :], *together[:AROUND_MAX], middle)}
+    just_before = before[-AROUND_MAX // 2 :]
+    # `middle` may be among `together` already, and is shown only once.
+    near = {id(other): other for other in (*just_before, *together[:AROUND_MAX], middle)}
     return [said(other) for other in sorted(near.values(), key=lambda other: (other.call, other.line))]

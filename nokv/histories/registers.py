@@ -33,7 +33,7 @@ def check(records: list[Record]) -> Finding | None:
         if kind not in ("get", "put", "delete"):
             malformed(record, f'"op" is get, put or delete, not {kind!r}')
         if kind == "put" or (kind == "get" and record.ret is not None):
-            needed(record, "value")
+            needed(record, "value")  # This raises if the field is missing.
         # A failed operation and a get without an answer say nothing about the key.
         if not record.failed and (kind != "get" or record.ret is not None):
             keys.setdefault(_frozen(needed(record, "key")), []).append(record)
@@ -47,6 +47,7 @@ def _frozen(value: Any) -> Hashable:
 
 
 def _check_key(history: list[Record]) -> Finding | None:
+    """Describe the first operation in the history of one key that cannot be explained, or return None."""
     wrong = _impossible(history)
     if wrong is None:
         return None
@@ -68,16 +69,20 @@ def _impossible(history: list[Record]) -> Record | None:
     puts = [_frozen(record.fields["value"]) for record in history if record.fields["op"] == "put"]
     has_deletes = None in puts or any(record.fields["op"] == "delete" for record in history)
     if has_deletes or len(set(puts)) < len(puts):  # A read then does not identify the write that it saw.
-        stuck = search([_operation(record) for record in history], register_step, None)
+        stuck = search([_operation(record) for record in history], register_step, initial=None)
         return None if stuck is None else history[stuck.number]
+
     if _explained(history, INFINITY):
         return None
     ends = sorted((record for record in history if record.ret is not None), key=lambda record: record.ret or 0.0)
     # A history that is inconsistent at some time stays inconsistent, so bisection finds the first such time.
-    return ends[bisect_left(ends, True, key=lambda record: not _explained(history, record.ret or 0.0))]
+    # The key is False before that time and True from then on.
+    first_wrong = bisect_left(ends, True, key=lambda record: not _explained(history, record.ret or 0.0))
+    return ends[first_wrong]
 
 
 def _operation(record: Record) -> Operation:
+    """Convert a record for `search`."""
     fields = record.fields
     argument = ("put", _frozen(fields["value"])) if fields["op"] == "put" else (fields["op"],)
     result = _frozen(fields["value"]) if fields["op"] == "get" else None
@@ -110,7 +115,7 @@ def _explained(history: Sequence[Record], until: float) -> bool:
             reads.append((value, record.call, ret))
     for value, call, ret in reads:
         if value not in put_call or ret < put_call[value]:
-            return False
+            return False  # The value was never put, or the read returned before its put was called.
         first_return[value] = min(first_return.get(value, INFINITY), ret)
         last_call[value] = max(last_call.get(value, put_call[value]), call)
 
@@ -125,7 +130,7 @@ def _explained(history: Sequence[Record], until: float) -> bool:
     for value, end in first_return.items():
         begin = last_call[value]
         if begin <= end and value is not None:
-            earlier = bisect_left(starts, begin) - 1
+            earlier = bisect_left(starts, begin) - 1  # the last filled interval that starts before `begin`
             if earlier >= 0 and end < ends[earlier]:
                 return False
     return True

@@ -40,12 +40,15 @@ UNSAFE_FILE_SYSTEMS = {
 
 
 class Finding(NamedTuple):
+    """One result: OK, WARNING or PROBLEM, what was found, and what the user should do about it, if anything."""
+
     state: str
     detail: str
     next: str = ""
 
 
 def versions() -> Iterator[Finding]:
+    """Check that the engine opens a database, and that the required libraries are installed and new enough."""
     with tempfile.TemporaryDirectory(prefix="nokv-doctor-") as scratch:
         nokv.open(f"{scratch}/db").close()
     yield Finding(OK, f"nokv {nokv.__version__} on Python {platform.python_version()}; the compiled engine works")
@@ -54,6 +57,8 @@ def versions() -> Iterator[Finding]:
     except metadata.PackageNotFoundError:
         yield Finding(WARNING, "nokv is not installed as a package, so its libraries were not checked")
         return
+
+    # Match each requirement NAME>=VERSION of the package or of its extra "server". Other extras are left out.
     needs = (re.fullmatch(r'([\w.-]+)>=([\d.]+)(?:; extra == "server")?', line) for line in required)
     for name, least in (need.groups() for need in needs if need):
         try:
@@ -68,7 +73,8 @@ def _numbers(version: str) -> list[int]:
 
 
 def limits() -> Iterator[Finding]:
-    files = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    """Check this process's soft limits on open files, on its address space and on the size of a file."""
+    files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if files == resource.RLIM_INFINITY:
         yield Finding(OK, "any number of open files")
     elif files >= 4096:
@@ -76,13 +82,18 @@ def limits() -> Iterator[Finding]:
     else:
         detail = f"only {files:,} open files; a server needs one for each connection"
         yield Finding(WARNING if files >= 256 else PROBLEM, detail, "ulimit -n 65536")
+
     for kind, flag, what in ((resource.RLIMIT_AS, "v", "the address space"), (resource.RLIMIT_FSIZE, "f", "a file")):
-        if (most := resource.getrlimit(kind)[0]) != resource.RLIM_INFINITY:
+        most, _ = resource.getrlimit(kind)
+        if most != resource.RLIM_INFINITY:
             yield Finding(WARNING, f"{what} is limited to {most >> 20:,} MiB", f"ulimit -{flag} unlimited")
 
 
 def ports(addresses: Sequence[str], *, needed: bool) -> Iterator[Finding]:
-    """Check that a server could listen on each address. Nothing is sent to a process that occupies a port."""
+    """Check that a server could listen on each address. Nothing is sent to a process that occupies a port.
+
+    An address that cannot be used is a problem if it is `needed`, and otherwise only a warning.
+    """
     free = []
     for address in addresses:
         host, port = split_address(address, "--addr")
@@ -99,9 +110,10 @@ def ports(addresses: Sequence[str], *, needed: bool) -> Iterator[Finding]:
 
 
 def clock() -> Iterator[Finding]:
+    """Check that the kernel considers this machine's clock synchronised."""
     now = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime())
     # A zeroed `struct timex` only queries. The result is -1 if that is forbidden.
-    may_ask = LINUX and is_unfiltered()
+    may_ask = LINUX and is_unfiltered()  # A filter of system calls might kill the process for this one.
     state = ctypes.CDLL(None).adjtimex(ctypes.create_string_buffer(512)) if may_ask else -1
     if state == TIME_ERROR:
         yield Finding(WARNING, f"{now}, not synchronised; values expire by this clock", "run an NTP client")
@@ -110,9 +122,11 @@ def clock() -> Iterator[Finding]:
 
 
 def cluster_clock(coordinators: list[str], tls_dir: str | None) -> Iterator[Finding]:
+    """Compare this machine's clock with the time in a new timestamp of the cluster."""
     with nokv.connect(coordinators, tls_dir=tls_dir, timeout_s=3.0) as client:
         before = time.time()
         theirs = physical_ms(client.timestamp()) / 1000
+        # The timestamp was taken between `before` and now, so only a time outside that interval is a difference.
         apart = max(before - theirs, theirs - time.time(), 0)
     if apart > 5:  # a new lease holder starts a few seconds ahead
         yield Finding(WARNING, f"its clock is {apart:,.0f} s from ours", "run an NTP client on every machine")
@@ -124,6 +138,7 @@ def disk(directory: str) -> Iterator[Finding]:
     """Check the free space, file system and fsync latency of the disk that holds `directory`, or will hold it."""
     path = Path(directory).resolve()
     path = next(folder for folder in (path, *path.parents) if folder.is_dir())
+
     free, kind = shutil.disk_usage(path).free, _file_system(path)
     state = OK
     if free < 1 << 30:
@@ -131,6 +146,7 @@ def disk(directory: str) -> Iterator[Finding]:
     yield Finding(state, f"{free / 1e9:,.1f} GB free in {path}", "" if state == OK else "free some space")
     if kind in UNSAFE_FILE_SYSTEMS:
         yield Finding(WARNING, f"it is {kind}: {UNSAFE_FILE_SYSTEMS[kind]}", "keep data on a local disk")
+
     times = _sync_times_ms(path)
     usual = statistics.median(times)
     detail = f"a sync takes {usual:.2f} ms, the slowest of {len(times)} took {max(times):.2f} ms"
@@ -159,7 +175,7 @@ def _file_system(path: Path) -> str:
     table = Path("/proc/self/mounts")
     mounts = [line.split() for line in os.fsdecode(table.read_bytes()).splitlines()] if LINUX and table.exists() else []
     # A line has the device, the mount point with its spaces escaped, and the type.
-    kinds = {Path(mount[1].replace("\\040", " ")): mount[2] for mount in mounts}
+    kinds = {Path(mount_point.replace("\\040", " ")): kind for _, mount_point, kind, *_ in mounts}
     return next((kinds[folder] for folder in (path, *path.parents) if folder in kinds), "")
 
 

@@ -30,7 +30,9 @@ __all__ = ["HOLD_S", "HOLD_S_MAX", "Drill", "DrillStep"]
 
 LOG = "drills.log"
 HOLD_S, HOLD_S_MAX = 8.0, 120.0
+"""The default and the maximum of `hold_s`, the time for which a fault lasts at least."""
 STEP_S_MAX = 30.0
+"""An expected effect that is not seen within this time counts as missed."""
 POLL_S = 0.05
 
 
@@ -39,7 +41,7 @@ class DrillStep:
     """One expected effect of a fault, and what was observed."""
 
     expected: str
-    state: str = "waiting"  # waiting, seen, missed, skipped
+    state: str = "waiting"  # It ends as "seen", as "missed", or as "skipped" if the drill ends first.
     seen: str = ""
     after_s: float | None = None
     """Seconds since the fault began, or for the last step since it was undone."""
@@ -93,7 +95,8 @@ class Drill:
                     self._ending.wait(began + self._hold_s - time.monotonic())
                 self.state = "recovering"
                 self._ending.clear()
-                on_step(_await(*self._steps[-1], time.monotonic(), self._ending))
+                recovery, last_step = self._steps[-1]
+                on_step(_await(recovery, last_step, time.monotonic(), self._ending))
         except (NoKVError, OSError) as error:
             self.error = str(error)
             raise
@@ -114,6 +117,7 @@ class Drill:
         self._log()
 
     def _log(self) -> None:
+        """Append the report to the cluster's drills.log, after checking that this file is such a log."""
         now = datetime.datetime.now(datetime.UTC).isoformat(timespec="milliseconds")
         path = self._cluster.directory / LOG
         check_replaceable(OsFiles(), str(path), b'{"time": ')
@@ -132,7 +136,8 @@ def _await(expectation: Expectation, step: DrillStep, began: float, ending: thre
                 ending.wait(POLL_S)
                 continue
             step.seen, state = str(error), "missed"
-        step.after_s, step.state = round(time.monotonic() - began, 2), state
+        step.after_s = round(time.monotonic() - began, 2)
+        step.state = state
         return step
     step.state = "skipped"
     return step

@@ -22,6 +22,7 @@ from nokv.rpc.tls import load_tls
 __all__ = ["Expectation", "Observer"]
 
 ASK_S = 1.0
+"""Timeout of a call that is expected to succeed."""
 REFUSED_S = 3.0
 """An operation that keeps failing for this many seconds counts as stopped."""
 
@@ -48,6 +49,7 @@ class Observer:
             for one in plane
             if not one.error
         }
+        # These are the other processes of the victim's role that have answered before the fault.
         self._others = [r for r in cluster.role(victim.role) if r.name != victim.name and r.address in answering]
 
     def during(self) -> list[Expectation]:
@@ -56,6 +58,7 @@ class Observer:
         return by_role[self._victim.role]()
 
     def after(self) -> Expectation:
+        """Return the effect that is expected once the fault is undone."""
         return Expectation(f"{self._victim.name} comes back and takes part again", self._recovered)
 
     # -- what should happen -------------------------------------------------------------------------------------------
@@ -76,16 +79,19 @@ class Observer:
 
     def _of_store(self) -> list[Expectation]:
         store = self._before.stores[self._victim.id]
+
+        # Sort the victim's regions by whether the other stores keep a majority, and find the kept ones that it leads.
         left = {record.id for record in self._others}
         kept = [region for region in store.regions.values() if _has_majority(region, left)]
         lost = [region for region in store.regions.values() if not _has_majority(region, left)]
         leads = set(store.leads)
         led = [region for region in kept if region.region_id in leads]
+
         found = []
         if led:
             found.append(Expectation(f"Other stores take the lead of {_named(led)}", partial(self._leaders, led)))
         if kept:
-            region = (led or kept)[0]
+            region = led[0] if led else kept[0]  # A region that needs a new leader is the better test.
             found.append(Expectation(f"Clients read from region {region.region_id}", partial(self._read, region)))
         if lost:
             text = f"Without a majority, reads from {_named(lost)} stop"
@@ -111,7 +117,9 @@ class Observer:
         raise Unavailable("no other coordinator holds the lease")
 
     def _leaders(self, regions: list[Region]) -> str:
-        missing, successors = {region.region_id for region in regions}, []
+        """Return which other stores lead these regions. Raise Unavailable while one of them has no new leader."""
+        missing = {region.region_id for region in regions}
+        successors = []
         for record in self._others:
             with AdminClient(record.address, timeout_s=ASK_S, tls=self._tls) as store:
                 taken = missing.intersection(store.execution_status(brief=True).leader_region_ids)
@@ -143,6 +151,7 @@ class Observer:
         return "the cluster has no more problems than before" if problems else "the cluster is healthy"
 
     def _coordinators(self) -> list[str]:
+        """Return the coordinators' addresses with the victim's last, so that a client tries a working one first."""
         return sorted(self._cluster.coordinator_addresses, key=lambda address: address == self._victim.address)
 
     def _facts(self) -> Facts:

@@ -1,7 +1,8 @@
 """Moves data that must not take part any more out of the way, into FOLDER/set-aside-TIME. Nothing is ever deleted.
 
-The unit of release 0.8.0 made a whole local cluster if its machine's folder was missing. Once the folder is copied over
-that, the machine's store and meta-root find directories of their own names, which belong to the wrong cluster.
+Each machine of a cluster has a folder with the directories of its servers. If that folder was missing, the systemd unit
+of release 0.8.0 created a whole local cluster in its place. When the real folder is later copied there, the machine's
+store and meta-root find directories of their own names, which belong to the wrong cluster.
 """
 
 from __future__ import annotations
@@ -40,13 +41,16 @@ def set_aside(cluster: LocalCluster, directories: list[Path]) -> Path:
 def undo_mistaken_start(cluster: LocalCluster, number: int, say: Callable[[str], None]) -> None:
     """Set aside what a local cluster has left in the locked folder of machine `number`.
 
-    The machine's own directories go only if they belong to that cluster, because they may have been emptied by hand and
-    rebuilt since. They go first, so that an interrupted call still finds its evidence.
+    The machine's own directories are moved only if they belong to that cluster, because they may have been emptied by
+    hand and rebuilt since. They are moved first, so that a call after an interruption still finds its evidence.
     """
     # A machine never has the meta-root of another number, so such a directory is the evidence.
-    foreign_root = cluster.directory / f"meta-root-{max(set(LOCAL_NUMBERS) - {number})}"
-    if not foreign_root.is_dir() or not (cluster_id := _local_cluster_id(foreign_root)):
+    other_number = max(set(LOCAL_NUMBERS) - {number})  # Its meta-root is the last directory to be moved below.
+    foreign_root = cluster.directory / f"meta-root-{other_number}"
+    cluster_id = _local_cluster_id(foreign_root) if foreign_root.is_dir() else ""
+    if not cluster_id:
         return
+
     roles = ("store", "meta-root")
     own = [cluster.directory / f"{role}-{number}" for role in roles]
     others = [cluster.directory / f"{role}-{other}" for role in roles for other in LOCAL_NUMBERS if other != number]
@@ -67,7 +71,8 @@ def _local_cluster_id(workdir: Path) -> str:
         raise Locked(str(error), hint=hint) from None
     except (NotFound, ModeError, Corruption):
         return ""  # Whatever it is, it proves nothing.
-    hosts = [root.address.rpartition(":")[0] for root in state.roots.values()]
+    address_parts = (root.address.rpartition(":") for root in state.roots.values())
+    hosts = [host for host, _, _ in address_parts]
     return state.cluster_id if len(hosts) > 1 and set(hosts) == {"127.0.0.1"} else ""
 
 
@@ -78,7 +83,7 @@ def _cluster_id_in(workdir: Path) -> str:
 
     if (member := read_member(str(workdir), OsFiles())) is not None:
         return member.cluster_id
-    if not (workdir / "CURRENT").exists():
+    if not (workdir / "CURRENT").exists():  # Every database has this file.
         return ""
     with nokv.open(workdir, mode=read_mode(str(workdir), OsFiles()).mode, read_only=True) as db:
         meta = LocalMeta.find(db)

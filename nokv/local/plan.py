@@ -52,13 +52,15 @@ def plan_cluster(
 ) -> tuple[LocalCluster, list[tuple[int, int]]]:
     """Describe a new cluster without starting it. Return it with (store id, peer id) of each replica of region 1.
 
-    The seed's replica comes first. `given` names the options that the user set explicitly; only these override a
-    topology file. `others` may have options for the servers.
+    `seed` is a promoted directory that store 1 serves, and its replica comes first. `given` names the options that the
+    user set explicitly; only these override a topology file. `others` may have options for the servers.
     """
     if given - {"tls_dir"} == {"etcd"}:  # a cluster of etcd members only
         return LocalCluster.describe_new(Path(directory).absolute(), [], tls_dir=tls_dir), []
     options = with_server_options({}, {**others, "replicas": replicas or REPLICAS})
     counts = {"meta-root": meta_roots, "coordinator": coordinators, "store": stores}
+
+    # A topology file names the processes and the replicas of region 1 itself.
     if topology is not None:
         if seed is not None or replicas is not None:
             raise UsageError("--config says where the region lives: leave out --seed and --replicas")
@@ -70,6 +72,8 @@ def plan_cluster(
             raise UsageError(f"region 1 of {topology} lives on store {min(missing)}", hint="leave out --stores")
         path = Path(directory).absolute()
         return LocalCluster.describe_new(path, plan, tls_dir=tls_dir, options=options), members
+
+    # Otherwise the options say how many processes there are. A seed stays the only replica unless more are asked for.
     if seed is not None:
         if stores < 1:
             raise UsageError("--seed needs at least one store")
@@ -88,6 +92,7 @@ def plan_cluster(
         options=options,
         promotion=Promotion(os.path.realpath(seed), size) if seed is not None and size > 1 else None,
     )
+    # The replicas are on the first stores. Store 1 has peer 101, store 2 has peer 201, and so on.
     return cluster, [(number, number * 100 + 1) for number in range(1, min(size, stores) + 1)]
 
 
@@ -101,6 +106,7 @@ def check_unchanged(cluster: LocalCluster, given: Mapping[str, Any], say: Callab
         hint = f"leave out {option}, or name a new directory with --db"
         return UsageError(f"the cluster in {cluster.directory} {fact}, and {option} cannot change that", hint=hint)
 
+    # 1. No role can have fewer processes than at the creation, and the number of meta-roots cannot change here at all.
     for name, role in (("meta_roots", "meta-root"), ("coordinators", "coordinator"), ("stores", "store")):
         has = len(cluster.role(role))
         wanted = given.get(name, has)
@@ -109,18 +115,25 @@ def check_unchanged(cluster: LocalCluster, given: Mapping[str, Any], say: Callab
             raise refuse(fact, f"--{role}s {wanted}")
         if wanted < has:
             say(f"warning  the cluster {fact} by now, and --{role}s {wanted} removes none")
+
+    # 2. A cluster of etcd members only has no servers for these options, and the number of members is fixed.
     for name, role in SERVER_OPTIONS.items():
         if name in given and not cluster.role("coordinator"):
             raise refuse(f"has no {role}", f"--{name.replace('_', '-')}")
     if (members := len(cluster.role("etcd"))) and int(given.get("etcd", members)) != members:
         raise refuse(f"has {members} etcd member{'s' * (members != 1)}", f"--etcd {given['etcd']}")
+
+    # 3. The seed must be one of the stores, and the replicas must fit on those.
     served = [os.path.realpath(record.workdir) for record in cluster.role("store")]
     if "seed" in given and os.path.realpath(local_path(given["seed"])) not in served:
         raise refuse(f"does not serve {given['seed']}", "--seed")
     stores = given.get("stores", len(served))
     if "replicas" in given and not 1 <= given["replicas"] <= max(stores, 1):
         raise UsageError(f"--replicas {given['replicas']} does not fit {stores} stores")
-    for spec in process_specs(load_topology(given["topology"])) if "topology" in given else ():
+
+    # 4. Each process of a topology file must exist, with the file's address and directory.
+    specs = process_specs(load_topology(given["topology"])) if "topology" in given else []
+    for spec in specs:
         record = next((record for record in cluster.role(spec.role) if record.id == spec.id), None)
         if record is None:
             if f"{spec.role.replace('-', '_')}s" not in given:  # A number overrides the file.
@@ -140,7 +153,7 @@ def replan_cluster(cluster: LocalCluster, given: Mapping[str, Any]) -> list[str]
     """Give the processes of a locked cluster the user's options. Return those that had to be stopped for that."""
     before = cluster.options, cluster.tls_dir, cluster.outside
     cluster.options = with_server_options(cluster.options, given)
-    if "tls_dir" in given:
+    if "tls_dir" in given:  # A cluster that runs elsewhere (`outside`) issues its certificates itself.
         tls_dir = os.path.abspath(local_path(given["tls_dir"]))
         if cluster.outside is not None:
             load_tls(tls_dir)
@@ -150,6 +163,8 @@ def replan_cluster(cluster: LocalCluster, given: Mapping[str, Any]) -> list[str]
             cluster.issue_certificates()
     if "replicas" in given and cluster.promotion is not None and not cluster.promotion.finished:
         cluster.promotion = replace(cluster.promotion, replicas=given["replicas"])
+
+    # The command lines of the servers are made again only if something in them has changed.
     if (cluster.options, cluster.tls_dir, cluster.outside) == before:
         return []
     return cluster.redescribe(
@@ -172,7 +187,8 @@ def with_flag(words: list[str], flag: str, value: object) -> list[str]:
     """Return a command line in which `flag` has this value. True and False add and remove a flag without a value."""
     index = words.index(flag) if flag in words else len(words)
     if isinstance(value, bool):
-        return [*words[:index], *[flag] * value, *words[index + 1 :]]
+        switch = [flag] if value else []
+        return [*words[:index], *switch, *words[index + 1 :]]
     return [*words[:index], flag, str(value), *words[index + 2 :]]
 
 

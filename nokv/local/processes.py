@@ -55,7 +55,8 @@ def page_faults(pid: int) -> int:
 def _stat_fields(pid: int) -> list[bytes]:
     """Return the fields of /proc/PID/stat after the program's name, which may contain spaces and parentheses."""
     with open(f"/proc/{pid}/stat", "rb") as file:
-        return file.read().rpartition(b")")[2].split()
+        _, _, after_name = file.read().rpartition(b")")
+        return after_name.split()
 
 
 def _start_time(pid: int, environment: Mapping[str, str]) -> str:
@@ -69,6 +70,7 @@ def _start_time(pid: int, environment: Mapping[str, str]) -> str:
 
 
 def is_alive(pid: int, identity: str) -> bool:
+    """Return True if `pid` still belongs to the process for which `identify` has returned `identity`."""
     present = identify(pid)
     if not identity or not present:
         return False
@@ -89,6 +91,7 @@ def send_signal(pid: int, identity: str, number: int) -> bool:
         except OSError as error:
             if error.errno not in (errno.ENOSYS, errno.EPERM):  # an old kernel, or a container that forbids it
                 raise
+
     try:
         if not is_alive(pid, identity):
             return False

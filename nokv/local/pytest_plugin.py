@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 __all__ = ["NokvCluster", "nokv_cluster", "nokv_db", "nokv_etcd"]
 
 CLEAN_S = 30.0
+"""Timeout of each call that empties a cluster after a test."""
 
 
 class NokvCluster:
@@ -95,12 +96,15 @@ def _nokv_clusters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callabl
             directory = tmp_path_factory.mktemp("nokv-cluster") / "c"
             cluster = LocalCluster.create(directory, meta_roots=1, coordinators=1, stores=stores)
             try:
-                first_start(cluster, [(store_id, store_id * 100 + 1) for store_id in range(1, stores + 1)])
+                # The first region gets a replica on every store, with the peer ids 101, 201 and so on.
+                replicas = [(store_id, store_id * 100 + 1) for store_id in range(1, stores + 1)]
+                first_start(cluster, replicas)
             except BaseException:
                 cluster.stop_all()
                 raise
             running[stores] = cluster, NokvCluster(cluster)
-        return running[stores][1]
+        _, handle = running[stores]
+        return handle
 
     try:
         yield start

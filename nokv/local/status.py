@@ -1,4 +1,8 @@
-"""The status of a local cluster: the state of its processes, and the health that they report."""
+"""The status of a local cluster: the state of its processes, and the health that they report.
+
+The folder of a `LocalCluster` describes either a whole cluster on this machine or, if `outside` is set, this machine's
+part of a cluster on several machines. Such a cluster is a *site* if `nokv cluster init` has prepared its folders.
+"""
 
 from __future__ import annotations
 
@@ -75,7 +79,7 @@ def cluster_status(local: LocalCluster, tls_dir: str | None = None) -> ClusterSt
             folder = SiteFolder(local.directory, local.outside.coordinators)
             raise Unavailable(str(error), hint=f"start the machines. {folder.silence_hint}") from None
         payload = {**payload, **overview, "coordinators": local.coordinator_addresses}
-        if local.promotion is None:  # The source of a move does not know how the other machines are run.
+        if local.promotion is None:  # A directory that has joined does not know how the other machines are run.
             is_site = local.outside.tls_dir == OWN_FOLDER
             payload["next"] = aimed((_for_machines(hint, is_site=is_site) for hint in payload["next"]), target)
     elif local.role("coordinator"):
@@ -100,7 +104,7 @@ def cluster_status(local: LocalCluster, tls_dir: str | None = None) -> ClusterSt
     runs = "running" in states.values()
     advice = payload.get("next", [])
     if local.machine is not None and read_members(local.directory).standing is Standing.LEFT:
-        if runs:
+        if runs:  # The machine has left its cluster, so its processes only have to be stopped.
             advice = [Hint("cluster down", needs=Needs.FOLDER, target=target, note="this machine has left the cluster")]
     elif runs:
         starts = [Hint("cluster start {}", name, needs=Needs.FOLDER) for name in states if states[name] == "dead"]

@@ -1,7 +1,7 @@
 """Writes and installs the systemd unit that runs a machine's folder.
 
 A unit needs absolute paths and a user, which are known only on the machine itself. `nokv cluster init` writes those of
-its own run, and `nokv cluster up` corrects them.
+its own run, and `nokv cluster up` corrects them. A *folder* is the directory `node-N` that `init` makes for machine N.
 """
 
 from __future__ import annotations
@@ -105,6 +105,9 @@ def install_unit(cluster: LocalCluster, say: Callable[[str], None]) -> Path:
     if not os.access(UNITS_FOLDER, os.W_OK):
         again = Hint("cluster install --db {}", cluster.directory, needs=Needs.NOTHING, note="as root")
         raise PreconditionFailed(f"this user may not write to {UNITS_FOLDER}", hint=again)
+
+    # Install and restart the unit, unless it runs already as wanted. Servers that were started by hand are stopped
+    # first, by a command that runs as the folder's owner.
     owner = cluster.directory.stat()
     path = UNITS_FOLDER / f"nokv-node-{cluster.machine.number}.service"
     wanted = _unit(cluster, cluster.directory / path.name, owner.st_uid)
@@ -117,6 +120,7 @@ def install_unit(cluster: LocalCluster, say: Callable[[str], None]) -> Path:
             user, group = (None, None) if owner.st_uid == os.geteuid() else (owner.st_uid, owner.st_gid)
             _run(_command("down", cluster), user=user, group=group)
         _systemctl("restart", path.name)
+
     _systemctl("enable", path.name)
     say(f"{path.stem} runs as the user {_user(owner.st_uid)}, and starts at boot")
     return path
@@ -124,6 +128,7 @@ def install_unit(cluster: LocalCluster, say: Callable[[str], None]) -> Path:
 
 def is_run_by_unit(directory: str) -> bool:
     """Return True if an installed unit of any release names this path as a machine's folder."""
+    # This matches " --db DIRECTORY" at the end of a line or before the next option, so not a longer path.
     ending = re.compile(rf" --db {re.escape(_argument(os.path.abspath(directory)))}( |$)", re.MULTILINE)
     for path in UNITS_FOLDER.glob("nokv-node-*.service"):
         with suppress(OSError):  # Only root may be able to read it.
@@ -137,6 +142,8 @@ def _unit(cluster: LocalCluster, own_copy: Path, uid: int) -> bytes:
     assert cluster.machine is not None
     if own_copy.exists() and not (present := own_copy.read_bytes()).startswith(HEADER.encode()):
         return present
+
+    # Find the paths that the servers write, and all that they need to reach.
     folder = Path(os.path.abspath(cluster.directory))
     workdirs = [Path(record.workdir).resolve() for record in cluster.records]
     writable = [folder.resolve(), *(path for path in workdirs if not path.is_relative_to(folder.resolve()))]
@@ -178,7 +185,8 @@ def _systemctl(*words: str, check: bool = True) -> int:
 
 
 def _run(words: list[str], *, check: bool = True, user: int | None = None, group: int | None = None) -> int:
-    groups: list[int] | None = None if user is None else []
+    """Run a command, as `user` and `group` if given, and return its exit status. With `check`, raise if it fails."""
+    groups: list[int] | None = None if user is None else []  # Another user must not keep the caller's groups.
     done = subprocess.run(
         words, user=user, group=group, extra_groups=groups, capture_output=True, text=True, check=False
     )
@@ -201,7 +209,7 @@ def _argument(word: str) -> str:
     data = os.fsencode(word).replace(b"%", b"%%").replace(b"$", b"$$")
     # Quotes, backslashes and all bytes but printable ASCII are written in hexadecimal.
     text = re.sub(rb'[^ -~]|["\\]', lambda match: b"\\x%02x" % ord(match.group()), data).decode()
-    return text if re.fullmatch(r"[\w./-]+", text) else f'"{text}"'
+    return text if re.fullmatch(r"[\w./-]+", text) else f'"{text}"'  # Only a simple word needs no quotes.
 
 
 def _path(path: Path) -> str:

@@ -25,6 +25,7 @@ from nokv.rpc.tls import Tls
 __all__ = ["Blockers", "Elections", "Hot", "Slow", "blockers", "elections", "hot", "release", "slow", "stats", "survey"]
 
 TIMEOUT_S = 3.0
+"""A process that takes longer to answer is named under "missing"."""
 
 _C = TypeVar("_C")
 _T = TypeVar("_T")
@@ -55,7 +56,7 @@ class Survey:
         answers = await self.ask({address: address for address in addresses}, self.connections.coordinator, call)
         if not answers:
             if self.stores:
-                return
+                return  # The stores that the caller has named can still be asked.
             raise self._errors[addresses[0]]
         self.statuses = {address: status for address, (status, _) in answers.items()}
         self.coordinators = {
@@ -343,7 +344,10 @@ async def blockers(cluster: Survey) -> Blockers:
 
 
 async def release(cluster: Survey, *, client: str, watchers: bool, dry_run: bool) -> HoldRow:
-    """End the snapshots and timestamps of a client, or the positions of its watchers, and return the oldest one."""
+    """End the snapshots and timestamps of a client, and return the oldest one.
+
+    With `watchers`, end the positions of its watchers instead. With `dry_run`, end nothing.
+    """
     if not cluster.lease_holder:
         raise Unavailable("no coordinator holds the lease")
     (address,) = cluster.lease_holder.values()
@@ -434,7 +438,10 @@ async def elections(cluster: Survey, *, region_id: int | None) -> Elections:
 
 
 def _changes(answers: Mapping[str, pb.ElectionsResponse], role: str) -> list[ElectionRow]:
-    """Return one row for each change. Of several accounts, the winner's is the best, and then its predecessor's."""
+    """Return one row for each change, although several processes may report it.
+
+    A report with a reason is preferred, then that of the new leader, and then that of the previous one.
+    """
     accounts: dict[tuple[int, int, int], list[tuple[str, ElectionRow]]] = {}  # by group, term and leader
     for reporter, answer in answers.items():
         for change in answer.changes:
@@ -452,4 +459,5 @@ def _changes(answers: Mapping[str, pb.ElectionsResponse], role: str) -> list[Ele
         reporter, row = account
         return row["reason"] is not None, reporter == row["leader"], reporter == row["previous"]
 
-    return [max(of_change, key=quality)[1] for of_change in accounts.values()]
+    best_accounts = (max(of_change, key=quality) for of_change in accounts.values())
+    return [row for _, row in best_accounts]

@@ -19,8 +19,8 @@ def explain_get(
 ) -> tuple[list[ExplainedStep], int | None]:
     """Return the steps of a get, and the value's size or None. Like a client, it retries during an election."""
     began = perf_counter_ns()
-    answers: list[tuple[list[ExplainedStep], int | None]] = []
-    causes: list[str] = []
+    answers: list[tuple[list[ExplainedStep], int | None]] = []  # gets the result of the attempt that succeeds
+    causes: list[str] = []  # the error of each attempt that has failed
 
     def attempt() -> str:
         """Trace the get once. Return "" after a success, and otherwise the reason for another attempt."""
@@ -33,9 +33,11 @@ def explain_get(
             return causes[-1]
         return ""
 
-    if attempt():  # The first attempt raises at once if no coordinator answers.
+    # The first attempt runs outside the Waiter, so that it raises at once if no coordinator answers.
+    reason_to_retry = attempt()
+    if reason_to_retry:
         try:
-            Waiter(timeout_s, 0.1).until(attempt)
+            Waiter(timeout_s, poll_interval_s=0.1).until(attempt)
         except DeadlineExceeded as error:
             raise DeadlineExceeded(str(error), hint=f"nokv status --db {coordinators[0]}") from None
     return answers[0]
@@ -64,6 +66,7 @@ def _ask_leader(route: Route, key: bytes, tls: Tls | None, steps: list[Explained
         name = f"store {store.store_id}"
         began = perf_counter_ns()
         with AdminClient(store.address, tls=tls) as admin:
+            # 1. Skip the store unless it leads.
             try:
                 status = admin.region_status(region_id)
             except Unavailable:
@@ -72,12 +75,15 @@ def _ask_leader(route: Route, key: bytes, tls: Tls | None, steps: list[Explained
             if not status.is_leader:
                 steps.append(ExplainedStep("leader", perf_counter_ns() - began, f"{name} does not lead"))
                 continue
+
+            # 2. Let it trace the get. The time that it does not account for was spent on the network.
             asked = perf_counter_ns()
             try:
                 answer = admin.explain_get(region_id, key)
             except NotSupported:
                 raise NotSupported(f"{name} runs a release that cannot explain a get", hint="upgrade it") from None
             network_ns = max(perf_counter_ns() - asked - answer.elapsed_ns, 0)
+
         steps.append(ExplainedStep("leader", asked - began, f"{name} at {store.address}, term {status.term}"))
         steps.append(ExplainedStep("network", network_ns, "to the store and back"))
         steps += [ExplainedStep(step.name, step.elapsed_ns, step.detail) for step in answer.steps]

@@ -24,6 +24,7 @@ __all__ = [
 ]
 
 LEADER_HOPS_MAX = 5
+"""Maximum number of leader hints that `find_leader` follows."""
 
 
 class NoLeader(Unavailable):
@@ -47,7 +48,10 @@ class Waiter:
     """Returns a value that changes while the awaited work advances. Each change starts `wait_s` again."""
 
     def until(self, waits_for: Callable[[], str]) -> None:
-        """Poll until `waits_for()` returns "". After `wait_s` without progress, raise DeadlineExceeded."""
+        """Poll until `waits_for()` returns "". After `wait_s` without progress, raise DeadlineExceeded.
+
+        While it has to wait, `waits_for` returns the reason or raises Unavailable.
+        """
         deadline, seen = self.monotonic() + self.wait_s, self.progress()
         while True:
             try:
@@ -77,7 +81,7 @@ def route_of(coordinators: list[str], key: bytes, tls: Tls | None) -> tuple[Regi
 
 def find_leader(address: str, region_id: int, tls: Tls | None = None) -> tuple[AdminClient, RegionStatus]:
     """Follow leader hints from the store at `address`. Return the leader's status, and a client to be closed."""
-    seen = [address]
+    seen = [address]  # the addresses in the order in which they are asked
     while True:
         client = AdminClient(seen[-1], tls=tls)
         try:
@@ -89,6 +93,8 @@ def find_leader(address: str, region_id: int, tls: Tls | None = None) -> tuple[A
                 )
             if found.is_leader:
                 return client, found
+
+            # Follow this store's hint, unless it has none, or the hints go in a circle or on for too long.
             if not found.leader_peer_id:
                 raise NoLeader(f"region {region_id} has no leader now (asked {client.address})")
             if not found.leader_address:
@@ -138,7 +144,7 @@ def leader_soon(
     waits_for: Callable[[RegionStatus], str] = lambda _status: "",
 ) -> RegionStatus:
     """Return the status from the region's leader, waiting for an election and until `waits_for` that status is ""."""
-    found: list[RegionStatus] = []
+    found: list[RegionStatus] = []  # holds only the newest status
 
     def attempt() -> str:
         found[:] = [leader_status(address, region_id, tls)]

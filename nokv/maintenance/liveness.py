@@ -106,7 +106,7 @@ class LivenessProbe:
         began = self.monotonic()
         waited_ms = 0.0
         while True:
-            is_doubtful = False
+            is_doubtful = False  # True if a store has neither shown that it runs, nor been silent for long enough
             for store_id in asked - running:
                 # Each coordinator is compared only with itself, because it times heartbeats by its own clock. A store
                 # that has reported a stall still has a process.
@@ -115,10 +115,12 @@ class LivenessProbe:
                     for address in newest
                     if store_id in first[address]
                 ]
+                # A heartbeat time of 0 means that the coordinator has heard none.
                 if any(now.stall or now.last_heartbeat_ms not in (0, then.last_heartbeat_ms) for then, now in pairs):
                     running.add(store_id)
                 elif any(max(now.silent_ms, waited_ms) < STORE_SILENT_MS for _, now in pairs):
                     is_doubtful = True
+
             if not is_doubtful:
                 return running
             await self.pause()
@@ -151,6 +153,7 @@ class LivenessProbe:
         """Return the address and the status of the lease holder. During a takeover, wait for the new one."""
         deadline = self.monotonic() + TAKE_OVER_S
         while True:
+            # 1. Ask each coordinator, and also the holder that any of them names.
             addresses = list(self.coordinators)
             errors: list[Unavailable] = []
             for address in addresses:
@@ -166,6 +169,8 @@ class LivenessProbe:
                 if status.lease.address and status.lease.address not in addresses:
                     # The loop also reaches this address.
                     addresses.append(status.lease.address)
+
+            # 2. None holds the lease. Waiting makes sense only if one of them has answered.
             if len(errors) == len(addresses):
                 # A refused certificate tells the user more than a silent address does.
                 raise max(errors, key=lambda error: isinstance(error, NotTrusted))

@@ -25,6 +25,7 @@ def plan_from_directory(workdir: str) -> RootRecovery:
     state = survivor.state
     newest_ms = survivor.records[-1].time_ms if survivor.records else 0
     when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(newest_ms / 1000)) if newest_ms else "never"
+
     keeps = [
         f"everything up to revision {state.last.revision}, the newest of {when}",
         f"{len(state.ranges)} regions, {len(state.stores)} stores",
@@ -45,7 +46,7 @@ def plan_from_stores(
 ) -> tuple[list[StoreReport], RootRecovery]:
     """Return the stores' reports and the plan for rebuilding from them, when no meta-root survives.
 
-    `cluster_id` is needed only if no store knows it.
+    `addresses` maps the id of every store to its address. `cluster_id` is needed only if no store knows it.
     """
     # 1. Ask each store for its regions. A silent one is reported without any.
     reports, silent = [], []
@@ -55,7 +56,7 @@ def plan_from_stores(
                 status = store.execution_status()
         except NoKVError as error:
             silent.append(f"store {store_id} does not answer: what only it knows is lost ({error})")
-            reports.append(StoreReport(Store(store_id, address), ()))
+            reports.append(StoreReport(Store(store_id, address), regions=()))
             continue
         if status.store_id != store_id:
             raise UsageError(f"--store {store_id}={address}: that is store {status.store_id}")
@@ -74,7 +75,8 @@ def plan_from_stores(
 
     # 2. Check that the reports are those of one whole cluster.
     if len(silent) == len(reports):
-        reason = silent[0].rpartition("(")[2].rstrip(")")  # the end of the first store's error
+        _, _, end_of_error = silent[0].rpartition("(")  # Each line ends with its store's error in parentheses.
+        reason = end_of_error.rstrip(")")
         raise Unavailable(
             f"none of the stores answers: {reason}",
             hint="start them. They refuse to while coordinators of another cluster run: stop those first",
@@ -86,7 +88,7 @@ def plan_from_stores(
             f"the stores belong to {sorted(names) or 'a cluster that none of them names'}", hint=hint
         )
     surveyed = survey(reports)
-    if surveyed.silent_stores:
+    if surveyed.silent_stores:  # The regions have replicas on stores that are not in `addresses`.
         raise PreconditionFailed(
             f"stores {surveyed.silent_stores} hold replicas too", hint="name every store, also those that are down"
         )
@@ -103,5 +105,6 @@ def plan_from_stores(
 
 
 def _range(start: bytes, end: bytes) -> str:
+    """Format a range of raw keys, with "-" for a missing bound."""
     low, high = (format_raw_key(key, {}, limit=30) if key else "-" for key in (start, end))
     return f"[{low}, {high})"

@@ -154,6 +154,7 @@ class Recovery:
             else:
                 chosen.append(region)
 
+        # If nothing can be recovered here, the error names the most serious reason.
         if gone and not chosen:
             raise self.nothing_left(gone)
         if skipped and not chosen:
@@ -211,6 +212,8 @@ class Recovery:
                 f"{self._db.path} belongs to cluster {cluster_id}, which {state.holder} does not serve",
                 hint="correct --coordinator-addr",
             )
+
+        # Find the silent stores by their heartbeats, and ask all stores for their regions.
         members = state.members()
         silent = members.keys() - await probe.running_stores(state, members)
         answers = await probe.connections.each(probe.answer_of(view) for view in members.values())
@@ -218,6 +221,8 @@ class Recovery:
         # The calls to unreachable stores can take seconds, in which one may return. A new incarnation does not show
         # that, because another recovery gives one to each lost store.
         silent -= {store_id for store_id in silent if has_new_heartbeat(members[store_id], state.store(store_id))}
+
+        # A store that has answered runs, whatever its heartbeats say.
         evidence = _Evidence(state, running=state.stores.keys() - silent, hosted={}, led=[], stored={})
         for answer in filter(None, answers):
             hosted = {region.region_id: region_from_pb(region) for region in answer.regions}
@@ -225,6 +230,7 @@ class Recovery:
             evidence.hosted[answer.store_id] = hosted
             evidence.stored[answer.store_id] = [*hosted.values(), *map(region_from_pb, answer.unserved)]
             evidence.led += [(answer.store_id, hosted[led]) for led in answer.leader_region_ids if led in hosted]
+
         if self._store_id not in members:
             raise PreconditionFailed(f"store {self._store_id} has left the cluster for good")
         if self._store_id in evidence.running:
@@ -250,6 +256,7 @@ class Recovery:
         A recovery uses up a whole replica, but takes only its own keys from an outdated range. The other regions in
         that range are therefore left alone, because other stores may have newer data of them.
         """
+        # 1. Find the regions that the user means: the named one, and all in the ranges of the replicas that it uses.
         named = [region for region in regions if region.region_id == region_id]
         replicas = [*self._replicas_of(region_id), *(local for region in named for local in self.sources(region))]
         used = [local.region for local in replicas if not local.is_outdated]
@@ -257,6 +264,8 @@ class Recovery:
             replicas = [local for local in self.replicas if local.region.region_id == region_id]
             used = [local.region for local in replicas]
         meant = [region for region in regions if region in named or any(map(region.overlaps, used))]
+
+        # 2. At least one of them must need a recovery.
         lost = [region for region in meant if not self._why_alive(region, evidence)]
         if not lost and not replicas:
             raise UsageError(f"{self._db.path} has no replica of region {region_id}")
@@ -265,6 +274,8 @@ class Recovery:
                 f"region {meant[0].region_id} {self._why_alive(meant[0], evidence)}: nothing to recover",
                 hint="start this store: it catches up, or is rebuilt, by itself",
             )
+
+        # 3. Missing keys are given up only if no running store has them, and the user has agreed.
         incomplete = [region for region in lost if self.missing(region)]
         for region in incomplete:
             self._check_nowhere_else(region, evidence)
@@ -343,6 +354,7 @@ class Recovery:
         if own is None:
             with probe.connections.coordinator(plan.state.holder) as coordinator:
                 own = Peer(await coordinator.alloc_id(), self._store_id)
+
         epochs = [region.epoch, *(local.region.epoch for local in sources)]
         conf_version = max(epoch.conf_version for epoch in epochs) + EPOCH_JUMP
         version = max(epoch.version for epoch in epochs) + EPOCH_JUMP

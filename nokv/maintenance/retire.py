@@ -18,7 +18,7 @@ async def drain_store(probe: LivenessProbe, store_id: int, *, undo: bool = False
     """Ask the store to give its replicas away or, with `undo`, to keep them.
 
     Returns what the store still holds, and any obstacle to draining. The store records the request in the rooted
-    log, as a part of its incarnation.
+    log, together with the record of its current start.
     """
     state = await probe.state()
     view = state.store(store_id)
@@ -78,11 +78,14 @@ async def _wait_until_empty(probe: LivenessProbe, store_id: int) -> tuple[Cluste
     deadline = probe.monotonic() + PUBLISHED_WITHIN_S
     first = await probe.state()
     runs = await probe.runs(first, store_id)
+
+    # The last replicas may just have been removed, so give those changes time to reach the rooted log.
     state = await probe.state()
     while state.regions_on(store_id) and probe.monotonic() < deadline:
         await probe.pause()
         state = await probe.state()
     runs = runs or _has_returned(first.store(store_id), state.store(store_id))
+
     if remaining := state.regions_on(store_id):
         region = remaining[0]
         peer = next(peer for peer in region.peers if peer.store_id == store_id)

@@ -1,4 +1,7 @@
-"""Reads the meta-root's members, state and log for operators, from any member that answers."""
+"""Reads the meta-root's members, state and log for operators, from any member that answers.
+
+The *truth* is the cluster's metadata as the meta-roots keep it: a log of events, and the state to which they lead.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +24,7 @@ from nokv.rpc.tls import Tls
 __all__ = ["Truth", "members", "read_stopped_truth", "read_truth", "root_events", "root_state"]
 
 PAGE = 500
+"""The number of events that one call reads."""
 
 
 def members(addresses: list[str], tls: Tls | None) -> list[RootStatus]:
@@ -50,7 +54,7 @@ def root_state(addresses: list[str], tls: Tls | None, *, linearizable: bool = Tr
 
 
 def root_events(addresses: list[str], tls: Tls | None, *, from_revision: int = 0) -> Iterator[RootEventRow]:
-    """Yield the events of the log, oldest first."""
+    """Yield the events of the log from `from_revision` on, or from the oldest retained one if that is 0."""
     next_revision = from_revision
     while True:
 

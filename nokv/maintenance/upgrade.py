@@ -56,8 +56,10 @@ class Upgrade:
         named = {process["name"] for process in processes} | set(self.coordinators)
         holders = {c.holder: c.holder_address for c in facts.coordinators if c.holder_address not in {"", *named}}
         processes += [self._about("coordinator", name, holders[name]) for name in holders if name not in named]
+
         processes += [self._about("meta-root", f"meta-root-{root.node_id}", root.address) for root in facts.meta_roots]
         processes += [self._about("store", f"store-{store.store_id}", store.address) for store in facts.members()]
+
         unknown = [] if facts.meta_roots else ["the meta-roots are not known, or cannot be reached from here"]
         formats = _formats(processes, unknown)
         first = next((row for row in formats if not row["enabled"]), formats[-1])
@@ -75,6 +77,7 @@ class Upgrade:
         """Ask one process for its release. A coordinator that answers gets its own id as its name."""
         row = ReleaseRow(name=name, role=role, address=address, release=None, formats=[], formats_enabled=[])
         status: Any
+        # `since_0_2` is True if the answer has a field that release 0.2.0 added.
         try:
             if role == "coordinator":
                 with CoordinatorAdmin(address, tls=self.tls) as coordinator:
@@ -112,7 +115,7 @@ class Upgrade:
         Returns a warning for whatever will still pause, because the cluster has too few processes to continue without
         it.
         """
-        roles: dict[str, str] = {}
+        roles: dict[str, str] = {}  # `waits_for` fills in the role of each process by its name.
 
         def waits_for() -> str:
             processes = self.status()["processes"]
@@ -127,11 +130,13 @@ class Upgrade:
         waiter.until(waits_for)
         if name not in roles:
             raise NotFound(f"no process {name!r} is known", hint=f"one of: {', '.join(roles)}")
+
         if roles[name] == "store":
             return self._hand_over(int(name.removeprefix("store-")), waiter)
         waiter.sleep(RESUME_S)  # The calls wait in other programs, so their end cannot be observed.
         # One standby replaces a coordinator, but the meta-roots need a majority.
-        enough = list(roles.values()).count(roles[name]) >= (2 if roles[name] == "coordinator" else 3)
+        needed = 2 if roles[name] == "coordinator" else 3
+        enough = list(roles.values()).count(roles[name]) >= needed
         return [] if enough else [f"scans, snapshots and new clients may wait while {name} is down"]
 
     def _timestamp_obstacle(self, facts: Facts) -> str:
@@ -158,6 +163,8 @@ class Upgrade:
             region.region_id: sum(peer.role is PeerRole.VOTER for peer in region.peers)
             for region in store.regions.values()
         }
+
+        # 1. Move the leadership of each region that has another voter.
         led = {region_id for region_id in store.leads if voter_counts[region_id] > 1}
         with AdminClient(store.address, tls=self.tls) as client:
 
@@ -178,6 +185,8 @@ class Upgrade:
             if led:
                 waiter.until(waits_for)
                 waiter.sleep(SETTLE_S)
+
+        # 2. A region with fewer than three voters has no majority without this one.
         few = [number for number, count in voter_counts.items() if count < 3]
         return [
             f"region {number} has fewer than three voters, and stops while store-{store_id} is down" for number in few
@@ -219,6 +228,8 @@ class Upgrade:
         """
         if name not in FORMATS:
             raise UsageError(f"there is no format {name!r}", hint=f"this release has: {', '.join(FORMATS)}")
+
+        # 1. A format that is still off needs the support of every process, and the user's agreement.
         status = self.status()
         state = next(one for one in status["formats"] if one["format"] == name)
         if not state["enabled"]:
@@ -227,11 +238,13 @@ class Upgrade:
                 raise PreconditionFailed(f"{name} stays off: {'; '.join(state['blockers'])}", hint=hint)
             if not agreed():
                 return status
+
+        # 2. Record it in the rooted log. A recovered log may have lost a format that the stores use already.
         roots = [one for one in status["processes"] if one["role"] == "meta-root"]
-        # A recovered log may have lost a format that the stores use already.
         if roots and not any(name in one["formats_enabled"] for one in roots):
             enable_format([one["address"] for one in roots], name, self.tls)
 
+        # 3. Wait until every process uses it.
         def waits_for() -> str:
             status.update(self.status())
             late = [one["name"] for one in status["processes"] if name not in one["formats_enabled"]]

@@ -3,6 +3,10 @@
 Pure: it does no IO. The audit deliberately does not use `state.py`, because it would then always agree with the code
 that accepted the events. It reads the records once and tracks the open era, the allocator fences and any unfinished
 hand-over. If the start of the log has been discarded, the audit begins at the first lease event that remains.
+
+An *era* is the numbered tenure of one coordinator as the lease holder, and a *seal* ends it. A *fence* is the bound
+below which the holder may hand out ids or timestamps. A *hand-over* lasts from the grant after a seal until the new
+holder has confirmed its fences and closed it. A *folded* record was discarded because a later one supersedes it.
 """
 
 from __future__ import annotations
@@ -75,10 +79,10 @@ class _Auditor:
 
     def __init__(self) -> None:
         self.result = Audit()
-        self.revision = 0
+        self.revision = 0  # of the record that is being checked
         self.open_era: int | None = None  # None until it is known; 0 if no era is open
-        self.confirmed = True
-        self.sealed_era = 0
+        self.confirmed = True  # False from the grant of an era until its confirmation
+        self.sealed_era = 0  # the newest era that has ended, or 0
         self.taking_over = 0  # the era that was granted after a seal and has not closed its hand-over yet
         self.unended = False  # True if a successor was sealed before it closed its hand-over
         self.reattached = False  # True if the next era has taken over that unfinished hand-over
@@ -145,10 +149,13 @@ class _Auditor:
         return covered
 
     def end_era(self, era: int) -> None:
-        self.open_era, self.sealed_era = 0, max(self.sealed_era, era)
+        """Note that `era` is over, and whether it leaves its own hand-over unfinished."""
+        self.open_era = 0
+        self.sealed_era = max(self.sealed_era, era)
         self.unended = self.unended or self.taking_over == era
 
     def granted(self, event: LeaseGranted) -> None:
+        """Check that a new era directly follows a sealed one, and open it."""
         era, sealed, taking_over = event.era, self.sealed_era, self.taking_over
         if self.open_era:
             self.problem("primacy", f"era {era} is granted while era {self.open_era} is open")
@@ -156,11 +163,14 @@ class _Auditor:
             self.problem("primacy", f"era {era} follows era {sealed}")
         if taking_over and sealed != taking_over:
             self.problem("finality", f"the hand-over into era {taking_over} has not ended, era {era} begins")
-        self.open_era, self.confirmed = era, False
+
+        self.open_era = era
+        self.confirmed = False
         self.taking_over = era if sealed else 0
         self.reattached = False
         self.result.eras += 1
-        self.result.handovers += bool(sealed)
+        if sealed:
+            self.result.handovers += 1
 
     def sealed(self, event: LeaseSealed) -> None:
         if self.open_era not in (None, event.era):
@@ -186,7 +196,8 @@ class _Auditor:
             self.problem("finality", f"era {event.era} closes a hand-over that it has not confirmed")
         if self.unended and not self.reattached:
             self.problem("finality", f"era {event.era} closes, and forgets the hand-over that was open before it")
-        self.taking_over, self.unended = 0, False
+        self.taking_over = 0
+        self.unended = False
 
 
 @dataclass(slots=True)

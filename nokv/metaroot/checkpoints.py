@@ -20,11 +20,13 @@ from nokv.metaroot.wire import Checkpoint, decode_checkpoint
 __all__ = ["CheckpointFiles", "FoundCheckpoint"]
 
 KEEP = 2
-_NAME = re.compile(r"(checkpoint|installed)-(?P<index>\d{20})\.ckpt")
+_NAME = re.compile(r"(checkpoint|installed)-(?P<index>\d{20})\.ckpt")  # The Raft index is padded with zeros.
 
 
 @dataclass(slots=True)
 class FoundCheckpoint:
+    """A valid checkpoint with the bytes of its file. `installed` is True if another peer sent it."""
+
     checkpoint: Checkpoint
     data: bytes
     installed: bool
@@ -36,7 +38,7 @@ class CheckpointFiles:
     def __init__(self, directory: str, files: Files, *, create: bool = True) -> None:
         self._directory = directory
         self._files = files
-        self._bad: set[str] = set()
+        self._bad: set[str] = set()  # the names of the files that have turned out not to be valid checkpoints
         if create:
             files.makedirs(directory)
 
@@ -45,7 +47,8 @@ class CheckpointFiles:
         if not self._files.exists(self._directory):
             return []
         names = [name for name in self._files.listdir(self._directory) if name not in self._bad]
-        return sorted(((int(match["index"]), name) for name in names if (match := _NAME.fullmatch(name))), reverse=True)
+        indexed = [(int(match["index"]), name) for name in names if (match := _NAME.fullmatch(name))]
+        return sorted(indexed, reverse=True)
 
     def load(self) -> tuple[FoundCheckpoint | None, list[Corruption]]:
         """Return the newest valid checkpoint, if any, and the errors found in newer files.
@@ -62,7 +65,7 @@ class CheckpointFiles:
                     raise Corruption(
                         "the name and the content disagree", path=path, expected=index, found=checkpoint.index
                     )
-                return FoundCheckpoint(checkpoint, data, name.startswith("installed")), damage
+                return FoundCheckpoint(checkpoint, data, installed=name.startswith("installed")), damage
             except Corruption as error:
                 self._bad.add(name)
                 damage.append(error)
@@ -73,7 +76,8 @@ class CheckpointFiles:
         name = f"{'installed' if installed else 'checkpoint'}-{index:020}.ckpt"
         replace_file(f"{self._directory}/{name}", data, self._files)
         for _, old in self._names()[KEEP:]:
-            if self._is_checkpoint(path := f"{self._directory}/{old}"):
+            path = f"{self._directory}/{old}"
+            if self._is_checkpoint(path):
                 self._files.remove(path)
             else:
                 self._bad.add(old)
@@ -89,7 +93,7 @@ class CheckpointFiles:
         self._bad.clear()
         for _, name in self._names():
             target = f"{self._directory}/{name}.old"
-            while file_mode(self._files, target):
+            while file_mode(self._files, target):  # Something has this name already.
                 target += ".old"
             self._files.rename(f"{self._directory}/{name}", target)
         self._files.sync_dir(self._directory)

@@ -137,7 +137,8 @@ class RootCalls:
     ) -> root_pb2.RootStatusResponse:
         """Return the status of the meta-root at `address`, or of any meta-root if `address` is None.
 
-        A meta-root passes its own id and address as `asker`, and its directory id and its number as `incarnation`.
+        A meta-root passes its own id and address as `asker`. Its `incarnation` is the id of its directory and a number
+        that rises at least with each start, by which the others recognise an old copy of that directory.
         """
         request = root_pb2.RootStatusRequest()
         request.node_id, request.address = asker
@@ -206,12 +207,14 @@ class RootClient(RootCalls):
         revision = from_revision
         address = ""
         for attempt in itertools.count():
+            # Open a stream at another replica than the last one, if there is another.
             others = [other for other in self._roots.addresses if other != address]
             address = self._rng.choice(others or self._roots.addresses)
             call = self._roots.stub(address).Tail(
                 root_pb2.RootTailRequest(from_revision=revision, format=FORMAT_VERSION)
             )
-            assembler, idle = StateAssembler(gc.freeze), 0
+            assembler = StateAssembler(settled=gc.freeze)
+            idle = 0  # the number of consecutive updates without an event
             try:
                 while idle < IDLE_UPDATES_MAX or len(self._roots.addresses) == 1:
                     async with asyncio.timeout(silence_s):
@@ -219,13 +222,15 @@ class RootClient(RootCalls):
                     if message is END_OF_STREAM:
                         break
                     last = token_from_pb(message.last)
+
+                    # An "advance" has the next records, or none if it is a heartbeat.
                     if message.outcome == "advance":
                         records = [record_from_pb(event) for event in message.events]
                         records = [record for record in records if record.token.revision > revision]
                         if records:
                             revision = records[-1].token.revision
                         idle = 0 if records else idle + 1
-                        yield TailUpdate("advance", records, None, last)
+                        yield TailUpdate("advance", records, state=None, last=last)
                         continue
 
                     # A whole state arrives in chunks. It is dropped if this replica is behind an earlier one.
@@ -235,11 +240,11 @@ class RootClient(RootCalls):
                     state = assembler.finish()
                     if state.last.revision >= revision:
                         revision = state.last.revision
-                        yield TailUpdate(message.outcome, [], state, last)
+                        yield TailUpdate(message.outcome, records=[], state=state, last=last)
             except TimeoutError:
                 pass  # Try the next replica.
             except RpcError as error:
                 await self._roots.untrusted(address, error)  # Log a certificate problem, then try the next replica.
             finally:
                 call.cancel()
-            await asyncio.sleep(self._roots.pause_s(min(attempt, 3)))
+            await asyncio.sleep(self._roots.pause_s(min(attempt, 3)))  # The pause doubles at most three times.

@@ -3,6 +3,9 @@
 Pure: it does no IO. `wire.py` encodes these classes (docs/internals/formats/root_event.md). An event describes a change
 that its author requests. It gets a position in the log (`RootToken`) once a quorum has stored it and `state.py` has
 accepted it. `time_ms` and `lease_until_ms` are informational, and no decision depends on them.
+
+An *era* is the numbered tenure of one coordinator as the lease holder. A *fence* is the bound below which it may hand
+out ids or timestamps, and the *frontiers* of an era are the two fences at its start or at its end.
 """
 
 from __future__ import annotations

@@ -6,6 +6,11 @@
 | a store drains | `StoreDrainSet` | a start whose token has a suffix |
 | how long clients hold timestamps | `HoldsAnnounced` | the logical part of the timestamp fence |
 
+A *start* is the event that a store logs when it begins to serve, and its *token* is a random string that the store also
+saves in its directory. The *timestamp fence* is the bound below which a coordinator may hand out timestamps. Like every
+timestamp, it has a time and a counter, which is the *logical part*. A *hold* keeps the versions of a timestamp for a
+reader or a watcher.
+
 A log keeps its old records after the upgrade, so decoding is needed with cluster-v4 too.
 """
 
@@ -61,6 +66,7 @@ def encode_holds(holds: HoldTimes, announced: int) -> int:
     if holds.readers_s > before.readers_s:
         # The result must exceed `announced`, because only that makes a new fence due at once.
         longest_s = max(longest_s, before.watchers_s + _MODULUS_S)
+    # A remainder of 0 says that the longest hold may be a reader's.
     remainder = 0 if longest_s == holds.readers_s else math.ceil(holds.readers_s / _READER_STEP_S)
     return math.ceil(longest_s / _MODULUS_S) * _MODULUS_S + remainder
 

@@ -6,6 +6,9 @@
   snapshot, and becomes a voter when it has caught up.
 - As the leader it assigns the cluster id, promotes learners, and serves `Join`, `ChangeMember` and `EnableFormat`.
 
+A member's *incarnation* is a number that rises at least with each start, by which the others recognise an old copy of
+its directory. A vote *floor* makes a member refuse candidates whose logs are behind a given position.
+
 The rules for an empty, outdated or copied directory are in `nokv/multiraft/membership`, which the etcd server uses too.
 """
 
@@ -139,6 +142,7 @@ class MemberNode:
             return False
         me = self._host.local_member()
         has_rejoined = me.peer_id not in (0, me.node_id)  # A founder's peer id is its node id.
+        # Without a log, neither a former member nor one that was started with --join may found a cluster.
         if not me.last_index and (me.copied or has_rejoined or self._has_joined()):
             raise PreconditionFailed(
                 f"meta-root {me.node_id} was being rebuilt, and no longer knows the addresses of the other members",
@@ -342,6 +346,8 @@ class MemberNode:
         """As a follower, tell the leader about a new address, and find out whether this member was removed."""
         node = self._node
         known = node.machine.state.roots.get(node.node_id)
+
+        # The rooted log may show that this member was replaced, or may have an outdated address for it.
         if known is not None and known.address and known.peer_id > self._driver.record.peer_id:
             self._abandon_identity("another directory has taken its place")
             return
@@ -452,6 +458,7 @@ class MemberNode:
             copied=self._driver.record.copied,
             incarnations=self._driver.incarnations(),
             peer_id=me.peer_id,
+            # A member that has to rejoin reports no log, because its old one no longer counts.
             last_index=me.last_index if self.standing is Standing.MEMBER or not self._driver.must_rejoin else 0,
             last_term=me.last_term,
             roots=[root_peer_to_pb(root) for root in state.roots.values()],
@@ -557,7 +564,8 @@ class MemberNode:
             return
         answers = await self._statuses(others)
         if len(answers) < len(others) or not all(answer.format for answer in answers):
-            return
+            return  # A member is silent, or runs release 0.1.0, which reports no format.
+
         state, record = node.machine.state, self._driver.record
         # A new cluster begins with the newest format.
         v3, v4, v5 = (
@@ -584,7 +592,7 @@ class MemberNode:
         machine = self._node.machine
         if not self._driver.record.founders or machine.first_revision > 1:
             return random_id(self._rng)
-        first = machine.read(1, 1)  # at most one record, from revision 1
+        first = machine.read(from_revision=1, limit=1)
         return dated_id(random_id(self._rng), first[0].time_ms if first else self._node.time_ms())
 
     async def _ensure_cluster_id(self) -> bool:
@@ -684,6 +692,8 @@ class MemberNode:
                 if known is None or not is_member:
                     raise PreconditionFailed(f"meta-root {node_id} is not a member", hint="nokv root member list")
                 return await self._remove(known, dry_run=dry_run)
+
+            # Only a member can be replaced, and only an id that is no member can be added.
             if action not in ("add", "replace") or not node_id:
                 raise UsageError(f"{action} {node_id}: add, replace or remove a meta-root by its id")
             if action == "add" and is_member:
@@ -693,6 +703,8 @@ class MemberNode:
             address = address or (known.address if known is not None else "")
             if not address:
                 raise UsageError("a meta-root needs an address", hint=f"{node_id}=HOST:PORT")
+
+            # Both record an invitation: an entry without a directory, which `join` later completes.
             peer_id = node_id
             if known is not None:  # A replacement gets its new peer id only when it joins.
                 peer_id = known.peer_id if is_member else next_peer_id(known.peer_id)
@@ -723,6 +735,8 @@ class MemberNode:
         """Remove a member, unless the others would have no live majority. The leader hands over first."""
         node, status = self._node, self._node.raft_status()
         assert status is not None
+
+        # 1. The remaining voters must have a live majority.
         heard = await self._live_peers()
         remaining = [peer_id for peer_id in node.voters if node_of(peer_id) != known.node_id]
         silent = [peer_id for peer_id in remaining if peer_id not in heard]
@@ -736,6 +750,8 @@ class MemberNode:
             )
         if dry_run:
             return f"meta-root {known.node_id} could be removed"
+
+        # 2. The leader does not remove itself. It hands over, and the caller's retry reaches its successor.
         current = [peer_id for peer_id in node.peers if node_of(peer_id) == known.node_id]
         if status.id in current:
             chosen = successor(set(remaining).difference(silent), status.progress, status.commit)
@@ -743,6 +759,8 @@ class MemberNode:
                 raise Busy(f"meta-root {known.node_id} leads, and no other one has caught up to take over")
             self._host.transfer(chosen, f"meta-root {known.node_id} is being removed")
             raise Busy(f"meta-root {known.node_id} leads, and hands over to {node_of(chosen)} first")
+
+        # 3. Record the removal, and then take the member's peers out of the Raft group.
         await node.append([RootLeft(known.node_id)])
         await self._set_peers(node.peers.difference(current))
         return f"meta-root {known.node_id} was removed; stop it and delete its directory"

@@ -34,7 +34,7 @@ PENDING_MAX = 4096
 """Maximum number of waiting appends, and of waiting barriers. Further callers get Busy."""
 
 LEADERLESS_HEARTBEATS_MAX = 3
-"""A tail ends when its replica has had no leader at this many consecutive heartbeats."""
+"""`RootNode.follow` ends when its replica has had no leader at this many consecutive heartbeats."""
 
 BARRIER_RETRY_S = 0.5
 """A ReadIndex request can be lost, so it is repeated with a new context after this many seconds."""
@@ -98,11 +98,13 @@ class RootNode(GroupCallbacks):
 
     @property
     def peers(self) -> set[int]:
+        """The peer ids of all voters and learners."""
         members = self.membership
         return {*members.voters, *members.learners, *members.voters_outgoing, *members.learners_next}
 
     @property
     def joint(self) -> bool:
+        """True while the group is in a joint configuration, in the middle of a change of its voters."""
         return bool(self.membership.voters_outgoing)
 
     @property
@@ -235,8 +237,8 @@ class RootNode(GroupCallbacks):
         update every `heartbeat_s` seconds. A yielded state is a copy that the caller may keep.
         """
         machine = self.machine
-        leaderless = 0
-        bootstraps = revision == 0
+        leaderless = 0  # the number of consecutive heartbeats without a leader
+        bootstraps = revision == 0  # True until a new subscriber has got its first state
         while True:
             changed = self.changed
             if machine.last.revision > revision or bootstraps:
@@ -246,12 +248,14 @@ class RootNode(GroupCallbacks):
                 if not records:
                     state = machine.state.copy()
                     revision = state.last.revision
-                    yield TailUpdate("bootstrap" if bootstraps else "reload", [], state, state.last)
+                    yield TailUpdate("bootstrap" if bootstraps else "reload", records=[], state=state, last=state.last)
                     bootstraps = False
                 else:
                     revision = records[-1].token.revision
-                    yield TailUpdate("advance", records, None, machine.last)
+                    yield TailUpdate("advance", records, state=None, last=machine.last)
                 continue
+
+            # There is nothing new, so wait for an entry or send a heartbeat.
             try:
                 async with asyncio.timeout(heartbeat_s):
                     await changed.wait()
@@ -261,7 +265,7 @@ class RootNode(GroupCallbacks):
                 if leaderless >= LEADERLESS_HEARTBEATS_MAX:
                     raise Unavailable(f"meta-root {self.node_id} has lost its leader") from None
                 if machine.last.revision >= revision:
-                    yield TailUpdate("advance", [], None, machine.last)
+                    yield TailUpdate("advance", records=[], state=None, last=machine.last)
 
     def _check_leads(self) -> None:
         if self._stopped:
@@ -348,6 +352,7 @@ class RootNode(GroupCallbacks):
         self._notify()
 
     def _notify(self) -> None:
+        """Wake the tasks that wait for `changed`, and replace it with an event that is not set."""
         changed, self.changed = self.changed, asyncio.Event()
         changed.set()
 

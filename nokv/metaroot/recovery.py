@@ -4,7 +4,8 @@
 - `rebuild` needs no surviving directory. It takes the regions from the stores, and keeps the cluster id.
 
 Events that only the lost members had are gone. The fences therefore jump above any value that those events could have
-allowed, and the coordinators' open era ends (`TruthRecovered`).
+allowed, and the coordinators' open era ends (`TruthRecovered`). A *fence* is the bound below which a coordinator may
+hand out ids or timestamps, and an *era* is the tenure of one coordinator as the lease holder.
 """
 
 from __future__ import annotations
@@ -41,6 +42,7 @@ from nokv.timestamps import compose
 __all__ = ["StoreReport", "Survey", "rebuild", "recover", "survey"]
 
 IDS_AHEAD = 1 << 20
+"""How far a recovery raises the fence of the ids."""
 TIMESTAMPS_AHEAD = compose(60_000)
 """One minute. A coordinator with a correct clock never issues timestamps further ahead than this."""
 EVENTS_PER_ENTRY = 8
@@ -68,9 +70,9 @@ class Survey:
     """The newest descriptors of the regions that the stores report, and the inconsistencies among them."""
 
     regions: list[Region] = field(default_factory=list)
-    passed_over: list[str] = field(default_factory=list)
-    holes: list[tuple[bytes, bytes]] = field(default_factory=list)
-    silent_stores: list[int] = field(default_factory=list)
+    passed_over: list[str] = field(default_factory=list)  # a line for each region that a newer one overlaps
+    holes: list[tuple[bytes, bytes]] = field(default_factory=list)  # the key ranges that no region covers
+    silent_stores: list[int] = field(default_factory=list)  # the stores that have a replica, but no report
 
 
 def survey(reports: Sequence[StoreReport]) -> Survey:
@@ -79,10 +81,13 @@ def survey(reports: Sequence[StoreReport]) -> Survey:
     Between two descriptors of a region, the newer epoch wins. Between two overlapping regions, the one whose range
     changed last wins.
     """
+    # Take the newest descriptor of each region.
     newest: dict[int, Region] = {}
     reported = [region for report in reports for region in report.regions]
     for region in sorted(reported, key=lambda region: (region.epoch.version, region.epoch.conf_version), reverse=True):
         newest.setdefault(region.region_id, region)
+
+    # Keep each live region, unless one with a newer range overlaps it.
     result = Survey()
     for region in sorted(newest.values(), key=lambda region: (-region.epoch.version, region.region_id)):
         if region.state is RegionState.TOMBSTONE or not region.peers:
@@ -170,6 +175,7 @@ def rebuild(
     time_ms: int,
 ) -> RootMachine:
     """Create a new rooted log in the empty `workdir`, with the existing cluster's id, stores and regions."""
+    # 1. Check the reports, and claim the directory.
     surveyed = survey(reports)
     if surveyed.silent_stores:
         raise PreconditionFailed(f"stores {surveyed.silent_stores} hold replicas too: name them, even if they are down")
@@ -177,6 +183,8 @@ def rebuild(
     if read_mode(workdir, files).mode != STANDALONE or files.listdir(workdir):
         raise PreconditionFailed(f"{workdir} is not empty")
     write_mode(workdir, ModeRecord(CLUSTER, store_id=node_id, role="meta-root"), files)
+
+    # 2. Describe the cluster in events. The only meta-root is a founder, so its peer id is its node id.
     events: list[RootEvent] = [
         ClusterNamed(
             cluster_id,
@@ -192,9 +200,11 @@ def rebuild(
         if report.incarnation:
             events.append(StoreStarted(store.store_id, report.incarnation, report.token, store.address))
     events += [RegionBootstrapped(region) for region in surveyed.regions]
+
+    # 3. Raise the fences above every id and timestamp that the stores know, and write the log.
     with _opened(workdir, files) as raftlog:
         machine = RootMachine()
-        ids = [store.store.store_id for store in reports] + [region.region_id for region in surveyed.regions]
+        ids = [report.store.store_id for report in reports] + [region.region_id for region in surveyed.regions]
         ids += [peer.peer_id for region in surveyed.regions for peer in region.peers]
         newest = max((report.newest_timestamp for report in reports), default=0)
         events.append(_fences(max(ids, default=0), newest, time_ms))
@@ -219,13 +229,19 @@ def _start_new_log(
     index: int,
     time_ms: int,
 ) -> None:
-    """Apply `events` as the last entries of the old log, write a checkpoint, and start a new log after it."""
+    """Apply `events` as the last entries of the old log, write a checkpoint, and start a new log after it.
+
+    The first of these entries gets `term` and `index`. `member` is the only voter of the new log.
+    """
     for start in range(0, len(events), EVENTS_PER_ENTRY):
-        batch = RootBatch(1, start, list(events[start : start + EVENTS_PER_ENTRY]), 0, time_ms, AUTHOR)
+        part = list(events[start : start + EVENTS_PER_ENTRY])
+        # No caller waits for these entries, so their proposer and request id have no meaning.
+        batch = RootBatch(proposer=1, request_id=start, events=part, time_ms=time_ms, author=AUTHOR)
         outcome = machine.apply_entry(term, index, encode_batch(batch))
         if outcome is not None and outcome.error is not None:
             raise outcome.error
         index += 1
+
     membership = ConfState(voters=(member.peer_id,))
     checkpoint = machine.checkpoint()
     checkpoint.membership = membership

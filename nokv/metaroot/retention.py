@@ -3,6 +3,9 @@
 Pure: it does no IO. The newest `retain_max` records are kept. Except among the very newest, a fence or renewal is
 discarded ("folded") when a later one of the same era supersedes it.
 
+An *era* is the tenure of one coordinator as the lease holder. A *fence* is a record that raises the bound below which
+it may hand out ids or timestamps, and a *renewal* extends its lease.
+
 A busy lease holder writes a fence every 1.2 s and a renewal every few seconds, which would push the history of regions
 and leases out of the log within two days. Folding does not change the meaning of the log. The fences of an era only
 grow and a renewal only restarts a timer, so the remaining records produce the same state, and the audit still sees
@@ -35,7 +38,8 @@ __all__ = ["RecordLog", "check_chain", "without_newer"]
 def check_chain(records: Sequence[RootRecord], last_revision: int) -> bool:
     """Return True if `records` lead up to `last_revision` without gaps, taking folded records into account."""
     for before, record in pairwise(records):
-        if record.token.revision - record.folded - 1 != before.token.revision:
+        first_covered = record.token.revision - record.folded  # the oldest revision that this record accounts for
+        if first_covered != before.token.revision + 1:
             return False
     return not records or (records[-1].token.revision == last_revision and records[0].folded >= 0)
 
@@ -54,7 +58,7 @@ def _superseding(record: RootRecord) -> tuple[object, ...] | None:
 
 def without_newer(records: Iterable[RootRecord], version: int = 1) -> Iterator[RootRecord]:
     """Yield only the records whose kinds a reader of an older `version` knows, and count the others as folded."""
-    if version > 2:
+    if version > 2:  # The last new kinds came with version 3.
         return iter(records)
     if version == 2:
         return _without(records, lambda record: record.kind in KINDS_OF_VERSION_3)
@@ -66,7 +70,7 @@ def _without(records: Iterable[RootRecord], is_gone: Callable[[RootRecord], bool
     folded = 0
     for record in records:
         if is_gone(record):
-            folded += 1 + record.folded
+            folded += 1 + record.folded  # the record itself, and those that it has counted
             continue
         yield replace(record, folded=record.folded + folded) if folded else record
         folded = 0
@@ -110,7 +114,7 @@ class RecordLog:
                 self._fold(due - self.unfolded)
         if len(self) > self.retain_max:
             self._head = len(self._records) - self.retain_max
-            if self._head > self.retain_max // 2:
+            if self._head > self.retain_max // 2:  # Deleting shifts the whole list, so it is done rarely.
                 del self._records[: self._head]
                 self._head = 0
 

@@ -79,8 +79,8 @@ class RootConfig:
     tick_interval_s: float = 0.05
     election_ticks: int = 10
     heartbeat_ticks: int = 2
-    retain_events: int = 100_000
-    checkpoint_every: int = 10_000
+    retain_events: int = 100_000  # the number of records that are kept for readers and subscribers
+    checkpoint_every: int = 10_000  # in applied Raft entries
     tail_heartbeat_s: float = 0.5
     joins: bool = False
     """True if it joins a running cluster. It then never founds one, and `peers` only says whom to ask."""
@@ -148,7 +148,7 @@ class ServerPorts:
             resolve,
             options=TransportOptions().scaled(scale),
             tls=self.tls,
-            identity=lambda: (self.cluster.value, 0),
+            identity=lambda: (self.cluster.value, 0),  # the cluster's id, and no incarnation number
             accepts=lambda _node_id, cluster_id, _incarnation: self.cluster.refusal(cluster_id),
         )
 
@@ -413,6 +413,8 @@ class RootServer:
         if not has_record:  # The directory is new, or from release 0.1.0.
             driver.save(MemberRecord(random_id(self._ports.rng), config.node_id if has_log else 0))
         self._ports.cluster.learn(driver.record.cluster_id)
+
+        # Checkpoints without a log mean damage, unless a rejoin was interrupted after it had discarded the log.
         if not has_log:
             found, damage = self._checkpoints.load()
             if found is not None or damage:
@@ -421,6 +423,7 @@ class RootServer:
                 log.warning("%s has no log and must be rebuilt; its checkpoints are renamed to *.old", config.workdir)
                 self._checkpoints.set_aside()
             return
+
         restored = restore(config.workdir, self._checkpoints, raftlog, node.machine)
         self.damage = restored.damage
         for error in self.damage:
@@ -529,6 +532,7 @@ class RootServer:
         group = self._raftlog.group(ROOT_GROUP_ID)
         index = self._checkpoints.compactable_index()
         needed = needed_index(self._host.node(ROOT_GROUP_ID).state, group.first_index())
+        # Keep the entries that a member needs and try again later, unless that member is too far behind.
         if needed is not None and 0 < index - needed <= HELD_CHECKPOINTS_MAX * self.config.checkpoint_every:
             index = needed
             self._truncate_timer = asyncio.get_running_loop().call_later(CUT_AGAIN_S, self._cut_log)

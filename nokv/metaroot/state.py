@@ -18,6 +18,8 @@ Three rules follow from that, and from callers that must retry after a lost answ
 Pure: it does no IO and reads no clock.
 
 This file handles the events about the cluster, stores, allocators and the lease. `region_events.py` handles regions.
+A *fence* is the bound below which the lease holder may hand out ids or timestamps. The *frontiers* of an era are the
+two fences at its start or at its end.
 
 The lease passes through numbered eras (docs/internals/control_plane.md):
 
@@ -482,7 +484,7 @@ class RootState:
         store = self.stores.get(event.store_id)
         if store is not None and store.state is StoreState.TOMBSTONE:
             raise MemberRefused(f"store {event.store_id} was removed permanently, and its id is not used again")
-        known = self.incarnations.get(event.store_id, Incarnation(0, ""))
+        known = self.incarnations.get(event.store_id, Incarnation(number=0, token=""))
         started = Incarnation.of(event.incarnation, event.token)
         # A repetition of the recorded start changes at most the store's address.
         if (started.number, started.token, started.lost) != (known.number, known.token, known.lost):

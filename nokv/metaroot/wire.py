@@ -122,6 +122,7 @@ class Assessment:
 
 # -- frames -----------------------------------------------------------------------------------------------------------
 def _frame(content: int, body: bytes, version: int = 1) -> bytes:
+    """Return `body` after its header and checksum, in the layout that the module's docstring shows."""
     head = _HEADER.pack(version, content, 0, len(body))
     return head + _CRC.pack(crc32c(body, crc32c(head))) + body
 
@@ -213,6 +214,7 @@ def decode_checkpoint(data: bytes, where: str = "root checkpoint") -> Checkpoint
         raise Corruption("the events do not lead up to the state", path=where, offset=HEADER_BYTES)
     if state.last.index > message.applied_index:
         raise Corruption("the state is newer than its index", path=where, offset=HEADER_BYTES)
+
     members = None
     if message.HasField("membership"):
         stored = message.membership
@@ -368,7 +370,8 @@ def _fields_of(event: Any) -> tuple[_Field, ...]:
     mapped = []
     for field, path in zip(fields(event), _PB_FIELDS[event.kind].split(), strict=True):
         owner, _, pb_name = path.rpartition(".")
-        mapped.append(_Field(field.name, owner, pb_name, *_CONVERSIONS.get(path, (None, None))))
+        to_pb, from_pb = _CONVERSIONS.get(path, (None, None))
+        mapped.append(_Field(field.name, owner, pb_name, to_pb, from_pb))
     return tuple(mapped)
 
 
@@ -528,7 +531,7 @@ class StateAssembler:
         self._reset()
 
     def _reset(self) -> None:
-        self._head: root_pb2.RootState | None = None
+        self._head: root_pb2.RootState | None = None  # the first chunk, once it has arrived
         self._regions: dict[int, Region] = {}
         self._keys: dict[bytes, bytes] = {}
         self._epochs: dict[RegionEpoch, RegionEpoch] = {}

@@ -86,7 +86,12 @@ class TransportOptions:
 
 
 class Endpoint:
-    """The local end of all Raft connections. `RaftTransport` describes the arguments."""
+    """The local end of all Raft connections.
+
+    `resolve(node_id)` returns the address of another process, or None if it is unknown. `identity()` returns this
+    process's cluster id and incarnation, which numbers its starts; "" and 0 mean unknown. `accepts(node_id, cluster_id,
+    incarnation)` returns the reason for refusing a caller, or "" to accept it.
+    """
 
     def __init__(
         self,
@@ -145,7 +150,7 @@ class Endpoint:
     def introduction(self) -> tuple[tuple[str, str], ...]:
         """Return the gRPC metadata that identifies this process on each stream that it opens."""
         cluster_id, incarnation = self.identity()
-        known = ((CLUSTER_KEY, cluster_id),) if cluster_id else ()
+        known = ((CLUSTER_KEY, cluster_id),) if cluster_id else ()  # What is unknown is left out.
         return (*known, (INCARNATION_KEY, str(incarnation))) if incarnation else known
 
     def refusal(self, node_id: int, metadata: Any) -> str:

@@ -20,6 +20,8 @@ logger = logging.getLogger("nokv.raft")
 
 CHANGES_MAX = 1024
 """Maximum number of changes that are kept. The oldest one is dropped first."""
+_NO_LEADER = (0, 0, 0)
+"""The term, peer and process for a group of which this process has seen no leader yet."""
 
 
 @dataclass(slots=True)
@@ -45,7 +47,7 @@ class LeaderHistory:
 
     def elected(self, group_id: int, state: MemberState, process: int) -> None:
         """Record that the member with this `state` has learned of a leader, which runs in `process`."""
-        last_term, last_peer, previous = self._last.get(group_id, (0, 0, 0))
+        last_term, last_peer, previous = self._last.get(group_id, _NO_LEADER)
         self._last[group_id] = (state.term, state.leader, process)
         leads = state.leader == state.id
         reason = ""
@@ -53,6 +55,7 @@ class LeaderHistory:
         if leads or 0 < last_term < state.term:
             reason = self._reason(state, last_peer, previous)
             self.changes.append(LeaderChange(self._time_ms(), group_id, state.term, previous, process, reason))
+
         where = " (this process)" if leads else ""
         because = f", because {reason}" if reason else ""
         text = "group %d elected peer %d%s as leader in term %d%s"
@@ -61,10 +64,12 @@ class LeaderHistory:
     def lost(self, group_id: int, state: MemberState, peer_id: int) -> None:
         """Record that the member with this `state` no longer has `peer_id` as its leader."""
         because = ""
+        # Only a leader that has stepped down for lack of a majority records a change, which is one to no leader.
         if peer_id == state.id and state.lost_quorum_term == state.term:
-            _, _, process = self._last.get(group_id, (0, 0, 0))
+            _, _, process = self._last.get(group_id, _NO_LEADER)
             reason = f"no majority answered {self._noun} {process}"
-            self.changes.append(LeaderChange(self._time_ms(), group_id, state.term, process, 0, reason))
+            change = LeaderChange(self._time_ms(), group_id, state.term, previous=process, leader=0, reason=reason)
+            self.changes.append(change)
             because = f", because {reason}"
         logger.info("group %d lost its leader, peer %d, in term %d%s", group_id, peer_id, state.term, because)
 
@@ -73,7 +78,10 @@ class LeaderHistory:
         self._last.pop(group_id, None)
 
     def _reason(self, state: MemberState, last_peer: int, previous: int) -> str:
-        """Return why the present leader was elected, or "" if this member took no part in that election."""
+        """Return why the present leader was elected, or "" if this member took no part in that election.
+
+        `last_peer` is the peer id of the leader before it, and `previous` the id of that one's process, or 0 for none.
+        """
         cause = state.election_cause
         if cause.term != state.term:
             return ""

@@ -1,5 +1,7 @@
 """StoreLiveness lets quiet groups stay quiet, with one heartbeat per pair of processes instead of one per group.
 
+A *quiet* group is an idle Raft group that gets no ticks and sends no heartbeats of its own.
+
 Pure: it takes ticks and store heartbeats, and returns what the host must send and which groups to wake. It
 tracks the quiet groups that this process shares with each other process, and when it last heard from each.
 
@@ -91,14 +93,14 @@ class _Link:
     )
 
     def __init__(self, now: int) -> None:
-        self.heard = now
+        self.heard = now  # the tick of the last message from the other process
         self.covered_groups_at = _LONG_AGO  # the tick of its last heartbeat that covered any group
         self.silent = False  # True once its silence has been reported, so that it is reported only once
         self.leading = [0] * BUCKETS  # for each bucket, the XOR of the digests of the groups led from here
         self.following = [0] * BUCKETS
         self.agreed_leading = [now] * BUCKETS  # for each bucket, the last tick at which both sides agreed
         self.agreed_following = [now] * BUCKETS
-        self.groups: dict[int, _QuietGroup] = {}
+        self.groups: dict[int, _QuietGroup] = {}  # the quiet groups that the two processes share, by id
 
 
 @dataclass(slots=True)
@@ -168,6 +170,7 @@ class StoreLiveness:
         return group
 
     def _share(self, group: _QuietGroup, process: int, value: int) -> None:
+        """Add the digest `value` of a quiet group to the link with `process`. The same XOR in `wake` removes it."""
         link = self._links.get(process)
         if link is None:
             link = self._links[process] = _Link(self.now)
@@ -199,6 +202,7 @@ class StoreLiveness:
         return self.now - max(group.since, link.agreed_following[group.bucket])
 
     def is_silent(self, process: int) -> bool:
+        """Return True if this process has a link with `process`, and has not heard from it for `silent_ticks`."""
         link = self._links.get(process)
         return link is not None and self.now - link.heard >= self.silent_ticks
 

@@ -1,6 +1,14 @@
 """The addresses of the other members, and the calls between members other than Raft's.
 
-See docs/internals/formats/etcd_store.md.
+There are five calls (docs/internals/formats/etcd_store.md):
+
+    Ask     returns the status of a member
+    Join    asks the leader for a Raft peer id, for a member with an empty log
+    Renew   asks the leader to renew leases in its memory
+    Lease   asks the leader for the remaining seconds of a lease
+    Hash    returns the hash of a member's data up to a revision
+
+The *roster* is the replicated list of the members that the cluster should have.
 """
 
 from __future__ import annotations
@@ -34,11 +42,16 @@ SERVICE = "nokv.v1.EtcdMember"
 COMMIT_ASKS = 3
 """A call that makes its server commit an entry may take as long as this many questions."""
 HASH_S = 60.0
+"""Timeout of Hash, which reads all of a member's data."""
 
 
 @dataclass(frozen=True, slots=True)
 class Introduction:
-    """Identifies the calling member. `incarnation` is 0 unless it takes part."""
+    """Identifies the calling member.
+
+    `directory` is the random id of its data directory. `incarnation` is a number that rises at least with each start,
+    by which the others recognise an old copy of that directory. It is 0 unless the member takes part in Raft.
+    """
 
     node_id: int
     address: str
@@ -59,6 +72,7 @@ class MemberStatus:
     token: str = ""
     """The member's --initial-cluster-token."""
     extends: bool = False
+    """As in `Introduction`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,10 +121,11 @@ class PeerCalls:
         self.ask_s = ask_s
         self._ports = ports
         self._urls = urls
-        self._logged_errors: dict[str, str] = {}
-        self._connections: Counter[str] = Counter()
+        self._logged_errors: dict[str, str] = {}  # the last error of each address
+        self._connections: Counter[str] = Counter()  # how often `tls_for` was called for each address
 
     def _scheme(self, address: str) -> str:
+        """Return "http" or "https" for the member at `address`, or "" if that is unknown."""
         return self._urls.schemes.get(address, "") if self._urls else ""
 
     def _identities(self, address: str) -> list[Tls | None]:
@@ -127,6 +142,7 @@ class PeerCalls:
         return identities[attempt % len(identities)]
 
     async def ask_at(self, address: str, me: Introduction) -> MemberStatus | None:
+        """Return the status of the member at `address`, or None if the call fails."""
         return await self._call(address, "Ask", me, MemberStatus, self.ask_s)
 
     async def _call(self, address: str, name: str, me: Introduction, kind: type[T], timeout_s: float) -> T | None:
@@ -141,6 +157,7 @@ class PeerCalls:
             return None
 
     def _dial(self, address: str, tls: Tls | None) -> Any:
+        """Open a channel with the certificates `tls`. The port's own `dial` has only those of this member."""
         ports = self._ports
         return (ports.dial if tls is ports.tls else with_cluster(dial_with(tls), ports.cluster))(address)
 
@@ -171,7 +188,7 @@ class Peers(PeerCalls):
         self._leader_channel: Any = None
         self._directory = directory
         self._configured = config.peers
-        self._dialled: Counter[int] = Counter()
+        self._dialled: Counter[int] = Counter()  # how often `resolve` was called for each member
 
     def _scheme(self, address: str) -> str:
         members = self._directory.machine.roster.members.values()
@@ -179,10 +196,12 @@ class Peers(PeerCalls):
         return recorded or super()._scheme(address)
 
     def known(self) -> set[int]:
+        """Return the ids of all members that this one has heard of, except the removed ones."""
         roster = self._directory.machine.roster
         return {*roster.members, *self._configured, *self.heard} - roster.removed.keys()
 
     def addresses(self, node_id: int) -> list[str]:
+        """Return a member's distinct addresses: the recorded one, the announced one, and the configured one."""
         member = self._directory.machine.roster.members.get(node_id)
         found = member.peer_address if member else "", self.heard.get(node_id), self._configured.get(node_id)
         return list(dict.fromkeys(address for address in found if address))
@@ -194,7 +213,7 @@ class Peers(PeerCalls):
         return addresses[attempt % len(addresses)] if addresses else None
 
     async def ask(self, nodes: Iterable[int], me: Introduction) -> list[MemberStatus]:
-        """Return the responses of the `nodes` that answer in time."""
+        """Return the responses of the `nodes` that answer in time, and learn missing addresses from them."""
         targets = [(node_id, address) for node_id in sorted(nodes) for address in self.addresses(node_id)]
         answers = await asyncio.gather(*(self.ask_at(address, me) for _, address in targets))
         found: dict[int, MemberStatus] = {}
@@ -214,7 +233,8 @@ class Peers(PeerCalls):
             if (address := self.resolve(node_id)) is None:
                 return []
             self._leader_id = node_id
-            self._leader_channel = self._dial(address, self._identities(address)[0])
+            preferred_tls, *_ = self._identities(address)
+            self._leader_channel = self._dial(address, preferred_tls)
         try:
             return decode(await _unary(self._leader_channel, "Renew", lease_ids, timeout_s), list[int])
         except RpcError:
@@ -228,6 +248,7 @@ class Peers(PeerCalls):
             await channel.close(None)
 
     async def join(self, node_id: int, me: Introduction) -> Admission:
+        """Ask the leader `node_id` for a peer id. After a failed call, the result says to ask again."""
         address = self.resolve(node_id) or ""
         return await self._call(address, "Join", me, Admission, COMMIT_ASKS * self.ask_s) or Admission()
 

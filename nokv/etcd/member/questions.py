@@ -18,8 +18,10 @@ __all__ = ["NO_LEASE", "Questions"]
 log = logging.getLogger("nokv.etcd")
 
 ATTEMPTS = 5
+"""`seconds_left` asks the leader this often, with a pause of RETRY_S, before it fails."""
 RETRY_S = 0.2
 NO_LEASE = -1
+"""The remaining seconds of a lease that does not exist."""
 
 
 class Questions:
@@ -48,6 +50,7 @@ class Questions:
         raise errors.TIMEOUT()
 
     async def answer_lease(self, question: Question) -> tuple[int | None]:
+        """Return the remaining seconds of the lease `question.subject`, or NO_LEASE. Only the leader has an answer."""
         node = self._node
         try:
             await node.barrier()
@@ -55,12 +58,13 @@ class Questions:
             if node.leads and lease is not None and lease.restarted and len(node.machine.roster.members) > 1:
                 # The next leader may count from an earlier renewal. Renewing now keeps this answer valid under that
                 # leader too.
-                await node.command(Op.RENEW, question.subject, 0)
+                await node.command(Op.RENEW, question.subject, 0)  # A renewal ignores its second argument.
         except RpcError:
             return (None,)  # the caller asks again
         return (self._left_here(question.subject) if node.leads else None,)
 
     def _left_here(self, lease_id: int) -> int:
+        """Return a lease's remaining seconds on this member's clock, between 0 and its TTL, or NO_LEASE."""
         self._node.read_clock()
         leases = self._node.machine.leases
         lease = leases.live.get(lease_id)
@@ -69,7 +73,8 @@ class Questions:
     async def compare_hashes(self) -> None:
         """Raise Corruption if a running member has different data at this member's revision."""
         node, keyspace = self._node, self._node.directory.keyspace
-        question, mine = Question(keyspace.revision, keyspace.compacted), None
+        question = Question(keyspace.revision, keyspace.compacted)
+        mine = None  # This member's hash is computed only when there is another to compare it with.
         for node_id in sorted(node.machine.roster.members.keys() - {node.config.node_id}):
             try:
                 theirs = await self._peers.question(node_id, "Hash", question)

@@ -33,22 +33,30 @@ class Renewals:
         self._node = node
         self._peers = peers
         self._waiting: list[tuple[int, Reply]] = []  # the lease id and the reply of each renewal for `_ask`
-        self._asking: asyncio.Task[None] | None = None
-        self._confirmed_until_ns = -math.inf
+        self._asking: asyncio.Task[None] | None = None  # runs `_ask` while renewals are waiting
+        self._confirmed_until_ns = -math.inf  # Until then, the leader may renew without a new read index.
 
     def renew(self, lease_id: int, reply: Reply) -> None:
         """Renew a lease, and pass the LeaseKeepAliveResponse or an error to `reply`."""
         node = self._node
-        if node.leads and self._is_current() and (ttl_s := self._extend([lease_id])[0]):
-            self._finish(lease_id, ttl_s, reply)
-            return
+
+        # 1. A leader whose term is confirmed answers at once.
+        if node.leads and self._is_current():
+            (ttl_s,) = self._extend([lease_id])
+            if ttl_s:
+                self._finish(lease_id, ttl_s, reply)
+                return
+
+        # 2. The renewal has to wait, so keep the lease from expiring until it is answered.
         node.expiries.hold(lease_id)
-        reply = partial(self._release, lease_id, reply)
+        release_and_reply = partial(self._release, lease_id, reply)
+
+        # 3. Use the log if there is no leader to ask, or if this leader has logged no renewal of it in its term.
         needs_log = node.leads and not node.machine.leases.is_kept_alive(lease_id)
         if needs_log or not node.leader_id:
-            self._finish(lease_id, 0, reply)
+            self._finish(lease_id, ttl_s=0, reply=release_and_reply)
         else:
-            self._waiting.append((lease_id, reply))
+            self._waiting.append((lease_id, release_and_reply))
             if self._asking is None:
                 self._asking = asyncio.create_task(self._ask())
 
@@ -60,7 +68,7 @@ class Renewals:
         try:
             if not node.leads or not any(map(node.machine.leases.is_kept_alive, lease_ids)):
                 return [0] * len(lease_ids)
-            if not self._is_current():
+            if not self._is_current():  # Confirm the term with a read index.
                 asked_ns = node.ports.clock.monotonic_ns()
                 await node.barrier()
                 self._confirmed_until_ns = max(self._confirmed_until_ns, asked_ns + UNCONFIRMED_S * 1e9)
@@ -82,13 +90,16 @@ class Renewals:
         timeout_s = node.config.election_ticks * node.config.tick_interval_s
         while self._waiting:
             batch, self._waiting = self._waiting[:ENTRY_COMMANDS_MAX], self._waiting[ENTRY_COMMANDS_MAX:]
-            lease_ids, ttls = [lease_id for lease_id, _ in batch], []
+            lease_ids = [lease_id for lease_id, _ in batch]
+            ttls: list[int] = []
             if node.leads:
                 ttls = await self.answer(lease_ids)
             elif node.leader_id:
-                with suppress(RpcError):  # the log outlives a leader
+                with suppress(RpcError):  # The renewals then go through the log, which survives a leader change.
                     ttls = await self._peers.renew(node.leader_id, lease_ids, timeout_s)
-            if len(ttls) != len(batch):  # The others would only wait for the same failure.
+
+            # If no leader has answered, all waiting renewals go through the log, because later calls would fail too.
+            if len(ttls) != len(batch):
                 batch, self._waiting = batch + self._waiting, []
                 ttls = [0] * len(batch)
             for (lease_id, reply), ttl_s in zip(batch, ttls, strict=True):
@@ -103,6 +114,7 @@ class Renewals:
             self._node.submit(Op.RENEW, "", arguments(lease_id, 0), reply)
 
     def _release(self, lease_id: int, reply: Reply, response: bytes | RpcError) -> None:
+        """Let the lease expire again, and pass the response to the client."""
         self._node.expiries.release(self._node.machine.leases, lease_id)
         reply(response)
 
@@ -113,6 +125,7 @@ class Renewals:
         return caught_up and node.ports.clock.monotonic_ns() < self._confirmed_until_ns
 
     def _extend(self, lease_ids: list[int]) -> list[int]:
+        """Renew leases in this leader's memory, and return their TTLs."""
         node = self._node
         if not node.owns_leases or node.applying:
             return [0] * len(lease_ids)

@@ -31,9 +31,11 @@ WAITING_MAX = 50_000
 WAITING_BYTES_MAX = 128 << 20
 """The limits on waiting requests. Further ones are refused with "too many requests"."""
 
-_Write = tuple[Command, Reply, float]  # with the time of its arrival
+_Write = tuple[Command, Reply, float]
+"""A command, which is (operation, user, encoded request), with its reply and the time of its arrival."""
 _arrival_s = itemgetter(2)  # of a _Write
 _Read = tuple[Callable[[], bytes | None], Reply]
+"""The arguments of `answer`."""
 
 
 def answer(read: Callable[[], bytes | None], reply: Reply) -> None:
@@ -49,6 +51,8 @@ def answer(read: Callable[[], bytes | None], reply: Reply) -> None:
 
 @dataclass(slots=True)
 class _Proposed:
+    """The writes of one proposal that has not been applied yet."""
+
     sequence: int
     term: int
     writes: list[_Write]
@@ -58,7 +62,8 @@ class Writes:
     """The writes of this member's clients.
 
     A write waits in `queue` until it is proposed, and then in `_proposed` until it is applied or fails. `waiting`
-    counts the writes in both."""
+    counts the writes in both. `session` identifies this run of the process in its proposals, which are numbered by a
+    rising `sequence`."""
 
     def __init__(self, session: int) -> None:
         self.session = session
@@ -68,9 +73,10 @@ class Writes:
         self._waiting_bytes = 0
         self._proposed: deque[_Proposed] = deque()
         self._sequence = 0
-        self._proposed_s = 0.0
+        self._proposed_s = 0.0  # the time of the last proposal
 
     def add(self, command: Command, reply: Reply, now_s: float) -> None:
+        """Queue a write, or refuse it through `reply` if too many are waiting."""
         if self.waiting >= WAITING_MAX or self._waiting_bytes >= WAITING_BYTES_MAX:
             return reply(errors.TOO_MANY_REQUESTS())
         _, _, data = command
@@ -103,7 +109,7 @@ class Writes:
         return []
 
     def void_before(self, term: int, sequence: int = 0) -> None:
-        """Requeue the commands of all earlier proposals, which can no longer take effect."""
+        """Requeue the commands of all proposals before (`term`, `sequence`), which can no longer take effect."""
         again: list[_Write] = []
         while self._proposed and (self._proposed[0].term, self._proposed[0].sequence) < (term, sequence):
             again += self._proposed.popleft().writes
@@ -120,6 +126,7 @@ class Writes:
             self._fail(self._proposed.popleft().writes, errors.TIMEOUT)
 
     def fail_older(self, arrived_s: float, error: Callable[[], RpcError]) -> None:
+        """Fail the writes that arrived before `arrived_s`. A proposal fails as a whole, with its oldest write."""
         while self._proposed and _arrival_s(self._proposed[0].writes[0]) < arrived_s:
             self._fail(self._proposed.popleft().writes, error)
         while self.queue and _arrival_s(self.queue[0]) < arrived_s:
@@ -142,6 +149,8 @@ class Writes:
 
 @dataclass(slots=True)
 class _Round:
+    """The reads that share one read index. `arrived_s` is the time at which that was first requested."""
+
     context: bytes  # the session and a rising number, so a later round has a higher context
     reads: deque[_Read]
     arrived_s: float
@@ -156,14 +165,15 @@ class Reads:
     """
 
     def __init__(self, session: int) -> None:
-        self.queue: deque[_Read] = deque()
+        self.queue: deque[_Read] = deque()  # the reads that have no round yet
         self._session = session.to_bytes(8)
         self._rounds: deque[_Round] = deque()
-        self._count = 0
+        self._count = 0  # the number of the newest round
         self.waiting = 0
-        self._asked_s = 0.0
+        self._asked_s = 0.0  # the time of the last request for a read index
 
     def add(self, read: Callable[[], bytes | None], reply: Reply) -> None:
+        """Queue a read, or refuse it through `reply` if too many are waiting."""
         if self.waiting >= WAITING_MAX:
             return reply(errors.TOO_MANY_REQUESTS())
         self.waiting += 1
@@ -175,8 +185,10 @@ class Reads:
             self._count += 1
             self._rounds.append(_Round(self._session + self._count.to_bytes(8), self.queue, now_s))
             self.queue = deque()
-        elif not self._rounds or self._rounds[-1].index is not None or now_s < self._asked_s + RETRY_S:
-            return None
+        elif not self._rounds or self._rounds[-1].index is not None:
+            return None  # No round is waiting for its index.
+        elif now_s < self._asked_s + RETRY_S:
+            return None  # The last request may still be answered.
         self._asked_s = now_s
         return self._rounds[-1].context
 
@@ -207,6 +219,7 @@ class Reads:
         return True
 
     def fail_older(self, arrived_s: float, error: Callable[[], RpcError]) -> None:
+        """Fail the reads of the rounds that began before `arrived_s`."""
         while self._rounds and self._rounds[0].arrived_s < arrived_s:
             for _, reply in self._rounds.popleft().reads:
                 self.waiting -= 1

@@ -1,7 +1,8 @@
 """Truncates the Raft log, and sends snapshots to members that need entries that are no longer in it.
 
-A snapshot is the engine's export of the shared rows. The receiver stages its tables in `snapshots/`, and ingests them
-together with tables that delete its own rows. That is atomic, so a crash leaves either the old or the new state.
+A snapshot is the engine's export of the shared rows, which are those that all members have in common. The receiver
+stages its tables in `snapshots/`, and ingests them together with tables that delete its own rows. That is atomic, so a
+crash leaves either the old or the new state.
 """
 
 from __future__ import annotations
@@ -36,6 +37,7 @@ HELD_LOG_FACTOR = 8
 LOG_ENTRIES_MAX = 20_000
 """The limit on the number of entries. Small entries cost more memory and restart time than their size suggests."""
 RETRY_S = 1.0
+"""After an export has failed, no new one starts for this long."""
 
 
 @dataclass(slots=True)
@@ -70,7 +72,8 @@ class _Staging:
 
     def finish(self) -> None:
         self._incoming.close()
-        self._sync(next(reversed(self._incoming.written)))  # Each earlier table was synced when the next one began.
+        last_table = next(reversed(self._incoming.written))
+        self._sync(last_table)  # Each earlier table was synced when the next one began.
         self._finished()
 
     def abort(self) -> None:
@@ -114,6 +117,7 @@ class Snapshots:
             remove_copies(self._files, folder)
 
         # 2. Find the entries that other members still need. Keep the export only while one of them may need it too.
+        # `fill` is the log's size as a multiple of its limit, in bytes or in entries, whichever is larger.
         fill = max(entries.live_bytes / self._log_bytes_max, (applied.index - entries.first_index()) / LOG_ENTRIES_MAX)
         exported = None if self._export is None else self._export.metadata.index
         needed = needed_index(raft, entries.first_index(), exported) if fill < HELD_LOG_FACTOR else None
@@ -123,13 +127,15 @@ class Snapshots:
         # 3. Cut a log that is over its limit to half of it. Entries whose rows are not flushed must stay.
         if fill <= 1 or self._busy:
             return
-        index = max(entries.suffix_start(self._log_bytes_max // 2) - 1, applied.index - LOG_ENTRIES_MAX // 2)
+        first_kept = entries.suffix_start(self._log_bytes_max // 2)
+        index = max(first_kept - 1, applied.index - LOG_ENTRIES_MAX // 2)  # the last entry to remove
         if needed is not None:
             index = min(index, needed)
             if index < entries.first_index():
                 return
         flushed = directory.flushed_index()
-        if not entries.compact(min(index, flushed), applied.membership) and flushed < applied.index:
+        was_cut = entries.compact(min(index, flushed), applied.membership)
+        if not was_cut and flushed < applied.index:  # A flush lets a later tick cut it.
             self._busy = True
             self._spawn(self._flush())
 
@@ -168,6 +174,7 @@ class Snapshots:
         self._busy = False
 
     def payload(self, metadata: SnapshotMetadata) -> SnapshotPayload | None:
+        """Return the tables of the snapshot with this `metadata`, or None if that export has been dropped."""
         export = self._export
         if export is None or export.metadata.index != metadata.index:
             return None  # The receiver will refuse it, and Raft will ask again.
@@ -176,6 +183,7 @@ class Snapshots:
 
     # -- receiving ----------------------------------------------------------------------------------------------------
     def begin(self, offer: SnapshotOffer, /) -> _Staging:
+        """Begin to receive the offered snapshot into a new folder."""
         if not offer.total_bytes or offer.message.snapshot is None:
             raise Corruption("the snapshot has no tables")
         index, folder = offer.message.snapshot.metadata.index, self._new_folder()
@@ -191,7 +199,9 @@ class Snapshots:
         deletions = self._new_folder()
         directory.expect_snapshot(index)
         await asyncio.to_thread(directory.db.export_sst, deletions, SHARED_ROWS, tombstones=True)
-        if installs := wanted():
+
+        installs = wanted()
+        if installs:
             directory.install([_paths(files, deletions), _paths(files, staged)])
             if (found := directory.machine.applied.index) != index:
                 raise Corruption("the snapshot has another index than announced", expected=index, found=found)

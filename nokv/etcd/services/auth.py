@@ -32,6 +32,7 @@ PASSWORD_BYTES = 72
 HASHING_MAX = 64
 """Maximum number of passwords that are waiting to be hashed. Further requests are refused."""
 _HASH = re.compile(r"\$2[aby]\$\d\d\$[./A-Za-z0-9]{53}")
+"""A bcrypt hash: the version, the cost in two digits, and then the salt and the checksum in bcrypt's base 64."""
 _CHANGES = {  # each method's command, and the request fields that are its arguments
     "AuthEnable": (Op.ENABLE_AUTH, ()),
     "AuthDisable": (Op.DISABLE_AUTH, ()),
@@ -45,11 +46,13 @@ _CHANGES = {  # each method's command, and the request fields that are its argum
 
 
 class AuthService:
+    """Serves etcd's methods for users, roles and tokens. The *accounts* are the replicated users and roles."""
+
     def __init__(self, gate: Gate) -> None:
         self._gate = gate
         self._node = gate.node
-        self._threads = asyncio.Semaphore(2)
-        self._hashing = 0
+        self._threads = asyncio.Semaphore(2)  # limits the passwords that are hashed at a time
+        self._hashing = 0  # the passwords that are being hashed, or wait for that
         self._refused_logins = RefusedLogins()
 
     def register(self) -> None:
@@ -72,6 +75,7 @@ class AuthService:
             self._hashing -= 1
 
     async def _new_hash(self, request: pb.AuthUserAddRequest | pb.AuthUserChangePasswordRequest) -> str:
+        """Return the hash of the request's password with a new salt."""
         if request.hashedPassword:
             raise RpcError(StatusCode.UNIMPLEMENTED, "etcdserver: hashedPassword is not supported, send the password")
         return await self._bcrypt(request.password, bcrypt.gensalt(self._node.config.bcrypt_cost, prefix=b"2a"))
@@ -83,13 +87,18 @@ class AuthService:
         accounts = self._node.machine.accounts
         if not accounts.enabled:
             raise errors.AUTH_NOT_ENABLED()
+
+        # 1. Verify the password.
         stored = accounts.users[request.name].password if request.name in accounts.users else ""
         revision = accounts.revision  # of the password that is verified
         # An unknown user takes as long as a wrong password.
         salt = stored.encode() if _HASH.fullmatch(stored) else bcrypt.gensalt(self._node.config.bcrypt_cost)
-        if not secrets.compare_digest((await self._bcrypt(request.password, salt)).encode(), stored.encode()):
+        given = await self._bcrypt(request.password, salt)
+        if not secrets.compare_digest(given.encode(), stored.encode()):
             self._refused_logins.wrong_password(caller.peer, request.name if request.name in accounts.users else None)
             raise errors.AUTH_FAILED()
+
+        # 2. Issue the token. A JWT is only signed, but the digest of a simple token goes through the log.
         if (web_tokens := self._node.config.web_tokens) is not None:
             return pb.AuthenticateResponse(token=web_tokens.issue(request.name, revision))
         # The command names the verified hash, so that it fails if the password has been changed meanwhile.
@@ -99,6 +108,7 @@ class AuthService:
 
     # -- changes: the state machine checks that the user is an admin --------------------------------------------------
     async def _change(self, op: Op, fields: tuple[str, ...], request: Any, caller: Caller) -> bytes:
+        """Serve a method of `_CHANGES`: submit the command `op` with these `fields` of the request."""
         user = await self._gate.admit(caller, on_keys=False)
         return await self._node.command(op, *(getattr(request, name) for name in fields), user=user)
 
@@ -112,7 +122,8 @@ class AuthService:
         return await self._node.command(Op.SET_PASSWORD, request.name, await self._new_hash(request), user=user)
 
     async def grant(self, request: pb.AuthRoleGrantPermissionRequest, caller: Caller) -> bytes:
-        user, given = await self._gate.admit(caller, on_keys=False), request.perm
+        user = await self._gate.admit(caller, on_keys=False)
+        given = request.perm
         if not request.HasField("perm"):
             raise errors.PERMISSION_NOT_GIVEN()
         if not READ <= given.permType <= READ_WRITE:

@@ -1,4 +1,7 @@
-"""The Cluster service. It changes the roster, and waits until the leader has updated Raft's membership."""
+"""The Cluster service. It changes the roster, and waits until the leader has updated Raft's membership.
+
+The *roster* is the replicated list of the members that the cluster should have.
+"""
 
 from __future__ import annotations
 
@@ -40,6 +43,8 @@ def _address_of(urls: Sequence[str]) -> str:
 
 
 class ClusterService:
+    """Serves etcd's Member* methods. Removals at one member run one at a time, so each checks the current voters."""
+
     def __init__(self, gate: Gate, membership: Membership) -> None:
         self._gate = gate
         self._node = gate.node
@@ -59,7 +64,9 @@ class ClusterService:
                 name=member.name,
                 peerURLs=[f"{member.peer_scheme or scheme}://{member.peer_address}"],
                 # A member that has never started has no client address, and so no URL.
-                clientURLs=member.client_urls or [f"{scheme}://{member.client_address}"] * bool(member.client_address),
+                clientURLs=(
+                    member.client_urls or ([f"{scheme}://{member.client_address}"] if member.client_address else [])
+                ),
                 isLearner=member.learner,
             )
             for node_id, member in sorted(self._node.machine.roster.members.items())
@@ -109,8 +116,10 @@ class ClusterService:
                 raise errors.NOT_ENOUGH_STARTED()
             others = await self._membership.ask_others()
             working = {other.report.node_id for other in others if other.report.knows_leader}
-            if len(left & {node.config.node_id, *working}) <= len(left) // 2:
+            working_voters = left & {node.config.node_id, *working}
+            if len(working_voters) <= len(left) // 2:
                 raise errors.UNHEALTHY()
+
             await node.command(Op.REMOVE_MEMBER, request.ID)
             if node.config.node_id != request.ID:  # A member may never learn that Raft has removed it.
                 await node.until(lambda: request.ID not in self._voters())
@@ -122,10 +131,13 @@ class ClusterService:
         await node.barrier()
         if not node.machine.roster.member(request.ID).learner:
             raise errors.NOT_LEARNER()
+
+        # The learner must answer and have caught up, because a majority may need its vote from now on.
         applied = node.machine.applied.index
         answers = [other for other in await self._membership.ask_others() if other.report.node_id == request.ID]
         if not any(has_caught_up(learner.applied_index, applied) for learner in answers):
             raise errors.LEARNER_NOT_READY()
+
         await node.command(Op.PROMOTE_MEMBER, request.ID)
         await node.until(lambda: request.ID in self._voters())
         return pb.MemberPromoteResponse(members=self._members())

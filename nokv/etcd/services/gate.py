@@ -63,17 +63,23 @@ class Gate:
 
     # -- methods ------------------------------------------------------------------------------------------------------
     def add_direct(self, name: str, role: Role, method: Direct) -> None:
-        """Add a method that runs without a task. Only a call that has to wait for `admit` gets one."""
+        """Add a method that runs without a task. Only a call that has to wait for `admit` gets one.
+
+        `role` is the role that the caller's certificate needs.
+        """
         node, kind = self.node, METHODS[name].request
 
         async def later(request: Any, data: bytes, caller: Caller) -> bytes:
-            user = await self.admit(caller, learners=name == "Range" and request.serializable)
+            is_local_read = name == "Range" and request.serializable  # A learner serves only these.
+            user = await self.admit(caller, learners=is_local_read)
             return await replied(partial(method, request, data, caller, user))
 
         def unary(data: bytes, caller: Caller, reply: Reply) -> None:
             try:
                 require(caller, role)
                 request, user = self.parse(kind, data), self._known_user(caller)
+                # `admit` has to decide if the token is unknown here, if this member is a learner or knows no leader, or
+                # if the cluster has not been founded yet.
                 if user is None or node.is_learner or not (node.leader_id and node.machine.roster.cluster_id):
                     self.spawn(later(request, data, caller), reply)
                 else:
@@ -92,6 +98,8 @@ class Gate:
         self.streams[METHODS[name].path] = stream
 
     def _start(self, name: str, role: Role, handler: Handler, data: bytes, caller: Caller, reply: Reply) -> None:
+        """Serve one call of a coroutine method as a task. A successful call that needs an admin is logged."""
+
         async def serve() -> bytes:
             require(caller, role)
             response = await handler(self.parse(METHODS[name].request, data), caller)
@@ -124,6 +132,7 @@ class Gate:
 
     # -- checks -------------------------------------------------------------------------------------------------------
     def parse(self, kind: Any, data: bytes) -> Any:
+        """Decode a request of the protobuf class `kind`. Raise gRPC's own errors if it is too large or malformed."""
         if len(data) > self._message_bytes_max:
             text = f"grpc: received message larger than max ({len(data)} vs. {self._message_bytes_max})"
             raise RpcError(StatusCode.RESOURCE_EXHAUSTED, text)
@@ -146,12 +155,17 @@ class Gate:
     async def admit(self, caller: Caller, *, admin: bool = False, learners: bool = False, on_keys: bool = True) -> str:
         """Check the caller, wait for `ready`, and return the user name, which is "" for an anonymous caller.
 
-        As in etcd, a change of the accounts ends a JWT only for calls `on_keys`, which those of an `admin` are not."""
+        With `admin`, both the certificate and the user must be an admin's. `learners` is passed to `ready`. `on_keys`
+        is true for a call that works on keys or leases. As in etcd, only such a call refuses a JWT that was issued
+        before the last change of the users and roles, and an `admin` call never does.
+        """
         require(caller, Role.ADMIN if admin else Role.READER)
         await self.ready(caller, learners=learners)
         if self._known_user(caller) is None:
             await self.node.barrier()  # Another member may have just issued the token.
-        user, accounts = self._known_user(caller, on_keys=on_keys and not admin), self.node.machine.accounts
+
+        user = self._known_user(caller, on_keys=on_keys and not admin)
+        accounts = self.node.machine.accounts
         if user is None and accounts.enabled:
             raise errors.INVALID_TOKEN()
         if admin:
@@ -175,4 +189,6 @@ class Gate:
         if not grows or node.machine.keyspace.size_bytes + len(data) <= config.quota_bytes:
             node.submit(op, user, data, reply)
         else:
-            node.submit(Op.ALARM, "", arguments(config.node_id, NO_SPACE, True), lambda _: reply(errors.NO_SPACE()))
+            is_raised = True  # The same command clears an alarm.
+            alarm = arguments(config.node_id, NO_SPACE, is_raised)
+            node.submit(Op.ALARM, "", alarm, lambda _: reply(errors.NO_SPACE()))

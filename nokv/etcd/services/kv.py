@@ -1,4 +1,8 @@
-"""The KV service. A write goes through the log, and a read runs on the state of the member that has received it."""
+"""The KV service. A write goes through the log, and a read runs on the state of the member that has received it.
+
+Nothing here may block the event loop. A long read is therefore a generator (`Steps`) that runs in *slices* of limited
+cost. A read runs `without_waiting`, so it raises NotInMemory if it needs the disk, and is then continued on a thread.
+"""
 
 from __future__ import annotations
 
@@ -23,6 +27,8 @@ __all__ = ["KvService"]
 
 
 class KvService:
+    """Serves etcd's methods on keys. All but `compact` get the request both parsed and as `data`, and call `reply`."""
+
     def __init__(self, gate: Gate) -> None:
         self._gate = gate
         self._node = gate.node
@@ -39,15 +45,16 @@ class KvService:
         node = self._node
 
         def read() -> bytes | None:
-            if node.machine.guarded:
+            if node.machine.guarded:  # Authentication or an alarm is on.
                 node.machine.check(user, [(RANGE, request)])
             if not request.range_end:
-                # A single key needs no snapshot. The state of the machine may have a part of an entry, though.
+                # A single key needs no snapshot. While an entry is half applied, the state machine's view has a part of
+                # its changes, so the directory's is read instead. A read needs no leases, hence the empty tuple.
                 kv = KeyValues(node.directory.keyspace, ()) if node.applying else node.machine.kv
                 try:
                     return node.header() + without_waiting(kv.get, request)
                 except NotInMemory:
-                    pass  # a read in slices goes on from the disk
+                    pass  # `_read_in_slices` can wait for the disk.
             return self._read_in_slices(lambda kv: kv.range(request), reply)
 
         check_range(request)
@@ -78,7 +85,8 @@ class KvService:
     def put(self, request: pb.PutRequest, data: bytes, caller: Caller, user: str, reply: Reply) -> None:
         check_put(request)
         try:
-            # Applying the put reads the key's head, so this tests whether that row is in memory.
+            # Applying the put reads the row with the key's newest version, which is b"k" and the key. This tests
+            # whether that row is in memory.
             without_waiting(self._node.directory.db.get, b"k" + request.key)
         except NotInMemory:
             self._gate.spawn(self._put_after_load(request.key, data, user), reply)

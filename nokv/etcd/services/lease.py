@@ -1,4 +1,4 @@
-"""The Lease service."""
+"""The Lease service, which grants, renews, revokes and describes etcd's leases."""
 
 from __future__ import annotations
 
@@ -41,19 +41,23 @@ class LeaseService:
         self._gate.add_stream("LeaseKeepAlive", self.keep_alive)
 
     async def _user(self, caller: Caller) -> str:
+        """Admit the caller and return its user name. Raise RpcError if authentication is on and it has none."""
         user = await self._gate.admit(caller)
         self._node.machine.accounts.check_known(user)
         return user
 
     async def grant(self, request: pb.LeaseGrantRequest, caller: Caller) -> bytes:
         user = await self._user(caller)
-        lease_id = request.ID or (self._node.ports.rng.getrandbits(62) | 1 << 62)  # positive, and never 0
+        # Without an id from the client, choose a random one. Bit 62 is set, so that it is a positive int64 and never 0.
+        lease_id = request.ID or (self._node.ports.rng.getrandbits(62) | 1 << 62)
         return await replied(partial(self._gate.write, Op.GRANT, user, arguments(lease_id, request.TTL), grows=True))
 
     async def revoke(self, request: pb.LeaseRevokeRequest, caller: Caller) -> bytes:
+        # All commands on leases have a second argument, which a revocation ignores.
         return await self._node.command(Op.REVOKE, request.ID, 0, user=await self._user(caller))
 
     async def time_to_live(self, request: pb.LeaseTimeToLiveRequest, caller: Caller) -> pb.LeaseTimeToLiveResponse:
+        """Return a lease's remaining seconds, which are -1 if it does not exist, and its keys if they are asked for."""
         user = await self._user(caller)
         left_s = await self._questions.seconds_left(request.ID)
         machine = self._node.machine
@@ -61,6 +65,8 @@ class LeaseService:
         if lease is None or left_s == NO_LEASE:
             return pb.LeaseTimeToLiveResponse(ID=request.ID, TTL=-1)
         response = pb.LeaseTimeToLiveResponse(ID=request.ID, TTL=left_s, grantedTTL=lease.ttl_s)
+
+        # The keys are read in batches on a thread, because there may be many. The user must be allowed to read each.
         if request.keys:
             directory, is_admin = self._node.directory, machine.accounts.is_admin(user)
             slices = directory.keyspace.as_saved(directory.snapshot()).attached(request.ID)

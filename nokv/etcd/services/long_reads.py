@@ -1,6 +1,7 @@
 """Schedules reads that need several slices. They run in rotation, one slice per event-loop iteration.
 
-A read that needs the disk begins again on its snapshot, and its slices then run on other threads.
+A read is a generator (`Steps`), and a *slice* is as much of its work as SLICE_COST allows, where one unit is about one
+key. A read that needs the disk begins again on its snapshot, and its slices then run on other threads.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ __all__ = ["SLICE_COST", "LongReads"]
 SLICE_COST = 100
 """The budget of a slice. A short request needs a few loop iterations, and waits for one slice in each."""
 LARGE_SLICES = 200
+"""A read counts as large from this many slices on."""
 LARGE_READS_MAX = 2
 """Maximum number of reads that continue beyond LARGE_SLICES slices. This bounds the memory of partial responses."""
 INLINE_BYTES_MAX = 1 << 20
@@ -29,6 +31,8 @@ INLINE_BYTES_MAX = 1 << 20
 
 
 class LongReads:
+    """Finishes the long reads of one member. `cold_reads` has the threads that may wait for the disk."""
+
     def __init__(self, cold_reads: ColdReads) -> None:
         self._cold_reads = cold_reads
         self._slice_lock = asyncio.Lock()
@@ -45,15 +49,20 @@ class LongReads:
                 stack.enter_context(closing(steps))
             on_threads = begin()  # This generator does nothing unless the read turns out to need the disk.
             cooldowns = Cooldowns()
-            parts, slices = None, 0
+            parts = None  # `advance` returns the encoded parts of the response after the last slice.
+            slices = 0
             while parts is None:
                 slices += 1
                 if slices == LARGE_SLICES:
                     await stack.enter_async_context(self._large)
+
+                # Once the read has needed the disk, each slice runs on a thread.
                 if steps is None:
                     _check_caller(reply)
                     parts = await self._cold_reads.on_thread(partial(advance, on_threads, SLICE_COST))
                     continue
+
+                # Until then it runs on the event loop, after other requests and threads have had time to run.
                 async with self._slice_lock:  # The lock is fair, which makes the reads take turns.
                     await asyncio.sleep(0)
                     await cooldowns.take()
@@ -62,6 +71,7 @@ class LongReads:
                         parts = without_waiting(advance, steps, SLICE_COST)
                     except NotInMemory:
                         steps = None
+
             if sum(map(len, parts)) <= INLINE_BYTES_MAX:
                 return b"".join([header, *parts])
             return await asyncio.to_thread(b"".join, [header, *parts])

@@ -22,7 +22,9 @@ __all__ = ["HOLD_MS", "ControlPlane"]
 logger = logging.getLogger("nokv.promotion")
 
 HOLD_MS = 30_000
+"""How long the coordinator keeps a pinned timestamp unless the pin is renewed."""
 RENEW_S = 5.0
+"""The interval at which `ControlPlane.pinned` renews its pin."""
 _T = TypeVar("_T")
 
 
@@ -55,13 +57,13 @@ class ControlPlane:
     def pin(self, timestamp: int) -> int:
         """Keep the versions of `timestamp`, or of a new one if they may be gone, and return that timestamp.
 
-        Automatic placement is paused too, because it could remove the source's replicas before they are compared.
-        Both last for about HOLD_MS.
+        A `timestamp` of 0 asks for a new one. Automatic placement is paused too, because it could remove the replicas
+        in the promoted directory before they are compared with their copies. Both last for about HOLD_MS.
         """
         state = self.state()
         if _places_replicas(state):
             # A request for at least one replica is always met already, but it displaces the automatic placement.
-            self.call(state, lambda calls: calls.request_repair(1, 0))
+            self.call(state, lambda calls: calls.request_repair(replicas=1, successor=0))
         if timestamp and self.call(state, lambda calls: calls.renew_hold(timestamp, HOLD_MS)):
             return timestamp
         return self.call(state, lambda calls: calls.tso(hold_ms=HOLD_MS))
@@ -85,9 +87,11 @@ class ControlPlane:
         finally:
             ended.set()
         thread.join()
+
+        # A request for 0 replicas withdraws the one with which `pin` has paused the placement.
         try:
             if _places_replicas(state := self.state()):
-                self.call(state, lambda calls: calls.request_repair(0, 0))
+                self.call(state, lambda calls: calls.request_repair(replicas=0, successor=0))
         except NoKVError as error:
             logger.debug("placement resumes when the pause expires: %s", error)
 

@@ -26,6 +26,8 @@ SKIPPED_DIRECTORIES = ("site-packages", "dist-packages")
 
 @dataclass(slots=True)
 class Counts:
+    """The numbers of files that `read_entries` has read or skipped so far."""
+
     files: int = 0
     unreadable: int = 0
     not_regular: int = 0  # sockets, pipes, broken links
@@ -53,6 +55,7 @@ def read_entries(source: Path, counts: Counts) -> Iterator[tuple[bytes, bytes]]:
 
 
 def chunks(key: bytes, value: bytes, counts: Counts) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the entry itself or, if its value exceeds VALUE_MAX, its pieces under numbered keys."""
     if len(value) <= VALUE_MAX:
         yield key, value
         return
@@ -66,6 +69,7 @@ def _directory(source: Path, counts: Counts) -> Iterator[tuple[bytes, bytes]]:
         counts.unreadable += 1
 
     for folder, names, files in os.walk(source, onerror=cannot_list):
+        # `os.walk` descends into the folders that are left in this list, in their order.
         names[:] = sorted(name for name in names if name not in SKIPPED_DIRECTORIES)
         for name in sorted(files):
             path = os.path.join(folder, name)
@@ -93,7 +97,7 @@ def _file(source: Path, counts: Counts) -> Iterator[tuple[bytes, bytes]]:
                 yield from chunks(key, value, counts)
             return
     except NotRows:
-        pass  # raised before the first row
+        pass  # It is raised before the first row, so nothing has been yielded and the file can be read again.
     with open(source, "rb") as raw, packed_errors(name):
         for number, line in enumerate(open_text(raw, name), 1):
             if line.strip():

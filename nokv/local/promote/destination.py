@@ -31,6 +31,7 @@ __all__ = ["Destination", "check_stores", "check_unused", "choose_stores", "own_
 
 MESSAGE_BYTES_MAX = 1 << 16
 REACH_S = 15.0
+"""Timeout of each call to a store in `check_stores`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -53,13 +54,17 @@ def check_unused(state: ClusterState, destination: Destination, workdir: str) ->
     """Raise PreconditionFailed if the cluster has regions, because the directory's region covers all keys."""
     if not state.routes:
         return
+
+    # The directory is refused in any case. The best advice depends on whether the cluster has keys.
     has_data = False
     # A region whose only store is gone cannot be read. Its keys are then no reason to keep the cluster.
     with suppress(Unavailable), nokv.connect(list(destination.coordinators), tls_dir=destination.tls_dir) as db:
         has_data = any(list(db.family(name).scan(limit=1, values=False)) for name in db.families())
+
     name = ",".join(destination.coordinators)
     copy = ["nokv", "copy", workdir, f"nokv://{name}", *destination.tls_options()]
-    finish = f"nokv migrate init --db {shlex.quote(workdir)} && " * (status(workdir).mode == PREPARING)
+    is_half_promoted = status(workdir).mode == PREPARING
+    finish = f"nokv migrate init --db {shlex.quote(workdir)} && " if is_half_promoted else ""
     hint = f"copy the keys instead: {finish}{shlex.join(copy)}"
     if has_data:
         raise PreconditionFailed(f"the cluster at {name} already has data, so no directory can join", hint=hint)
@@ -70,14 +75,21 @@ def check_unused(state: ClusterState, destination: Destination, workdir: str) ->
 
 
 def choose_stores(state: ClusterState, source: int, count: int, size: int) -> list[int]:
-    """Return `count` stores other than `source`: those that have replicas already, and then the best with room."""
+    """Return the ids of `count` stores other than `source`, for replicas of `size` bytes.
+
+    Raise PreconditionFailed if too few stores run and have room.
+    """
     candidates = {
         store_id: store_facts(view).candidate(live=view.liveness == "up")
         for store_id, view in state.stores.items()
         if store_id != source
     }
+
+    # 1. Keep the stores that have replicas already, unless they are leaving the cluster.
     replicas = Counter(peer.store_id for route in state.routes for peer in route.region.peers)
     chosen = [number for number, _ in replicas.most_common() if number != source and not candidates[number].leaves]
+
+    # 2. Add the best of the others, one at a time. If none is left, the error says why each was passed over.
     while len(chosen) < count:
         if (best := best_target(set(chosen), candidates, size)) is None:
             others = [
@@ -101,7 +113,8 @@ def own_host(coordinator: str) -> str:
     for family in (socket.AF_INET, socket.AF_INET6):
         with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
             probe.connect(split_address(coordinator))  # This only selects a route, and sends nothing.
-            host: str = probe.getsockname()[0]
+            host: str
+            host, *_ = probe.getsockname()
             return host
     raise Unavailable(f"no network of this machine leads to {coordinator}", hint="give --addr HOST:PORT")
 
@@ -109,7 +122,8 @@ def own_host(coordinator: str) -> str:
 def check_stores(stores: dict[int, str], store_id: int, address: str, advertised: str, tls: Tls | None) -> None:
     """Check that these stores and the future store `store_id` can call each other, and run suitable releases.
 
-    This process listens on the future store's `address` meanwhile, with its certificate.
+    `stores` maps ids to addresses. This process stands in for the future store meanwhile: it listens on `address` with
+    that store's certificate, and the others call it at `advertised`.
     """
 
     class StandIn(admin_pb2_grpc.AdminServicer):
@@ -122,8 +136,9 @@ def check_stores(stores: dict[int, str], store_id: int, address: str, advertised
         try:
             bind(server, address, tls)
             await server.start()
-            for caller in stores.items():
-                await asyncio.to_thread(_check_store, *caller, {**stores, store_id: advertised}, tls)
+            members = {**stores, store_id: advertised}
+            for caller_id, caller_address in stores.items():
+                await asyncio.to_thread(_check_store, caller_id, caller_address, members, tls)
         finally:
             await server.stop(0)
 
@@ -131,10 +146,11 @@ def check_stores(stores: dict[int, str], store_id: int, address: str, advertised
 
 
 def _check_store(store_id: int, address: str, members: dict[int, str], tls: Tls | None) -> None:
+    """Check the release of one store, and let it call each of the other `members`. Raises PreconditionFailed."""
     with AdminClient(address, timeout_s=REACH_S, tls=tls) as store:
         release = store.execution_status(brief=True).release
         mismatch = f"store {store_id} runs nokv {release.version}, and this machine {nokv.__version__}"
-        if not set(release.enabled) <= set(FORMATS):
+        if not set(release.enabled) <= set(FORMATS):  # The cluster uses a format that this release lacks.
             raise PreconditionFailed(mismatch, hint="upgrade this machine first")
         for other_id in sorted(members.keys() - {store_id}):
             try:

@@ -2,6 +2,9 @@
 
 A repeated command may name other options, another cluster, or a directory that was rolled back meanwhile. Each such
 difference takes effect, or is refused here with a command that works (docs/reference/promotion.md).
+
+`workdir` is the data directory that is promoted. Its mode goes from STANDALONE through PREPARING and SEEDED to CLUSTER,
+which it has once it has served as a store. `directory` is the folder with the description of the cluster's processes.
 """
 
 from __future__ import annotations
@@ -41,6 +44,7 @@ class MigrationGoal:
     replicas: int = 0
     """If it is 0, an earlier run decides, or else the coordinators, or else it is 3."""
     leave_behind: tuple[str, ...] = ()
+    """The names of the families that the cluster is not to serve."""
     meta_roots: int | None = None
     """If it is None, an earlier run decides, or else it is 3."""
     stores: int = 0
@@ -50,7 +54,9 @@ class MigrationGoal:
     moves_leader: bool = False
     """Let store 2 lead the first region."""
     destination: Destination | None = None
+    """The running cluster to join, or None to create a local one."""
     leave: bool = False
+    """Remove the directory's own store from `destination` once the copies are verified."""
     only_resumes: bool = False
     """Refuse a directory that is not promoted, because the user has only asked to start its cluster."""
 
@@ -58,18 +64,23 @@ class MigrationGoal:
 def begun_cluster(workdir: str, directory: str, goal: MigrationGoal, command: str) -> LocalCluster | None:
     """Return the cluster that an earlier run described in `directory`, or None if there is none.
 
-    Raise PreconditionFailed if the three do not belong together. `command` is the user's command line, for the hints.
+    Raise PreconditionFailed if `workdir`, `directory` and `goal` do not belong together. `command` is the user's
+    command line, for the hints.
     """
     now = status(workdir)
     if now.mode in (SEEDED, CLUSTER) and goal.leave_behind:
         with open_directory(workdir, write=False) as db:
             check_left_behind(db, goal.leave_behind)
+
+    # 1. Without a description, this run makes a new one. A new local cluster gives the directory the default store id.
     if not os.path.exists(os.path.join(directory, "cluster.json")):
         if now.mode == CLUSTER:
             raise _needs_its_own_cluster(f"{workdir} belongs to a cluster already", workdir)
-        if now.mode != STANDALONE and goal.destination is None and now.store_id != DEFAULT_IDS[0]:
+        if now.mode != STANDALONE and goal.destination is None and now.store_id != DEFAULT_IDS.store_id:
             raise PreconditionFailed(f"{workdir} was promoted with ids of its own", hint=now.resume_hint)
         return None
+
+    # 2. The description must be that of this workdir, and the promotion must be able to continue in it.
     cluster = LocalCluster.load(directory)
     served = [store.workdir for store in cluster.role("store") if store.id == now.store_id]
     served += [] if cluster.promotion is None else [cluster.promotion.workdir]
@@ -82,6 +93,8 @@ def begun_cluster(workdir: str, directory: str, goal: MigrationGoal, command: st
     if now.mode != CLUSTER and not (is_its_own and _can_begin_in(cluster, now, goal)):
         hint = f"name a new directory: {command} --dir {shlex.quote(unused_path(directory))}"
         raise PreconditionFailed(f"{directory} holds another cluster", hint=hint)
+
+    # 3. The options must agree with the earlier run's. `outside` is set if that run has joined a running cluster.
     if cluster.outside is None:
         _check_local_options(cluster, workdir, goal)
     elif now.mode == CLUSTER:
@@ -100,10 +113,11 @@ def _can_begin_in(cluster: LocalCluster, now: Status, goal: MigrationGoal) -> bo
     A replica on another local store is of data that the directory has held before, and would replace what it holds now.
     """
     if (cluster.outside is None) != (goal.destination is None):
-        return False
+        return False  # One run joins a running cluster, and the other creates a local one.
     if cluster.outside is not None:
-        return True
-    source_id = now.store_id or DEFAULT_IDS[0]
+        return True  # The description has no store but the directory's own.
+
+    source_id = now.store_id or DEFAULT_IDS.store_id
     for store in cluster.role("store"):
         if store.id != source_id and os.path.exists(os.path.join(store.workdir, "CURRENT")):
             with open_directory(store.workdir, write=False) as db:
@@ -137,12 +151,16 @@ def _check_source_options(cluster: LocalCluster, workdir: str, goal: MigrationGo
     destination, tls_dir = goal.destination, cluster.outside.tls_dir
     if destination is None:
         raise other_cluster(cluster, workdir, (), leave=goal.leave)
+
+    # Collect the options of the earlier run and of this one. `pairwise` maps each flag to the word after it.
     recorded = {"--tls-dir": tls_dir and os.path.realpath(tls_dir)}
     for store in cluster.role("store"):
         arguments = dict(pairwise(store.arguments))
         recorded |= {"--addr": arguments["--addr"], "--advertise-addr": store.address}
     given = {"--tls-dir": destination.tls_dir and os.path.realpath(destination.tls_dir)}
     given |= {"--addr": destination.address, "--advertise-addr": destination.advertise_address}
+
+    # An option may be left out, but not changed. A description without processes has no store that would use it.
     for option, value in recorded.items() if cluster.records else ():
         if given[option] and given[option] != value:
             raise PreconditionFailed(
@@ -165,6 +183,7 @@ def other_cluster(cluster: LocalCluster, workdir: str, given: Sequence[str], *, 
 
 
 def _continuation(cluster: LocalCluster, workdir: str, *, leave: bool) -> str:
+    """Return the command that continues the move into the joined cluster, in backticks."""
     words = ["nokv", "migrate", "run", "--db", workdir, "--dir", str(cluster.directory)]
     words += ["--to", ",".join(cluster.coordinator_addresses), *(["--leave"] if leave else [])]
     return f"`{shlex.join(words)}`"
@@ -190,7 +209,8 @@ def replicas_of(cluster: LocalCluster) -> int:
 
 def placed_replicas(cluster: LocalCluster) -> int:
     """Return the number of replicas that the described coordinators keep by themselves, or 0 if they move none."""
-    return int(dict(pairwise(cluster.options.get("coordinator", []))).get("--replicas", 0))
+    value_after = dict(pairwise(cluster.options.get("coordinator", [])))
+    return int(value_after.get("--replicas", 0))
 
 
 def _is_same(one: str, other: str) -> bool:

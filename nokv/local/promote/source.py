@@ -1,4 +1,8 @@
-"""Plans the store with which a directory joins a running cluster: its id, its address and its command line."""
+"""Plans the store with which a directory joins a running cluster: its id, its address and its command line.
+
+That store is called the *source*, because the cluster's stores copy the data from it. The directory's only region,
+which covers all keys and has its only replica on the source, is the *seed*.
+"""
 
 from __future__ import annotations
 
@@ -42,10 +46,12 @@ class Source:
     address: str
     advertised: str
     replicas: int
+    """The number of replicas that the region has after the move."""
     targets: list[int]
+    """The ids of the cluster's stores that get a replica."""
 
     def describe(self, directory: Path, workdir: Path) -> LocalCluster:
-        """Write the description of this store's process into `directory`."""
+        """Write the description of this store's process, which serves `workdir`, into `directory`."""
         destination = self.destination
         tls_dir = os.path.abspath(destination.tls_dir) if destination.tls_dir else ""
         options = ["--insecure-listen"] if destination.insecure_listen else []
@@ -65,56 +71,89 @@ def check_destination(
 ) -> Source:
     """Check that the directory can join the cluster, and return how. Nothing is changed, here or there.
 
-    `earlier` describes a run on this directory that was rolled back or has never served. `command` is for hints.
+    `replicas` is the wanted number of replicas, or 0 for the cluster's own setting. The source keeps one of them,
+    unless it is to `leave` the cluster after the move. Then all of them must go to the cluster's stores.
+
+    `earlier` describes a run on this directory that was rolled back or has never served. `command` is the user's
+    command line, for the hints.
     """
+    # 1. Choose the source's id, and the stores that get the replicas.
     tls = load_tls(destination.tls_dir)
     state = ControlPlane(destination.coordinators, tls).state()
     store_id = _choose_id(state, destination, workdir, earlier, command)
     replicas = replicas or state.status.replicas or USUAL_REPLICAS
-    targets = choose_stores(state, store_id, replicas if leave else replicas - 1, _data_bytes(workdir))
+    target_count = replicas if leave else replicas - 1
+    targets = choose_stores(state, store_id, target_count, _data_bytes(workdir))
+
+    # 2. Choose the source's addresses, and check that the targets can call it there.
     address, advertise = _addresses(destination, state.holder, has_tls=tls is not None)
     check_listen(address, destination.insecure_listen or tls is not None)
     advertised = advertised_address(address, advertise, [state.holder])
     check_stores({one: state.store(one).store.address for one in targets}, store_id, address, advertised, tls)
+
+    # 3. The source calls the coordinators that the user has named first, and then those that the cluster knows.
     coordinators = list(dict.fromkeys([*destination.coordinators, *state.status.coordinators]))
     return Source(replace(destination, coordinators=coordinators), store_id, address, advertised, replicas, targets)
 
 
 def _addresses(destination: Destination, holder: str, *, has_tls: bool) -> tuple[str, str | None]:
-    """Return the address on which the store listens, and the one to advertise if that is known to be another."""
+    """Return the address on which the store listens, and the one to advertise if that is known to be another.
+
+    `holder` is the address of the coordinator that holds the lease.
+    """
     machine, advertise = destination.machine, destination.advertise_address
-    if machine is None or destination.address:
-        return destination.address or _free_address(own_host(holder)), advertise
-    address = _free_address(listen_host(machine, [split_address(holder)[0]], has_tls=has_tls, say=lambda _line: None))
-    return address, advertise or join_address(machine.host, split_address(address)[1])
+    if destination.address:  # The user has chosen it with --addr.
+        return destination.address, advertise
+    if machine is None:  # Listen on the network that leads to the coordinator.
+        return _free_address(own_host(holder)), advertise
+
+    # A machine of `nokv cluster init` advertises its host name by default, because its certificate is for that name.
+    holder_host, _ = split_address(holder)
+    host = listen_host(machine, [holder_host], has_tls=has_tls, say=lambda _line: None)
+    address = _free_address(host)
+    _, port = split_address(address)
+    return address, advertise or join_address(machine.host, port)
 
 
 def _choose_id(
     state: ClusterState, destination: Destination, workdir: str, earlier: LocalCluster | None, command: str
 ) -> int:
     """Return the id of the directory's store. Raise PreconditionFailed if the cluster has no place for it."""
-    now = status(workdir)
-    begun = {store.id: store.address for store in ([] if earlier is None else earlier.role("store"))}
+    recorded = status(workdir)  # Its ids are 0 unless the directory is promoted.
+    earlier_stores = [] if earlier is None else earlier.role("store")
+    earlier_addresses = {store.id: store.address for store in earlier_stores}
+
+    # 1. The cluster may have the seed of an interrupted move. Another directory may have writes that only it knows of,
+    # so this one takes over that store's id only with evidence that it is the right one.
     seed_id = _stopped_seed(state, destination)
-    if seed_id is not None and (seed_id in begun or seed_id >= SOURCE_ID_MIN):
-        # Another directory may have writes that only it knows of, so the place is taken over only with evidence.
-        if (now.store_id, now.region_id, now.peer_id) == (seed_id, *DEFAULT_IDS[1:]):
-            return seed_id
-        if seed_id in begun and not now.store_id:
-            return seed_id
-        undo = f"{rollback_command(workdir)} && " if now.store_id else ""
+    if seed_id is not None and (seed_id in earlier_addresses or seed_id >= SOURCE_ID_MIN):
+        recorded_ids = recorded.store_id, recorded.region_id, recorded.peer_id
+        if recorded_ids == (seed_id, DEFAULT_IDS.region_id, DEFAULT_IDS.peer_id):
+            return seed_id  # The directory is promoted as exactly this seed.
+        if seed_id in earlier_addresses and not recorded.store_id:
+            return seed_id  # An earlier run on this directory began that move, and was rolled back.
+        # There is no evidence, so the user has to decide.
+        undo = f"{rollback_command(workdir)} && " if recorded.store_id else ""
         raise PreconditionFailed(
             f"a directory has begun to move into this cluster as store {seed_id}, which is stopped",
             hint=f"continue that move. If it was rolled back or given up, let {workdir} take its place: "
             f"{undo}nokv migrate init --db {shlex.quote(workdir)} --store {seed_id} && {command}",
         )
+
+    # 2. Otherwise the cluster must have no region, because the seed covers all keys.
     check_unused(state, destination, workdir)
-    for store_id in begun.keys() & state.stores.keys():  # It was stopped before it could publish its region.
+
+    # 3. Reuse the id of an earlier run whose store has registered, but was stopped before it could publish the seed.
+    for store_id in earlier_addresses.keys() & state.stores.keys():
         known = store_facts(state.store(store_id))
-        if now.store_id in (0, store_id) and (known.address, known.state) == (begun[store_id], "up"):
+        is_unchanged = known.address == earlier_addresses[store_id] and known.state == "up"
+        if is_unchanged and recorded.store_id in (0, store_id):
             return store_id
-    store_id = now.store_id or max([SOURCE_ID_MIN, *(number + 1 for number in state.stores)])
-    if store_id in state.stores:
+
+    # 4. A promoted directory keeps its id. Any other gets one above those of all stores that the cluster has had.
+    unused_id = max([SOURCE_ID_MIN, *(number + 1 for number in state.stores)])
+    store_id = recorded.store_id or unused_id
+    if store_id in state.stores:  # The directory's id belongs to another store.
         raise PreconditionFailed(
             f"{workdir} was promoted as store {store_id}, and the cluster has a store with this id",
             hint=f"undo that, and let this command choose the id: {rollback_command(workdir)}",
@@ -128,7 +167,8 @@ def _stopped_seed(state: ClusterState, destination: Destination) -> int | None:
         return None
     region = state.routes[0].region
     store_id = region.peers[0].store_id
-    if region != seed_region(ModeRecord(SEEDED, store_id, *DEFAULT_IDS[1:])):
+    promoted = ModeRecord(SEEDED, store_id, region_id=DEFAULT_IDS.region_id, peer_id=DEFAULT_IDS.peer_id)
+    if region != seed_region(promoted):
         return None
     runs = any_store_runs({store_id: state.store(store_id).store.address}, load_tls(destination.tls_dir))
     return None if runs else store_id
@@ -144,14 +184,19 @@ def joined_cluster_id(workdir: str) -> str:
 
 
 def _free_address(host: str) -> str:
-    """Return the usual port of a store if it is free, because a firewall is most likely to allow it."""
+    """Return an address on `host` with a free port.
+
+    Except on loopback, the usual port of a store is preferred, because a firewall is most likely to allow it.
+    """
     usual = join_address(host, STORE_PORT)
     if not is_loopback(usual) and next(checkup.ports([usual], needed=True)).state == checkup.OK:
         return usual
-    return join_address(host, free_ports(1)[0])
+    (port,) = free_ports(1)
+    return join_address(host, port)
 
 
 def _data_bytes(workdir: str) -> int:
+    """Return the size of the directory's tables and value files, which estimates the size of one replica."""
     size = 0
     for pattern in ("*.sst", "*.val"):
         for path in Path(workdir).glob(pattern):
