@@ -31,6 +31,7 @@ ITEMS_MAX = 8
 """Maximum number of items of a repeated field that are logged."""
 NAME_CHARS_MAX = 64
 _OWN_AGENT = re.compile(r"nokv \(([\w.-]+\[\d+\])\)", re.ASCII)
+"""Matches the user agent of a NoKV client, such as "nokv (worker.py[4711])", and captures program and pid."""
 
 
 class Caller(NamedTuple):
@@ -58,6 +59,7 @@ class Caller(NamedTuple):
 
 
 def caller_of(context: Any) -> Caller:
+    """Return the identity of the caller of a gRPC call, from its certificate and its address."""
     units = context.auth_context().get("x509_organizational_unit", ())
     return Caller(peer_name(context), role_of_units(unit.decode() for unit in units), context.peer())
 
@@ -76,9 +78,9 @@ def _client_name(certificate: str, user_agent: str, peer: str) -> str:
     address = peer.removeprefix("ipv4:").removeprefix("ipv6:")
     if match := _OWN_AGENT.match(user_agent):
         program = match[1]
-        address = address.rpartition(":")[0]  # All connections of a process get the same name.
+        address, _, _port = address.rpartition(":")  # Without it, all connections of a process get the same name.
     else:
-        program = re.split(r"[^A-Za-z0-9_.-]", user_agent)[0]
+        program, *_ = re.split(r"[^A-Za-z0-9_.-]", user_agent)  # the first word, such as grpc-go
     who = "/".join(filter(None, (certificate[:NAME_CHARS_MAX], program)))
     return printable(f"{who}@{address}" if who else address)
 
@@ -95,6 +97,7 @@ def guarded(call: str, handler: Any) -> Method:
         caller = caller_of(context)
         if caller.may(rule.role):
             return serve(request, context)
+
         caller.refused(call, rule.role)
         message = caller.lacks(call, rule.role)
         name, status = control_error_form(NotAllowed(message))

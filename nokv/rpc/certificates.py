@@ -37,7 +37,9 @@ DAYS_MAX = 36_500
 SKEW = datetime.timedelta(minutes=5)
 """Certificates are backdated by this much, because the clocks of a cluster's machines differ."""
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
+"""The name of an identity, which is also that of its directory."""
 _HOST = re.compile(r"[A-Za-z0-9*]([A-Za-z0-9.-]{0,251}[A-Za-z0-9])?")
+"""A DNS name of up to 253 characters, which may begin with the wildcard `*`."""
 
 
 @dataclass(slots=True)
@@ -65,12 +67,15 @@ def init_ca(
     from cryptography.hazmat.primitives.asymmetric import ec
     from cryptography.x509.oid import NameOID
 
+    # 1. Check that no authority is replaced.
     path = Path(directory)
     has_key = os.path.lexists(path / CA_KEY_FILE)
     if os.path.lexists(path / CA_FILE) or (has_key and not resume):
         raise PreconditionFailed(
             f"{path} already holds a CA", hint=f"nokv cert issue {shlex.quote(str(path))} NAME --host HOST"
         )
+
+    # 2. Sign its certificate with its own key.
     key = _load_key(path) if has_key else ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
     certificate = _sign(
@@ -84,11 +89,13 @@ def init_ca(
         not_before=now - SKEW,
         not_after=now + datetime.timedelta(days=_checked_days(days)),
     )
+
+    # 3. Write the files. The certificate comes last, because it marks the authority as complete.
     _private_directory(path)
     if not has_key:
         _write(path / CA_KEY_FILE, _key_pem(key))
     _write(path / CA_FILE, _pem(certificate))
-    return _describe(name, path, [], certificate)
+    return _describe(name, path, hosts=[], certificate=certificate)
 
 
 def issue(
@@ -205,6 +212,7 @@ def _checked_days(days: int) -> int:
 
 
 def _load_ca(path: Path) -> tuple[x509.Certificate, Any]:
+    """Return the certificate and the private key of the authority in a directory."""
     from cryptography import x509
 
     for file in (path / CA_FILE, path / CA_KEY_FILE):

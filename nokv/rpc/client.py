@@ -29,6 +29,7 @@ class FailedCall(Protocol):
 
 
 def trailers(error: FailedCall) -> dict[str, Any]:
+    """Return the trailing metadata of a failed call by its keys."""
     metadata: Any = error.trailing_metadata() or ()
     return dict(metadata)
 
@@ -60,6 +61,7 @@ def error_from_rpc(error: FailedCall, source: str = "") -> NoKVError:
 
 
 def _regions(data: bytes) -> tuple[Region, ...]:
+    """Return the region that came with an error as a 1-tuple, or () if there is none or it cannot be read."""
     try:
         return current_region(meta_pb2.Region.FromString(data)) if data else ()
     except DecodeError:
@@ -83,6 +85,7 @@ class ClusterChannel:
         await self._channel.close(None)
 
     def _carrying(self, call: Callable[..., Any]) -> Callable[..., Any]:
+        """Wrap a stub's method so that it adds the cluster id to its metadata, once the id is known."""
         cluster = self._cluster
 
         def send(*arguments: Any, metadata: Any = None, **options: Any) -> Any:

@@ -1,5 +1,8 @@
 """What a folder of `nokv cluster init` knows about its cluster, beyond what it was given (FOLDER/members.json).
 
+A *site* is the directory that this command fills. Each *folder* in it has a certificate and the cluster's addresses,
+and is copied to a machine or a client. To *found* a cluster is to start it for the first time.
+
 A cluster gets its id when it is founded, which is after the folders were copied. A folder is bound to its site by the
 certificate, and to the cluster by the first answer that names an id. From then on its users refuse every other cluster,
 and its machine never founds one. The file also has the members' present addresses, which outlive those in cluster.json.
@@ -53,11 +56,15 @@ class Standing(StrEnum):
     FOUNDS = "founds"
     """It may found the cluster, as long as it knows no id."""
     JOINS = "joins"
+    """It may only join a cluster that exists."""
     LEFT = "left"
+    """It has been removed from the cluster."""
 
 
 @dataclass(frozen=True, slots=True)
 class Members:
+    """The contents of members.json. `cluster_id` is "" until it is known, and `meta_roots` has addresses by id."""
+
     cluster_id: str = ""
     coordinators: tuple[str, ...] = ()
     meta_roots: Mapping[int, str] = field(default_factory=dict)
@@ -92,7 +99,7 @@ def read_members(folder: Path) -> Members:
     """Return what the folder knows. A folder of release 0.8.0 has no such file until it first reaches its cluster."""
     try:
         with open(folder / MEMBERS_FILE, "rb") as file:
-            return decode_members(file.read(MEMBERS_BYTES_MAX + 1), file.name)
+            return decode_members(file.read(MEMBERS_BYTES_MAX + 1), file.name)  # One more reveals a larger file.
     except FileNotFoundError:
         return Members()
 
@@ -110,7 +117,7 @@ class SiteFolder:
         self.path = path
         self.number = number
         """The number of its machine, or 0 if it is no machine's folder."""
-        self._given = given
+        self._given = given  # the addresses of the coordinators in cluster.json
 
     @classmethod
     def of(cls, tls: Tls | None, coordinators: Iterable[str]) -> SiteFolder | None:
@@ -151,6 +158,8 @@ class SiteFolder:
         if known.cluster_id not in ("", cluster_id):
             message = f"{self.path} belongs to cluster {known.cluster_id}, and has reached cluster {cluster_id}"
             raise WrongCluster(message, hint=self.wrong_cluster_hint)
+
+        # What the answer does not name stays as it is known.
         standing = Standing.LEFT if has_left else known.standing
         wanted = Members(
             cluster_id, tuple(coordinators or known.coordinators), meta_roots or known.meta_roots, standing
@@ -159,6 +168,7 @@ class SiteFolder:
             return
         try:
             write_members(self.path, wanted)
+            # The id is new, and this folder is still inside its site.
             if not known.cluster_id and (self.path.parent / SITE_FILE).exists():
                 self._tell_site(cluster_id)
         except OSError as error:

@@ -24,8 +24,9 @@ def open_listeners(host: str, port: int) -> list[socket.socket]:
     another server that has the port there. Each family has its own socket, so IPv4 clients keep their IPv4 addresses.
     """
     named = _resolve(None if host == "*" else host)
-    implies_ipv4 = host != "*" and any(sockaddr[0] == "::" for *_, sockaddr in named)
+    implies_ipv4 = host != "*" and any(address == "::" for *_, (address, *_) in named)
     implied = _resolve("0.0.0.0") if implies_ipv4 else []
+
     # The port that the kernel picks for the first address may be taken on another. The last attempt raises its error.
     for _ in range(PORTS_TRIED - 1 if port == 0 else 0):
         try:
@@ -37,6 +38,7 @@ def open_listeners(host: str, port: int) -> list[socket.socket]:
 
 
 def _resolve(host: str | None) -> list[Any]:
+    """Return the distinct results of `getaddrinfo` for listening on `host`. None means all interfaces."""
     return list(dict.fromkeys(socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)))
 
 
@@ -47,11 +49,13 @@ def _bind_all(named: list[Any], implied: list[Any], port: int) -> list[socket.so
     for entry in (*named, *implied):
         family, kind, protocol, _, (host, _, *scope) = entry
         try:
-            shared_port = bound[0].getsockname()[1] if bound else port
+            shared_port = port
+            if bound:  # If the kernel has picked the port of the first socket, the others must use that.
+                _, shared_port, *_ = bound[0].getsockname()
             bound.append(_bind(family, kind, protocol, (host, shared_port, *scope)))
         except OSError as error:
             if error.errno in _MISSING:
-                missing = error
+                missing = error  # It is raised only if no address is left.
             elif port and bound and entry in implied:
                 logger.warning("port %d serves only IPv6, because IPv4 has failed: %s", port, error.strerror)
             else:

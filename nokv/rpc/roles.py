@@ -56,6 +56,7 @@ class Rule(NamedTuple):
     logged: bool = False
 
 
+# _ACT is for the operations of an administrator, and _PEER for the calls between the servers of a cluster.
 _READ, _WRITE, _ACT, _PEER = Rule(Role.READER), Rule(Role.WRITER), Rule(Role.ADMIN, logged=True), Rule(Role.NODE)
 
 RULES: Mapping[str, Rule] = {

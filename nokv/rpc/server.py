@@ -19,10 +19,14 @@ __all__ = ["open_server", "refusal_of"]
 REQUEST_BYTES_MAX = 4 << 20
 PREWRITE_BYTES_MAX = 16 << 20
 _DATA_PATH = ("/nokv.v1.Kv/", "/nokv.v1.TxnKv/")
+"""The services through which clients read and write keys."""
 _ROUTING = frozenset(f"/nokv.v1.Coordinator/{name}" for name in ("GetRegionByKey", "GetTimestamp", "Tso"))
+"""The coordinator's calls that clients make for their reads and writes."""
 
 
 class _GuardedServer(Server):
+    """A server that checks the caller's role for every NoKV method, and has size limits by method."""
+
     def is_vital(self, path: str) -> bool:
         """Return True outside the data path, so that members and operators can still reach a server that is full."""
         return path.startswith("/nokv.") and not path.startswith(_DATA_PATH) and path not in _ROUTING
@@ -43,6 +47,7 @@ class _GuardedServer(Server):
         super().add_unary(path, handler)
 
     def method(self, path: str, metadata: Metadata) -> Any:
+        """Return the handler for `path`, wrapped in the check of the role if it is a NoKV method."""
         handler = super().method(path, metadata)
         if handler is None or not path.startswith("/nokv."):
             return handler
@@ -63,6 +68,7 @@ def open_server(message_bytes_max: int, cluster: ClusterId, limits: Limits | Non
     """Create a server for one event loop. Add its services, give it a port (`transport.bind`), and then start it."""
 
     def refuses(method: str, metadata: Metadata) -> tuple[StatusCode, str, Metadata] | None:
+        """Return the status, the details and the trailers that refuse a call from another cluster, or else None."""
         reason = refusal_of(cluster, metadata) if method.startswith("/nokv.") else ""
         if not reason:
             return None

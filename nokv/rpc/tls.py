@@ -205,6 +205,7 @@ class Tls:
     def _read(self) -> TlsMaterial:
         """Read and check all files. Raise UsageError if one is unusable, or if they do not fit together."""
         files = self.files
+        # 1. Check that the files exist, and that the key is private.
         for path in files.paths():
             if not path.is_file():
                 raise self._missing(path)
@@ -214,6 +215,8 @@ class Tls:
             if self.directory is not None:
                 raise UsageError(f"{files.key} can be read by others", hint=f"chmod 600 {files.key}")
             logger.warning("every user of this machine can read the private key %s", files.key)
+
+        # 2. Read them. If one is replaced meanwhile, the set may be mixed, so read them again.
         for _ in range(READ_ATTEMPTS):
             file_states = self._file_states()
             ca = b"" if files.ca is None else _pem(files.ca, "CERTIFICATE")
@@ -258,11 +261,12 @@ def _times(pem: bytes, which: int) -> list[int]:
     The certificates are parsed here, because the `ssl` module gives these times only after a handshake.
     """
     times = []
+    # Find the base64 text between the BEGIN and END lines of each certificate.
     for body in re.findall(rb"^-----BEGIN [A-Z0-9 ]*CERTIFICATE-----(.*?)-----END", pem, re.MULTILINE | re.DOTALL):
         # RFC 5280, 4.1: the signed part comes first. It has an optional version, and then the serial number, the
         # algorithm, the issuer and the validity.
-        certificate = _der_items(binascii.a2b_base64(body))[0]
-        signed_part = _der_items(certificate.content)[0]
+        certificate, *_ = _der_items(binascii.a2b_base64(body))
+        signed_part, *_ = _der_items(certificate.content)
         fields = [item for item in _der_items(signed_part.content) if item.tag != _VERSION_TAG]
         _serial, _algorithm, _issuer, validity, *_ = fields
 
@@ -307,6 +311,8 @@ def _pem(path: Path, kind: str) -> bytes:
     tool = "x509" if kind == "CERTIFICATE" else "pkey"
     if re.search(rb"^-----BEGIN [A-Z0-9 ]*%s-----" % kind.encode(), data, re.MULTILINE):
         return data
+
+    # It has no such BEGIN line, so look for a common mistake.
     hint = f"a line in it begins with -----BEGIN {kind}-----"
     if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         hint = "it is UTF-16: save it as plain text"
@@ -326,6 +332,7 @@ def server_context(tls: Tls) -> ssl.SSLContext:
 
 
 def _context(tls: Tls, protocol: int) -> ssl.SSLContext:
+    """Build a context for `protocol`, which says whether it is for a client or a server."""
     ca, certificate, key = tls.files.ca, tls.files.certificate, tls.files.key
     context = ssl.SSLContext(protocol)
     serves = protocol == ssl.PROTOCOL_TLS_SERVER
@@ -334,6 +341,8 @@ def _context(tls: Tls, protocol: int) -> ssl.SSLContext:
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.options |= ssl.OP_NO_RENEGOTIATION  # `http2/secure.py` cannot handle a write that needs to read first.
     context.set_alpn_protocols(["h2", "http/1.1"] if serves else ["h2"])
+
+    # Load the authorities that are trusted, and then this side's own identity.
     try:
         if ca is not None:
             context.load_verify_locations(ca)
@@ -350,6 +359,7 @@ def _context(tls: Tls, protocol: int) -> ssl.SSLContext:
 
 
 def _no_password() -> bytes:
+    """Refuse an encrypted key. Without this callback, OpenSSL would ask for the password on the terminal."""
     raise UsageError("the private key is encrypted", hint="use a key without a password")
 
 

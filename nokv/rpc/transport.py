@@ -43,7 +43,8 @@ def short_details(details: str) -> str:
     """Shorten the details of a failed call, by removing gRPC's boilerplate around a connection error."""
     _, wrapped, reason = details.partition("Failed to connect to remote host: ")
     # Older versions of grpcio add the system call and the errno.
-    return reason.lower().removeprefix("connect: ").partition(" (")[0] if wrapped else details
+    plain_reason, _, _errno = reason.lower().removeprefix("connect: ").partition(" (")
+    return plain_reason if wrapped else details
 
 
 def bind(server: Server, address: str, tls: Tls | None = None, advertise: str = "") -> str:
@@ -69,16 +70,18 @@ def bind_own_name(server: Server, address: str, advertised: str, tls: Tls | None
     Debian and Ubuntu map a machine's name to 127.0.1.1, so the other processes there could not reach it.
     """
     try:
-        listening = ipaddress.ip_address(split_address(address)[0])
+        listening_host, _ = split_address(address)
+        listening = ipaddress.ip_address(listening_host)
     except ValueError:
         return  # It listens on a name.
     if not advertised or listening.is_loopback or listening.is_unspecified:
-        return
+        return  # It advertises no name, or local processes reach it already.
+
     name, port = split_address(advertised)
     try:
         hosts = {str(sockaddr[0]) for *_, sockaddr in socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)}
         if not all(ipaddress.ip_address(host).is_loopback for host in hosts):
-            return
+            return  # The name leads to an external address here too.
         for host in sorted(hosts):
             if host != name and name != "localhost":  # Those would be the near end of a forwarded port.
                 server.listen((host, port), None if tls is None else tls.server_context)

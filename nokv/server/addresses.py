@@ -40,7 +40,7 @@ def is_loopback_host(host: str) -> bool:
 def loopback_behind(host: str) -> str:
     """Return the address behind a name other than localhost that resolves only to loopback, and otherwise ""."""
     try:
-        hosts = [str(sockaddr[0]) for *_, sockaddr in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)]
+        hosts = [str(numeric) for *_, (numeric, *_) in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)]
     except (OSError, UnicodeError):  # The attempt to listen on it reports that.
         return ""
     return hosts[0] if not is_loopback_host(host) and all(map(is_loopback_host, hosts)) else ""
@@ -61,7 +61,7 @@ def is_wildcard(address: str, option: str = "--addr") -> bool:
     host, _ = split_address(address, option)
     with contextlib.suppress(ValueError):
         return ipaddress.ip_address(host).is_unspecified
-    return host == "0"
+    return host == "0"  # The resolver reads this as 0.0.0.0.
 
 
 def is_own_interface(host: str) -> bool:
@@ -96,14 +96,16 @@ def advertised_address(listen: str, advertise: str | None, peers: Iterable[str] 
         return advertise
     if not is_wildcard(listen):
         return listen
+
+    # Ask the kernel which local address it would use to reach each target. Any port will do for that.
     host, port = split_address(listen)
     families = (socket.AF_INET6, socket.AF_INET) if ":" in host else (socket.AF_INET,)
     targets = [*(split_address(peer) for peer in peers), (socket.gethostname(), 1), ("localhost", 1)]
     for target, family in itertools.product(targets, families):
         with contextlib.suppress(OSError, UnicodeError), socket.socket(family, socket.SOCK_DGRAM) as probe:
             probe.connect(target)  # This only selects a route, and sends nothing.
-            host = probe.getsockname()[0]
-            chosen = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+            own_host, *_ = probe.getsockname()
+            chosen = f"[{own_host}]:{port}" if ":" in own_host else f"{own_host}:{port}"
             message = "listening on %s and advertising %s; --advertise-addr chooses another address"
             logger.warning(message, listen, chosen)
             return chosen

@@ -253,6 +253,7 @@ def describe(name: str) -> tuple[str, str] | None:
     """Return the type and the help text of a metric, or None if the table lacks it."""
     name = name.replace("nokv_root_raft_", "nokv_raft_", 1)  # a meta-root inside a coordinator
     families = (row for pattern, row in _ALL.items() if pattern.endswith("*") and name.startswith(pattern[:-1]))
+    # Try the exact name, then a family, and then the name that a meta-root's metric has outside a coordinator.
     return _ALL.get(name) or next(families, None) or _ALL.get(name.replace("nokv_root_", "nokv_", 1))
 
 
@@ -275,5 +276,6 @@ def reference() -> str:
     for title, rows in SECTIONS.items():
         lines += ["", f"## {title}", "", "| name | type | meaning |", "|---|---|---|"]
         for name, (kind, text) in rows.items():
-            lines.append(f"| `{counter_name(name)[0] if kind == COUNTER else name}` | {kind} | {text} |")
+            as_counter, _factor = counter_name(name)
+            lines.append(f"| `{as_counter if kind == COUNTER else name}` | {kind} | {text} |")
     return "\n".join(lines) + "\n"

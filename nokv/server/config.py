@@ -46,8 +46,9 @@ def configurable(section: str) -> Callable[[_C], _C]:
         options = [parameter for parameter in command.params if isinstance(parameter, click.Option)]
         for option in options:
             earlier = [option.envvar] if isinstance(option.envvar, str) else list(option.envvar or ())
-            option.envvar = [prefix + option.opts[0][2:].upper().replace("-", "_"), *earlier]  # without the dashes
-        by_key = {flag[2:]: option for option in options for flag in option.opts if flag.startswith("--")}
+            name = option.opts[0][len("--") :]
+            option.envvar = [prefix + name.upper().replace("-", "_"), *earlier]
+        by_key = {flag[len("--") :]: option for option in options for flag in option.opts if flag.startswith("--")}
 
         def load(context: click.Context, _option: click.Parameter, path: str | None) -> None:
             if path is not None and not context.resilient_parsing:
@@ -73,11 +74,13 @@ def _defaults(path: Path, section: str, by_key: dict[str, click.Option]) -> dict
     """Return the values that the file gives the options of this server. Its table overrides the shared keys."""
     document = _read(path)
     values = {}
+    # At the top level, a table must be that of a server, and any other key a shared one.
     for key, value in document.items():
         if key not in (SECTIONS if isinstance(value, dict) else SHARED_KEYS):
             raise _unknown(path, key, [*SECTIONS, *SHARED_KEYS], f"put it into a table such as [{section}]")
         if key in by_key and not isinstance(value, dict):
             values[key] = value
+
     for key, value in document.get(section, {}).items():
         if key not in by_key:
             raise _unknown(path, f"{section}.{key}", [f"{section}.{key}" for key in by_key], f"nokv {section} --help")
@@ -87,7 +90,7 @@ def _defaults(path: Path, section: str, by_key: dict[str, click.Option]) -> dict
 
 def _read(path: Path) -> dict[str, Any]:
     with path.open("rb") as file:
-        data = file.read(FILE_BYTES_MAX + 1)
+        data = file.read(FILE_BYTES_MAX + 1)  # One more byte reveals a larger file.
     if len(data) > FILE_BYTES_MAX:
         raise UsageError(f"{path} is too large for a configuration file")
     try:
@@ -100,9 +103,12 @@ def _read(path: Path) -> dict[str, Any]:
 def _value(path: Path, key: str, option: click.Option, value: Any) -> Any:
     """Validate a value as if it were given on the command line. A relative path is relative to the file."""
     items = value if option.multiple and isinstance(value, list) else [value]
+    # Only scalars are allowed. A flag needs a boolean, and no other option takes one.
     if any(not isinstance(item, str | int | float) or isinstance(item, bool) != option.is_flag for item in items):
         wanted = "true or false" if option.is_flag else "a string or a number"
         raise UsageError(f"{path}: {key} must be {wanted}{', or a list of them' if option.multiple else ''}")
+
+    # Let click check the text of each item, as it checks a word of the command line.
     texts = [_located(path.parent, text) if _is_path(key, option, text) else text for text in map(str, items)]
     try:
         checked = [option.type.convert(text, None, None) for text in texts]
@@ -114,13 +120,14 @@ def _value(path: Path, key: str, option: click.Option, value: Any) -> Any:
 def _located(folder: Path, text: str) -> str:
     """Return a path relative to `folder`. `@NAME` stays a named connection, unless it exists there."""
     located = folder / expand_home(text)
-    return text if re.fullmatch(r"@[^/]*/*", text) and not located.exists() else str(located)
+    looks_like_connection = re.fullmatch(r"@[^/]*/*", text)  # @NAME, perhaps with slashes at its end
+    return text if looks_like_connection and not located.exists() else str(located)
 
 
 def _is_path(key: str, option: click.Option, text: str) -> bool:
     """Return True if `text` names a file or a directory. `db` and `backups` also take an address or a URL."""
     if key in ("db", "backups"):
-        return "://" not in text and not re.fullmatch(r"[^/]+:\d+", text)
+        return "://" not in text and not re.fullmatch(r"[^/]+:\d+", text)  # neither a URL nor HOST:PORT
     return isinstance(option.type, click.Path)
 
 

@@ -73,6 +73,8 @@ async def run_daemon(
 ) -> None:
     """Start `server`, report that it is ready, and stop it on SIGTERM or SIGINT. `stop` runs in every case.
 
+    `ready()` gives the text that follows the word "ready" in the line that is printed after the start.
+
     After the start, `waits_for` returns the reason why the server is not ready, or "". Setting `refused`, which means
     that the cluster rejects this member, also stops the server. SIGHUP reloads the certificates. An InvariantError in
     any task ends the process immediately without another write, and the other replicas carry on.
@@ -83,6 +85,8 @@ async def run_daemon(
     loop = asyncio.get_running_loop()
     stop = asyncio.Event()
     not_serving: str | None = "starting"  # the reason that probes report, or None while the server is started
+
+    # 1. Handle signals, and errors that no task has caught.
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop.set)
     loop.add_signal_handler(signal.SIGHUP, _reload, options.identities)
@@ -112,6 +116,7 @@ async def run_daemon(
 
         return asyncio.run_coroutine_threadsafe(run(), loop).result(timeout=PAGE_TIMEOUT_S)
 
+    # 2. Start the background work, and open the metrics port.
     background = [loop.create_task(work) for work in (*map(_watch_certificate, options.identities), _feed_watchdog())]
     partition_stats = _allow_partitions(loop)
     metrics: MetricsServer | None = None
@@ -125,6 +130,8 @@ async def run_daemon(
                 more=lambda: on_loop(more_metrics),
                 pages={path: partial(page_of, page) for path, page in (pages or {}).items()},
             )
+
+        # 3. Start the server, and report that it is ready.
         try:
             with private_directory(options.workdir):
                 await server.start()
@@ -135,6 +142,8 @@ async def run_daemon(
         where = f" metrics={metrics.address}" if metrics is not None else ""
         print(f"ready {ready()}{where} pid={os.getpid()}", flush=True)
         notify("READY=1")
+
+        # 4. Serve until a signal or a refusal arrives.
         ends = [loop.create_task(event.wait()) for event in (stop, refused) if event is not None]
         await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
         for task in ends:
@@ -151,6 +160,7 @@ async def run_daemon(
 
 
 def _reload(identities: Sequence[Tls]) -> None:
+    """Handle SIGHUP: read the certificate files again, and log the outcome."""
     if not identities:
         logger.info("SIGHUP: there is no certificate to reload; other options change only at a restart")
         return
@@ -186,7 +196,7 @@ async def _feed_watchdog() -> None:
 def _allow_partitions(loop: asyncio.AbstractEventLoop) -> Callable[[], ServerStats]:
     """In a local cluster, let drills partition this process. Return a function that gives the related metrics."""
     if not os.environ.get(LOCAL_VARIABLE):
-        return dict
+        return dict  # `dict()` gives no metrics.
     injector = PartitionInjector(loop)
     injector.handle_signals()
     return lambda: {"partitioned": injector.partitioned}

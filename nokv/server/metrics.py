@@ -35,7 +35,7 @@ Page = tuple[int, str, bytes]
 """Status, content type and body."""
 CONNECTIONS_MAX = 64
 CLIENT_TIMEOUT_S = 10.0
-_NAME = re.compile(r"[^a-zA-Z0-9_]")
+_NAME = re.compile(r"[^a-zA-Z0-9_]")  # the characters that the name of a metric cannot have
 LABELLED = {
     "regions": "region",
     "groups": "group",
@@ -44,6 +44,7 @@ LABELLED = {
     "levels": "level",
     "disks": "store",
 }
+"""For a dict with one of these names, the label that its keys become."""
 
 
 def flatten(stats: Mapping[str, object], prefix: str = "nokv") -> Iterator[tuple[str, dict[str, str], float]]:
@@ -52,12 +53,14 @@ def flatten(stats: Mapping[str, object], prefix: str = "nokv") -> Iterator[tuple
     def walk(
         value: object, name: str, labels: dict[str, str], labelled: bool = False
     ) -> Iterator[tuple[str, dict[str, str], float]]:
+        """Yield the numbers in `value`. `labelled` means that its own key has just become a label."""
         if isinstance(value, bool | int | float):
             yield _NAME.sub("_", name), labels, float(value)
         elif isinstance(value, list) and all(isinstance(inner, dict) for inner in value):
             yield from walk(dict(enumerate(value)), name, labels)
         elif isinstance(value, dict):
-            label = None if labelled else LABELLED.get(name.rpartition("_")[2])
+            _, _, last_word = name.rpartition("_")
+            label = None if labelled else LABELLED.get(last_word)
             for key, inner in value.items():
                 if label is not None and isinstance(inner, dict | int | float):
                     yield from walk(inner, name, {**labels, label: str(key)}, labelled=True)
@@ -68,6 +71,8 @@ def flatten(stats: Mapping[str, object], prefix: str = "nokv") -> Iterator[tuple
 
 
 class _StatsCollector(Collector):
+    """Turns the numbers of `collect()` into metrics at each scrape, and adds those of `more()`."""
+
     def __init__(self, collect: Collect, more: Callable[[], Iterable[Metric]]) -> None:
         self._collect = collect
         self._more = more
@@ -97,6 +102,7 @@ class _StatsCollector(Collector):
                 add(CounterMetricFamily, counter, text, labels, value * factor)
                 if counter == name:
                     continue
+                # This counter was once released as a gauge under another name, which is still exported.
                 text = f"{text} An earlier name of {counter}."
             add(GaugeMetricFamily, name, text, labels, value)
         yield from families.values()
@@ -113,7 +119,7 @@ class _Listener(ThreadingTCPServer):
     def __init__(self, listener: socket.socket, handler: type[BaseHTTPRequestHandler]) -> None:
         BaseServer.__init__(self, listener.getsockname(), handler)  # `TCPServer` would create another socket.
         self.socket = listener
-        self._open: dict[socket.socket, None] = {}
+        self._open: dict[socket.socket, None] = {}  # an ordered set, oldest first
         self._lock = threading.Lock()
 
     def process_request(self, request: Any, client_address: Any) -> None:
@@ -193,7 +199,8 @@ class MetricsServer:
         except OSError as error:
             raise UsageError(f"--metrics-addr {address}: {error.strerror}", hint="choose another port") from None
         shown = f"[{host}]" if ":" in host else host
-        self.address = f"{shown}:{listeners[0].getsockname()[1]}"
+        _, bound_port, *_ = listeners[0].getsockname()
+        self.address = f"{shown}:{bound_port}"
         self._servers = [_Listener(listener, Handler) for listener in listeners]
         for server in self._servers:
             threading.Thread(target=server.serve_forever, name="nokv-metrics", daemon=True).start()

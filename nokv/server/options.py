@@ -17,6 +17,8 @@ __all__ = ["DaemonOptions", "tls_of"]
 
 @dataclass(slots=True, frozen=True)
 class DaemonOptions:
+    """The checked options that `run_daemon` needs. `settle` makes them from those of the command line."""
+
     metrics_addr: str | None
     tls: Tls | None
     limits: Limits
@@ -27,6 +29,7 @@ class DaemonOptions:
 
     @property
     def identities(self) -> list[Tls]:
+        """All certificates of this process."""
         return [tls for tls in (self.tls, *self.other_tls.values()) if tls is not None]
 
     @classmethod
@@ -55,10 +58,13 @@ class DaemonOptions:
             check_listen(addr, insecure_listen or tls is not None)
         if metrics_addr is not None:
             check_listen(metrics_addr, insecure_listen, "--metrics-addr")
+
         configure_logging(log_level)
         for address in filter(None, (addr, metrics_addr)):
-            if warning := loopback_warning(split_address(address)[0]):
+            host, _ = split_address(address)
+            if warning := loopback_warning(host):
                 logging.getLogger("nokv.server").warning("%s", warning)
+
         others = {label: other for label, other in (other_tls or {}).items() if other is not None and other is not tls}
         return cls(metrics_addr, tls, Limits(room_for_connections(max_connections), max_streams), workdir, others)
 

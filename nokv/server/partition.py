@@ -36,7 +36,8 @@ class PartitionInjector:
         self._transports: weakref.WeakSet[_Transport] = weakref.WeakSet()
         self._connected = asyncio.Event()
         self._connected.set()
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer: asyncio.TimerHandle | None = None  # set during a partition
+        # Replace the loop's two ways to make a connection, so that every transport gets wrapped.
         for name in ("create_connection", "connect_accepted_socket"):
             setattr(loop, name, partial(self._connect, getattr(loop, name)))
 
@@ -58,6 +59,7 @@ class PartitionInjector:
             transport.cut()
 
     def heal(self) -> None:
+        """End the partition, if there is one, and break the connections that it has cut."""
         if self._timer is None:
             return
         logger.warning("the network is back")
@@ -71,6 +73,7 @@ class PartitionInjector:
     async def _connect(
         self, connect: Callable[..., Awaitable[Any]], factory: Callable[[], Any], *arguments: Any, **options: Any
     ) -> Any:
+        """Wait for the end of any partition, and call the loop's original `connect` with a wrapped transport."""
         await self._connected.wait()
         _, installer = await connect(lambda: _Installer(factory(), self._adopt), *arguments, **options)
         return installer.transport, installer.owner
@@ -93,6 +96,7 @@ class _Transport:
         return getattr(self._real, name)
 
     def cut(self) -> None:
+        """Drop all data in both directions from now on, but keep the socket open."""
         if not self._real.is_closing():
             self._real.set_protocol(_Discarding(self._real.get_protocol()))
             self.write = self.writelines = lambda _data: None
@@ -119,7 +123,7 @@ class _Discarding(asyncio.Protocol):
         self._owner = owner
 
     def eof_received(self) -> bool:
-        return True
+        return True  # Keep the transport open.
 
     def connection_lost(self, error: Exception | None) -> None:
         self._owner.connection_lost(error)

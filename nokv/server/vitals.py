@@ -28,6 +28,8 @@ def vitals(options: DaemonOptions) -> Iterator[Metric]:
     """Yield the common metrics. Call this on the server's event loop."""
     yield from PROCESS_COLLECTOR.collect()
     yield _labelled("nokv_build_info", "version", {__version__: 1})
+
+    # The gauges. Those of the disk and the certificates exist only if the server has them.
     limits = options.limits
     gauges: dict[str, float] = {
         "nokv_connections": limits.connections,
@@ -44,11 +46,15 @@ def vitals(options: DaemonOptions) -> Iterator[Metric]:
         gauges["nokv_tls_reload_failed"] = any(tls.reload_error for tls in options.identities)
     for name, value in gauges.items():
         yield GaugeMetricFamily(name, _HELP[name], value)
+
+    # The counters.
     for name, count in (
         ("nokv_connections_refused_total", limits.refused_connections),
         ("nokv_calls_refused_total", limits.refused_calls),
     ):
         yield CounterMetricFamily(name, _HELP[name], count)
+
+    # The latencies. The empty tuple stands for a histogram without labels.
     by_method: _Series = {(path.removeprefix("/"),): histogram for path, histogram in latencies.REQUESTS.items()}
     yield _histogram("nokv_request_duration_seconds", by_method, "method")
     yield _histogram("nokv_fsync_duration_seconds", {(): latencies.FSYNCS})
@@ -64,7 +70,7 @@ def _certificate_expiries(options: DaemonOptions) -> Iterator[Metric]:
             material = tls.material()
             ends[label] = material.expires_at_s
             ends["ca" if label == "own" else f"{label}-ca"] = material.ca_expires_at_s
-    known = {label: end_s for label, end_s in ends.items() if end_s}
+    known = {label: end_s for label, end_s in ends.items() if end_s}  # The system's authorities have the time 0.
     yield _labelled("nokv_tls_certificate_expiry_timestamp_seconds", "certificate", known)
 
     name = "nokv_tls_client_certificate_expiry_timestamp_seconds"
@@ -75,6 +81,7 @@ def _certificate_expiries(options: DaemonOptions) -> Iterator[Metric]:
 
 
 def _labelled(name: str, label: str, values: dict[str, int]) -> Metric:
+    """Return a gauge with one label, which has a sample for each key of `values`."""
     family = GaugeMetricFamily(name, _HELP[name], labels=[label])
     for text, value in values.items():
         family.add_metric([text], value)
@@ -82,6 +89,7 @@ def _labelled(name: str, label: str, values: dict[str, int]) -> Metric:
 
 
 def _histogram(name: str, series: _Series, *labels: str) -> Metric:
+    """Return a histogram in Prometheus' form, in which each bucket includes all lower ones."""
     family = HistogramMetricFamily(name, _HELP[name], labels=labels)
     bounds = [*map(str, latencies.BOUNDS_S), "+Inf"]
     for values, histogram in series.items():

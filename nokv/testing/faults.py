@@ -105,9 +105,10 @@ class FaultFiles:
             if not hits:
                 return None
             self.struck.append((kind, path))
-        if isinstance(hits[0].error, int):
-            raise _error(hits[0].error, path)
-        return hits[0]
+        oldest = hits[0]  # If several faults strike, the one that was added first decides.
+        if isinstance(oldest.error, int):
+            raise _error(oldest.error, path)
+        return oldest
 
     def create(self, path: str) -> WritableFile:
         self._strike("create", path)

@@ -95,6 +95,8 @@ class CrashFiles:
             parent, name = self._parent(path)
             if name in parent.names:
                 _fail(errno.EEXIST, path)
+
+            # A recycled file loses its name, and its inode is emptied for the new log.
             effects: list[tuple[Directory, str, Node | None]] = []
             inode = Inode()
             if recycle is not None:
@@ -108,6 +110,7 @@ class CrashFiles:
                     inode.data = bytearray()
                     inode.durable = bytearray()
                     inode.pending.clear()
+
             inode.size = inode.durable_size = capacity
             self._change(number, [*effects, (parent, name, inode)])
             return _CrashLogFile(self, path, inode, capacity)
@@ -173,6 +176,8 @@ class CrashFiles:
             node = old_parent.names.get(old_name)
             if node is None:
                 _fail(errno.ENOENT, source, target)
+
+            # A directory may replace only an empty directory, and a file only a file.
             replaced = new_parent.names.get(new_name)
             if replaced is node:
                 return  # POSIX does nothing if both names refer to the same file.
@@ -227,6 +232,7 @@ class CrashFiles:
                 self._change(number, [(parent, name, Inode())])
             inode = self._inode(path)
             locks = self._locks.setdefault(id(inode), [])
+            # Only shared locks can be held together.
             if locks and not (shared and all(other.shared for other in locks)):
                 raise BlockingIOError(errno.EWOULDBLOCK, os.strerror(errno.EWOULDBLOCK), path)
             lock = _CrashLock(self, inode, shared)
@@ -283,6 +289,7 @@ class CrashFiles:
             directory.pending.append(change)
 
     def _write(self, path: str, inode: Inode, offset: int, data: Buffer) -> int:
+        """Write to a file. If the process dies in this operation, write a random prefix and raise CrashPoint."""
         content = bytes(data)
         with self._mutex:
             number = self._begin("write", path, f"{offset}+{len(content)}")
@@ -331,7 +338,7 @@ class CrashFiles:
 
 
 def _fail(code: int, path: str, other: str | None = None) -> NoReturn:
-    raise OSError(code, os.strerror(code), path, None, other)
+    raise OSError(code, os.strerror(code), path, None, other)  # None is the place of the Windows error code.
 
 
 def _parts(path: str) -> list[str]:

@@ -22,9 +22,13 @@ from nokv.histories.linearizability import Operation, find_violation, register_s
 
 __all__ = ["Call", "History", "register_step"]
 
+_METHOD = 0  # the position of "get" or "put" in the argument of an operation
+
 
 @dataclass(slots=True)
 class Call:
+    """An operation that has begun, on the register `key`."""
+
     key: bytes
     operation: Operation
 
@@ -39,13 +43,15 @@ class History:
         self._acknowledged: list[int] = []  # start times of acknowledged writes, in order of completion
 
     def begin(self, key: bytes, argument: tuple[Any, ...], process: int = 0) -> Call:
+        """Note the start of an operation. `argument` is its method and values, such as ("put", b"v1") or ("get",)."""
         return Call(key, Operation(self.now(), argument, process=process))
 
     def ok(self, call: Call, result: bytes | None = None) -> None:
+        """Record that `call` has succeeded now. `result` is the value that a get has returned."""
         call.operation.ret = self.now()
         call.operation.result = result
         self._record(call, "ok")
-        if call.operation.argument[0] != "get":
+        if call.operation.argument[_METHOD] != "get":
             self._acknowledged.append(call.operation.call)
 
     def unknown(self, call: Call) -> None:
@@ -54,14 +60,14 @@ class History:
 
     def refused(self, call: Call) -> None:
         """Record that `call` had no effect and never will."""
-        self.outcomes[f"{call.operation.argument[0]} refused"] += 1
+        self.outcomes[f"{call.operation.argument[_METHOD]} refused"] += 1
 
     def acknowledged_since(self, time_ns: int) -> bool:
         """Return True if one of the last 64 acknowledged writes was started after `time_ns`."""
         return any(call > time_ns for call in self._acknowledged[-64:])
 
     def _record(self, call: Call, outcome: str) -> None:
-        self.outcomes[f"{call.operation.argument[0]} {outcome}"] += 1
+        self.outcomes[f"{call.operation.argument[_METHOD]} {outcome}"] += 1
         self._done.setdefault(call.key, []).append(call.operation)
 
     def operations(self, key: bytes) -> list[Operation]:
@@ -69,9 +75,10 @@ class History:
         done = self._done.get(key, [])
         first_read: dict[bytes, int] = {}  # for each value, the earliest time at which a read has returned it
         for operation in done:
-            if operation.argument[0] == "get" and operation.ret is not None and operation.result is not None:
+            if operation.argument[_METHOD] == "get" and operation.ret is not None and operation.result is not None:
                 first_read[operation.result] = min(operation.ret, first_read.get(operation.result, operation.ret))
 
+        # An operation without `ret` has an unknown outcome. Such a get says nothing, so it is left out.
         considered = []
         for operation in done:
             method, *values = operation.argument
@@ -82,9 +89,10 @@ class History:
         return considered
 
     def violation(self) -> str | None:
+        """Return the first key whose history is not linearizable, with the reason, or None if there is none."""
         for key in sorted(self._done):
             operations = self.operations(key)
-            why = find_violation(operations, register_step, None)
+            why = find_violation(operations, register_step, None)  # A register begins without a value.
             if why is not None:
                 return f"key {key!r}: {why}"
         return None

@@ -160,6 +160,7 @@ class _Copier:
         self.kept_changes: dict[int, bool] = {}  # by id, so that a rename has one fate in both of its directories
 
     def directory(self, source: Directory) -> Directory:
+        """Return the copy of a directory, with its synced names and the changes that survive."""
         copy = self.directories.get(id(source))
         if copy is not None:
             return copy
@@ -177,6 +178,7 @@ class _Copier:
         return self.directory(source) if isinstance(source, Directory) else self.inode(source)
 
     def _keeps(self, change: NameChange) -> bool:
+        """Return True if an unsynced change of names survives the crash."""
         if self.mode == "random":
             return self.kept_changes.setdefault(id(change), self.rng.random() < 0.5)
         return self.mode in ("process", "keep", "torn")
@@ -193,19 +195,24 @@ class _Copier:
                         (self.directory(where), name, None if node is None else self.node(node))
                         for where, name, node in change.effects
                     ]
-                    done[id(change)] = NameChange(0, effects)
+                    done[id(change)] = NameChange(number=0, effects=effects)
                 copy.pending.append(done[id(change)])
 
     def inode(self, source: Inode) -> Inode:
+        """Return the copy of a file, with the contents that the mode leaves it."""
         copy = self.inodes.get(id(source))
         if copy is not None:
             return copy
         copy = self.inodes[id(source)] = Inode(source.serial)
+
+        # The page cache outlives a process, so the unsynced writes stay as they are. Number 0 precedes all new ones.
         if self.mode == "process":
             copy.data, copy.size = bytearray(source.data), source.size
             copy.durable, copy.durable_size = bytearray(source.durable), source.durable_size
-            copy.pending = [PendingWrite(0, write.offset, write.data) for write in source.pending]
+            copy.pending = [PendingWrite(number=0, offset=write.offset, data=write.data) for write in source.pending]
             return copy
+
+        # After a loss of power, the file has its synced contents and the writes that survive. All of that is durable.
         copy.data, copy.size = bytearray(source.durable), source.durable_size
         if self.mode in ("keep", "names"):
             copy.data, copy.size = bytearray(source.data), source.size

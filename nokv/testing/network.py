@@ -23,6 +23,8 @@ from nokv.testing.clock import FakeClock
 
 __all__ = ["SimEndpoint", "SimHandle", "SimLoop", "SimNetwork"]
 
+_DUE_NS = 0  # the position of the due time in an entry of the loop's queue
+
 
 class SimHandle:
     __slots__ = ("args", "callback", "cancelled")
@@ -37,9 +39,7 @@ class SimHandle:
 
 
 class SimLoop:
-    """Runs callbacks in order of virtual time, and those with equal times in order of scheduling. It
-    advances `clock`.
-    """
+    """Runs callbacks in order of virtual time, and advances `clock`. Equal times run in order of scheduling."""
 
     def __init__(self, clock: FakeClock | None = None) -> None:
         self.clock = clock if clock is not None else FakeClock()
@@ -71,7 +71,7 @@ class SimLoop:
     def run_for(self, duration_s: float) -> None:
         """Run everything that is due within `duration_s` of virtual time."""
         end = self.clock.monotonic_ns() + round(duration_s * 1e9)
-        while self._queue and self._queue[0][0] <= end:
+        while self._queue and self._queue[0][_DUE_NS] <= end:
             self.step()
         self.clock.advance_ns(max(0, end - self.clock.monotonic_ns()))
 
@@ -79,7 +79,7 @@ class SimLoop:
         """Run until `condition()` is true. Raises AssertionError after `timeout_s` of virtual time."""
         end = self.clock.monotonic_ns() + round(timeout_s * 1e9)
         while not condition():
-            if not self._queue or self._queue[0][0] > end:
+            if not self._queue or self._queue[0][_DUE_NS] > end:
                 raise AssertionError(f"still false after {timeout_s} s of virtual time")
             self.step()
 
@@ -124,8 +124,9 @@ class _Snapshot(NamedTuple):
 
 
 class SimNetwork:
-    """A simulated network. `loss` and `duplication` are probabilities per batch. Delays are uniform within
-    `delay_s`.
+    """A simulated network.
+
+    `loss` and `duplication` are probabilities per batch. Delays are uniform within `delay_s`.
     """
 
     def __init__(
@@ -192,6 +193,7 @@ class SimNetwork:
         return target
 
     def carry(self, sender: SimEndpoint, node_id: int, messages: list[GroupMessage]) -> None:
+        """Deliver a batch after a delay, or lose or duplicate it. The sender is told only if the way is blocked."""
         payload = encode_messages(messages)
         self.sent += 1
         if self._passes(sender, node_id) is None:
@@ -215,6 +217,7 @@ class SimNetwork:
         target.sink.receive(sender.node_id, decode_messages(payload))
 
     def _report(self, sender: SimEndpoint, node_id: int, messages: list[GroupMessage]) -> None:
+        """Tell a sender that its messages were not delivered."""
         if sender.alive and sender.sink is not None:
             sender.sink.undelivered(node_id, messages)
 
@@ -226,6 +229,7 @@ class SimNetwork:
         payload: SnapshotPayload | None,
         done: Callable[[bool], None],
     ) -> None:
+        """Deliver a snapshot after a delay. `done` is then told whether the target has accepted all of it."""
         # Read the chunks now, while the sender is alive. A real stream would read them over time.
         chunks = [(name, bytes(data)) for name, data in payload.contents()] if payload is not None else []
         encoded = encode_messages([message])
@@ -268,5 +272,6 @@ class SimNetwork:
         return True
 
     def _trace(self, sender: int, receiver: int, payload: bytes) -> None:
+        """Add a delivery to `trace_hash`."""
         head = b"%d %d %d " % (self._loop.clock.monotonic_ns(), sender, receiver)
         self.trace_hash = zlib.crc32(payload, zlib.crc32(head, self.trace_hash))

@@ -1,6 +1,9 @@
 """Turns a column of a Parquet file into the JSON text of each of its cells, in the forms that a typed view reads.
 
 Times are taken as integers, because pyarrow's own conversion fails for some and depends on whether pandas is installed.
+
+A *typed view* is the result of `db.typed`, which converts keys and values to Python types. A *leaf* is one of the
+scalar columns in which Parquet stores a possibly nested column.
 """
 
 from __future__ import annotations
@@ -42,6 +45,7 @@ def json_cells(column: Any, field: Any, leaves: Iterator[Any]) -> list[str]:
 
     `leaves` yields the Parquet columns that make up `field`. They have the annotations that Arrow's types lack."""
     kind = column.type
+    # The name of an extension is in the type if pyarrow knows it, and otherwise in the metadata of the field.
     extension = getattr(kind, "extension_name", "").encode() or (field.metadata or {}).get(b"ARROW:extension:name")
     if extension in _REFUSED_EXTENSIONS:
         raise BadRow(f"the type {extension.decode()} has no form in JSON", _CAST_HINT)
@@ -49,6 +53,8 @@ def json_cells(column: Any, field: Any, leaves: Iterator[Any]) -> list[str]:
         return json_cells(column.storage, field, leaves)
     if types.is_dictionary(kind):
         return json_cells(column.dictionary_decode(), field, leaves)
+
+    # Convert the cells by their type.
     if types.is_struct(kind):
         cells = _structs(column, leaves)
     elif types.is_map(kind):
@@ -59,6 +65,8 @@ def json_cells(column: Any, field: Any, leaves: Iterator[Any]) -> list[str]:
         cells = [_json_array(items[start:end]) for start, end in pairwise([0, *ends])]
     else:
         return _scalars(column, next(leaves))
+
+    # The nested types have so far ignored which of their cells are null.
     if not column.null_count:
         return cells
     return [cell if valid else NULL for cell, valid in zip(cells, column.is_valid().to_pylist(), strict=True)]
@@ -83,9 +91,10 @@ def _structs(column: Any, leaves: Iterator[Any]) -> list[str]:
 def _maps(column: Any, leaves: Iterator[Any]) -> list[str]:
     """Turn each map into an object, or into a list of pairs if its keys are nested and so cannot be names."""
     kind, offsets = column.type, column.offsets.to_pylist()
-    key_array, item_array = column.values[offsets[0] : offsets[-1]].flatten()
+    first, last = offsets[0], offsets[-1]  # The column may be a slice, whose `values` are those of the whole array.
+    key_array, item_array = column.values[first:last].flatten()
     keys, items = json_cells(key_array, kind.key_field, leaves), json_cells(item_array, kind.item_field, leaves)
-    spans = [slice(start - offsets[0], end - offsets[0]) for start, end in pairwise(offsets)]
+    spans = [slice(start - first, end - first) for start, end in pairwise(offsets)]
     if types.is_nested(kind.key_type):
         pairs = [_json_array([key, item]) for key, item in zip(keys, items, strict=True)]
         return [_json_array(pairs[span]) for span in spans]
@@ -101,6 +110,7 @@ def _distinct(names: list[str]) -> list[str]:
 
 # -- other types ------------------------------------------------------------------------------------------------------
 def _scalars(column: Any, leaf: Any) -> list[str]:
+    """Return the JSON text of each cell of a column that is not nested."""
     kind = column.type
     convert = _converter(kind, leaf)
     if types.is_temporal(kind):
@@ -173,6 +183,7 @@ def _timestamp(unit_ns: int, zone: tzinfo | None, number: int) -> str:
         seconds, ns = divmod(number, 10**9)
         text = (_EPOCH + timedelta(seconds=seconds)).isoformat() + (f".{ns:09d}" if ns else "")
         return f'"{text}Z"' if zone else f'"{text}"'
+
     moment = _EPOCH + timedelta(microseconds=number * unit_ns // 1000)
     if zone is not None:
         moment = moment.replace(tzinfo=UTC)
@@ -184,6 +195,7 @@ def _timestamp(unit_ns: int, zone: tzinfo | None, number: int) -> str:
 
 
 def _time(unit_ns: int, number: int) -> str:
+    """Return a time of day as ISO 8601. Raise OverflowError if it is not within one day."""
     ns = number * unit_ns
     if not 0 <= ns < _DAY_NS:
         raise OverflowError
@@ -197,6 +209,7 @@ def _duration(ns: int) -> str:
     timedelta(microseconds=ns // 1000)  # raises OverflowError if a typed view could not read it
     seconds = Decimal(f"{ns}e-9")
     significant_digits = len(str(abs(ns)).rstrip("0"))
+    # From 10**9 seconds on, only whole seconds are written as a number.
     if significant_digits <= _FLOAT_DIGITS and (abs(ns) < 10**18 or not ns % 10**9):
         return repr(float(seconds))
     sign = "-" if ns < 0 else ""

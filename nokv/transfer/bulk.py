@@ -34,7 +34,8 @@ def pages_of(pairs: Iterable[Pair]) -> Iterator[list[Pair]]:
     size = 0
     for pair in pairs:
         page.append(pair)
-        size += len(pair[1])
+        _key, value = pair
+        size += len(value)
         if is_full(len(page), size):
             yield page
             page, size = [], 0

@@ -1,4 +1,8 @@
-"""Implements `BulkRows` for a NoKV cluster, given by its coordinators, and for etcd or TiKV, given by a URL."""
+"""Implements `BulkRows` for a NoKV cluster, given by its coordinators, and for etcd or TiKV, given by a URL.
+
+A *family* is a column family. All families share one range of *raw* keys, and a `_space` wraps a family's keys into raw
+ones. A `Hold` keeps the versions of one timestamp from being collected.
+"""
 
 from __future__ import annotations
 
@@ -122,7 +126,7 @@ class AsyncClusterRows:
         backend.keep(hold)
         # One read shows whether the versions still exist. A user of etcd may be allowed to read this prefix only.
         probe = self._space.wrap(prefix or b"\0")
-        await backend.read_keys([probe], hold.timestamp, self._deadline(), False)
+        await backend.read_keys([probe], hold.timestamp, self._deadline(), follower=False)
         self._pinned = hold
         return hold.timestamp
 
@@ -149,9 +153,11 @@ class AsyncClusterRows:
         return await self._backend.catalog(self._read_ts(), self._deadline())
 
     def _read_ts(self) -> int:
+        """Return the pinned timestamp, or 0 for the latest data."""
         return 0 if self._pinned is None else self._pinned.timestamp
 
     def _deadline(self) -> float:
+        """Return the deadline of a call that begins now, by the client's default timeout."""
         return self._backend.deadlines.deadline(None)
 
     def check_rows(self, rows: Sequence[Row]) -> None:
@@ -168,10 +174,15 @@ class AsyncClusterRows:
             return
         self.check_rows(rows)
         wrap = self._space.wrap
+
         # Expiring values are written last, whatever their position. So only the last row of each key may be kept.
-        rows = list({row[0]: row for row in rows}.values())
+        last_by_key = {row[0]: row for row in rows}
+        rows = list(last_by_key.values())
+
+        # 1. Write the values that never expire.
         await self._backend.write([(wrap(key), value) for key, value, at_ms in rows if at_ms is None], self._deadline())
 
+        # 2. Write the others, in transactions of a bounded size.
         writes: dict[bytes, bytes] = {}
         expiries: dict[bytes, int] = {}
         size = 0
@@ -203,9 +214,9 @@ class AsyncClusterRows:
         await self._backend.write([(self._space.wrap(key), None) for key in keys], self._deadline())
 
     async def pairs(self, prefix: bytes | None, limit: int | None) -> AsyncIterator[list[Pair]]:
-        scan = Scan(*self._space.bounds(*key_range(None, None, prefix)), limit=limit)
+        scan = Scan(*self._space.bounds(*key_range(start=None, end=None, prefix=prefix)), limit=limit)
         unwrap = self._space.unwrap
-        async for page in _pages(self._backend.scan(scan, self._pinned, None)):
+        async for page in _pages(self._backend.scan(scan, self._pinned, timeout_s=None)):
             yield [(unwrap(key), value) for key, value in page]
 
     # -- values that expire -------------------------------------------------------------------------------------------
@@ -223,7 +234,7 @@ class AsyncClusterRows:
             self._unread = list((await self.catalog()).ids)
         # Ask for the expiry times before reading the values, so that no value expires unnoticed in between.
         async for low, high, expiries in self._expiries(start, end, prefix, hold.timestamp):
-            async for page in _pages(backend.scan(Scan(low, high), hold, None)):
+            async for page in _pages(backend.scan(Scan(low, high), hold, timeout_s=None)):
                 yield [(unwrap(key), value, expiries.get(key)) for key, value in page]
 
     async def expiring(
@@ -247,7 +258,9 @@ class AsyncClusterRows:
         if isinstance(self._backend, EngineBackend):
             return 0
         try:
-            usages = cluster_usage(list(self.client.coordinators), spans, 0, self._backend.tls, ESTIMATE_S)
+            usages = cluster_usage(
+                list(self.client.coordinators), spans, prefix_bytes=0, tls=self._backend.tls, timeout_s=ESTIMATE_S
+            )
         except NoKVError:  # The work does not need the estimate, and reports a failure of the cluster by itself.
             return 0
         return round(sum(usage.bytes for usage in usages))
@@ -266,7 +279,8 @@ class AsyncClusterRows:
         backend = self.client.backend
         for low, last in own_ranges(*self._space.bounds(*key_range(start, end, prefix))):
             while True:
-                await backend.read_keys([low], read_ts, self._deadline(), False)  # gets past a silent leader sooner
+                # A small read first gets past a silent leader sooner than the long timeout below would.
+                await backend.read_keys([low], read_ts, self._deadline(), follower=False)
                 deadline = max(self._deadline(), backend.deadlines.deadline(LISTING_S))
                 expiries, high = await first_expiries(backend.sender, low, last, read_ts, deadline)
                 yield low, high, expiries
@@ -284,7 +298,8 @@ async def _pages(pairs: AsyncIterator[Pair]) -> AsyncIterator[list[Pair]]:
     size = 0
     async for pair in pairs:
         page.append(pair)
-        size += len(pair[1])
+        _key, value = pair
+        size += len(value)
         if is_full(len(page), size):
             yield page
             page, size = [], 0

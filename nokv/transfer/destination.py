@@ -59,17 +59,20 @@ _FORMATS = {
 
 _DESCRIPTORS = {"-": 1, "/dev/stdout": 1, "/dev/stderr": 2}
 _DESCRIPTOR = re.compile(r"/(?:dev|proc/self)/fd/([0-9]+)")
+"""Matches /dev/fd/N and /proc/self/fd/N, and captures the number."""
 
 
 def promised_format(path: str) -> str | None:
     """Return the format that other programs expect of a file with this name, or None if the name promises none."""
-    return _FORMATS.get(os.path.splitext(path)[1][1:].lower())
+    _, ending = os.path.splitext(path)
+    return _FORMATS.get(ending.removeprefix(".").lower())
 
 
 def check_format(path: str, formats: Collection[str], *, hint: str) -> None:
     """Raise UsageError if the name promises a format other than `formats`. With "gzip", .gz may follow any of them."""
     packed = "gzip" in formats and promised_format(path) == "gzip"
     promised = promised_format(path[: -len(".gz")] if packed else path)
+    # If the name still promises gzip here, it ends in .gz.gz, or the command does not compress.
     if promised is not None and (promised not in formats or promised == "gzip"):
         raise UsageError(f"the name {path} stands for {promised}, which this command does not write", hint=hint)
 
@@ -85,19 +88,20 @@ def writing(path: str, *, force: bool, private: bool = False) -> Iterator[codecs
         existing = None if path in _DESCRIPTORS else os.stat(path)
     except FileNotFoundError:
         existing = None
+
     descriptor = _own_descriptor(path, existing)
-    if descriptor == 1:
+    if descriptor == 1:  # standard output
         yield _text(sys.stdout.buffer)
         sys.stdout.buffer.flush()
-    elif descriptor is not None:
+    elif descriptor is not None:  # another open descriptor
         with open(os.dup(descriptor), "wb") as stream:
             yield _text(stream)
-    elif existing is not None and not stat.S_ISREG(existing.st_mode):
+    elif existing is not None and not stat.S_ISREG(existing.st_mode):  # such as a pipe or a device
         if stat.S_ISDIR(existing.st_mode):
             raise UsageError(f"{path} is a directory", hint="name a file in it")
         with open(os.open(path, os.O_WRONLY), "wb") as stream, _packed(stream, path) as packed:
             yield _text(packed)
-    else:
+    else:  # a regular file, which is replaced as a whole
         if existing is not None and existing.st_size and not force:
             raise PreconditionFailed(f"{path} already exists", hint="--force overwrites it")
         with _whole(os.path.realpath(path), existing, private=private) as whole, _packed(whole, path) as packed:
@@ -138,7 +142,9 @@ def _packed(stream: BinaryIO, path: str) -> Iterator[BinaryIO]:
 @contextmanager
 def _whole(path: str, old: os.stat_result | None, *, private: bool) -> Iterator[BinaryIO]:
     """Replace `path` by a file that is no more readable than the old one, or than the umask allows."""
-    mode = (0o666 if old is None else old.st_mode & 0o666) & (0o600 if private else 0o666)
+    mode = 0o666 if old is None else old.st_mode & 0o666
+    if private:
+        mode &= 0o600
     with replacing(path, mode) as stream:
         new = os.fstat(stream.fileno())
         # If the new file has another group which may read or write it, give it the old group, or else take that access
@@ -146,7 +152,7 @@ def _whole(path: str, old: os.stat_result | None, *, private: bool) -> Iterator[
         if old is not None and old.st_gid != new.st_gid and new.st_mode & 0o060:
             if may_chown():
                 with suppress(OSError):
-                    os.fchown(stream.fileno(), -1, old.st_gid)
+                    os.fchown(stream.fileno(), -1, old.st_gid)  # -1 keeps the owner.
             if os.fstat(stream.fileno()).st_gid != old.st_gid:  # our group must not gain the access of the old one
                 os.fchmod(stream.fileno(), new.st_mode & 0o606)
         yield stream

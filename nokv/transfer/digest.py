@@ -24,7 +24,8 @@ ALL_EXPIRED_MS = (1 << 64) - 1
 class ContentDigest:
     """A digest of entries as a client or an open directory shows them.
 
-    It is therefore the same for a directory before its promotion, for each replica's store, and for the client.
+    It is therefore the same for a directory before it becomes a cluster, for each replica's store, and for the client.
+    The default column family is called "plain". Each other one has its own hash, which `digest` adds at the end.
     """
 
     def __init__(self) -> None:
@@ -65,6 +66,7 @@ class ContentDigest:
 
     @property
     def digest(self) -> str:
+        """The digest of all entries so far, as "sha256:HEX"."""
         state = self._state.copy()
         for name, family in sorted((name.encode(), family.digest) for name, family in self._families.items()):
             # No key has this length, so it separates the other families from the default one.

@@ -1,4 +1,8 @@
-"""Implements `BulkRows` for a directory, and opens directories for commands."""
+"""Implements `BulkRows` for a directory, and opens directories for commands.
+
+A directory's *mode* says who owns it. It is "standalone" until it is promoted to a cluster, "seeded" when it is ready
+to become that cluster's first store, and "cluster" once a store has served it.
+"""
 
 from __future__ import annotations
 
@@ -32,13 +36,13 @@ def open_directory(workdir: str, *, write: bool, create: bool = False, join: boo
     Reading changes nothing, and works in any mode, even beside a writer. With `join`, a writer joins the processes that
     have the directory open with shared=True."""
     files = OsFiles()
-    create = create and (not files.exists(workdir) or (os.path.isdir(workdir) and not os.listdir(workdir)))
-    if not create:
+    is_new = create and (not files.exists(workdir) or (os.path.isdir(workdir) and not os.listdir(workdir)))
+    if not is_new:
         require_directory(files, workdir)
     mode = read_mode(workdir, files).mode
     try:
         if write:
-            return nokv.open(workdir, create=create, shared=join and is_shared(workdir))
+            return nokv.open(workdir, create=is_new, shared=join and is_shared(workdir))
         return nokv.open(workdir, create=False, read_only=True, mode=mode)
     except Locked as error:
         if mode != "cluster":
@@ -50,6 +54,7 @@ def open_directory(workdir: str, *, write: bool, create: bool = False, join: boo
 def is_private(workdir: str) -> bool:
     """Return True unless every user of this machine can read the database. A copy of private data is private."""
     path = Path(os.path.realpath(workdir))
+    # Other users must be able to enter every folder on the way, and to read every file that holds data.
     if not path.exists() or any(not folder.stat().st_mode & stat.S_IXOTH for folder in (path, *path.parents)):
         return True
     for file in (path / "CURRENT", *path.glob("*.sst"), *path.glob("*.val"), *path.glob("wal"), *path.glob("wal/*")):
@@ -123,7 +128,8 @@ class DirectoryRows(BulkRows):
     ) -> int:
         from nokv.engine.live_sample import sample_live
 
-        bounds = "plain" if self._family is None else self._family.name, *scan_range(start, end, prefix)
+        name = "plain" if self._family is None else self._family.name
+        bounds = name, *scan_range(start, end, prefix)
         samples = sample_live(self._db, [bounds], lambda _family, _key: None)
         return round(sum(sample.copies * (len(sample.key) + sample.value_bytes) for sample in samples))
 
@@ -133,6 +139,7 @@ class DirectoryRows(BulkRows):
         return [
             name
             for name, number in db.families().items()
+            # Number 0 is the default family. The others below FIRST_PROMOTED_ID are those that a store uses.
             if number >= FIRST_PROMOTED_ID or (number and standalone and list(db.family(name).scan(limit=1)))
         ]
 

@@ -26,7 +26,9 @@ KINDS = {"leveldb": "LevelDB", "rocksdb": "RocksDB"}
 _PACKAGES = {"leveldb": "plyvel", "rocksdb": "rocksdict"}
 _TABLES = (".ldb", ".sst", ".blob")
 _MANIFEST = re.compile(rb"MANIFEST-[0-9]+\n")
+"""The whole content of the file CURRENT in both engines."""
 _COMPARATOR = re.compile(r"(?:Invalid argument: )?([^\s:]+):? does not match existing comparator")
+"""Matches an engine's complaint about a custom order of keys, and captures the name of a comparator."""
 
 
 def foreign_kind(directory: str) -> str | None:
@@ -74,6 +76,7 @@ def open_foreign(
 
 
 def _check_kind(kind: str, directory: str) -> None:
+    """Raise NotFound or UsageError unless `directory` is a database of this kind."""
     if not os.path.isdir(directory):
         if os.path.exists(directory):
             raise UsageError(f"{directory} is a file, not a directory", hint=f"--from-{kind} takes the whole directory")
@@ -89,6 +92,7 @@ def _check_kind(kind: str, directory: str) -> None:
 
 
 def _binding(kind: str) -> Any:
+    """Import the Python package that reads this kind of database."""
     package = _PACKAGES[kind]
     try:
         return importlib.import_module(package)
@@ -117,6 +121,7 @@ def _locked(directory: str) -> Iterator[None]:
 
 
 def _make_view(directory: str, view: str) -> None:
+    """Fill `view` with links to the tables, and with copies of the files that the engine may change."""
     for name in os.listdir(directory):
         source = os.path.join(os.path.abspath(directory), name)
         if name.endswith(_TABLES):
@@ -133,6 +138,7 @@ def _leveldb_pairs(plyvel: Any, view: str) -> Iterator[Iterator[tuple[bytes, byt
 
 @contextmanager
 def _rocksdb_pairs(rocksdict: Any, view: str, column_family: str | None) -> Iterator[Iterator[tuple[bytes, bytes]]]:
+    """Provide the pairs of one column family, which must be named if there are several."""
     options = rocksdict.Options(raw_mode=True)
     names = rocksdict.Rdict.list_cf(view, options)
     if column_family is None and len(names) > 1:
@@ -142,6 +148,7 @@ def _rocksdb_pairs(rocksdict: Any, view: str, column_family: str | None) -> Iter
     wanted = column_family or names[0]
     if wanted not in names:
         raise NotFound(f"no column family {wanted}", hint=f"there are: {', '.join(names)}")
+
     db = rocksdict.Rdict(view, options, dict.fromkeys(names, options), rocksdict.AccessType.read_only())
     try:
         yield iter(db.get_column_family(wanted).items())

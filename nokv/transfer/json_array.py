@@ -33,6 +33,7 @@ class JsonArray:
 
     @property
     def line(self) -> int:
+        """The number of the line of the current element or error, counted from 1."""
         return self._lines_above + self._text.count("\n", 0, self._began) + 1
 
     def _read_more(self) -> bool:
@@ -53,6 +54,7 @@ class JsonArray:
                 return self._text[self._at : self._at + 1]
 
     def _unexpected(self, wanted: str, hint: str) -> BadRow:
+        """Return the error for a place at which `wanted` should have come."""
         if self._at == len(self._text):
             return BadRow("the file ends before its array does", "copy or download it again")
         return BadRow(f"expected {wanted}, not {shown(self._text[self._at :])}", hint)
@@ -60,6 +62,8 @@ class JsonArray:
     def advance(self) -> bool:
         """Move to the next element. Return False after the last one."""
         mark = self._peek()
+
+        # 1. Pass the opening bracket, or the comma after the previous element.
         if not self._opened:
             if mark != "[":
                 raise self._unexpected("an array", "is it JSON Lines? --format jsonl")
@@ -70,6 +74,8 @@ class JsonArray:
         elif mark != "]":
             raise self._unexpected("a comma or the end of the array", "put a comma between two rows")
         self._opened = True
+
+        # 2. Either the array ends, and the file with it, or an object begins.
         if mark == "]":
             self._at += 1
             if self._peek():
@@ -87,12 +93,12 @@ class JsonArray:
                 return element, self._text[self._began : self._at]
             except json.JSONDecodeError as error:
                 # An error near the end of the text, or in an open string, may only mean that more has to be read.
-                if error.pos < len(self._text) - TOKEN_CHARACTERS_MAX and not error.msg.startswith("Unterminated"):
+                is_near_end = error.pos >= len(self._text) - TOKEN_CHARACTERS_MAX
+                if not is_near_end and not error.msg.startswith("Unterminated"):
                     self._began = error.pos
                     raise BadRow(f"{error.msg}: {shown(self._text[error.pos :])}", "correct the JSON") from None
-                RowSize().add(
-                    self._text[self._at :]
-                )  # This raises BadRow before a row that is too long fills the memory.
+                # This raises BadRow before a row that is too long fills the memory.
+                RowSize().add(self._text[self._at :])
                 if not self._read_more():
                     raise BadRow(f"{error.msg}, at the end of the file", "is the file complete?") from None
 
@@ -102,7 +108,7 @@ class JsonArray:
         The cursor passes them unless it returns None."""
         if len(self._text) - self._at < CHUNK_CHARACTERS // 2:
             self._read_more()
-        end = self._text.rfind("}", self._at) + 1
+        end = self._text.rfind("}", self._at) + 1  # after that brace, or 0 if there is none
         converted = convert(self._text[self._at : end]) if end else None
         if converted is not None:
             self._at = end

@@ -23,7 +23,8 @@ __all__ = ["KeyColumns"]
 def _whole_number(text: str) -> int:
     if not re.fullmatch(r"[+-]?[0-9]+(?:\.0+)?", text):  # programs without nullable integers add .0
         raise ValueError("it is not a whole number")
-    return int(text.partition(".")[0])
+    digits, _, _ = text.partition(".")
+    return int(digits)
 
 
 # The Python type for each name of a type, and the function that parses a cell of it.
@@ -54,15 +55,20 @@ class KeyColumns:
         if len(set(self.names)) != len(self.names):
             raise UsageError("--key-column names a column twice", hint="name each column once")
         self._types = [kind for _, kind in typed]
-        kinds = [_TYPES[kind][0] for kind in self._types] + ([int] if numbered else [])
+
+        # A key with several parts is a tuple, and one with a single part is that part itself.
+        kinds = [python_type for python_type, _parse in (_TYPES[kind] for kind in self._types)]
+        if numbered:
+            kinds.append(int)
         self.is_text = kinds == [str]
+        """True if the key is the text of one column."""
         self._encode = key_codec(tuple(kinds) if len(kinds) > 1 else kinds[0]).encode
         self._numbered = numbered
-        self._rows = 0
+        self._rows = 0  # the number of rows so far
 
     def key(self, cells: Sequence[object]) -> bytes:
         """Return the key of the next row, given its values in the order of `names`. Raise BadRow."""
-        parts = [self._part(*each) for each in zip(self.names, self._types, cells, strict=True)]
+        parts = [self._part(name, kind, cell) for name, kind, cell in zip(self.names, self._types, cells, strict=True)]
         if self._numbered:
             parts.append(self._rows)
         self._rows += 1
@@ -78,13 +84,15 @@ class KeyColumns:
 
     @staticmethod
     def _part(name: str, kind: str, cell: object) -> Any:
+        """Convert the cell of the column `name` to the type `kind`. Raise BadRow if it is not of that type."""
         if cell is None or isinstance(cell, (dict, list, bytes)):
             raise BadRow(f"the key {shown(name)} must be text or a number", "fill it in, or use --number-rows instead")
         text = cell.isoformat() if isinstance(cell, date) else str(cell)
         if isinstance(cell, bool):  # JSON spells these in lower case.
             text = text.lower()
+        _python_type, parse = _TYPES[kind]
         try:
-            return _TYPES[kind][1](text if kind == "str" else text.strip())
+            return parse(text if kind == "str" else text.strip())
         except ValueError:
             hint = f"write it as in ISO 8601, or take it as text: {name}:str" if "date" in kind else f"try {name}:str"
             raise BadRow(f"the key {shown(name)} is not of the type {kind}: {shown(text)}", hint) from None

@@ -70,6 +70,8 @@ _PANDAS_TYPES = {  # the beginnings of pandas' names for each of `partitions.TYP
 
 @dataclass(frozen=True, slots=True)
 class ReadOptions:
+    """How to turn a table into rows. `partition_types` has the types that the user has chosen for columns in paths."""
+
     keys: KeyColumns | None  # None if the rows are keys and values already
     columns: tuple[str, ...] | None  # replaces the names of the columns that each file stores
     partition_types: dict[str, str]
@@ -172,6 +174,7 @@ class _File:
             what = f"{name}: there are {len(schema)} columns, and --columns names {len(columns)}"
             raise UsageError(what, hint=f"name each, or write - to leave it out: {columns_option(schema.names)}")
 
+        # Pair each column with its leaves, under the name that --columns gives it.
         self._columns: dict[str, _Column] = {}
         leaves = iter(self._file.schema)  # those of all columns, in order
         skipped = set()
@@ -188,6 +191,7 @@ class _File:
             hint = "convert it to JSON with the program that wrote the file"
             raise UsageError(f"{name}: column {shown(min(variants))}: the type VARIANT cannot be read", hint=hint)
 
+        # An index of pandas that is only a range of numbers counts as a further column.
         self._indexes = self._named_ranges()
         self.names = [*self._columns, *self._indexes]
         self.index_names = {*self._indexes, *self._pandas_entries("index_columns", str)}
@@ -262,7 +266,7 @@ class _File:
             try:
                 for batch in self._file.iter_batches(count, [group], use_threads=False):
                     batch_in_ns = next(in_ns, None)
-                    for rows in small_slices(batch, 0, batch.num_rows):
+                    for rows in small_slices(batch, start=0, end=batch.num_rows):
                         yield batch[rows], None if batch_in_ns is None else batch_in_ns[rows]
             except (pyarrow.ArrowException, OSError):
                 # Arrow's error does not name the column, so each one is read alone until one fails.
@@ -320,7 +324,7 @@ class _File:
 def _count_leaves(kind: Any) -> int:
     """Return how many leaves Parquet stores for a column of this Arrow type."""
     kind = getattr(kind, "storage_type", kind)
-    return sum(_count_leaves(kind.field(at).type) for at in range(kind.num_fields)) or 1
+    return sum(_count_leaves(kind.field(at).type) for at in range(kind.num_fields)) or 1  # A scalar has no fields.
 
 
 def _with_nanoseconds(coarse: str, fine: str) -> str:
@@ -333,12 +337,16 @@ def _with_nanoseconds(coarse: str, fine: str) -> str:
 def _wanted_columns(present: list[str], index_names: set[str], name: str, options: ReadOptions) -> list[str]:
     """Check the columns of a table, and return those to read. Keys and values leave no room for an index of pandas."""
     listed = ", ".join(map(shown, present[:LEFT_OUT_MAX]))
+
+    # With key columns, any table will do that has them.
     if options.keys is not None:
         for column in options.keys.names:
             if column not in present:
                 hint = f"--key-column takes one of: {listed}"
                 raise UsageError(f"{name}: there is no column {shown(column)}", hint=hint)
         return present
+
+    # Otherwise it must have `key` and `value`, and nothing else but an expiry and an index of pandas.
     others = set(present) - set(COLUMNS)
     if "key" not in present or "value" not in present or others - index_names:
         hint = f"--columns renames them or leaves some out; {KEY_COLUMN_HINT}"
@@ -351,6 +359,7 @@ def _wanted_columns(present: list[str], index_names: set[str], name: str, option
 def _keyed(key_cells: dict[str, Any], row: str, keys: KeyColumns) -> Row:
     """Convert a row whose key is made of some of its columns. The value is the whole `row`, as JSON."""
     parts = list(key_cells.values())
+    # A single column of bytes is the key as it is.
     key = parts[0] if keys.is_text and isinstance(parts[0], bytes) else keys.key(parts)
     return key, row.encode(), None
 

@@ -29,21 +29,27 @@ def rows_per_read(raw: BinaryIO, metadata: Any, group: int, rows_max: int) -> in
     row_group = metadata.row_group(group)
     count = rows_max
     size = row_group.total_byte_size
+
+    # Add up the decoded size of the group, and lower `count` for each column that may expand greatly.
     for at in range(row_group.num_columns):
         chunk = row_group.column(at)
-        size += chunk.num_values * (VALUE_BYTES + max(metadata.schema.column(at).length, 0))
+        fixed_bytes = max(metadata.schema.column(at).length, 0)  # 0 unless the values have a fixed length
+        size += chunk.num_values * (VALUE_BYTES + fixed_bytes)
 
         # These two encodings store repeated bytes once, so the decoded values may be far larger than the chunk.
         shares_prefixes = "DELTA_BYTE_ARRAY" in chunk.encodings
         has_dictionary = any(encoding.endswith("DICTIONARY") for encoding in chunk.encodings)
         if chunk.physical_type != "BYTE_ARRAY" or not (has_dictionary or shares_prefixes):
             continue
+        # The limit for the number of rows times the longest value. It is lower if a row has several values.
         budget = REPEATED_BYTES_MAX * row_group.num_rows // max(chunk.num_values, 1)
         if min(count, row_group.num_rows) * chunk.total_uncompressed_size <= budget:
             continue  # no value is longer than its whole column
         longest = _longest_in_dictionary(raw, metadata, group, at) if has_dictionary else None
         count = min(count, budget // longest if longest else UNMEASURED_ROWS_MAX)
-    return int(max(min(count, BATCH_BYTES * row_group.num_rows // max(size, 1)), 1))
+
+    fitting_rows = BATCH_BYTES * row_group.num_rows // max(size, 1)  # by the average size of a row
+    return int(max(min(count, fitting_rows), 1))
 
 
 def small_slices(batch: Any, start: int, end: int) -> Iterator[slice]:
@@ -63,6 +69,7 @@ def _longest_in_dictionary(raw: BinaryIO, metadata: Any, group: int, column: int
         file = pyarrow.parquet.ParquetFile(
             raw, metadata=metadata, read_dictionary=[column], buffer_size=BUFFER_BYTES, pre_buffer=False
         )
+        # The first row of a column is enough, because it comes with the whole dictionary.
         first_row = next(file.iter_batches(1, [group], [path], use_threads=False))
         (leaf,) = (leaf for array in first_row.columns for leaf in _leaves(array))
         if not types.is_dictionary(leaf.type):

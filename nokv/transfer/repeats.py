@@ -20,7 +20,10 @@ RUNS_MAX = 64  # this many temporary files of one level are merged into one
 
 @dataclass(slots=True)
 class _Run:
-    """Sorted, distinct keys in a temporary file that has no name."""
+    """Sorted, distinct keys in a temporary file that has no name.
+
+    `level` counts the merges that have made it. The file has blocks of keys, each after its size in four bytes.
+    """
 
     file: IO[bytes]
     level: int
@@ -50,15 +53,19 @@ class RepeatedKeys:
         self._runs: list[_Run] = []
 
     def add(self, keys: list[bytes]) -> None:
+        """Take the keys of the next rows, and count those that are among the recent ones."""
         recent, before = self._recent, len(self._recent)
         if self.example is None and not recent.isdisjoint(keys):
             self.example = next(key for key in keys if key in recent)
         recent.update(keys)
-        self.count += len(keys) - (len(recent) - before)
+        new_keys = len(recent) - before
+        self.count += len(keys) - new_keys
         if self.count and self.example is None:  # The repeat is within these keys.
             self.example = next(key for key, following in pairwise(sorted(keys)) if key == following)
+
         if keys:
-            self._recent_bytes += (sum(map(len, keys)) // len(keys) + KEY_OVERHEAD_BYTES) * (len(recent) - before)
+            average_bytes = sum(map(len, keys)) // len(keys)
+            self._recent_bytes += (average_bytes + KEY_OVERHEAD_BYTES) * new_keys
         if self._recent_bytes > MEMORY_BYTES_MAX:
             self._spill()
 
@@ -68,7 +75,7 @@ class RepeatedKeys:
             self._spill()
         spans = sorted((run.first, run.last) for run in self._runs)
         if any(last >= next_first for (_, last), (next_first, _) in pairwise(spans)):  # otherwise the input was sorted
-            for _ in self._distinct(self._runs):
+            for _ in self._distinct(self._runs):  # The merge counts the repeats.
                 pass
 
     def close(self) -> None:
@@ -77,16 +84,17 @@ class RepeatedKeys:
 
     def _spill(self) -> None:
         """Write the recent keys as a run, and merge runs while the last RUNS_MAX are of one level."""
-        self._write(sorted(self._recent), 0)
+        self._write(sorted(self._recent), level=0)
         self._recent, self._recent_bytes = set(), 0
         while len(self._runs) >= RUNS_MAX and self._runs[-RUNS_MAX].level == self._runs[-1].level:
             merged = self._runs[-RUNS_MAX:]
-            self._write(self._distinct(merged), merged[0].level + 1)
+            self._write(self._distinct(merged), level=merged[0].level + 1)
             del self._runs[-RUNS_MAX - 1 : -1]  # The last run is the new one.
             for run in merged:
                 run.file.close()
 
     def _write(self, keys: Iterable[bytes], level: int) -> None:
+        """Append a run of these keys, which must be sorted, distinct, and at least one."""
         left = iter(keys)
         first = next(left)
         run = _Run(tempfile.TemporaryFile(prefix="nokv-import-"), level, first, first)  # noqa: SIM115

@@ -23,7 +23,11 @@ __all__ = ["run_child"]
 
 
 def run_child(words: list[str], sink: Sink, *, reads_input: bool, interactive: bool) -> int:
-    """Run the command and return its exit code, or raise its error. Raise KeyboardInterrupt if Ctrl-C ended it."""
+    """Run the command and return its exit code, or raise its error. Raise KeyboardInterrupt if Ctrl-C ended it.
+
+    The output goes to `sink`. `reads_input` gives the child standard input, and `interactive` means that a user is at
+    the prompt.
+    """
     with tempfile.TemporaryFile() as report:
         with subprocess.Popen(
             [sys.executable, "-P", "-m", __name__, str(report.fileno()), *words],
@@ -35,10 +39,14 @@ def run_child(words: list[str], sink: Sink, *, reads_input: bool, interactive: b
             code = _follow(child, sink)
         report.seek(0)
         failure = json.loads(report.read() or "{}")
+
+    # A negative code is the signal that has ended the child. Shells report that as 128 plus its number.
     if code in (Interrupted.exit_code, -signal.SIGINT):
         raise KeyboardInterrupt(failure.get("why", ""))
     if not failure:
         return code if code >= 0 else 128 - code
+
+    # Rebuild the error that the child has reported.
     kind = getattr(errors, failure["kind"])
     error = kind.__new__(kind)  # the classes take different arguments
     errors.NoKVError.__init__(error, failure["what"], hint=failure["hint"])
@@ -48,18 +56,20 @@ def run_child(words: list[str], sink: Sink, *, reads_input: bool, interactive: b
 
 
 def _follow(child: subprocess.Popen[bytes], sink: Sink) -> int:
+    """Copy the child's output to the sink until it ends, and return its exit code. Ctrl-C does not end the wait."""
     decode = codecs.getincrementaldecoder("utf-8")("surrogateescape").decode
     output = child.stdout
     while True:
         try:
             while output is not None and not output.closed:
                 chunk = os.read(output.fileno(), 1 << 16)
-                if text := decode(chunk, not chunk):
+                is_last = not chunk
+                if text := decode(chunk, is_last):
                     sink.write(text)
-                if not chunk:
+                if is_last:
                     output.close()
             return child.wait()
-        except ReaderGone:
+        except ReaderGone:  # The child finds its pipe closed at its next write.
             assert output is not None
             output.close()
         except KeyboardInterrupt:
@@ -68,6 +78,10 @@ def _follow(child: subprocess.Popen[bytes], sink: Sink) -> int:
 
 
 def _report(error: errors.NoKVError, why: str) -> None:
+    """In the child, write an error to the descriptor that the first argument names.
+
+    Its kind is the nearest base class in `nokv.errors`, where the parent can look it up.
+    """
     kind = next(base.__name__ for base in type(error).__mro__ if base.__module__ == errors.__name__)
     with open(int(sys.argv[1]), "w", encoding="ascii") as file:
         json.dump({"kind": kind, "what": str(error), "why": why, "hint": error.hint}, file)

@@ -24,15 +24,18 @@ class ClusterTarget:
 
     def __init__(self, text: str, tls_dir: str | None = None) -> None:
         self.name = self.label = text
+        # The text is a URL, or else the directory of a local cluster, which knows the addresses and the certificate.
         self._directory = "" if "://" in text else text
         if self._directory:
             from nokv.local.cluster import LocalCluster
 
             local = LocalCluster.load(text)
-            self.name, tls_dir = f"nokv://{','.join(local.coordinator_addresses)}", tls_dir or local.client_tls_dir
+            self.name = f"nokv://{','.join(local.coordinator_addresses)}"
+            tls_dir = tls_dir or local.client_tls_dir
+
         self._coordinators = [part for part in self.name.removeprefix("nokv://").rstrip("/").split(",") if part]
         if not self.name.startswith("nokv://"):
-            self._coordinators = [text]
+            self._coordinators = [text]  # The client takes the URL of another engine whole.
         self._tls_dir = tls_dir
         self._client: Any = nokv.connect(self._coordinators, tls_dir=tls_dir)
         self.mode: str = self._client.mode
@@ -75,13 +78,14 @@ class ClusterTarget:
         words = _each("--coordinator", self._coordinators) if "--coordinator" in options else []
         if self._directory and "--dir" in options:
             words = ["--dir", self._directory]
-        elif options == {"--workdir"} and not command.arguments:
+        elif options == {"--workdir"} and not command.arguments:  # It works only on a directory, and has none.
             hint = "region check compares replicas" if command.name == "check" else "name one with --db"
             raise NotSupported(f"{command.name} needs a directory, and {self.label} is a cluster", hint=hint)
         return words + self.certificate(command) if words else []
 
     def certificate(self, command: Command) -> list[str]:
         option = command.options.get("--tls-dir")
+        # A --tls-dir without an environment variable has another purpose, such as a server's own certificate.
         if self._tls_dir and option is not None and option.envvar and "--tls-dir" not in command.given:
             return ["--tls-dir", self._tls_dir]
         return []
@@ -94,4 +98,5 @@ class ClusterTarget:
 
 
 def _each(option: str, values: list[str]) -> list[str]:
+    """Return the words that give `option` once for each value."""
     return [word for value in values for word in (option, value)]

@@ -40,6 +40,7 @@ _READ_ONLY = frozenset(
         *("check-history", "doctor", "top", "watch", "man", "completion", "collapse", "mark", "locks", "commands"),
     }
 )
+"""A command that ends with one of these words does not change its target."""
 
 ALIASES = {
     **dict.fromkeys(("quit", "\\quit", "\\q"), "exit"),
@@ -55,12 +56,14 @@ ALIASES = {
 
 def is_read_only(name: str) -> bool:
     """Return True if the command does not change its target."""
-    return name in QUICK - WRITES or name == "backup create" or name.rpartition(" ")[2] in _READ_ONLY
+    _, _, last_word = name.rpartition(" ")
+    return name in QUICK - WRITES or name == "backup create" or last_word in _READ_ONLY
 
 
 def _own(example: str, text: str, *parameters: click.Parameter) -> tuple[str, click.Command]:
-    name = example.split()[0]
-    epilog = f"\b\nExample:\n  {example}"
+    """Return the name and the definition of a session command. The name is the first word of `example`."""
+    name, *_ = example.split()
+    epilog = f"\b\nExample:\n  {example}"  # \b keeps click from rewrapping the lines.
     return name, click.Command(name, params=list(parameters), help=text, epilog=epilog, options_metavar="")
 
 
@@ -68,6 +71,7 @@ def _optional(name: str, *choices: str) -> click.Argument:
     return click.Argument([name], type=click.Choice(choices) if choices else None, required=False)
 
 
+# The commands that the shell has and `nokv` has not. The session carries them out.
 OWN = dict(
     [
         _own(
@@ -116,5 +120,5 @@ def all_commands() -> dict[str, str]:
     return {
         **found,
         "\\top": found["top"],
-        **{name: definition.get_short_help_str(70) for name, definition in OWN.items()},
+        **{name: definition.get_short_help_str(limit=70) for name, definition in OWN.items()},
     }

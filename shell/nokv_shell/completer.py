@@ -1,4 +1,8 @@
-"""Tab completion for commands, options, choices and paths, and for the target's keys, regions and processes."""
+"""Tab completion for commands, options, choices and paths, and for the target's keys, regions and processes.
+
+`Offers` are candidates, each with its description. The kinds of tokens are those of `nokv.cli.words`. A *typed key* is
+one such as `("ada", 450)` or `int(450)`.
+"""
 
 from __future__ import annotations
 
@@ -26,6 +30,7 @@ __all__ = ["ShellCompleter"]
 OFFERS_MAX = 100
 KEYS_MAX = 20
 OF_THE_CLUSTER = frozenset({"region_id", "neighbour_id", "store_id", "peer_id", "name"})
+"""The parameters whose candidates come from the status of the cluster. `name` is that of a process."""
 
 
 class ShellCompleter(Completer):
@@ -47,13 +52,17 @@ class ShellCompleter(Completer):
         if opened is not None and line.count("(", opened.start) > line.count(")", opened.start):
             typing = Token("unfinished", line[opened.start :], opened.start)  # a typed key, which may contain spaces
             del tokens[tokens.index(opened) :]
-        elif tokens and tokens[-1].start + len(tokens[-1].text) == len(line):
+        elif tokens and tokens[-1].start + len(tokens[-1].text) == len(line):  # No space follows the last word.
             typing = tokens.pop()
+
         try:
+            # After `help` or `watch`, complete the command that follows.
             command = read(tokens[1:] if tokens and tokens[0].text.lower() == "help" else tokens)
             command = command.inner or command
             word, expected = typing.text, command.expected
             is_path = expected is not None and isinstance(expected.type, click.Path | click.File)
+
+            # @NAME is a named connection where the parameter knows of one, and otherwise a file.
             if word.startswith("@") and expected is not None and not takes_bytes(expected):
                 items = expected.shell_complete(click.Context(command.definition), word)
                 if names := [Completion(item.value, -len(word)) for item in items if item.type == "plain"]:
@@ -61,7 +70,9 @@ class ShellCompleter(Completer):
             if word.startswith("@") or (is_path and not word.startswith("-")):
                 path = word if is_path else word.removeprefix("@")
                 return PathCompleter(expanduser=True).get_completions(Document(path), complete_event)
-            offers = {} if typing.kind == "onward" else self._offers(command, typing)
+
+            is_redirection = typing.kind == "onward"
+            offers = {} if is_redirection else self._offers(command, typing)
         except (UsageError, ImportError):
             return []  # running the command will report the mistake
         return [Completion(text, -len(word), display_meta=meta) for text, meta in islice(offers.items(), OFFERS_MAX)]
@@ -78,12 +89,13 @@ class ShellCompleter(Completer):
                     found[long_name] = option.help or ""
         elif not command.path or (command.name == "watch" and command.waiting is None):
             found = all_commands()
-        elif expected is None:
+        elif expected is None:  # Only a subcommand can follow.
             found = summaries(command.definition)
         elif isinstance(expected.type, click.Choice):
             found = dict.fromkeys(map(str, expected.type.choices), "")
         elif command.name == "\\set":
-            found = dict.fromkeys(SETTINGS.get(command.parts[0][0].text, ()), "")
+            setting, _ = command.parts[0]
+            found = dict.fromkeys(SETTINGS.get(setting.text, ()), "")
         elif name == "family":
             found = self._lookup((target, name), self._families)
         elif takes_bytes(expected) and name != "value":
@@ -98,13 +110,17 @@ class ShellCompleter(Completer):
         return {format_literal(name.encode()): "" for name in families_of(self._session.target.data())}
 
     def _keys(self, family: str | None, typing: Token) -> Offers:
+        """Return the first keys that begin with the word, each with the start of its value."""
         data, word = Selection(self._session.target.data(), family).data, typing.text
 
         def starting(prefix: bytes) -> Offers:
             pairs = data.scan(prefix=prefix, limit=KEYS_MAX)
             return {format_key(key): readable(value, 40)[:40] for key, value in pairs}
 
-        closed = tokenize(word + ("'" if word[0] == "'" else '"'))[0] if typing.kind == "open" else typing
+        closed = typing
+        if typing.kind == "open":  # The word lacks its closing quote.
+            quote = "'" if word[0] == "'" else '"'
+            closed, *_ = tokenize(word + quote)
         found = starting(closed.key())
         if not found and begins_typed(word):
             return {text: meta for text, meta in starting(unfinished_prefix(word)).items() if text.startswith(word)}
@@ -122,6 +138,8 @@ class ShellCompleter(Completer):
         if name == "peer_id":
             peers = [(region, peer) for region in view["regions"] for peer in region["peers"]]
             return {str(peer["peer_id"]): f"region {region['id']}, store {peer['store_id']}" for region, peer in peers}
+
+        # What is left is a region. Its bounds are shown with the names of the families that they belong to.
         regions = view["regions"]
         has_families = view["healthy"] and any(in_area(region["start_key"]) for region in regions)
         families = families_of(self._session.target.data()) if has_families else {}

@@ -23,6 +23,8 @@ OF_A_DIRECTORY = frozenset({"check", "repair", "migrate"})
 
 
 class DirectoryTarget:
+    """Implements `Target` for a directory. Only one in the mode "standalone", which no cluster owns, is written."""
+
     def __init__(self, path: str) -> None:
         if not os.path.exists(path):
             hint = "nokv.open and nokv import make a database; nokv cluster up --db DIR --detach starts a cluster"
@@ -38,14 +40,17 @@ class DirectoryTarget:
         """Return the open database. A reader catches up, and is reopened if the directory's mode has changed."""
         with self._opening:
             if self._db is not None and self._writable and self.mode == "standalone":
-                return self._db
+                return self._db  # A writer needs no refresh.
+
             mode = read_mode(self.name, OsFiles()).mode
             if self._db is not None and mode == self.mode:
                 self._db.refresh()
                 return self._db
+
             self.release()
-            self._db = open_directory(self.name, write=self._writable and mode == "standalone", join=True)
-            if self._writable and mode == "standalone":
+            writes = self._writable and mode == "standalone"
+            self._db = open_directory(self.name, write=writes, join=True)
+            if writes:
                 self._db.durability = "sync"
             self.mode = mode
             return self._db
@@ -80,12 +85,16 @@ class DirectoryTarget:
 
     def naming(self, command: Command) -> list[str]:
         options = target_options(command)
+
+        # Commands that work on a directory take it in one of three ways.
         if "--workdir" in options and ("--coordinator" in options or command.path[0] in OF_A_DIRECTORY):
             return ["--workdir", self.name]
         if command.name == "migrate collapse":
             return ["--db", self.name]
         if command.name in ("wal dump", "manifest show") and not command.arguments:
             return [self.name]
+
+        # --dir names a local cluster. `bench` and `cluster` do not need the target to be one.
         if "--dir" in options and command.path[0] not in ("bench", "cluster") and command.name != "execution":
             raise self._no_cluster(command)
         if command.name == "execution" and not command.arguments:

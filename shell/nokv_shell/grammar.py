@@ -3,7 +3,7 @@
     line := [ "nokv" ] command { subcommand } { option | argument } [ "|" program | ">" file | ">>" file ]
 
 `nokv.cli.words` splits the line into words. The click commands define the options and arguments. Command names are
-case-insensitive.
+case-insensitive. A token of the kind "onward" is the redirection, and a *typed key* is one such as `("ada", 450)`.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class Command:
     definition: click.Command = cli
     parts: list[tuple[Token, click.Parameter | None]] = field(default_factory=list)  # each word with its parameter
     given: dict[str, Token | None] = field(default_factory=dict)  # by the first long name of the option
-    arguments: int = 0
+    arguments: int = 0  # the number of positional arguments so far
     waiting: click.Option | None = None  # the option whose value comes next
     inner: Command | None = None  # the command that `watch` runs
     onward: str = ""  # the redirection at the end of the line, with its |, > or >>
@@ -60,9 +60,10 @@ class Command:
         found = [p for p in self.definition.params if isinstance(p, click.Argument)]
         if self.arguments < len(found):
             return found[self.arguments]
-        return found[-1] if found and found[-1].nargs < 0 else None
+        return found[-1] if found and found[-1].nargs < 0 else None  # The last one may take any number of words.
 
     def option(self, name: str, default: str = "") -> str:
+        """Return the value that the line gives to an option, or `default`."""
         token = self.given.get(name)
         return default if token is None else token.word()
 
@@ -91,7 +92,7 @@ def read(tokens: list[Token], *, is_final: bool = False) -> Command:
         if token.kind == "onward":
             command.onward = token.text
         elif command.waiting is not None:
-            if token.kind == "option":
+            if token.kind == "option":  # The value is missing. `waiting` stays set, so `parse` reports that.
                 break
             command.given[_long_name(command.waiting)] = token
             command.parts.append((token, command.waiting))
@@ -120,6 +121,7 @@ def _hint(suggestion: str | None, otherwise: str) -> str:
 
 
 def _take_name(command: Command, name: str, *, is_final: bool) -> None:
+    """Descend to the command or subcommand `name`. Raise UsageError, with a suggestion, if there is none."""
     if command.path:
         found = subcommand(command.definition, name)
         if found is None:
@@ -138,6 +140,7 @@ def _take_name(command: Command, name: str, *, is_final: bool) -> None:
 
 
 def _take_option(command: Command, token: Token) -> None:
+    """Add an option to the command. If it takes a value, the command then waits for that."""
     name = token.text.rstrip("=")
     option = command.options.get(name)
     if option is None and name not in ("-h", "--help"):
@@ -162,6 +165,8 @@ def parse(line: str, *, prompt: bool = False) -> Command | None:
     command = read(tokens, is_final=True)
     if prompt and command.name == "del":
         _refuse_unspaced_comment(command)
+
+    # Check that the command is complete, unless it only asks for help.
     last = command.inner or command
     if "--help" in last.given:
         return command
@@ -185,7 +190,8 @@ def _refuse_unspaced_comment(command: Command) -> None:
 
 def intended_command(line: str) -> str:
     """Return the command that a line was meant to be, even if it does not parse: `BEGIN;` gives "begin"."""
-    word = (line.split(None, 1) or [""])[0].rstrip(";").lower()
+    first_word, *_ = line.split(maxsplit=1) or [""]
+    word = first_word.rstrip(";").lower()
     return ALIASES.get(word, word)
 
 
@@ -197,10 +203,14 @@ def _check_arguments(command: Command) -> None:
         touches = token.start + len(token.text) == following.start
         if touches and token.kind == "bare" and token.text.endswith("(") and following.kind == "quoted":
             raise UsageError(f"the typed key at column {token.start + 1} is malformed", hint="help values")
+
+    # Count the arguments. A negative `nargs` means that the last one takes any number of words.
     wanted = [argument for argument in command.definition.params if isinstance(argument, click.Argument)]
     required = sum(argument.required for argument in wanted)
     if required <= command.arguments and (command.arguments <= len(wanted) or wanted[-1].nargs < 0):
         return
+
+    # The number is wrong, so guess why.
     hint = " ".join([command.name, *(argument.human_readable_name for argument in wanted)])
     first_characters = {token.text[0] for token, _ in command.parts if token.kind == "bare"}
     if first_characters & set("“”„«‘’"):

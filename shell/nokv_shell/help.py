@@ -26,6 +26,7 @@ TOPICS = {
     "session": "\\writemode \\why \\set \\connect help exit",
 }
 SCAN_LIMIT = "Maximum number of keys; 0 means all.  [default: all for a pager, a pipe or a file, otherwise 20]"
+"""Replaces the help of --limit, which has another default in the shell."""
 VALUES = """user:1           text
 'two words'      text, taken literally
 "line\\n"         text with escapes
@@ -41,13 +42,15 @@ scan > all.txt   or to a file"""
 
 
 def help_text(words: tuple[str, ...]) -> str:
+    """Return the text for `help WORDS`: a topic, a command, or without words the overview."""
     formatter = click.HelpFormatter(width=min(columns(), 100) - 1)
     if words == ("values",):
         return VALUES
     if words == ("all",):
         formatter.write_dl(list(all_commands().items()))
     elif words:
-        _write_command_help(("\\" + words[0],) if "\\" + words[0] in OWN else words, formatter)
+        with_backslash = "\\" + words[0]  # `help why` means `help \why`.
+        _write_command_help((with_backslash,) if with_backslash in OWN else words, formatter)
     else:
         named = {"top", *" ".join(TOPICS.values()).split()}
         topics = {**TOPICS, "more": " ".join(name for name in all_commands() if name not in named)}
@@ -60,9 +63,12 @@ def help_text(words: tuple[str, ...]) -> str:
 
 
 def _write_command_help(words: tuple[str, ...], formatter: click.HelpFormatter) -> None:
+    """Write the usage, the options and the examples of a command, as they are typed in the shell."""
     command = read(tokenize(" ".join(words)))
     definition = command.definition
     context = click.Context(definition) if command.name in OWN else context_of(command.path)
+
+    # The usage, the description, and the options except for those that the shell fills in.
     options = target_options(command)
     filled = {"--db", "--tls-dir"} if options & {"--dir", "--coordinator"} else {"--db"}
     formatter.write_usage(command.name, " ".join(definition.collect_usage_pieces(context)), prefix="")
@@ -75,6 +81,8 @@ def _write_command_help(words: tuple[str, ...], formatter: click.HelpFormatter) 
         if rows:
             with formatter.section(title):
                 formatter.write_dl(rows, col_max=18)
+
+    # The examples, without the word `nokv` and without --db.
     examples = click.HelpFormatter()
     definition.format_epilog(context, examples)
     text = examples.getvalue().replace("  nokv ", "  ")

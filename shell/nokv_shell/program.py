@@ -23,6 +23,7 @@ __all__ = ["program"]
 def _main(
     target: str | None, db: str | None, output: str, theme: str | None, tls_dir: str | None, **options: Any
 ) -> int:
+    """Open the target, run the session, and exit with its code. The parameters are the options of the command line."""
     target = target or db
     if not target:
         raise click.exceptions.NoArgsIsHelpError(click.get_current_context())
@@ -31,12 +32,13 @@ def _main(
             os.environ[name] = value  # the commands of `nokv` read these variables
     if click.get_current_context().get_parameter_source("tls_dir") is not click.core.ParameterSource.COMMANDLINE:
         tls_dir = None  # The variable does not override a named connection.
+
     session = None
     try:
         session = Session(open_target(target, tls_dir), _printer(), output=output)
         code = _run(session, **options)
     except BrokenPipeError:  # the reader closed the pipe, so discard the buffered output
-        os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
+        os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # 1 is standard output.
         code = 1
     except (NoKVError, OSError, ModuleNotFoundError) as raised:
         error, _ = explained(raised, [])
@@ -45,6 +47,7 @@ def _main(
     except KeyboardInterrupt as stop:
         if str(stop):
             print(f"cancelled: {stop}", file=sys.stderr, flush=True)
+        # 130 is the exit code with which shells report Ctrl-C.
         os._exit(130)  # closing the session would block on the same thing as the command
     finally:
         if session is not None:
@@ -53,6 +56,7 @@ def _main(
 
 
 def _printer() -> Callable[[str], None]:
+    """Return a function that writes text to standard output at once. Surrogate escapes become their bytes again."""
     stream, encoding = sys.stdout.buffer, sys.stdout.encoding
 
     def write(text: str) -> None:
@@ -68,11 +72,14 @@ def _printer() -> Callable[[str], None]:
 def _run(
     session: Session, commands: tuple[str, ...], script: str | None, write: bool, keep_going: bool, decode: bool
 ) -> int:
+    """Run the lines of -c, of -f or of standard input, or else prompt for them. Return the exit code."""
     session.terminal = sys.stdout.isatty()
     session.reads_input = bool(commands or script) or sys.stdin.isatty()
     session.forms = decode  # scripts written for release 0.1.0 use such words as literal text
     if write:
-        session.allow_writes(True)
+        session.allow_writes(writable=True)
+
+    # Choose the source of the lines. If it has a `name`, errors are reported with that and their line number.
     lines: Iterable[str]
     if commands:
         lines, name = commands, ""

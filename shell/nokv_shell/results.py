@@ -23,7 +23,10 @@ Row = dict[str, Any]
 
 
 class Results:
-    """Prints the results of one command. With `released`, it prints the shell's `--output json` format."""
+    """Prints the results of one command.
+
+    With `released`, it prints the format that the shell's `--output json` has had in earlier releases (`released.py`).
+    """
 
     def __init__(
         self,
@@ -41,9 +44,10 @@ class Results:
         self._sink = sink
         self._target = target
         self._released = released
-        self._piped = sink.whole and not sink.terminal
+        self._piped = sink.whole and not sink.terminal  # The output goes to a program or a file.
 
     def show(self, kind: str, payload: dict[str, Any], output: str) -> bool:
+        """Print one result and return True, or return False to leave it to the command's own formatting."""
         if kind == "stats" and self._target is not None and payload["source"] == "workdir":
             payload["stats"] = self._target.stats()  # the counters of this session, not those of a new handle
         if self._released:
@@ -60,6 +64,10 @@ class Results:
         return True
 
     def show_rows(self, kind: str, rows: Iterable[Row], output: str, tail: dict[str, Any]) -> bool:
+        """Print rows and return True, or return False to leave them to the command's own formatting.
+
+        `tail` has the fields that follow the rows, such as whether there are more.
+        """
         if self._released and kind in ROW_KINDS:
             self._document(kind, rows, tail)
             return True
@@ -76,13 +84,19 @@ class Results:
 
     def _document(self, kind: str, rows: Iterable[Row], tail: dict[str, Any]) -> None:
         """Write all rows as one line of JSON, page by page. Nothing is written if reading the first page fails."""
-        before = head = json_text(ROW_KINDS[kind], {"rows": []})[:-2]
+        opening = json_text(ROW_KINDS[kind], {"rows": []})[: -len("]}")]
+        has_begun = False
         for page in _pages(rows):
+            before = ", " if has_begun else opening
             self._sink.write(before + ", ".join(to_json(released_row(row)) for row in page))
-            before, head = ", ", ""
-        self._sink.write(head + "]" + (", " + to_json(tail)[1:] if tail else "}") + "\n")
+            has_begun = True
+
+        # The fields of `tail` join the same object, so they lose their own opening brace.
+        ending = "], " + to_json(tail)[len("{") :] if tail else "]}"
+        self._sink.write(("" if has_begun else opening) + ending + "\n")
 
     def _lines(self, page: list[Row]) -> Iterable[str]:
+        """Format a page of entries: whole for a pipe, fitted to a terminal, and otherwise with shortened values."""
         formatted = key_formatter()
         keys = [formatted(row["key"], limit=0 if self._sink.whole else 60) for row in page]
         if "value" not in page[0]:
@@ -105,6 +119,7 @@ def _fitted(key: str, value: bytes, screen: int) -> str:
 
 
 def _pages(rows: Iterable[Row]) -> Iterator[list[Row]]:
+    """Group rows into pages, none of which is empty."""
     page: list[Row] = []
     size = 0
     for row in rows:

@@ -29,7 +29,8 @@ def run_interruptibly(command: Callable[[], _T]) -> _T:
     """Call `command` and return its result. On Ctrl-C, abandon it and raise KeyboardInterrupt without delay."""
     answers: list[_T] = []
     errors: list[BaseException] = []
-    ended, wanted = threading.Event(), True
+    ended = threading.Event()
+    wanted = True  # False after Ctrl-C, so that a thread that starts late does nothing
 
     def work() -> None:
         try:
@@ -48,16 +49,20 @@ def run_interruptibly(command: Callable[[], _T]) -> _T:
     except KeyboardInterrupt:
         wanted = False
         if thread.ident is not None:  # otherwise the thread has not started, and will see `wanted`
+            # Have the thread raise KeyboardInterrupt when it next runs Python code.
             ctypes.pythonapi.PyThreadState_SetAsyncExc(
                 ctypes.c_ulong(thread.ident), ctypes.py_object(KeyboardInterrupt)
             )
         raise
+
     if errors:
         raise errors[0]
     return answers[0]
 
 
 class _Route(threading.local):
+    """The sink, which receives the output of a command, of the current thread."""
+
     sink: Sink | None = None
 
 

@@ -19,11 +19,12 @@ from nokv_shell.session import Session
 
 __all__ = ["piped_lines", "read_script", "report", "run_lines"]
 
-WIDE_MARKS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
+WIDE_MARKS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)  # the byte-order marks with which UTF-16 begins
 
 
 def report(error: NoKVError, where: str = "", cause: str = "") -> None:
     """Print an error to stderr, with lines for its cause and its hint. Control characters are escaped."""
+    # Each line has a label, a text, and the role by which the theme colours the label.
     first = ("error:", f"{where}{error}", "bad")
     if isinstance(error, Indeterminate):
         first = ("uncertain:", f"it may have happened, or may happen yet: {where}{error}", "warning")
@@ -63,6 +64,7 @@ def read_script(path: str) -> list[str]:
 def piped_lines(stream: BinaryIO) -> Iterator[str]:
     """Yield each line of standard input as soon as it arrives, because the writer may be waiting for the result."""
     for number, line in enumerate(stream, 1):
+        # UTF-16 cannot be split into lines as bytes, so it is read whole.
         if number == 1 and line.startswith(WIDE_MARKS):
             yield from io.StringIO(decode_text(line + stream.read(), "standard input"), newline=None)
             return

@@ -41,6 +41,7 @@ class Sink:
         self._write(text)
 
     def close(self, *, succeeded: bool) -> None:
+        """End the output. `succeeded` says whether the command has ended without an error."""
         self._closed = True
 
 
@@ -74,6 +75,8 @@ class _Program(Sink):
                 self._process.wait()
             except KeyboardInterrupt:  # the program got it too, and has the terminal until it ends
                 interrupted = True
+
+        # A failed command keeps its own error. SIGPIPE only means that a later program has stopped reading.
         if succeeded and interrupted:
             raise KeyboardInterrupt
         if succeeded and self._process.returncode not in (0, -signal.SIGPIPE):
@@ -87,9 +90,9 @@ class _File(Sink):
 
     def __init__(self, path: str, *, replace: bool) -> None:
         super().__init__(self._append)
-        self._created = not os.path.lexists(path)
+        self._created = not os.path.lexists(path)  # A failed command without output removes a file that it has created.
         self._replace = replace and os.path.isfile(path)  # a device or a pipe cannot be emptied
-        self._written = False
+        self._written = False  # True after the first write
         self._file = open(path, "ab")  # noqa: SIM115  (it stays open while the command runs, until `close`)
 
     def _append(self, text: str) -> None:
@@ -112,9 +115,10 @@ def onward_sink(text: str, *, formats: Collection[str] | None = None) -> Sink:
 
     `formats` are those that the command prints, or None if it may print anything. A file whose name stands for another
     format is refused."""
-    sign, destination = text.split(None, 1)
+    sign, destination = text.split(maxsplit=1)
     if sign == "|":
         return _Program(destination)
+
     tokens = tokenize(destination)
     require_closed(tokens)
     if len(tokens) != 1:
@@ -143,6 +147,7 @@ class Pager(Sink):
         super().__init__(self._page, terminal=True)
         self._screen = write
         self._command = command
+        # Only less with the option R shows colours. That is among the options below, unless LESS is set.
         self._colours = "less" in command and "R" in os.environ.get("LESS", "R").upper()
         self._buffered = ""
         self._program: _Program | None = None
@@ -151,6 +156,7 @@ class Pager(Sink):
         if self._program is None:
             self._buffered += text
             width, height = shutil.get_terminal_size()
+            # The output fits if it leaves a line for the prompt, and is not so long that it would wrap too often.
             if self._buffered.count("\n") < height - 1 and len(self._buffered) < 2 * width * height:
                 return
             # Options of less: R shows colours, X leaves the last page on the screen, K exits on Ctrl-C.

@@ -14,6 +14,7 @@ if TYPE_CHECKING:
 __all__ = ["Target", "named_target", "names_target", "target_options"]
 
 _NAMING = frozenset({"--workdir", "--dir", "--coordinator", "--addr", "--expvar"})
+"""The options, beside --db, with which a command can name a directory or a server."""
 _MAKES = {
     "bench": {"--workdir"},
     "serve": {"--workdir", "--addr"},
@@ -80,7 +81,7 @@ def target_options(command: Command) -> set[str]:
 
 
 def named_target(command: Command) -> str:
-    """Return the path or the address that a command names as its target."""
+    """Return the path or the address that a command names as its target: the first such option that it has."""
     name = next(filter(None, map(command.option, ["--db", *target_options(command)])), "")
     return resolve_target(name).address
 

@@ -72,6 +72,8 @@ def open_history(target: str) -> History:
 def _style(theme: str) -> Style:
     colours = {role: _rgb(number) for role, number in THEMES[theme].items()}
     panel = {"dark": "bg:#303030 #d0d0d0", "light": "bg:#e4e4e4 #262626", "mono": "bg:default fg:default"}[theme]
+
+    # The role in the theme that colours each of prompt-toolkit's style classes.
     roles = {
         "reads": "good",
         "writes": "bad",
@@ -82,6 +84,7 @@ def _style(theme: str) -> Style:
         "pygments.comment": "faint",
         "pygments.error": "bad",
     }
+
     rules = {name: colours.get(role, "fg:default") for name, role in roles.items()}
     rules["auto-suggestion"] += " italic"
     rules |= dict.fromkeys(("completion-menu", "completion-menu.meta.completion", "scrollbar.background"), panel)
@@ -94,7 +97,8 @@ def _rgb(number: int) -> str:
     """Return the RGB value of a colour in the terminal's 6 x 6 x 6 colour cube."""
     levels = ("00", "5f", "87", "af", "d7", "ff")
     index = number - 16  # The cube follows the 16 basic colours.
-    return f"#{levels[index // 36 % 6]}{levels[index // 6 % 6]}{levels[index % 6]}"
+    red, green, blue = index // 36 % 6, index // 6 % 6, index % 6
+    return f"#{levels[red]}{levels[green]}{levels[blue]}"
 
 
 def _toolbar(session: Session, typed: str) -> str:
@@ -104,7 +108,8 @@ def _toolbar(session: Session, typed: str) -> str:
         state = f"TRANSACTION, {counted(session.writes, 'write')}"
     hint = "help, Tab, Ctrl-D" if not session.just_failed else "\\why explains the error"
     with suppress(UsageError, ImportError):  # the command's name is incomplete
-        command = read(tokenize(typed[:200].rpartition(" ")[0]))
+        finished_words, _, _ = typed[:200].rpartition(" ")
+        command = read(tokenize(finished_words))
         if command.path:
             hint = " ".join([command.name, *command.definition.collect_usage_pieces(click.Context(command.definition))])
     suffix = f" | {state} | {hint}"
@@ -116,6 +121,7 @@ def make_prompt(session: Session, **overrides: Any) -> PromptSession[str]:
     """Create the prompt of a session. Tests pass input, output and history in `overrides`."""
 
     def offer() -> None:
+        """Open the menu of completions, unless it is open or nothing has been typed."""
         buffer = prompt.default_buffer
         if prompt.app.is_running and buffer.text and buffer.complete_state is None:
             buffer.start_completion()
@@ -127,6 +133,7 @@ def make_prompt(session: Session, **overrides: Any) -> PromptSession[str]:
                 loop.call_soon_threadsafe(offer)
 
     def message() -> StyleAndTextTuples:
+        """Return the text of the prompt. It ends in > when reading, # when writing, and *# in a transaction."""
         family = "" if session.family is None else f":{cut(printable(session.family), 30)}"
         sign = "#" if session.writable else ">"
         if session.transaction is not None:
@@ -206,6 +213,8 @@ def _run_typed(session: Session, typed: str) -> bool:
             report(error, cause=session.failure.cause if session.failure else "")
         except KeyboardInterrupt as stop:
             note(f"cancelled: {stop}" if str(stop) else "cancelled")
+
+        # The line has failed or was cancelled.
         if done < len(lines):
             note(f"{counted(len(lines) - done, 'more line')} did not run")
         break

@@ -46,6 +46,8 @@ MEANINGS: dict[type, tuple[str, str]] = {
 
 
 class Failure(NamedTuple):
+    """The last error of a session. `command` is None if the line could not be parsed."""
+
     line: str
     command: Command | None
     error: errors.NoKVError
@@ -54,19 +56,27 @@ class Failure(NamedTuple):
 
 
 def why_text(failure: Failure | None, target: Target) -> str:
+    """Return the output of `\\why`, as lines that each have a label."""
     if failure is None:
         return "nothing has failed in this session"
     error = failure.error
+
+    # Explain the error by its nearest class that has a meaning. `otherwise` is the advice if it has no hint.
     meaning, otherwise = next(MEANINGS[kind] for kind in type(error).__mro__ if kind in MEANINGS)
-    if isinstance(error, errors.ReadOnly) and error.hint != otherwise:
+    if isinstance(error, errors.ReadOnly) and error.hint != otherwise:  # The session has not caused this refusal.
         meaning, otherwise = "The directory takes no writes now.", "doctor"
     lines = [("line", cut(failure.line, 200)), ("error", str(error)), ("cause", failure.cause), ("means", meaning)]
+
+    # Look at the session's target, unless the command has named another one.
     if failure.command is not None and not names_target(failure.command):
         try:
             lines += _findings(failure.command, failure.family, error, target)
         except errors.NoKVError as another:
             lines.append(("now", str(another)))
-    if lines[-1][0] != "next":
+
+    # End with advice, unless the findings have given some.
+    last_label, _ = lines[-1]
+    if last_label != "next":
         lines.append(("next", error.hint or otherwise))
     lines = [(label, text.for_prompt() if isinstance(text, Hint) else text) for label, text in lines]
     return "\n".join(f"{label:<5}  {printable(text)}" for label, text in lines if text)
@@ -91,7 +101,8 @@ def _findings(
         yield from (("now", problem) for problem in view["problems"] or ["the cluster is healthy"])
         yield from (("next", step) for step in view["next"])
         if isinstance(error, errors.Indeterminate):
-            yield "next", MEANINGS[errors.Indeterminate][1]
+            _meaning, advice = MEANINGS[errors.Indeterminate]
+            yield "next", advice
         elif view["healthy"]:
             remedy = error.hint if isinstance(error, errors.RetryError) else ""
             yield "next", remedy or "repeat the command"

@@ -15,6 +15,7 @@ DELETED, SAME_FIELDS = 1, 2
 
 
 def crc64(data: bytes, before: int) -> int:
+    """Return the checksum of RDB files. `before` is that of the preceding bytes, or 0 at the start."""
     return _crc64()(data, before)
 
 
@@ -29,6 +30,8 @@ def _crc64() -> Callable[[bytes, int], int]:
 
 @dataclass(slots=True)
 class Key:
+    """One Redis key of any type, whose contents are read lazily."""
+
     db: int
     name: bytes
     kind: int
@@ -62,18 +65,23 @@ class Totals:
 
 @dataclass(slots=True)
 class ConsumerGroup:
+    """One consumer group of a stream. Ids are integers, as in `storage/stream.py`."""
+
     name: bytes
     delivered: int
+    """The id of the last message that the group has delivered."""
     read: int | None
-    """None if the file's version does not have this count."""
+    """The number of messages that the group has read, or None if the file's version does not have this count."""
     consumers: dict[bytes, int]
     """The time at which each consumer was last seen."""
     pending: dict[int, Pending]
+    """The messages that were delivered and not acknowledged, by their ids."""
 
 
 class Code(enum.IntEnum):
     """The first byte of a record."""
 
+    # These begin a key. They name its type and its encoding.
     STRING = 0
     LIST = 1
     SET = 2
@@ -100,6 +108,8 @@ class Code(enum.IntEnum):
     STREAM_4 = 26
     STREAM_5 = 27
     ARRAY = 28
+
+    # These begin the other records, which Redis calls opcodes.
     SLOT_SIZES = 244
     FUNCTIONS = 245
     MODULE_DATA = 247

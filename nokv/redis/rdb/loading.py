@@ -1,4 +1,4 @@
-"""Stores the keys of an RDB file, in steps. Pure.
+"""Stores the keys of an RDB file, in steps, each of which is one atomic write. Pure.
 
 A file is read twice. `survey` finds damage and what cannot be stored, before anything is written. `steps` then cuts the
 keys into steps of a bounded size. A key that needs several steps grows under another name and is renamed by the last
@@ -30,6 +30,7 @@ ITEM_BYTES = 1 << 10
 GROWING = b"nokv-import:"
 """The prefix of the name under which a large key grows."""
 GROWING_MS = 3_600_000
+"""An incomplete key expires this long after its latest part was stored."""
 
 
 @dataclass(slots=True)
@@ -53,6 +54,7 @@ class Part:
 
 
 def survey(keys: Iterable[Key], now_ms: int) -> Survey:
+    """Read all keys, and sort them into those that have expired, cannot be stored, or will be stored."""
     found = Survey()
     for key in keys:
         if 0 < key.expires_ms <= now_ms:
@@ -68,7 +70,7 @@ def _obstacle(key: Key) -> str:
     """Return why a key cannot be stored, or "". The reader knows that only when it has read the key's items."""
     if key.db >= DATABASES:
         return f"a database above {DATABASES - 1}"
-    deque(key.items, maxlen=0)
+    deque(key.items, maxlen=0)  # Read the items and discard them.
     return key.obstacle
 
 
@@ -76,9 +78,16 @@ def _item_bytes(kind: int, item: Any) -> int:
     """Return the size of the strings in an item. `Key.items` describes the items of each kind."""
     if kind in (STRING, LIST, SET):
         return len(item)
-    if kind != STREAM:
-        return len(item[0]) + (len(item[1]) if kind == HASH else 0)
-    return sum(map(len, item[1])) if isinstance(item, tuple) else 0
+    if kind == HASH:
+        name, value = item[:2]
+        return len(name) + len(value)
+    if kind == ZSET:
+        member, _score = item
+        return len(member)
+    if isinstance(item, tuple):  # a message of a stream
+        _id, fields = item
+        return sum(map(len, fields))
+    return 0  # the totals or a group of a stream
 
 
 def steps(keys: Iterable[Key], found: Survey, now_ms: int, step_bytes: int = STEP_BYTES) -> Iterator[list[Part]]:
@@ -88,12 +97,16 @@ def steps(keys: Iterable[Key], found: Survey, now_ms: int, step_bytes: int = STE
     for key in keys:
         if 0 < key.expires_ms <= now_ms or (key.db, key.name) in found.left_out:
             continue
+
+        # Begin the key, in a new step if this one is full.
         if size >= step_bytes:
             yield step
             step, size = [], 0
         part = Part(key, [], first=True, last=True)
         step.append(part)
         size += len(key.name) + ITEM_BYTES
+
+        # Add its items. If they overflow the step, the key continues as a new part in the next one.
         for item in _small_items(key.items) if key.kind == STREAM else key.items:
             if size >= 2 * step_bytes and part.items:  # With this much room, a key of up to one step is never cut.
                 part.last = False
@@ -125,6 +138,8 @@ def store(parts: list[Part], call: Call) -> None:
     for part in parts:
         key = part.key
         call.step.moved_bytes = 0  # The limit for one command applies to each part by itself.
+
+        # 1. Create the key, or find what its earlier parts have stored.
         name = key.name if part.first and part.last else growing
         call.select(key.db)
         entry = call.find(name)
@@ -132,6 +147,8 @@ def store(parts: list[Part], call: Call) -> None:
             entry = call.replace(name, key.kind, entry)
         elif entry is None:
             raise Unavailable(f"the first part of {key.name[:64]!r} was deleted meanwhile", hint="import again")
+
+        # 2. Add the items, and save the key.
         add_items(call, entry, part.items)
         if part.last and not part.first:  # The key is complete, so it gets its real name.
             call.remove_head(entry)
@@ -147,14 +164,17 @@ def add_items(call: Call, entry: Entry, items: list[Any]) -> None:
     if entry.kind == STRING:
         strings.write(call, entry, entry.size, b"".join(items))
     elif entry.kind == LIST:
-        list_extend(call, entry, items, True)
+        at_right_end = True
+        list_extend(call, entry, items, at_right_end)
     elif entry.kind == SET:
         Ranked(call, entry).change(set(items).difference(call.present(entry, ITEMS, items)))
     elif entry.kind == ZSET:
         scores = dict(items)
+        # A member that exists already loses the item of its old score.
         old = [score + member for member, score in call.present(entry, SCORES, list(scores)).items()]
         zset_change(call, entry, [item_of(score, member) for member, score in scores.items()], old)
     elif entry.kind == HASH:
+        # An item is (field, value), with an expiry time as a third element if the field has one.
         hash_put(call, entry, tuple(word for item in items for word in item[:2]))
         for name, _, at_ms in (item for item in items if len(item) == 3):
             call.require_version(layout.EXPIRING_FIELDS_VERSION)
@@ -180,7 +200,7 @@ def _add_to_group(stream: Stream, group: ConsumerGroup) -> None:
         delivered = group.delivered.to_bytes(MESSAGE_ID_BYTES)
         readers = OpenGroup(stream, Group(group.name, stream.new_number(), delivered, read))
     for id_, pending in group.pending.items():
-        readers.assign(id_, None, pending)
+        readers.assign(id_, old=None, new=pending)
     for name, seen_ms in group.consumers.items():
         readers.seen(name).seen_ms = seen_ms
     readers.save()

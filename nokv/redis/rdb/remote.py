@@ -47,11 +47,13 @@ class Remote:
         self._options = dict(parse_qsl(parts.query))
         if self._options.keys() - (TLS_OPTIONS if parts.scheme == "rediss" else ()):
             raise UsageError("the address has an unknown option", hint=f"rediss:// takes {sorted(TLS_OPTIONS)}")
-        self.name = unquote(parts.path) if is_unix else parts.netloc.rpartition("@")[2]
+
+        _login, _, host_and_port = parts.netloc.rpartition("@")
+        self.name = unquote(parts.path) if is_unix else host_and_port
         self._password = unquote_to_bytes(parts.password) if parts.password else password
         self._timeout_s = timeout_s
         self._output = Output()
-        self._db = 0
+        self._db = 0  # the database that the connection has selected
 
     def __enter__(self) -> Remote:
         with contextlib.ExitStack() as stack, self._typed_errors():
@@ -67,6 +69,7 @@ class Remote:
         self._opened.close()
 
     def _connect(self, stack: contextlib.ExitStack) -> socket.socket:
+        """Open the kind of socket that the address names. `stack` closes it."""
         if self._url.scheme == "unix":
             plain = stack.enter_context(socket.socket(socket.AF_UNIX))
             plain.settimeout(self._timeout_s)
@@ -74,6 +77,9 @@ class Remote:
             return plain
         if self._url.scheme == "redis":
             return stack.enter_context(socket.create_connection(self._address, self._timeout_s))
+
+        # The scheme is rediss://, which means TLS.
+        host, _port = self._address
         try:
             context = ssl.create_default_context(cafile=self._options.get("ssl_ca_certs"))
             if "ssl_certfile" in self._options:
@@ -81,10 +87,11 @@ class Remote:
         except OSError as error:
             raise UsageError(f"a certificate that the address names cannot be read: {error}") from None
         plain = stack.enter_context(socket.create_connection(self._address, self._timeout_s))
-        return stack.enter_context(context.wrap_socket(plain, server_hostname=self._address[0]))
+        return stack.enter_context(context.wrap_socket(plain, server_hostname=host))
 
     @contextlib.contextmanager
     def _typed_errors(self) -> Iterator[None]:
+        """Raise the errors of TLS as NotTrusted, and those of the socket as Unavailable."""
         try:
             yield
         except ssl.SSLError as error:
@@ -95,6 +102,7 @@ class Remote:
             raise Unavailable(f"Redis at {self.name}: {error.strerror or error}", hint=hint) from None
 
     def _call(self, *words: bytes) -> bytes:
+        """Send one command, and return the first line of its reply as `_line` does."""
         self._output.add(list(words))
         self._socket.sendall(self._output.take())
         return self._line(words[0].decode())
@@ -103,14 +111,17 @@ class Remote:
         """Return the next reply line without its type and its end. An error reply is raised as a refusal of `what`."""
         while (line := self._input.readline(LINE_BYTES_MAX)) == b"\n":  # Redis sends these while it makes the copy
             pass
+        # The first byte is the type: + for a status, - for an error, $ for the size of a string, : for a number.
         if not line.endswith(b"\r\n") or line[:1] not in b"+-$:":
             raise ConnectionError("it does not answer as Redis does" if line else "it has closed the connection")
         if line[:1] != b"-":
             return line[1:-2]
+
         hint = "if it allows no replicas, import a backup file of it" if what == "SYNC" else ""
         if line.startswith((b"-NOAUTH", b"-WRONGPASS")):
             hint = "put its password into REDISCLI_AUTH, or into the address"
-        reason = repr(line[1:-2][:300])[2:-1]  # with escapes for control characters, but without b'' around it
+        text = line[1:-2]
+        reason = repr(text[:300])[2:-1]  # with escapes for control characters, but without b'' around it
         raise PreconditionFailed(f"Redis at {self.name} refused {what}: {reason}", hint=hint)
 
     def _pieces(self, size: bytes, digits_max: int = SIZE_DIGITS_MAX) -> Iterator[bytes]:
@@ -124,11 +135,13 @@ class Remote:
             left -= len(piece)
 
     def _piece(self, most: int) -> bytes:
+        """Return the next bytes that arrive: at least one, and not more than `most`."""
         if not (piece := self._input.read1(min(most, PIECE_BYTES))):
             raise ConnectionError("it has closed the connection in the middle of its answer")
         return piece
 
     def info(self) -> dict[str, str]:
+        """Return the fields of INFO by their names."""
         with self._typed_errors():
             size = self._call(b"INFO")
             text = b"".join(self._pieces(size, INFO_SIZE_DIGITS_MAX)).decode("latin-1")
@@ -158,7 +171,7 @@ class Remote:
 
     def restore(self, keys: Iterable[Key], *, for_valkey: bool = False) -> None:
         """Send the keys with RESTORE. Each one replaces an existing key of the same name."""
-        sent: list[bytes] = []
+        sent: list[bytes] = []  # the names of the keys whose commands are buffered
         for key in keys:
             if key.db != self._db or len(sent) >= PIPELINE_MAX or len(self._output) >= PIECE_BYTES:
                 self._finish(sent)

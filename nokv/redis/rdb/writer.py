@@ -22,6 +22,7 @@ EXPIRING_FIELDS_VERSION = 12
 VALKEY_VERSION = 80
 """The RDB version of Valkey 9, which encodes such hashes in its own way."""
 NODE_MESSAGES = 100
+"""A stream is written in nodes, which are listpacks (Redis's packed lists) of this many messages."""
 BUFFER_BYTES = 1 << 20
 DISPUTED_BYTES = frozenset({16_378, 2_097_146})
 """Redis 7.0 and 8.8 pack a string of such a length in different ways, and 8.8 cannot read that of 7.0."""
@@ -33,6 +34,7 @@ _time = struct.Struct("<q").pack
 
 
 def write_rdb(keys: Iterable[Key], write: Callable[[bytes], object], *, expiring_fields: bool = False) -> None:
+    """Pass an RDB file with these keys to `write`, in pieces. Set `expiring_fields` if any hash field expires."""
     buffer, checksum = bytearray(), 0
     for piece in _records(keys, EXPIRING_FIELDS_VERSION if expiring_fields else VERSION):
         buffer += piece
@@ -55,10 +57,11 @@ def restore_payload(key: Key, *, for_valkey: bool = False) -> bytes:
         buffer += piece
         if len(buffer) + _DUMP_TRAILER_BYTES > STRING_BYTES_LIMIT:
             raise NotSupported(f"the key {key.name[:64]!r} is too large for RESTORE", hint="export to a file")
-    return _sealed(bytes(buffer + struct.pack("<H", version)), 0)
+    return _sealed(bytes(buffer + struct.pack("<H", version)), checksum=0)
 
 
 def _expiring_fields_of_valkey(key: Key) -> Iterator[bytes]:
+    """Encode a hash in Valkey's form, in which each field ends with its expiry time, or with -1 for none."""
     yield _length(key.size)
     for field, value, *at_ms in key.items:
         yield _string(field) + _string(value) + _time(at_ms[0] if at_ms else -1)
@@ -74,6 +77,7 @@ def _sealed(data: bytes, checksum: int) -> bytes:
 
 
 def _records(keys: Iterable[Key], version: int) -> Iterator[bytes]:
+    """Yield the whole file except for its checksum."""
     yield b"REDIS%04d" % version
     db = None
     for key in keys:
@@ -101,19 +105,25 @@ def _string(value: bytes) -> bytes:
 
 
 def _id(id_: int) -> bytes:
+    """Encode the id of a stream message as two lengths: its milliseconds and its sequence."""
     return _length(id_ >> 64) + _length(id_ & SEQUENCE_MAX)
 
 
 def _value(key: Key) -> Iterator[bytes]:
+    """Encode the contents of a key, which follow its code and its name."""
     if key.kind == STREAM:
         yield from _stream(key)
         return
+
+    # A hash with fields that expire begins with the earliest expiry time.
     if key.field_expiry_ms:
         yield _time(key.field_expiry_ms) + _length(key.size)
         for field, value, *at_ms in key.items:
             # An expiry is 0 for none, and otherwise 1 more than its distance from the earliest one.
             yield _length(at_ms[0] - key.field_expiry_ms + 1 if at_ms else 0) + _string(field) + _string(value)
         return
+
+    # Every other key is its size, followed by its items.
     yield _length(key.size)
     if key.kind == STRING:
         yield from key.items
@@ -126,15 +136,20 @@ def _value(key: Key) -> Iterator[bytes]:
 
 
 def _stream(key: Key) -> Iterator[bytes]:
+    """Encode a stream. `Key.items` gives its parts in the order in which the file needs them."""
     items = iter(key.items)
     starts = range(0, key.size, NODE_MESSAGES)
-    first = 0
+    first = 0  # the id of the first message, or 0 if there is none
+
+    # 1. The messages, in nodes. Each node follows the id of its first message.
     yield _length(len(starts))
     for start in starts:
         messages = list(islice(items, min(NODE_MESSAGES, key.size - start)))
         base, _ = messages[0]
         first = first or base
         yield _string(base.to_bytes(MESSAGE_ID_BYTES)) + _string(_node(messages))
+
+    # 2. The counters, and the consumer groups.
     totals, *groups = items
     yield _length(key.size) + _id(totals.last) + _id(first) + _id(totals.last_deleted) + _length(totals.added)
     yield _length(len(groups))
@@ -143,6 +158,8 @@ def _stream(key: Key) -> Iterator[bytes]:
 
 
 def _group(group: ConsumerGroup) -> Iterator[bytes]:
+    """Encode a consumer group: its position, its pending messages, and each consumer with the ids that it owns."""
+    # A length has no sign, so the mask below turns UNKNOWN, which is -1, into 64 set bits.
     read = UNKNOWN if group.read is None else group.read
     yield _string(group.name) + _id(group.delivered) + _length(read & SEQUENCE_MAX) + _length(len(group.pending))
     owned: dict[bytes, list[bytes]] = {name: [] for name in group.consumers}
@@ -160,11 +177,15 @@ def _node(messages: list[Message]) -> bytes:
     base, first_fields = messages[0]
     names = first_fields[::2]
     elements: list[int | bytes] = [len(messages), 0, len(names), *names, 0]
+
+    # Each message has its flags, its id as differences from the first one, its fields, and the number of these
+    # elements. If its field names are those of the header, it has only their values.
     for id_, fields in messages:
         has_same_names = fields[::2] == names
         start = [SAME_FIELDS if has_same_names else 0, (id_ >> 64) - (base >> 64), (id_ - base) & SEQUENCE_MAX]
         body: list[int | bytes] = [*fields[1::2]] if has_same_names else [len(fields) // 2, *fields]
         elements += [*start, *body, len(start) + len(body)]
+
     packed = b"".join(map(_element, elements)) + _LISTPACK_END
     count = min(len(elements), 0xFFFF)  # The highest count means that the elements have to be counted.
     return _LISTPACK_HEADER.pack(_LISTPACK_HEADER.size + len(packed), count) + packed

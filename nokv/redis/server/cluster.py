@@ -1,4 +1,7 @@
-"""Runs jobs on a cluster.
+"""Runs jobs on a cluster. A *job* is a function, such as a client's command, that must run atomically.
+
+A *row* is a key of the store, and a *head* is the row that describes one Redis key. A *step* buffers the
+reads and writes of one transaction, and a `Call` gives the commands access to it.
 
 The jobs that have gathered in a queue run as one round: one after the other, in one transaction. So they never conflict
 with each other, and they share the cost of a commit. Jobs that only read have their own queue, and wait for no commit.
@@ -126,6 +129,7 @@ class _Snapshot:
                     raise outcome
 
     async def _scan(self, scan: Scan) -> None:
+        """Fetch one range. If a limit ends the scan, `rows` is told that the range may have more rows."""
         rows, size = [], 0
         async for key, value in self.transaction.scan(scan.start, scan.end, reverse=scan.reverse, limit=scan.limit):
             rows.append((key, value))
@@ -142,7 +146,8 @@ class _Snapshot:
         rows = self.rows
         for _ in range(DRY_RUNS_MAX):
             try:
-                result = function(False)
+                on_thread = False
+                result = function(on_thread)
                 if not rows.lacks_rows:
                     return result
             except NeedsThread:
@@ -161,7 +166,8 @@ class _Snapshot:
         loop, rows = asyncio.get_running_loop(), self.rows
         rows.take_missing()
         rows.fetch = lambda keys, scans: asyncio.run_coroutine_threadsafe(self.fetch(keys, scans), loop).result()
-        return await asyncio.to_thread(function, True)
+        on_thread = True
+        return await asyncio.to_thread(function, on_thread)
 
     async def record_growth(self, call: Call) -> int:
         """Add the size rows to the writes of a step, and return how much the keys grow."""
@@ -180,6 +186,7 @@ class _Snapshot:
         return growth
 
     async def commit(self, call: Call) -> None:
+        """Copy the writes of a call into the transaction, and commit it."""
         for key, value in call.stored_writes().items():
             if value is None:
                 self.transaction.delete(key)
@@ -213,6 +220,7 @@ class ClusterDatabase(Database):
         self._has_watch_markers = False  # as the last round has seen it
 
     def submit(self, job: Job) -> None:
+        """Queue a job. While the writer is stalled, the spare worker takes it from the writer's queue."""
         worker = self._writer if job.writes else self._reader
         worker.queue.append(job)
         self._start(self._spare if job.writes and self._stalled else worker)
@@ -252,13 +260,13 @@ class ClusterDatabase(Database):
     async def read_snapshot(self, function: Callable[[Call], _T]) -> _T:
         async with self.client.transaction(isolation="snapshot") as transaction:
             snapshot = _Snapshot(transaction)
-            return await snapshot.run_on_thread(lambda _: function(Call(self.state, snapshot.new_step())))
+            return await snapshot.run_on_thread(lambda _on_thread: function(Call(self.state, snapshot.new_step())))
 
     @asynccontextmanager
     async def snapshot(self) -> AsyncIterator[SnapshotReader]:
         async def read(function: Callable[[Call], _T]) -> _T:
             snapshot = _Snapshot(transaction)
-            return await snapshot.run(lambda _: function(Call(self.state, snapshot.new_step())))
+            return await snapshot.run(lambda _on_thread: function(Call(self.state, snapshot.new_step())))
 
         async with self.client.transaction(isolation="snapshot") as transaction:
             yield read
@@ -267,6 +275,8 @@ class ClusterDatabase(Database):
         await self.client.delete_range(prefix=prefix)
 
     async def drop_all(self, prefixes: Sequence[bytes], rows: Sequence[bytes]) -> None:
+        """Delete all rows under these prefixes, and these single rows."""
+
         async def list_or_drop(prefix: bytes) -> list[bytes]:
             """Return the rows of a prefix if they are few. Otherwise delete them as a range, and return none."""
             found = [row async for row in self.client.scan(prefix=prefix, values=False, limit=DROPPED_ONE_BY_ONE_MAX)]
@@ -275,11 +285,16 @@ class ClusterDatabase(Database):
             await self.drop(prefix)
             return []
 
+        # 1. Under `maxmemory`, the rows of Redis keys must be subtracted from the recorded size.
         if self._has_limit:
             await self._delete_with_sizes(list(filter(sizes.belongs_to_key, prefixes)))
             prefixes = [prefix for prefix in prefixes if not sizes.belongs_to_key(prefix)]
+
+        # 2. Drop each large prefix as a range, and collect the rows of the small ones.
         rows_by_prefix = await asyncio.gather(*map(list_or_drop, prefixes))
         doomed = [row for found in rows_by_prefix for row in found] + list(rows)
+
+        # 3. Delete the collected rows in batches, which are halved until the store accepts them.
         rows_max = DROPPED_TOGETHER_MAX
         while doomed:
             try:
@@ -312,6 +327,7 @@ class ClusterDatabase(Database):
         left = list(map(layout.span, prefixes))
         rows_max = DROPPED_TOGETHER_MAX
         while left:
+            # One transaction works on the first `count` ranges, and what is left of them takes their place.
             count = max(rows_max // DROPPED_PER_KEY_MIN, 1)
             try:
                 async with self._deleting:  # The sweeper and an eviction would conflict over the size row.
@@ -429,13 +445,15 @@ class ClusterDatabase(Database):
                 began_s = clock()
                 async with self.client.transaction(isolation="snapshot") as transaction:
                     snapshot = _Snapshot(transaction)
-                    call = None
+                    call = None  # stays None if a conflict comes before the jobs have run
                     try:
                         await snapshot.fetch(keys, scans)
                         run = partial(self._round, worker, jobs, snapshot)
                         call = await snapshot.run(run, partial(self._expect_stall, worker))
                         # After yielding, the snapshot is old, so the round begins again without a commit.
-                        has_yielded = clock() <= deadline and await self._yield_to_priority(worker, call)
+                        has_yielded = False
+                        if clock() <= deadline:
+                            has_yielded = await self._yield_to_priority(worker, call)
                         if not has_yielded:
                             await self._commit_with_sizes(snapshot, call)
                             return call
@@ -527,7 +545,7 @@ class ClusterDatabase(Database):
     # -- priority -----------------------------------------------------------------------------------------------------
     async def _request_priority(self, worker: _Worker, call: Call, duration_s: float) -> None:
         """Ask other workers to leave this round's rows alone, because one that keeps a key busy would always win."""
-        duration_ms = min(int(duration_s * 1000) + 1, PRIORITY_MS_MAX)
+        duration_ms = min(int(duration_s * 1000) + 1, PRIORITY_MS_MAX)  # rounded up
         until_ms = call.step.clock_us() // 1000 + duration_ms
         digests = _digests(call.step.writes) if len(call.step.writes) <= PRIORITY_ROWS_MAX else ()
         worker.honoured = _PRIORITY_HEADER.pack(duration_ms, self.state.new_id(), until_ms) + b"".join(digests)
@@ -562,6 +580,7 @@ class ClusterDatabase(Database):
 
 
 def _digests(rows: Iterable[bytes]) -> Iterable[bytes]:
+    """Return the short hashes by which a priority request names rows."""
     return (crc32(row).to_bytes(4) for row in rows)
 
 

@@ -2,6 +2,9 @@
 
 Each step removes some of the keys that the policy ranks lowest (`sampling.py`). The caller knows the size of the data,
 says what each key frees, and asks for steps until there is enough room.
+
+A *row* is a key of the store, and a *head* is the row that describes one Redis key. A *use* is an access to a key,
+which the LRU and LFU policies record in a table in memory.
 """
 
 from __future__ import annotations
@@ -86,6 +89,8 @@ class Eviction:
         """Return the keys for one step, the lowest rank first."""
         if not self._victims:
             await self._read_victims()
+
+        # Bound the work of the step, and then stop at the key that frees enough.
         victims = []
         members = 0
         for victim in self._victims:
@@ -95,6 +100,7 @@ class Eviction:
             if members > MEMBERS_PER_STEP_MAX:
                 break
         victims = await self._enough(victims, wanted_bytes)
+
         del self._victims[: len(victims)]
         self.sampler.unused.difference_update(victim.row for victim in victims)
         return victims
@@ -107,6 +113,7 @@ class Eviction:
             self._candidates = await self.sampler.lowest_ranked(
                 self.read, self.indexes, self._ranks, spares_half=self.policy.endswith("lfu")
             )
+
         first = self._candidates[:KEYS_PER_STEP_MAX]
         del self._candidates[:KEYS_PER_STEP_MAX]
         heads = await self.read(lambda call: call.step.get_many([row for _, row in first]))
@@ -116,10 +123,12 @@ class Eviction:
                 self._victims.append(Victim(index.db, row, entry))
 
     def _ranks(self, rows: list[bytes]) -> list[int]:
+        """Return the rank of each head under the policy. Lower ranks are evicted first."""
         uses = self.database.state.uses
         if uses is None or self.policy.endswith("random"):
             return [0] * len(rows)  # Chance decides among equal ranks.
-        return uses.key_ranks(rows, self.now_ms, self.policy.endswith("lfu"), self.peer_ranks)
+        by_count = self.policy.endswith("lfu")
+        return uses.key_ranks(rows, self.now_ms, by_count, self.peer_ranks)
 
     async def _enough(self, victims: list[Victim], wanted_bytes: float) -> list[Victim]:
         """Return the first victims that together free `wanted_bytes`, or all of them.
@@ -135,6 +144,11 @@ class Eviction:
         return victims
 
     async def _remove(self, victims: list[Victim], *, spares_written: bool) -> list[Victim]:
+        """Remove the victims, and return those that are gone.
+
+        `spares_written` keeps the keys that were written since the snapshot.
+        """
+
         def remove(group: list[Victim], call: Call) -> list[Victim]:
             if not self.is_wanted(call):
                 return []
@@ -159,9 +173,10 @@ class Eviction:
             return False
         entry = decode_head(call.space, victim.entry.key, head)
         if spares_written and entry.version_token != victim.entry.version_token:
-            return False
+            return False  # It has been written since the snapshot.
         if not entry.expires_ms and self.policy.startswith("volatile"):
-            return False
+            return False  # It no longer expires, so this policy must leave it.
+
         call.remove(entry)
         call.notify("e", b"evicted", entry.key)
         return True

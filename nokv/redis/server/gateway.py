@@ -1,7 +1,8 @@
 """The state that all connections share: the database, the settings, the clients and the statistics.
 
 A gateway serves either a directory or a cluster. Over a directory it has `directory`, `fast_path` and `space`. Over a
-cluster it has `peers` and `quota`. The others are None.
+cluster it has `peers` and `quota`. The others are None. The fast path is the compiled code that serves simple commands,
+`space` and `quota` enforce `maxmemory`, and `peers` are the other gateways of the cluster.
 
 A job may be discarded, so its commands must not tell other clients of their effects. They record them in their `Call`,
 and the database hands that to `committed` and `answered`. These two methods deliver the messages, fail the
@@ -103,7 +104,7 @@ class Gateway:
         self.tracker = Tracker(self._report_changes)
         self.users: dict[bytes, User] = {}
         self.refused_logins = RefusedLogins()
-        self.is_discovered = False
+        self.is_discovered = False  # True once a client has used this gateway as a Sentinel
         self._awaiting_sync: dict[Client, None] = {}  # the clients whose replies the next sync releases
         self._synced_sequence = 0  # the engine's sequence number at the last such sync
 
@@ -113,6 +114,7 @@ class Gateway:
         database.answered = self.answered
 
     def configure(self, settings: Settings) -> None:
+        """Apply new settings, at the start or after a change."""
         self.settings = self.state.settings = settings
         self.state.events = settings.events
         self.state.slow_ns = min(settings.slow_us, SLOW_US_MAX) * 1000
@@ -126,17 +128,21 @@ class Gateway:
         self.shutdown.set()
 
     def unready_reason(self) -> str:
+        """Return why this gateway cannot serve, or "" if it can."""
         return "the gateway cannot reach its cluster" if self.peers is not None and self.peers.is_cut_off() else ""
 
     def other_gateways(self) -> dict[bytes, tuple[str, int]]:
+        """Return the addresses at which the other gateways serve clients, by their names."""
         return {} if self.peers is None else self.peers.client_addresses
 
     # -- users --------------------------------------------------------------------------------------------------------
     async def load_users(self) -> bool:
+        """Adopt the stored users. This is also a job for `repeat`, to which False means that it may pause."""
         self.adopt_users(await self.database.run(stored_users, writes=False))
         return False
 
     async def spread_users(self) -> None:
+        """Load the stored users here, and have the other gateways load them too."""
         await self.load_users()
         await self.ask_peers([b"users"])
 
@@ -205,6 +211,7 @@ class Gateway:
                 client.drop()
 
     async def ask_peers(self, words: list[bytes]) -> list[Any]:
+        """Send a request to the other gateways, and return the answers of those that know it."""
         answers = [] if self.peers is None else await self.peers.ask(words)
         return [answer for answer in answers if answer is not None]
 
@@ -213,7 +220,7 @@ class Gateway:
         if words[0] == b"users":
             return await self.load_users()
         if words[0] == b"uses" and self.quota is not None:
-            return await self.quota.ranks_for_peer(int(words[1]), words[2])
+            return await self.quota.ranks_for_peer(now_ms=int(words[1]), policy=words[2])
         try:
             return PEER_REQUESTS[words[0]](self, words[1:]) if words[0] in PEER_REQUESTS else None
         except CommandError:  # the asking gateway is of a later release
@@ -235,6 +242,7 @@ class Gateway:
         return True
 
     def _sync(self) -> None:
+        """Sync the directory, and send the replies that have waited for that. After a failure, drop their clients."""
         assert self.directory is not None
         clients = self._awaiting_sync
         self._awaiting_sync = {}
@@ -283,12 +291,15 @@ class Gateway:
                 self.state.subscriptions.deliver(message.topic, message.payload)
         if (limit := self.space or self.quota) is not None:
             limit.committed(call)
+
+        # Fail the transactions that watch a changed key.
         if self.watchers:
             for db, key in call.changed:
                 if key is None:  # EXEC itself notices a change of a whole database.
                     continue
                 for watched_db, client in self.watchers.get(key, ()):
                     client.watch_failed |= db == watched_db
+
         for words, us, sender in call.slow:
             self.log_slow(words, us, sender)
 
@@ -298,6 +309,7 @@ class Gateway:
             self.tracker.invalidate([key for _, key in call.changed + call.expired], call.client)
         if queues := self.waiting.queues:
             changed = call.changed + call.expired
+            # The key None stands for a whole database, which has been flushed or replaced.
             everything = any(key is None for _, key in changed)
             self.waiting.wake(list(queues) if everything else [(db, key) for db, key in changed if key is not None])
 
@@ -308,9 +320,10 @@ class Gateway:
             self.state.slow_log.add(words, int(time.time()), us, address, name, self.settings.slow_entries_max)
 
     def count_error(self, error: CommandError) -> None:
+        """Count an error reply under its first word, or under ERR if that word cannot be a code."""
         self.totals["errors_total"] += 1
-        code = str(error)[:32].partition(" ")[0]
-        code = code if code.isascii() and code.isalnum() else "ERR"
+        word, _, _ = str(error)[:32].partition(" ")
+        code = word if word.isascii() and word.isalnum() else "ERR"
         if code in self.errors or len(self.errors) < ERROR_CODES_MAX:
             self.errors[code] += 1
 

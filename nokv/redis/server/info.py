@@ -25,12 +25,16 @@ def sections(server: Gateway, quota: Quota) -> dict[str, dict[str, Any]]:
     usage, uptime_s = resource.getrusage(resource.RUSAGE_SELF), int(time.monotonic() - server.began_s)
     peak_bytes = usage.ru_maxrss * _platform.MAXRSS_UNIT_BYTES
     resident_bytes = _platform.resident_bytes() or peak_bytes
+
+    # `used_memory` is what `maxmemory` limits: a directory's disk space, or the size of a cluster's keys. A cluster
+    # without a limit records no size, so it reports the memory of this process.
     used_bytes, bytes_max, policy = resident_bytes, quota.bytes_max, quota.policy
     if server.space is not None:
         used_bytes, bytes_max, policy = server.space.used_bytes(), settings.disk_bytes_max, settings.eviction_policy
     elif server.quota is not None and bytes_max:
         used_bytes = server.quota.used_bytes()
-    kinds = [topic[:1] for topic in list(state.subscriptions.listeners)]
+
+    kinds = [topic[:1] for topic in list(state.subscriptions.listeners)]  # The first byte of a topic is its kind.
     now = server.sample()
     earlier = next(iter(list(server.samples)), now)  # The rates are averages since the oldest sample.
     elapsed_s = max(now.time_s - earlier.time_s, 0.1)
@@ -42,7 +46,7 @@ def sections(server: Gateway, quota: Quota) -> dict[str, dict[str, Any]]:
             "nokv_formats": ",".join(f"redis-v{number}" for number in range(1, layout.VERSION + 1)),
             "nokv_backend": "cluster" if state.has_peers else "directory",
             "os": f"{platform.system()} {platform.release()} {platform.machine()}",
-            "arch_bits": sys.maxsize.bit_length() + 1,
+            "arch_bits": sys.maxsize.bit_length() + 1,  # with the sign bit
             "process_id": os.getpid(),
             "run_id": server.run_id,
             "tcp_port": settings.port,
@@ -112,6 +116,7 @@ def sections(server: Gateway, quota: Quota) -> dict[str, dict[str, Any]]:
 
 
 def _sizes(**sizes: int) -> dict[str, Any]:
+    """Return two fields for each size: NAME in bytes, and NAME_human in MiB."""
     return {
         label: value
         for name, size in sizes.items()

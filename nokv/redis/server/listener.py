@@ -1,4 +1,7 @@
-"""The server process: it listens for clients, and starts and stops the background work."""
+"""The server process: it listens for clients, and starts and stops the background work.
+
+`repeat` runs each background job. A job returns True to run again at once, and False to pause first.
+"""
 
 from __future__ import annotations
 
@@ -29,6 +32,7 @@ WARN_S = 10.0
 """At most one failed TLS handshake is logged in this time."""
 TRIMMED_AT_ONCE = 1000
 IDS_PER_GATEWAY = 10**10
+"""Each gateway of a cluster gives out client ids from a range of its own, which has this size."""
 GATEWAY_NUMBERS = 900_000
 """Client ids stay below 2**53, so that JavaScript and Lua hold them exactly."""
 
@@ -45,9 +49,10 @@ class RedisServer(Gateway):
         self._listeners: list[asyncio.Server] = []
         self._tasks: list[asyncio.Task[None]] = []
         self._gateways: dict[bytes, tuple[str, int]] = {}  # as `_announce_changes` has seen them last
-        self._was_cut_off = False
+        self._was_cut_off = False  # likewise
 
     async def start(self) -> None:
+        """Begin to serve. Raise UsageError if the address cannot be used."""
         # 1. Open the data, and store the settings that all gateways of a cluster share.
         host, port = split_address(self.address, "--addr")
         await self.database.start()
@@ -65,30 +70,32 @@ class RedisServer(Gateway):
             host, self.settings.port = self._listeners[0].sockets[0].getsockname()[:2]
             if self.peers is not None:
                 number = await self.peers.start(host, self.settings.port)
-                self.last_client_id = (number % GATEWAY_NUMBERS + 1) * IDS_PER_GATEWAY
+                id_range = number % GATEWAY_NUMBERS + 1  # A gateway without peers uses range 0.
+                self.last_client_id = id_range * IDS_PER_GATEWAY
             for listener in self._listeners:
                 await listener.start_serving()
         except OSError as error:
             raise UsageError(f"--addr {self.address}: {error.strerror}", hint="choose another address") from None
-        self.address = f"{self.address.rpartition(':')[0]}:{self.settings.port}"
+        given_host, _, _ = self.address.rpartition(":")
+        self.address = f"{given_host}:{self.settings.port}"
 
         # 3. Start the background jobs, each with its pause in seconds. Those without one wait for their own events.
         sweeper, peers = Sweeper(self.database), self.peers
         jobs = [
-            repeat(self.close_idle, 0.5),
-            repeat(self._sample_rates, 0.5),
-            repeat(self._trim_tracked_keys, 0.1),
-            repeat(sweeper.remove_expired, 0.5 if peers else 0.1),
-            repeat(sweeper.empty_trash, 0.5),
-            repeat(sweeper.remove_unused_parts, 2.0 if peers else 0.5),
+            repeat(self.close_idle, pause_s=0.5),
+            repeat(self._sample_rates, pause_s=0.5),
+            repeat(self._trim_tracked_keys, pause_s=0.1),
+            repeat(sweeper.remove_expired, pause_s=0.5 if peers else 0.1),
+            repeat(sweeper.empty_trash, pause_s=0.5),
+            repeat(sweeper.remove_unused_parts, pause_s=2.0 if peers else 0.5),
         ]
         if self.space:
-            jobs += [repeat(self.space.reclaim, 0), repeat(self.space.keep_reserve, 0.5)]
+            jobs += [repeat(self.space.reclaim, pause_s=0), repeat(self.space.keep_reserve, pause_s=0.5)]
         if self.quota:
-            jobs += [repeat(self.quota.refresh, 0), repeat(self.quota.reclaim, 0)]
+            jobs += [repeat(self.quota.refresh, pause_s=0), repeat(self.quota.reclaim, pause_s=0)]
         if peers:
-            jobs += [*peers.jobs(), repeat(sweeper.remove_watch_markers, 10.0)]
-            jobs += [repeat(self._announce_changes, 0.25), repeat(self.load_users, 2.0)]
+            jobs += [*peers.jobs(), repeat(sweeper.remove_watch_markers, pause_s=10.0)]
+            jobs += [repeat(self._announce_changes, pause_s=0.25), repeat(self.load_users, pause_s=2.0)]
         self._tasks = [self.loop.create_task(job) for job in jobs]
 
     def _share_limit(self, call: Call) -> None:
@@ -98,6 +105,7 @@ class RedisServer(Gateway):
 
     async def stop(self) -> None:
         """Finish and answer the commands that are under way, except slow scripts, which are undone."""
+        # 1. Take no more clients or commands, and end the background jobs.
         for listener in self._listeners:
             listener.close()
         self._send_clients_away()
@@ -106,6 +114,8 @@ class RedisServer(Gateway):
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
+
+        # 2. Leave the cluster. Even if that fails, close the database and send the last replies.
         try:
             if self.peers is not None:
                 await self.peers.stop()
@@ -125,9 +135,11 @@ class RedisServer(Gateway):
         before, self._gateways = self._gateways, self.other_gateways()
         for name in before.keys() - self._gateways.keys():
             self._announce_switch(before[name], self.peers.client_address)
+
         was_cut_off, self._was_cut_off = self._was_cut_off, self.peers.is_cut_off()
         if self._was_cut_off != was_cut_off:
             logger.warning("%s", self.unready_reason() or "the gateway reaches its cluster again")
+        # This gateway has just lost its cluster, and its clients know how to find another gateway.
         if self._was_cut_off and not was_cut_off and self.is_discovered and self._gateways:
             self._send_clients_away()  # They ask Sentinel again only for a new connection.
             for client in list(self.clients.values()):
@@ -135,6 +147,7 @@ class RedisServer(Gateway):
         return False
 
     def _announce_switch(self, old: tuple[str, int], new: tuple[str, int]) -> None:
+        """Publish Sentinel's message that the master has moved from `old` to `new`."""
         places = " ".join(map(str, (*old, *new))).encode()
         self.state.subscriptions.deliver(CHANNEL + b"+switch-master", b"%b %b" % (self.settings.sentinel_name, places))
 
@@ -154,6 +167,7 @@ class RedisServer(Gateway):
         self.now_s = time.monotonic()
         for client in list(self.clients.values()):
             limit_s = self.settings.idle_s_max if client.parser.logged_in else LOGIN_S_MAX
+            # A limit of 0 means none. The extra second allows for the coarse clock.
             if limit_s and not client.topics and client.wait is None and client.idle_s() > limit_s + 1:
                 client.drop()
         return False

@@ -3,6 +3,9 @@
 All data travels through the cluster, in the rows of `core/relay.py`. After a commit, a gateway sends the others a UDP
 datagram that says what to read. Datagrams are only hints: each gateway also polls, so a lost one costs only time.
 Nothing here waits for a round, so a slow script cannot make this gateway lose its lease.
+
+A *round* is a transaction in which `cluster.py` runs the commands of clients. Each gateway has a *log* of the Pub/Sub
+messages for its subscribers, and an *inbox* of *letters*, which are requests and their answers.
 """
 
 from __future__ import annotations
@@ -111,14 +114,19 @@ class Peers:
                 hint="stop every such gateway, and then start them with this release. One that was killed counts as "
                 f"running for {LEASE_MS // 1000} s",
             )
+
+        # Receive datagrams on the port number of the clients, or on any other.
         listen = partial(asyncio.get_running_loop().create_datagram_endpoint, lambda: self._listener)
         try:
             await listen(local_addr=(host, port))
         except OSError:  # the UDP port of this number is taken
             await listen(local_addr=(host, 0))
+
+        # Publish where the other gateways and the clients can reach this one.
         if ipaddress.ip_address(host).is_unspecified:  # The others cannot send to an address such as 0.0.0.0.
             announced = self._state.settings.announced_address
-            host = announced[0] if announced and is_own_interface(announced[0]) else socket.gethostname()
+            announced_host, _ = announced or ("", 0)
+            host = announced_host if announced and is_own_interface(announced_host) else socket.gethostname()
         _, datagram_port, *_ = self._listener.transport.get_extra_info("sockname")
         self._address = host, datagram_port
         self.client_address = self._state.settings.announced_address or (host, port)
@@ -126,12 +134,13 @@ class Peers:
         return await self._run(Relay.next_gateway_number)
 
     def is_cut_off(self) -> bool:
+        """Return True if this gateway has not been able to renew its lease for CUT_OFF_S."""
         return asyncio.get_running_loop().time() > self._renewed_s + CUT_OFF_S
 
     def jobs(self) -> list[Coroutine[Any, Any, None]]:
         """Return the coroutines that the caller must run for as long as the gateway serves."""
         jobs = self._renew, self._read_messages, self._read_keys, self._read_inbox
-        return [*(repeat(job, 0) for job in jobs), repeat(self._delete_messages, DELETE_MESSAGES_S)]
+        return [*(repeat(job, pause_s=0) for job in jobs), repeat(self._delete_messages, DELETE_MESSAGES_S)]
 
     async def stop(self) -> None:
         """Leave the cluster, so that the others need not wait for the lease to end, and close the sockets."""
@@ -146,10 +155,12 @@ class Peers:
                     endpoint.transport.close()
 
     async def _run(self, function: Callable[[Relay], _T]) -> _T:
+        """Run a function on the rows of the gateways, in a transaction of its own."""
         return await self._database.run_alone(lambda call: function(Relay(call, self._state)))
 
     # -- datagrams ----------------------------------------------------------------------------------------------------
     def _wake(self, peer: bytes, kind: bytes, body: bytes = b"") -> None:
+        """Send another gateway a datagram, if there is a link to it."""
         if (link := self._links.get(peer)) is not None and link.transport is not None:
             link.transport.sendto(peer + kind + body)
 
@@ -187,6 +198,7 @@ class Peers:
 
     # -- the lease and the subscriptions ------------------------------------------------------------------------------
     async def _register(self) -> None:
+        """Store this gateway's addresses, link it to the other gateways, and tell them of it."""
         await self._run(lambda relay: relay.register(self._address, self.client_address))
         self._registered = True
         self._renewed_s = asyncio.get_running_loop().time()
@@ -266,6 +278,7 @@ class Peers:
             self._wakeups[MESSAGES].set()  # Earlier messages must be read from the log first.
 
     async def _read_messages(self) -> bool:
+        """Wait for a wake-up or the next poll, and deliver the new messages of this gateway's log."""
         await self._pause(MESSAGES, POLL_S if self._state.subscriptions.listeners else IDLE_POLL_S)
         name = self._state.name  # It changes if the gateway has to register again while this method waits.
         last = int.from_bytes(await self._database.client.get(last_message_row(name)) or b"")
@@ -284,7 +297,7 @@ class Peers:
             await self._database.client.delete_range(message_row(name, first), message_row(name, last + 1))
         elif first <= last:
             rows = [message_row(name, number) for number in range(first, last + 1)]
-            await self._database.run_alone(lambda call: [call.step.put(row, None) for row in rows])
+            await self._database.run_alone(lambda call: [call.step.put(row, None) for row in rows])  # None deletes.
         if name == self._state.name:
             self._deleted = last
         return False
@@ -323,6 +336,7 @@ class Peers:
 
         arrivals = self._answers[letter.request_id] = asyncio.Queue()
         try:
+            # 1. Put the letter into every inbox, and wake the gateways.
             addresses = await self._run(post)
             await self._connect(addresses)
             unanswered = {peer: self._links.get(peer, _Endpoint()) for peer in addresses}
@@ -330,6 +344,7 @@ class Peers:
                 link.refused = False
                 self._wake(peer, INBOX)
 
+            # 2. Collect one answer of each. Give up sooner if all that are missing seem to be dead.
             clock = asyncio.get_running_loop().time
             answers = []
             began_s = clock()

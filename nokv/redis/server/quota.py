@@ -7,6 +7,9 @@ evicts. Writes wait while the total exceeds the limit, and are refused once that
 
 Only data that was written without its size has to be counted: before there was a limit, or by an earlier release. The
 leaseholder does that on a snapshot, beside the writers.
+
+A *row* is a key of the store, and a *head* is the row that describes one Redis key. The *size rows* hold the recorded
+growth of a database, and the *trash* lists the removed keys whose rows are still to be deleted.
 """
 
 from __future__ import annotations
@@ -71,6 +74,7 @@ class Usage:
 
 
 def read_usage(call: Call) -> Usage:
+    """Read the limit and the recorded size, and the evictable keys if space is short."""
     quota = call.load_quota()
     started_gateways = Relay(call, call.state).started_gateways()
     spaces = tuple(used_spaces(call).values())
@@ -118,6 +122,7 @@ class ClusterQuota:
         return max(self._read_bytes + self._database.grown_bytes - self._grown_before_read, 0)
 
     def committed(self, call: Call) -> None:
+        """Learn the present settings from a committed transaction, and note that writes are running."""
         if call.changed and not self._state.throttled:
             self._active_ms = call.now_ms
         if call.quota.bytes_max and any(key is None for _, key in call.changed):  # a database was flushed
@@ -145,6 +150,7 @@ class ClusterQuota:
             self._refresh_due.set()
 
     def _throttle(self, throttled: bool) -> None:
+        """Make the writers wait, or let them go on. Their wait is limited to WAIT_S_MAX."""
         self._state.throttled = throttled
         if throttled and self._wait_timer is None:
             self._wait_timer = asyncio.get_running_loop().call_later(WAIT_S_MAX, self._stop_waiting)
@@ -171,13 +177,14 @@ class ClusterQuota:
         return True
 
     async def _read_usage(self) -> Usage:
+        """Read the total from the cluster, and base the estimate and the throttling on it."""
         async with self._reading:
             # This is taken before the read. A commit in between then counts twice for a while, but is never missed.
             grown_bytes = self._database.grown_bytes
             try:
                 usage = await self._database.run_alone(read_usage)
             except Exception:
-                self._throttle(False)  # the waiting writes get the cluster's error themselves
+                self._throttle(throttled=False)  # the waiting writes get the cluster's error themselves
                 raise
         if usage.used_bytes > self.used_bytes():  # Another gateway is writing.
             self._active_ms = usage.now_ms
@@ -207,6 +214,8 @@ class ClusterQuota:
         self._reclaim_due.clear()
         if not await self._database.run_alone(_take_lease):
             return True
+
+        # Make room, and keep renewing the lease until that is done.
         work = asyncio.ensure_future(self._make_room())
         try:
             while not work.done():
@@ -216,12 +225,14 @@ class ClusterQuota:
         finally:
             work.cancel()
             await asyncio.wait([work])
+
         work.result()  # If the work has failed, this raises its error, and the lease runs out by itself.
         await self._database.run_alone(_release_lease)
         self._refresh_due.set()
         return True
 
     async def _make_room(self) -> None:
+        """Empty the trash, count the keys if their size is incomplete, and evict if space is still short."""
         await self._empty_trash()
         usage = await self._read_usage()
         if usage.quota.bytes_max and not self._is_complete(usage):
@@ -257,6 +268,7 @@ class ClusterQuota:
             is_wanted=lambda call: _settings(call.quota) == _settings(quota),
             peer_ranks=[await asyncio.to_thread(zlib.decompress, answer) for answer in answers],
         )
+
         # Heavy writers could keep this loop going until the times of use are out of date, so one snapshot serves to
         # evict at most a quarter of the keys.
         keys_left = min(sum(index.keys for index in usage.indexes) // 4 + 1, EVICTED_PER_SNAPSHOT_MAX)
@@ -300,10 +312,12 @@ class ClusterQuota:
 
 
 def _settings(quota: Quota) -> tuple[int, str]:
+    """Return the parts of a quota that an operator sets."""
     return quota.bytes_max, quota.policy
 
 
 def _take_lease(call: Call) -> bool:
+    """Take the lease and return True, unless it is held."""
     is_free = call.load_quota().leased_until_ms <= call.now_ms
     if is_free:
         _renew_lease(call)

@@ -9,6 +9,9 @@ By count of uses or by expiry, a new key can rank lowest at once, and would have
 therefore spare about half of the keys by chance, and choose among more of them, as the small samples of Redis do.
 
 The volatile policies read the index of expiry times instead of the heads, and so see only keys that they may evict.
+
+A *row* is a key of the store, and a *head* is the row that describes one Redis key. A *space* is the prefix of all rows
+of one database.
 """
 
 from __future__ import annotations
@@ -70,14 +73,18 @@ def used_spaces(call: Call) -> dict[int, Space]:
     trip, so after a few of them the remaining spaces count as used."""
     spaces = layout.decode_catalog(call.step.get(layout.CATALOG))
     used = {}
-    next_row, skips = b"", 0
-    for db, space in sorted(enumerate(spaces), key=lambda item: item[1].number):
+    _, end_of_spaces = span(SPACES)
+    next_row = b""  # the first row that the latest scan has found
+    skips = 0
+    for db in sorted(range(len(spaces)), key=lambda db: spaces[db].number):  # in the order of their rows
+        space = spaces[db]
         if next_row < space.prefix and skips < SKIPS_MAX:
             skips += 1
-            if not (rows := call.step.scan(space.prefix, span(SPACES)[1], limit=1)):
+            if not (rows := call.step.scan(space.prefix, end_of_spaces, limit=1)):
                 break
             next_row, _ = rows[0]
-        if next_row < span(space.prefix)[1]:
+        _, end_of_space = span(space.prefix)
+        if next_row < end_of_space:
             used[db] = space
     return used
 
@@ -91,9 +98,9 @@ def evictable(policy: str, call: Call) -> list[Index]:
     indexes = []
     for (db, space), (keys, expiring) in zip(spaces.items(), counts, strict=False):
         if policy.startswith("volatile"):
-            indexes.append(Index(db, space, *span(space.expiries), expiring))
+            indexes.append(Index(db, space, *span(space.expiries), keys=expiring))
         else:
-            indexes.append(Index(db, space, *span(space.heads), keys))
+            indexes.append(Index(db, space, *span(space.heads), keys=keys))
     return [index for index in indexes if index.keys > 0]
 
 
@@ -109,13 +116,14 @@ class Sampler:
         self._page_keys = PAGE_KEYS_MIN
         self._next_row = b""
         self._sample: list[bytes] = []  # the heads' rows of some keys that the previous lap has left
-        self._next_sample: list[bytes] = []
+        self._next_sample: list[bytes] = []  # the same for this lap, so far
         self._lap_keys = 0  # the number of keys when this lap began
         self._next_expiry = b""  # the position in the indexes of expiry times, after their prefix
         self._passed_expiries = 0  # the keys that the lap in the order of expiry has passed
 
     async def expiring_soon(self, read: SnapshotReader, indexes: list[Index]) -> list[Candidate]:
         """Walk on in the order of expiry, and return some of the next keys."""
+        # Begin a new lap if this one has covered its share. A page ends where the lap does.
         keys = sum(index.keys - len(index.chosen) for index in indexes)
         if keys <= FEW_KEYS or self._passed_expiries >= keys * EXPIRY_LAP_SHARE:
             self._next_expiry = b""
@@ -130,7 +138,7 @@ class Sampler:
             scans = [partial(_scan, index.start + self._next_expiry, index.end, count) for index in indexes]
             pages = zip(indexes, await read(partial(read_each, scans)), strict=True)
             found = [(row.removeprefix(index.start), index) for index, page in pages for row, _ in page]
-            if not found:
+            if not found:  # The walk has reached the end, so the next call begins a new lap.
                 self._next_expiry = b""
                 self._passed_expiries = 0
                 break
@@ -199,11 +207,15 @@ class Sampler:
             self._begin_lap(keys)
         index = next(index for index in indexes if self._next_row < index.end)
         page = await read(partial(_scan, max(self._next_row, index.start), index.end, self._page_keys))
-        self._next_row = page[-1][0] + b"\0" if len(page) == self._page_keys else index.end
+        rows = [row for row, _ in page]
+        # Go on right after a full page. A shorter one has reached the end of its index.
+        self._next_row = rows[-1] + b"\0" if len(page) == self._page_keys else index.end
+
+        # Give the next page as many keys as fit into PAGE_BYTES, judging by this one.
         if page:
             fitting = PAGE_BYTES * len(page) // sum(map(len, chain.from_iterable(page)))
             self._page_keys = min(max(fitting, PAGE_KEYS_MIN), PAGE_KEYS_MAX)
-        rows = [row for row, _ in page]
+
         if index.start != index.space.heads:  # These are rows of the expiry index.
             rows = [index.space.heads + row[len(index.start) + TIME_BYTES :] for row in rows]
         return index, [row for row in rows if row not in index.chosen]

@@ -4,6 +4,9 @@ Each method is one attempt that `repeat` runs again and again. It returns True i
 
 The store may hold a program's own keys, and one of those may begin like a row of ours, as a hash sometimes does. So a
 row is removed only if it has the exact shape that we write.
+
+A *row* is a key of the store. The *trash* has a row for each prefix whose rows are to be dropped, ordered by the time
+at which that is due. A large value is stored in *parts*, and a further row names the *owner* of these.
 """
 
 from __future__ import annotations
@@ -34,8 +37,12 @@ LAG_MS_MAX = 1500
 TRASH_REVISIT_S = 10.0
 AFTER_FAILURE_S = 0.5
 SLICE_S_MAX = 0.01
+"""The longest time for which `repeat` runs a busy job without yielding to the event loop."""
 _DISCARDED = re.compile(b"%b.{4}|(%b|%b).{%d}" % (SPACES, MAIL, SCRIPTS, ID_BYTES), re.DOTALL)
-"""Matches the start of every prefix that goes into the trash."""
+"""Matches the start of every prefix that goes into the trash.
+
+That is a database's prefix with its number of four bytes, or the prefix of mail or scripts with an id.
+"""
 
 
 async def repeat(job: Callable[[], Awaitable[bool]], pause_s: float) -> None:
@@ -55,12 +62,15 @@ async def repeat(job: Callable[[], Awaitable[bool]], pause_s: float) -> None:
         if not has_more:
             await asyncio.sleep(AFTER_FAILURE_S if failing else pause_s)
         elif clock() >= busy_until_s:
+            # Yield, and then stay busy for as long as the other tasks have taken.
             paused_s = clock()
             await asyncio.sleep(0)
             busy_until_s = clock() + min(clock() - paused_s, SLICE_S_MAX)
 
 
 class Sweeper:
+    """The background jobs that clean a gateway's store, with the positions at which they go on."""
+
     def __init__(self, database: Database) -> None:
         self._database = database
         # The number of expired keys in one job. It is halved when the store refuses a transaction, and grows again.
@@ -70,6 +80,7 @@ class Sweeper:
         self._revisit_s = 0.0  # when the walk over the trash next returns to its start
 
     async def remove_expired(self) -> bool:
+        """Remove a page of the expired keys and hash fields of each database."""
         limit, more = min(self._at_once, self._page_keys), False
         overdue = await self._database.run(partial(_overdue, limit), writes=False)
         for db, keys in overdue.items():
@@ -81,6 +92,7 @@ class Sweeper:
                     raise
                 self._at_once = len(keys) // 2
                 return True
+
         self._at_once = min(self._at_once + 1, self._at_once_max)
         # A step removes only a few collections, so reading many more keys for the next one would be wasted.
         self._page_keys = 2 * EXPIRED_COLLECTIONS_MAX if more else 2 * limit
@@ -132,15 +144,20 @@ class Sweeper:
         """Read the next page of a prefix, and return the rows that `choose` picks. After the last page, begin again."""
 
         def read(call: Call) -> tuple[bytes, list[bytes]]:
-            page = call.step.scan(self._positions.get(prefix, prefix), span(prefix)[1], limit=DROPPED_AT_ONCE_MAX)
-            following = page[-1][0] + b"\0" if len(page) == DROPPED_AT_ONCE_MAX else prefix
-            return following, choose(call, page)
+            """Return the position of the following page, and the chosen rows of this one."""
+            _, end = span(prefix)
+            page = call.step.scan(self._positions.get(prefix, prefix), end, limit=DROPPED_AT_ONCE_MAX)
+            if len(page) < DROPPED_AT_ONCE_MAX:
+                return prefix, choose(call, page)
+            last_row, _ = page[-1]
+            return last_row + b"\0", choose(call, page)
 
         self._positions[prefix], chosen = await self._database.run(read, writes=False)
         return chosen
 
 
 def _is_owner(row: bytes, value: bytes) -> bool:
+    """Return True if this row has the shape of one that names the owner of a large value's parts."""
     return len(row) == len(PART_OWNERS) + ID_BYTES and value.startswith(ROOT)
 
 
@@ -148,13 +165,16 @@ def _overdue(limit: int, call: Call) -> dict[int, list[bytes]]:
     """Return the keys of each database that have expired or have an expired field."""
     found: dict[int, list[bytes]] = {}
     first = b""  # the first row that exists from the present index on
-    for db, space in sorted(enumerate(call.spaces), key=lambda each: each[1].number):
+    _, end_of_spaces = span(SPACES)
+    spaces = call.spaces
+    for db in sorted(range(len(spaces)), key=lambda db: spaces[db].number):  # in the order of their rows
+        space = spaces[db]
         for index in (space.expiries, space.field_expiries):
             if first < index:  # most databases are empty, and one scan skips all of those that are neighbours
-                if not (rows := call.step.scan(index, span(SPACES)[1], limit=1)):
+                if not (rows := call.step.scan(index, end_of_spaces, limit=1)):
                     return found
-                first = rows[0][0]
-            if first < index + u64(call.now_ms):
+                first, _ = rows[0]
+            if first < index + u64(call.now_ms):  # An index is ordered by time, so it has an overdue row.
                 found[db] = (found.get(db, []) + call.overdue(index, limit))[:limit]
     return found
 
@@ -170,7 +190,7 @@ def _trash(start: bytes, call: Call) -> tuple[list[bytes], list[bytes], int]:
 
     # A cursor's row ends with a hash of four bytes. Without it, the row is the prefix of all cursors of its period.
     fresh = CURSORS + u64(max(call.now_ms // CURSOR_PERIOD_MS - 1, 0) << 32)
-    cursors = _first_rows(call, CURSORS, fresh, 1, lambda row: len(row) == len(fresh))
+    cursors = _first_rows(call, CURSORS, fresh, count=1, is_ours=lambda row: len(row) == len(fresh))
     return rows, [row[skip:] for row in rows] + [row[:-4] for row in cursors], lag_ms
 
 
@@ -182,4 +202,5 @@ def _first_rows(call: Call, start: bytes, end: bytes, count: int, is_ours: Calla
         rows += [row for row, _ in page if is_ours(row)]
         if len(rows) >= count or len(page) < count:
             return rows[:count]
-        start = page[-1][0] + b"\0"
+        last_row, _ = page[-1]
+        start = last_row + b"\0"

@@ -39,6 +39,7 @@ class Waiting:
             self.polled.pop(place, None)
 
     def leave(self, wait: Wait) -> None:
+        """Remove a wait from the queues of its keys, and wake the clients that are now first."""
         for place in wait.places:
             del self.queues[place][wait.kind][wait]
             if not any(self.queues[place].values()):
@@ -86,8 +87,10 @@ class Wait:
         self._waiting = waiting
         self._client = client
         self._command, words = request
-        self._words = [*words[: len(words) - len(blocked.last_words)], *blocked.last_words]
+        kept_words = len(words) - len(blocked.last_words)  # The first run may have replaced the last words.
+        self._words = [*words[:kept_words], *blocked.last_words]
         self.places = [(client.db, key) for key in dict.fromkeys(blocked.keys)]
+        """The database and the name of each key that the command waits for."""
         self.kind = blocked.kind
         self._attempt = _Attempt.NONE
         self._has_ended = False  # the command must not run again
@@ -125,6 +128,7 @@ class Wait:
             self._finish(self._end_reply)
 
     def _run(self, call: Call) -> Reply:
+        """Run one attempt, unless the wait has ended while the job was queued."""
         if self._has_ended:
             return self._end_reply
         call.client = self._client
@@ -133,20 +137,21 @@ class Wait:
         return call.attempt(self._command, self._words)
 
     def _done(self, result: Reply, _db: int) -> None:
+        """Take the result of an attempt, and answer the client, try again, or go on waiting."""
         attempt = self._attempt
         self._attempt = _Attempt.NONE
         failed_without_effect = isinstance(result, Unavailable | RetryError) and not isinstance(result, Indeterminate)
         if not failed_without_effect and not isinstance(result, Blocked):
-            self._finish(result)
+            self._finish(result)  # The command has its reply, or an error after which it must not run again.
         elif self._has_ended:
-            self._finish(self._end_reply)
+            self._finish(self._end_reply)  # The wait has ended during an attempt that took nothing.
         elif failed_without_effect:
             if self._client.server.state.has_peers:
                 self._waiting.join(self)  # It keeps its place, and the next poll wakes it.
             else:
                 self._finish(result)  # A directory does not poll, so nothing would try again.
         elif attempt is _Attempt.OUTDATED:
-            self.retry()
+            self.retry()  # It has found nothing, but a key has changed meanwhile.
 
     def _finish(self, reply: Reply) -> None:
         self._has_ended = True

@@ -1,6 +1,9 @@
 """The prefixes of the rows in which Redis data is stored, and the catalog. Pure.
 
 docs/internals/formats/redis.md describes the rows. The heads of keys are encoded in `nokv/_ext/redis/keyspace.pyx`.
+
+A *row* is a key of the store. A *head* is the row that describes one Redis key. A *space* is the prefix of all rows of
+one database, and the *catalog* is the row that says which space each database has.
 """
 
 from __future__ import annotations
@@ -33,6 +36,7 @@ EXPIRIES, HEADS, MEMBERS = b"e", b"k", b"m"
 KEY_ROWS_BYTES = SECTION_AT + 1 + ID_BYTES
 """The length of the prefix that the rows of one collection or long string share."""
 
+# Every row of Redis data begins with ROOT. These are the rows and prefixes that belong to no database.
 ROOT = b"\xffR"
 CATALOG = ROOT + b"!"
 CURSORS = ROOT + b"c"
@@ -51,9 +55,10 @@ PRIORITY = ROOT + b"y"
 SHORT_STRING = 0  # the first byte of a head that contains its value; any other head begins with its kind
 STRING, HASH, SET, ZSET, LIST, STREAM = range(1, 7)
 TYPE_NAMES = ("string", "string", "hash", "set", "zset", "list", "stream")
+"""The name of each kind, by its number. The first is that of SHORT_STRING."""
 
-COUNTS = struct.Struct(">qq")
-_CATALOG = struct.Struct(f">B{DATABASES}I")
+COUNTS = struct.Struct(">qq")  # the number of keys, and of those that expire
+_CATALOG = struct.Struct(f">B{DATABASES}I")  # the format version, and the number of each database's space
 u64 = struct.Struct(">Q").pack
 pack = msgpack.encode
 
@@ -66,6 +71,7 @@ def span(prefix: bytes) -> tuple[bytes, bytes]:
 
 
 def encode_catalog(version: int, numbers: list[int]) -> bytes:
+    """Return the value of the catalog. `numbers` has the number of each database's space."""
     return _CATALOG.pack(version, *numbers)
 
 
@@ -74,14 +80,17 @@ def decode_catalog(row: bytes | None) -> tuple[Space, ...]:
     """Return the space of each database. A row of None stands for a store without Redis data."""
     if row is None:
         return tuple(map(Space, range(DATABASES)))
+    # The first byte is the version. It is checked before the size, which a newer format may have changed.
     if row and row[0] > VERSION:
         raise NotSupported(f"the Redis data has format {row[0]}, and this release knows {VERSION}", hint="update nokv")
     if len(row) != _CATALOG.size or not row[0]:
         raise Corruption(f"the key {CATALOG!r} does not hold the catalog of Redis databases")
-    return tuple(map(Space, _CATALOG.unpack(row)[1:]))
+    _version, *numbers = _CATALOG.unpack(row)
+    return tuple(map(Space, numbers))
 
 
 def unpack(decoder: msgpack.Decoder[_T], row: bytes | None) -> _T:
+    """Decode the value of a row that must exist. Raise Corruption if it is None or damaged."""
     try:
         return decoder.decode(row or b"")
     except DecodeError as error:

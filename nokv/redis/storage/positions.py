@@ -3,6 +3,8 @@
 Each database has ROWS rows with two positions each, and a cursor selects its row. A new position enters at the front
 and pushes the last one out. A position moves to the back once its scan has gone on from it. So the many cursors of a
 fast scan replace each other, and leave that of a paused scan alone.
+
+A *row* is a key of the store, a *space* is the prefix of one database's rows, and a *step* is one transaction.
 """
 
 from __future__ import annotations
@@ -27,6 +29,8 @@ _SECTION = b"p"
 
 
 class Position(msgspec.Struct, array_like=True, frozen=True):
+    """The place in a scan that a cursor stands for."""
+
     cursor: int
     name: bytes
     """The key or member at which the scan goes on."""
@@ -51,10 +55,12 @@ def decode_positions(row: bytes | None) -> list[Position]:
 
 
 def holds_positions(row: bytes) -> bool:
+    """Return True if this row belongs to the table of positions of some database."""
     return row.startswith(SPACES) and row.startswith(_SECTION, SECTION_AT)
 
 
 def stored_position(step: Step, space: Space, cursor: int) -> Position | None:
+    """Return the position of a cursor, or None if it was never stored or has been pushed out."""
     positions = decode_positions(step.get(_row_of(space, cursor)))
     return next((position for position in positions if position.cursor == cursor), None)
 
@@ -62,7 +68,7 @@ def stored_position(step: Step, space: Space, cursor: int) -> Position | None:
 def store_advances(step: Step, advances: Sequence[Advance]) -> None:
     """Move each used position to the back of its row, and put each reached one at the front of its own."""
     for space, used, reached in advances:
-        if used:
+        if used:  # The cursor 0 begins a scan, and has no position.
             row = _row_of(space, used)
             positions = decode_positions(step.get(row))
             if len(positions) > 1 and positions[0].cursor == used:
@@ -70,7 +76,7 @@ def store_advances(step: Step, advances: Sequence[Advance]) -> None:
         if reached is not None and len(reached.name) <= STORED_NAME_BYTES_MAX:
             row = _row_of(space, reached.cursor)
             positions = decode_positions(step.get(row))
-            if positions[:1] != [reached]:
+            if positions[:1] != [reached]:  # It is not at the front yet.
                 others = [position for position in positions if position.cursor != reached.cursor]
                 step.put(row, pack([reached, *others[:1]]))
 
@@ -90,11 +96,13 @@ class RecentPositions:
         self._newer_bytes = 0
         self._unsaved: dict[tuple[int, int], list[Advance]] = {}  # by the space and the latest cursor of each scan
         self.on_unsaved: Callable[[], None] = lambda: None
+        """Called whenever an advance has been queued."""
 
     def get(self, cursor: int) -> Position | None:
         return self._newer.get(cursor, self._older.get(cursor))
 
     def add(self, position: Position) -> None:
+        """Remember a position in memory."""
         if position.cursor not in self._newer:
             if self._newer_bytes >= REMEMBERED_BYTES_MAX // 2:
                 self._older = self._newer
@@ -114,4 +122,5 @@ class RecentPositions:
         self.on_unsaved()
 
     def take_unsaved(self) -> list[Advance]:
+        """Return all queued advances for `store_advances`, and empty the queue."""
         return [advance for scan in list(self._unsaved) for advance in self._unsaved.pop(scan, ())]

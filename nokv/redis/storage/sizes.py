@@ -2,6 +2,10 @@
 
 While a cluster has `maxmemory`, each transaction adds its growth to a *size row* of the database. Each worker has its
 own slot, as for the count of keys. The row without a slot holds the size of what was written before.
+
+A *row* is a key of the store, and a *head* is the row that describes one Redis key. A *space* is the prefix of one
+database's rows. A *worker* runs transactions (`server/cluster.py`), and its *slot* is a byte that ends the names of the
+rows in which it counts.
 """
 
 from __future__ import annotations
@@ -43,6 +47,7 @@ SCANNED_SAMPLES_MAX = 16  # More samples are read in pages, because their rows m
 _HEAD_HEADER_BYTES = 13  # A short string's value follows this much of its head.
 _SIZES = b"b"
 _TAGS = {HASH: FIELDS, SET: ITEMS, ZSET: ITEMS, LIST: b"", STREAM: MESSAGES}
+"""For each kind of collection, the byte that follows a key's prefix in the rows of its members."""
 
 
 class Quota(msgspec.Struct, array_like=True, frozen=True):
@@ -80,10 +85,11 @@ def row_bytes(row: bytes, value: bytes | None) -> int:
     """Return what a head, or another row of a key, counts towards the limit."""
     if value is None:
         return 0
+    # The prefixes of the rows do not count. Nor does the value of a head, except for a short string in it.
     if row.startswith(MEMBERS, SECTION_AT):
         return ROW_BYTES + len(row) - KEY_ROWS_BYTES + len(value)
     string_bytes = len(value) - _HEAD_HEADER_BYTES if value and value[0] == SHORT_STRING else 0
-    return HEAD_BYTES + len(row) - SECTION_AT - 1 + string_bytes
+    return HEAD_BYTES + len(row) - SECTION_AT - 1 + string_bytes  # The 1 is the byte of the section.
 
 
 def total_bytes(rows: Iterable[Pair]) -> int:
@@ -91,6 +97,7 @@ def total_bytes(rows: Iterable[Pair]) -> int:
 
 
 def belongs_to_key(row: bytes) -> bool:
+    """Return True for a head or another row of a Redis key, which are the rows that count towards the limit."""
     return row.startswith(SPACES) and row.startswith((HEADS, MEMBERS), SECTION_AT)
 
 
@@ -108,12 +115,13 @@ def decode_size(value: bytes | None) -> int:
 
 
 def recorded_bytes(space: Space, keyspace: Keyspace) -> int:
+    """Return the sum of all size rows of a database."""
     return sum(decode_size(value) for _, value in keyspace.step.scan(*span(size_row(space.prefix))))
 
 
 def record_growth(before: Step, writes: Mapping[bytes, bytes | None], slot: bytes) -> tuple[int, list[Pair]]:
     """Return how much these writes add to the keys, and the size rows that record it. `before` does not see them."""
-    growth: Counter[bytes] = Counter()
+    growth: Counter[bytes] = Counter()  # by the prefix of each space
     written = list(filter(belongs_to_key, writes))
     for first in range(0, len(written), COMPARED_AT_ONCE_MAX):
         rows = written[first : first + COMPARED_AT_ONCE_MAX]
@@ -121,6 +129,7 @@ def record_growth(before: Step, writes: Mapping[bytes, bytes | None], slot: byte
         for row in rows:
             before.moved_bytes = 0  # These reads are not subject to the limit for one command.
             growth[row[:SECTION_AT]] += row_bytes(row, writes[row]) - row_bytes(row, before.get(row))
+
     changes = {size_row(prefix, slot): change for prefix, change in growth.items() if change}
     return growth.total(), [(row, encode_size(decode_size(before.get(row)) + changes[row])) for row in changes]
 

@@ -1,10 +1,10 @@
 """The rows of a stream: its messages, its groups, their consumers and their pending messages. Pure.
 
-An id is one integer here: the milliseconds in the upper 64 bits, and the sequence in the lower ones. The head has
-the last id and the counters. These rows follow the key's prefix:
+An id is one integer here: the milliseconds in the upper 64 bits, and the sequence in the lower ones. A *row* is a key
+of the store. The stream's main row, its *head*, has the last id and the counters. These rows follow the key's prefix:
 
     e ID                     the fields of a message
-    l                        on a cluster: an id below which there is no message
+    l                        on a cluster: the *floor*, an id below which there is no message
     g NAME                   a `Group`
     r GROUP c NAME           a `Consumer`
     r GROUP p CONSUMER ID    a `Pending` message. It is stored twice: for its consumer, and for consumer 0, the group
@@ -32,6 +32,7 @@ MESSAGE_ID_BYTES = 16
 UNKNOWN = -1
 INVALID_ID = "ERR Invalid stream ID specified as stream command argument"
 _ID = re.compile(rb"\s*\+?(\d{1,60})(?:-\+?(\d{1,60}))?")
+"""Matches MILLISECONDS or MILLISECONDS-SEQUENCE. As in Redis, leading spaces and plus signs are allowed."""
 
 Message = tuple[int, list[bytes]]
 
@@ -72,6 +73,7 @@ def try_id(word: bytes, sequence: int = 0) -> int | None:
 
 
 def parse_id(word: bytes, sequence: int = 0) -> int:
+    """Return the id as `try_id` does, but raise CommandError if it is invalid."""
     if (id_ := try_id(word, sequence)) is None:
         raise CommandError(INVALID_ID)
     return id_
@@ -90,6 +92,7 @@ def parse_bound(word: bytes, *, upper: bool) -> int:
 
 
 def show(id_: int) -> bytes:
+    """Format an id as MILLISECONDS-SEQUENCE."""
     return b"%d-%d" % divmod(id_, 1 << 64)
 
 
@@ -142,11 +145,15 @@ class Stream:
         self._first = None
 
     def set_floor(self, id_: int) -> None:
-        """Note that no message has a lower id, so that scans on a cluster need not step over trimmed messages."""
+        """Note that no message has a lower id, so that scans on a cluster need not step over trimmed messages.
+
+        The id 0 removes the floor.
+        """
         if self.keyspace.state.has_peers or not id_:
             self._step.put(self.entry.rows + b"l", id_.to_bytes(MESSAGE_ID_BYTES) if id_ else None)
 
     def _message_bounds(self, first: int, last: int) -> tuple[bytes, bytes]:
+        """Return the range of the rows of these messages, from the floor on. It is empty for an empty stream."""
         if self.keyspace.state.has_peers and self.entry.size:
             first = max(first, int.from_bytes(self._step.get(self.entry.rows + b"l") or b""))
         return _bounds(self.entry.rows + MESSAGES, first, last if self.entry.size else -1)
@@ -156,6 +163,7 @@ class Stream:
         return None if row is None else unpack(MESSAGE_FIELDS, row)
 
     def ids(self, last: int = ID_MAX) -> Iterator[int]:
+        """Return the ids of the messages up to `last`, in order."""
         return (int.from_bytes(row[-MESSAGE_ID_BYTES:]) for row, _ in self._step.walk(*self._message_bounds(0, last)))
 
     def first(self) -> int:
@@ -177,13 +185,14 @@ class Stream:
 
     def added_until(self, id_: int) -> int:
         """Return how many messages were ever added up to this id, or UNKNOWN."""
+        # As in Redis, the total is the answer if nothing was added, for the last id, and in an emptied stream.
         if not self.added or id_ == self.last or (not self.entry.size and id_ < self.last):
             return self.added
         first = self.first()
         # The size tells how many messages came before the first one, but only if none has been deleted behind it.
         if id_ > first or self.last_deleted >= first:
             return UNKNOWN
-        return self.added - self.entry.size + (id_ == first)
+        return self.added - self.entry.size + (id_ == first)  # The first message counts for its own id.
 
     def group(self, name: bytes) -> OpenGroup | None:
         row = self._step.get(self.entry.rows + b"g" + name)
@@ -242,19 +251,19 @@ class OpenGroup:
     def seen(self, name: bytes) -> Consumer:
         """Return the consumer, which is created if it is new, and note that it was seen now."""
         if (consumer := self.consumer(name)) is None:
-            consumer = self._consumers[name] = Consumer(name, self.stream.new_number(), 0)
+            consumer = self._consumers[name] = Consumer(name, self.stream.new_number(), seen_ms=0)
             self.stream.save(b"xgroup-createconsumer", quietly=True)
         consumer.seen_ms = self._step.now_ms
         return consumer
 
     def remove_consumer(self, consumer: Consumer) -> None:
-        for id_, pending in list(self.all_pending(0, ID_MAX, consumer)):
+        for id_, pending in list(self.all_pending(first=0, last=ID_MAX, consumer=consumer)):
             self.release(id_, pending)
         del self._consumers[consumer.name]
         self._step.delete(self._rows + b"c" + consumer.name)
 
     def pending(self, id_: int) -> Pending | None:
-        row = self._step.get(self._list(None) + id_.to_bytes(MESSAGE_ID_BYTES))
+        row = self._step.get(self._list(consumer=None) + id_.to_bytes(MESSAGE_ID_BYTES))
         return None if row is None else unpack(_PENDING, row)
 
     def all_pending(
@@ -269,14 +278,16 @@ class OpenGroup:
         """Make a message pending for `new.consumer`. `old` says for whom it has been pending, if at all."""
         if old is not None:
             self.release(id_, old)
-        self._write(id_, self.seen(new.consumer), pack(new), 1)
+        self._write(id_, self.seen(new.consumer), pack(new), change=1)
 
     def release(self, id_: int, pending: Pending) -> None:
+        """Remove a message from the pending ones of its consumer and of the group."""
         consumer = self.consumer(pending.consumer)
         assert consumer is not None, "a consumer is removed together with its pending messages"
-        self._write(id_, consumer, None, -1)
+        self._write(id_, consumer, value=None, change=-1)
 
     def _write(self, id_: int, consumer: Consumer, value: bytes | None, change: int) -> None:
+        """Store both rows of a pending message, or delete them for None, and add `change` to both counts."""
         for owner in (None, consumer):
             self._step.put(self._list(owner) + id_.to_bytes(MESSAGE_ID_BYTES), value)
         consumer.pending += change

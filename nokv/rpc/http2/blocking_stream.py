@@ -65,21 +65,24 @@ class BlockingStream:
         timeout_s: float,
     ) -> None:
         headers = opening(address, path, secure=context is not None) + encode_headers(to_headers(metadata))
+        host, _port = address
         deadline = time.monotonic() + timeout_s
         fill_standard_descriptors()
+
+        # Try each address of the host in turn, with a fresh state. Only the last failure is raised.
         sockaddrs = socket.getaddrinfo(*address, type=socket.SOCK_STREAM)
         for tried, (family, _, _, _, sockaddr) in enumerate(sockaddrs, 1):
             now = time.monotonic()
             # A dead address must leave time for the others.
             share_s = max(deadline - now, TIMEOUT_S_MIN) / (len(sockaddrs) - tried + 1)
             self._answers: deque[bytes] = deque()
-            self._broken: StreamBroken | None = None
-            self._answered = False
-            self._write_failed = False
-            self._core = Core(None, message_bytes_max=message_bytes_max)
+            self._broken: StreamBroken | None = None  # why the call has ended, once it has
+            self._answered = False  # True once the server has sent headers
+            self._write_failed = False  # True once the socket takes no more; it is then only read
+            self._core = Core(None, message_bytes_max=message_bytes_max)  # None: a client accepts no streams.
             try:
                 self._socket = socket.socket(family)
-                self._connect(sockaddr, address[0], context, headers, now + share_s)
+                self._connect(sockaddr, host, context, headers, now + share_s)
                 return
             except (OSError, StreamBroken):
                 if tried == len(sockaddrs):
@@ -111,7 +114,7 @@ class BlockingStream:
         """Send a message. `deadline` is a value of `time.monotonic`."""
         sent = self._core.send_message(self._stream, message)
         self._write(self._core.take(), deadline)
-        while not sent:
+        while not sent:  # Flow control holds the rest back, until the server opens its window.
             self._read(deadline)
             sent = not self._stream.pending
 
@@ -163,6 +166,7 @@ class BlockingStream:
         self._process(data, deadline)
 
     def _process(self, data: bytes, deadline: float) -> None:
+        """Give received bytes to HTTP/2, and send what it replies. Empty `data` means that the server has closed."""
         if not data:
             self._core.lost("the other side closed the connection")
             raise self._broken or StreamBroken("the connection was closed")
@@ -171,6 +175,7 @@ class BlockingStream:
             self._write(out, deadline)
 
     def _write(self, out: bytes, deadline: float) -> None:
+        """Send all of `out`. This blocks only if the socket cannot take it at once."""
         if not out or self._write_failed:
             return
         try:

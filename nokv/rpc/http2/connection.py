@@ -148,6 +148,7 @@ class Connection(ConnectionBase, asyncio.Protocol):
         return b"".join(pieces)
 
     def pause_writing(self) -> None:
+        """Hold back the streams' data until `resume_writing`, because the socket is full."""
         if self._room is None:
             self._room = self._loop.create_future()
             self.full = True
@@ -173,9 +174,13 @@ class Connection(ConnectionBase, asyncio.Protocol):
             return
         ping_s = self.ping_s if self.core.streams else None  # Only a client with open calls pings.
         self._silent_checks = 0 if ping_s is None else self._silent_checks + 1
+
+        # 1. Ask the kernel whether the other machine is gone.
         if is_unreachable(self._socket):
             self._give_up("the other machine acknowledges nothing")
             return
+
+        # 2. Ping a silent server. Without an answer, first retire the connection, and later give it up.
         if ping_s is not None:
             # The ping is due after `ping_s` of silence. This is the time since then, and negative before.
             unanswered_s = (self._silent_checks - round(ping_s / CHECK_S)) * CHECK_S
@@ -191,6 +196,8 @@ class Connection(ConnectionBase, asyncio.Protocol):
             elif unanswered_s >= RETIRE_S and not self.core.closing and self.on_change is not None:
                 self.core.go_away()
                 self.on_change(self)
+
+        # 3. Check again while anything is outstanding.
         if ping_s is not None or self.full or has_unacknowledged_data(self._socket):
             self._checking = self._loop.call_later(CHECK_S, self._check)
             self.flush()
@@ -251,10 +258,14 @@ class Connection(ConnectionBase, asyncio.Protocol):
     def ports(self) -> tuple[int, int]:
         """Return the TCP ports of this end and of the peer if the socket can be lent, and otherwise (0, 0)."""
         transport = self._transport
+        # Bytes without framing would break TLS, and any call but the one that borrows the socket.
         if transport is None or transport.get_extra_info("ssl_object") is not None or len(self.core.streams) != 1:
             return 0, 0
         here, there = transport.get_extra_info("sockname"), transport.get_extra_info("peername")
-        return (here[1], there[1]) if isinstance(here, tuple) and isinstance(there, tuple) else (0, 0)
+        if not isinstance(here, tuple) or not isinstance(there, tuple):  # It is no TCP socket.
+            return 0, 0
+        own_port, peer_port = here[1], there[1]
+        return own_port, peer_port
 
     @contextlib.contextmanager
     def lend_socket(self, timeout_s: float) -> Iterator[socket.socket]:
@@ -288,6 +299,7 @@ class Connection(ConnectionBase, asyncio.Protocol):
     async def close(self) -> None:
         """Close the connection and wait until it is gone. Buffered data is sent if the peer accepts it promptly."""
         if self._transport is not None:
+            # Release all output at once, because no later iteration will send the next burst.
             self.core.burst_bytes = 0
             self.core.resume_burst()
             self.resume_writing()

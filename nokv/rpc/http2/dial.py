@@ -37,6 +37,7 @@ async def dial(
     failures: list[OSError] = []
     try:
         while waiting or running:
+            # Start the next attempt. The one after it follows when an attempt fails, or after STAGGER_S.
             if waiting:
                 attempt = _attempt((waiting.pop(0), port), name, context, message_bytes_max, on_lost)
                 running.add(asyncio.create_task(attempt))
@@ -72,11 +73,15 @@ async def _resolve(name: str, port: int) -> list[str]:
         infos = await in_own_thread(lambda: socket.getaddrinfo(name, port, type=socket.SOCK_STREAM))
     except UnicodeError as error:
         raise OSError(f"the name cannot be resolved: {error}") from None
+
+    # Group the addresses by family, and take one of each in turn.
     families: dict[int, list[str]] = {}
     for family, _, _, _, sockaddr in infos:
+        numeric = str(sockaddr[0])
         # The fourth field of an IPv6 address is its interface, which a link-local address needs.
-        scope = f"%{sockaddr[3]}" if len(sockaddr) == 4 and sockaddr[3] and "%" not in str(sockaddr[0]) else ""
-        families.setdefault(family, []).append(f"{sockaddr[0]}{scope}")
+        interface = sockaddr[3] if len(sockaddr) == 4 else 0
+        scope = f"%{interface}" if interface and "%" not in numeric else ""
+        families.setdefault(family, []).append(numeric + scope)
     hosts = [host for row in itertools.zip_longest(*families.values()) for host in row if host]
     if not hosts:
         raise OSError("the name has no address")
@@ -99,7 +104,7 @@ async def _attempt(
         on_lost(conn)
 
     fill_standard_descriptors()
-    conn = Connection(Core(None, message_bytes_max=message_bytes_max), lost)
+    conn = Connection(Core(None, message_bytes_max=message_bytes_max), lost)  # None: a client accepts no streams.
     conn.on_change = lambda _: decided.set()
     try:
         if context is None:

@@ -40,7 +40,8 @@ PROGRAM_CHARS_MAX = 32
 FIELD_OVERHEAD_BYTES = 32  # RFC 9113, section 6.5.2
 
 _UNITS = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
-_BY_NUMBER = {code.value[0]: code for code in StatusCode}
+_BY_NUMBER = {code.value[0]: code for code in StatusCode}  # The value of a code is (number, name).
+# The headers that gRPC itself uses. They are not part of a call's metadata.
 _OWN = frozenset({"content-type", "te", "user-agent", "grpc-timeout", "grpc-status", "grpc-message"})
 _OWN |= {":method", ":scheme", ":path", ":authority", "grpc-encoding", "grpc-accept-encoding"}
 _BY_HTTP_STATUS = {
@@ -70,7 +71,8 @@ def user_agent() -> str:
         program = os.path.basename(folder)
     if not program or program.startswith("-"):
         program = "python"
-    return f"nokv ({re.sub(r'[^A-Za-z0-9_.-]', '_', program[:PROGRAM_CHARS_MAX])}[{os.getpid()}])"
+    safe_name = re.sub(r"[^A-Za-z0-9_.-]", "_", program[:PROGRAM_CHARS_MAX])  # A header must be plain ASCII.
+    return f"nokv ({safe_name}[{os.getpid()}])"
 
 
 def to_headers(metadata: Iterable[tuple[str, str | bytes]] | None) -> Headers:
@@ -95,8 +97,9 @@ def from_headers(headers: Headers) -> Metadata:
         if key in _OWN or key.startswith(":"):
             continue
         if key.endswith("-bin"):
+            padding = "=" * (-len(value) % 4)  # A sender may leave it out.
             try:
-                metadata.append((key, base64.b64decode(value + "=" * (-len(value) % 4), validate=True)))
+                metadata.append((key, base64.b64decode(value + padding, validate=True)))
             except binascii.Error as error:
                 raise ValueError(f"metadata {key!r} is malformed: {error}") from None
         else:
@@ -131,12 +134,16 @@ def status_headers(
     code: StatusCode, details: str, metadata: Metadata | None = None, bytes_max: int = 1 << 30
 ) -> Headers:
     """Return the trailers of a call. The message is truncated so that they fit into `bytes_max`."""
-    headers = [("grpc-status", str(code.value[0])), *to_headers(metadata)]
-    room = max(0, min(DETAILS_BYTES_MAX, bytes_max - list_bytes([*headers, ("grpc-message", "")])))
+    number, _name = code.value
+    status = ("grpc-status", str(number))
+    others = to_headers(metadata)
+
+    # The limit applies after percent-encoding, so the message is cut in proportion until its encoding fits.
+    room = max(0, min(DETAILS_BYTES_MAX, bytes_max - list_bytes([status, *others, ("grpc-message", "")])))
     details = details[:room]
     while len(quoted := quote(details, safe=_UNESCAPED, errors="replace")) > room:
         details = details[: len(details) * room // len(quoted)]
-    return [headers[0], *([("grpc-message", quoted)] if quoted else []), *headers[1:]]
+    return [status, ("grpc-message", quoted), *others] if quoted else [status, *others]
 
 
 def status_of_other_answer(headers: Headers) -> tuple[StatusCode, str] | None:

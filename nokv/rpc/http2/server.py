@@ -158,7 +158,8 @@ class Server:
         """
         listeners = open_listeners(*address)
         self._listeners += [(listener, context) for listener in listeners]
-        return int(listeners[0].getsockname()[1])
+        _, port, *_ = listeners[0].getsockname()
+        return int(port)
 
     async def start(self) -> None:
         loop = asyncio.get_running_loop()
@@ -224,9 +225,11 @@ class Server:
                     self._warn("no connection can be accepted: %s", error)
                     await asyncio.sleep(PAUSE_S)
                     continue
-                if error.errno in (errno.EBADF, errno.EINVAL, errno.ENOTSOCK):
+                if error.errno in (errno.EBADF, errno.EINVAL, errno.ENOTSOCK):  # The listener itself is unusable.
                     raise
                 continue  # accept(2) also reports the network errors of the new connection
+
+            # Count the connection against the limit, and start its handshake.
             is_surplus = self.limits.connections >= self.limits.connections_max
             if is_surplus and not self._make_surplus_room():
                 accepted_socket.close()
@@ -261,6 +264,7 @@ class Server:
     async def _handshake(
         self, conn: Connection, accepted_socket: socket.socket, context: Callable[[], ssl.SSLContext] | None
     ) -> None:
+        """Attach the socket to the event loop, and complete its TLS handshake if there is a `context`."""
         loop = asyncio.get_running_loop()
         loop.call_later(HANDSHAKE_S, self._close_if_silent, conn)
         if context is None:
@@ -286,7 +290,8 @@ class Server:
             self._forget(conn)
             accepted_socket.close()
         if isinstance(error, ssl.SSLError):
-            self._warn("the TLS handshake with %s port %d failed: %s", *peer[:2], error)
+            host, port, *_ = peer
+            self._warn("the TLS handshake with %s port %d failed: %s", host, port, error)
         elif isinstance(error, OSError):
             logger.debug("a connection was not accepted: %s", error)
         elif error is not None:
@@ -321,6 +326,7 @@ class Server:
         return self.site.http1(conn, busy=conn in self._surplus)
 
     def _forget(self, conn: Connection) -> None:
+        """Stop counting a connection. Calling it again is harmless."""
         if conn in self._conns:
             self._conns.remove(conn)
             if conn in self._surplus:  # A surplus connection was never counted.

@@ -60,6 +60,7 @@ class Response:
         return [("content-type", self.content_type), ("x-content-type-options", "nosniff"), *length]
 
     async def write_body(self, write: Callable[[bytes], Awaitable[None]]) -> None:
+        """Pass the whole body to `write`, piece by piece."""
         if self.more is None:
             await write(self.body)
             return
@@ -92,6 +93,7 @@ class Site:
             return Response.of_status(500)
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Run `work` in a task for which `stopped` waits."""
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -112,8 +114,8 @@ class _Http1(asyncio.Protocol):
         self._conn = conn
         self._parser = h11.Connection(h11.SERVER, HEAD_BYTES_MAX)
         self._arrived = asyncio.Event()
-        self._unparsed = 0
-        self._refused = False
+        self._unparsed = 0  # the bytes that have arrived since the parser last ran out of data
+        self._refused = False  # True after a refusal; further input is then discarded
         self._task = site.spawn(self._serve())
 
     def data_received(self, data: bytes) -> None:
@@ -130,13 +132,14 @@ class _Http1(asyncio.Protocol):
         self._task.cancel()
 
     async def _serve(self) -> None:
+        """Answer requests until the connection cannot be reused, a request is refused, or none arrives in time."""
         try:
             while True:
                 async with asyncio.timeout(REQUEST_S):
                     request = await self._request()
                 await self._send(await self._site.respond(request), with_body=request.method != "HEAD")
                 if self._parser.our_state is not h11.DONE or self._parser.their_state is not h11.DONE:
-                    return
+                    return  # One side does not keep the connection alive.
                 self._parser.start_next_cycle()
                 await asyncio.sleep(0)  # Let other connections run between pipelined requests.
         except h11.RemoteProtocolError as error:
@@ -164,9 +167,11 @@ class _Http1(asyncio.Protocol):
         if self._busy:
             raise h11.RemoteProtocolError("too many connections", 503)
         headers = {name.decode(): value.decode("latin-1") for name, value in head.headers}
+        # Unlike `int`, `float` takes any number of digits.
         self._check_size(float(headers.get("content-length", 0)))
         if self._parser.they_are_waiting_for_100_continue:
             self._conn.write(self._parser.send(h11.InformationalResponse(status_code=100, headers=[])))
+
         body = bytearray()
         while isinstance(event := await self._event(), h11.Data):
             body += event.data
@@ -179,6 +184,7 @@ class _Http1(asyncio.Protocol):
             raise h11.RemoteProtocolError("the body is too long", 413)
 
     async def _send(self, response: Response, *, with_body: bool) -> None:
+        """Send a response. Its head shares one write with the first piece of its body."""
         headers = response.headers() + ([("connection", "close")] if self._refused else [])
         reason = HTTPStatus(response.status).phrase
         head = self._parser.send(h11.Response(status_code=response.status, headers=headers, reason=reason))
@@ -208,7 +214,7 @@ class _Http2:
         length = self._headers.get("content-length", "")
         # A slightly oversized body is read first, because curl 7 drops a response that interrupts its upload.
         if length.isascii() and length.isdigit() and float(length) > 2 * site.body_bytes_max:
-            self.on_oversize(0)
+            self.on_oversize(size=0)  # The size is not used.
 
     def on_headers(self, headers: Headers) -> None:
         """Ignore the request's trailers."""
