@@ -120,6 +120,7 @@ __all__ = [
 ]
 
 
+# The module of each name that is loaded on first use, and its name there. An empty one means the module itself.
 _HOMES = {
     "Cache": ("nokv.cache", "Cache"),
     "DB": ("nokv.engine.db", "DB"),
@@ -146,8 +147,10 @@ def __getattr__(name: str) -> Any:
         raise AttributeError(f"module 'nokv' has no attribute {name!r}")
     from importlib import import_module
 
-    module = import_module(home[0])
-    found = globals()[name] = getattr(module, home[1]) if home[1] else module
+    module_name, attribute = home
+    module = import_module(module_name)
+    found = getattr(module, attribute) if attribute else module
+    globals()[name] = found  # later lookups do not come here
     return found
 
 

@@ -41,13 +41,15 @@ class AsyncScan(Generic[T]):
     """The result of `scan`. Use it with `async for`, from one task at a time."""
 
     def __init__(self, host: Host, fetch: Callable[[int], list[T]], close: Callable[[], None] | None = None) -> None:
+        """`fetch(count)` returns the next items, and `close` releases their source. Both run on threads of `host`."""
         self._host = host
         self._fetch = fetch
         self._close = close
-        self._chunk: deque[T] = deque()
-        self._size = CHUNK_FIRST
+        self._chunk: deque[T] = deque()  # the items that have been fetched, and not returned yet
+        self._size = CHUNK_FIRST  # the number of items to fetch next
+        # The fetch that has been started, until its items are taken. It outlives a cancelled wait.
         self._pending: concurrent.futures.Future[tuple[list[T], bool]] | None = None
-        self._ended = False
+        self._ended = False  # no more items are fetched, because the last has come or the scan is closed
         self._failed = ""  # describes the error that has ended the scan
 
     def __aiter__(self) -> AsyncScan[T]:
@@ -61,10 +63,12 @@ class AsyncScan(Generic[T]):
         return self._chunk.popleft()
 
     async def _next_chunk(self) -> None:
+        """Wait for one more chunk, and add it to `_chunk`. After an error, every later call raises UsageError."""
         if self._failed:
             raise UsageError(f"the scan ended with an error before ({self._failed})", hint="begin a new scan")
         if self._pending is None:
             self._pending = self._host.submit(_fetch_chunk, self._fetch, self._size, self._host.scan_bytes_max)
+
         pending, size = self._pending, self._size
         try:
             items, ended = await outcome(pending)
@@ -74,6 +78,7 @@ class AsyncScan(Generic[T]):
             self._pending = None
             self._failed = f"{type(error).__name__}: {error}"
             raise
+
         if self._pending is pending and not self._ended:  # The scan may have been closed meanwhile.
             self._pending = None
             self._ended = ended
@@ -117,6 +122,7 @@ def _fetch_chunk(fetch: Callable[[int], list[Any]], count: int, bytes_max: int) 
         chunk += items
         if len(items) < MEASURED_ITEMS:
             return chunk, True
+        # An item is a pair, or only a key or a value.
         size += sum(map(len, chain.from_iterable(items) if isinstance(items[0], tuple) else items))
     return chunk, False
 
@@ -132,7 +138,7 @@ class AsyncIterator:
         self._entry: _Entry | None = None
         self._ahead: deque[_Entry] = deque()
         self._ahead_max = 0  # grows while the steps keep their direction
-        self._reverse = False
+        self._reverse = False  # the direction in which `_ahead` was read
 
     def _read(self, move: Callable[[], bool], step: Callable[[], bool], ahead_max: int) -> deque[_Entry]:
         """Return the entry that `move` finds, and up to `ahead_max` more that `step` finds from there."""
@@ -190,7 +196,7 @@ class AsyncIterator:
             return step()
 
         found = await self._move(move, step, count)
-        self._ahead_max = min(2 * count + 1, CHUNK_MAX)
+        self._ahead_max = min(2 * count + 1, CHUNK_MAX)  # 1, 3, 7 and so on
         self._reverse = reverse
         return found
 

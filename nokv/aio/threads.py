@@ -38,7 +38,7 @@ _hosts: weakref.WeakSet[Host] = weakref.WeakSet()
 
 
 class Host:
-    """The threads of one database."""
+    """The threads of one database. `closing` is None while it is open, and then the future of its `close`."""
 
     def __init__(self, threads: int, *, scan_bytes_max: int = 0) -> None:
         if threads < 1:
@@ -58,11 +58,13 @@ class Host:
         return self._queues.get(loop) or self._queues.setdefault(loop, KeyQueues())
 
     def submit(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> concurrent.futures.Future[T]:
+        """Hand a call to the pool. Raises Closed once `close` has begun."""
         if self.closing is not None:
             raise Closed("the database is closed", hint="open it again with nokv.aio.open")
         return self.pool.submit(function, *args, **kwargs)
 
     async def call(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+        """Run a call on a thread of the pool, and return its result."""
         return await asyncio.wrap_future(self.submit(function, *args, **kwargs))
 
     async def close(self, last: Callable[[], None]) -> None:
@@ -90,6 +92,7 @@ def threaded(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[A
         result: T = await self._host.call(getattr(self._target, method.__name__), *args, **kwargs)
         return result
 
+    # Let `help` and `inspect.signature` show the blocking method's parameters.
     signature = inspect.signature(method)
     receiver, *others = signature.parameters.values()
     if not any(other.kind is other.POSITIONAL_ONLY for other in others):  # compiled methods show `self, /`

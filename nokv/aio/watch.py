@@ -23,8 +23,9 @@ class AsyncWatcher:
     """An asynchronous iterator of changes, for one task. A cancelled wait loses no change. `async with` closes it."""
 
     def __init__(self, inner: Watcher, hub: WatchHub | None = None) -> None:
+        """`hub` has the thread that reads the log for the watchers of one database. By default this gets its own."""
         self._subscription = (hub or WatchHub()).subscribe(inner)
-        self._taken = 0
+        self._taken = 0  # the number of calls of `__anext__`
         # A cancelled wait ends only when its task runs again, and the next wait may have begun by then.
         self._waits: dict[asyncio.Event, asyncio.AbstractEventLoop] = {}
         self._subscription.notify = partial(_wake, self._waits)
@@ -43,6 +44,8 @@ class AsyncWatcher:
         self._taken += 1
         if self._taken % BATCH_MAX == 0:
             await asyncio.sleep(0)
+
+        # Wait until the hub's thread has something to report.
         while not self._is_ready():
             woken = asyncio.Event()
             self._waits[woken] = asyncio.get_running_loop()
@@ -52,6 +55,8 @@ class AsyncWatcher:
                     await woken.wait()
             finally:
                 del self._waits[woken]
+
+        # The changes that came before an error are returned first.
         if subscription.closed:
             raise StopAsyncIteration
         if subscription.error is not None and not subscription.changes:
@@ -59,6 +64,7 @@ class AsyncWatcher:
         return subscription.changes.popleft()
 
     def _is_ready(self) -> bool:
+        """Return True if `__anext__` need not wait, because there is a change, an error, or the end."""
         subscription = self._subscription
         return bool(subscription.changes) or subscription.closed or subscription.error is not None
 

@@ -1,6 +1,8 @@
 """The checks of arguments that directories and clusters share. Pure.
 
 The compiled `get`, `put` and `scan` of a directory repeat them in C; the differential test keeps both in step.
+
+A range is a pair (first, last) that stands for first <= key < last. A `last` of None means no upper bound.
 """
 
 from __future__ import annotations
@@ -57,12 +59,12 @@ def buffer_of(value: Any, what: str) -> memoryview:
     else:
         try:
             view = memoryview(value)
-        except TypeError:
+        except TypeError:  # it is not a buffer
             pass
-        except ValueError as error:
+        except ValueError as error:  # it cannot export its data, and says why
             hint = str(error)
         else:
-            if isinstance(value, memoryview) or view.ndim:
+            if isinstance(value, memoryview) or view.ndim:  # a scalar has no dimension
                 # "O" is the format of an object. The names of a record's fields stand between colons, and do not count.
                 if "O" not in view.format or "O" not in "".join(view.format.split(":")[::2]):
                     return view
@@ -135,11 +137,12 @@ def scan_range(
 
 def range_after(start: Buffer | None, end: Buffer | None, after: Buffer, reverse: object) -> Range:
     """Return the part of a scan's range that comes after the key `after`, in the direction of the scan."""
-    first, last = scan_range(start, end, None)
+    first, last = scan_range(start, end, prefix=None)
     after = as_bytes(after, "after")
+    # The moved bound never passes the other one, so an `after` beyond the range gives an empty range.
     if reverse:
         return first, max(first, after if last is None else min(last, after))
-    first = max(first, after + b"\0")
+    first = max(first, after + b"\0")  # the smallest key that is greater than `after`
     return (first if last is None else min(first, last)), last
 
 
@@ -179,6 +182,7 @@ def check_bulk(*, bulk: bool, atomic: bool) -> None:
 
 
 def check_isolation(isolation: Isolation) -> None:
+    """Raise UsageError unless `isolation` is None or names a level."""
     if isolation not in (None, "serializable", "snapshot"):
         raise UsageError(f'isolation is "serializable" or "snapshot", not {isolation!r}')
 

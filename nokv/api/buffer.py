@@ -5,6 +5,8 @@ so a transaction that only gets and puts never sorts, and a short scan does not 
 
 A scan shows the writes that came before it. Rather than copy them, it keeps the old value of each key that is written
 while it is open.
+
+That view of the pending writes, as they were when a scan began, is a *walk*.
 """
 
 from __future__ import annotations
@@ -41,7 +43,7 @@ class PendingWrites:
         self.erased: list[Range] = []
         self._keys: list[bytes] = []  # of `values`, in order, without those in `_fresh`
         self._fresh: list[bytes] = []  # the keys that were added since the last sort
-        self._walks: list[weakref.ref[Walk]] = []
+        self._walks: list[weakref.ref[Walk]] = []  # a walk is open until its scan drops it
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value that was written, None if the key was deleted, and otherwise ABSENT."""
@@ -83,11 +85,11 @@ class PendingWrites:
         # 2. Insert the range in place of erased[low:high], which are those that it overlaps or touches.
         low = bisect_left(erased, first, key=_FIRST)
         high = len(erased) if last is None else bisect_right(erased, last, key=_FIRST)
-        if low:
+        if low:  # The previous range may reach this one.
             start, end = erased[low - 1]
             if end is None or end >= first:
                 low, first = low - 1, start
-        if low < high and last is not None:
+        if low < high and last is not None:  # The last of the replaced ranges may reach further.
             _, end = erased[high - 1]
             last = None if end is None else max(last, end)
         erased[low:high] = [(first, last)]
@@ -100,6 +102,7 @@ class PendingWrites:
         return walk
 
     def _open_walks(self) -> list[Walk]:
+        """Return the walks that are still in use. If there are none, forget the references, which speeds up `write`."""
         walks = [walk for reference in self._walks if (walk := reference()) is not None]
         if not walks:
             self._walks = []
@@ -156,7 +159,8 @@ _FIRST = itemgetter(0)
 
 
 def _covering(ranges: list[Range], key: bytes) -> Range | None:
-    index = bisect_right(ranges, key, key=_FIRST) - 1
+    """Return the range that holds `key`, or None. `ranges` are in order and disjoint."""
+    index = bisect_right(ranges, key, key=_FIRST) - 1  # the last range that begins at or before `key`
     if index < 0:
         return None
     _, end = ranges[index]
@@ -172,7 +176,8 @@ def merge(
         if pair is PAUSE:
             yield pair
             continue
-        key = pair[0]
+        key, _ = pair
+        # Own writes that come before the stored key go first. `ours[0]` is the key of the next own write.
         while ours is not None and (ours[0] > key if reverse else ours[0] < key):
             yield ours
             ours = next(own, None)

@@ -21,9 +21,11 @@ _OTHERS = "a module such as json, or a pair of functions (encode, decode)"
 
 
 class Codec(NamedTuple):
+    """The functions that turn one kind of key or value into bytes and back."""
+
     encode: Callable[[Any], bytes]
     decode: Callable[[bytes], Any]
-    encode_bound: Callable[[Any], bytes] | None = None  # for a bound of a range, if that may be less than a key
+    encode_bound: Callable[[Any], bytes] | None = None  # composite keys only: it also takes just the first parts
 
 
 def key_codec(kind: Any) -> Codec:
@@ -32,9 +34,12 @@ def key_codec(kind: Any) -> Codec:
         return codec
     from nokv.api.keys import Parts, is_part
 
+    # A single float, date or the like is stored as a tuple of one part.
     if is_part(kind):
         single = Parts([kind])
         return Codec(lambda key: single.encode((key,)), lambda data: single.decode(data)[0])
+
+    # A NamedTuple is a composite key with the types of its fields.
     if isinstance(kind, type) and issubclass(kind, tuple) and hasattr(kind, "_make"):
         kinds = list(typing.get_type_hints(kind).values())
         if kinds and all(map(is_part, kinds)):
@@ -49,15 +54,21 @@ def key_codec(kind: Any) -> Codec:
 def value_codec(kind: Any) -> Codec:
     """Return the codec for `typed(value=kind)`. Raise UsageError if there is none."""
     if (codec := _common_codec(kind)) is not None:
-        return codec if codec.encode_bound is None else _without_lists(codec)
+        is_composite = codec.encode_bound is not None
+        return _without_lists(codec) if is_composite else codec
+
+    # A numpy array.
     origin = getattr(typing.get_origin(kind), "__value__", kind)  # `NDArray` may be an alias
     if "numpy" in sys.modules and (typing.get_origin(origin) or origin) is sys.modules["numpy"].ndarray:
         return Codec(_encode_array, _decode_array)
+
+    # A record, or an annotation such as `list[int]`, is stored as JSON.
     if isinstance(kind, type) or typing.get_origin(kind) is not None:
         from nokv.api.records import record_codec
 
         if (functions := record_codec(kind)) is not None:
-            return Codec(*functions)
+            encode, decode = functions
+            return Codec(encode, decode)
     raise UsageError(
         f"{kind!r} is not a codec of values",
         hint=f"str, bytes, int, numpy.ndarray, a dataclass, a msgspec struct, a pydantic model, {_OTHERS}",
@@ -92,8 +103,11 @@ def _tuple_codec(kinds: tuple[Any, ...]) -> Codec | None:
         parts = Parts(kinds)
         codec = Codec(parts.encode, parts.decode, parts.encode_leading)
         return _or_plain_bytes(codec) if kinds == (bytes, bytes) else codec
-    if len(kinds) == 2 and all(map(callable, kinds)) and (kinds[0] is bytes or not is_part(kinds[0])):
-        return Codec(*kinds)
+    if len(kinds) == 2 and all(map(callable, kinds)):
+        # Types are callable too. Of the types that a part can have, only `bytes` can serve as an encoder.
+        encode, decode = kinds
+        if encode is bytes or not is_part(encode):
+            return Codec(encode, decode)
     return None
 
 

@@ -23,7 +23,7 @@ class Declared:
     def __init__(self, annotations: Iterable[Any], encoded: tuple[Any, ...] = ()) -> None:
         self._hints = [hint for annotation in annotations for hint in _unwrapped(annotation)]
         self._encoded = encoded
-        self._fields: dict[type, dict[str, Declared]] = {}
+        self._fields: dict[type, dict[str, Declared]] = {}  # the results of `fields`
 
     @functools.cached_property
     def has_serializer(self) -> bool:
@@ -58,6 +58,7 @@ class Declared:
         return self._fields[kind]
 
     def _arguments(self) -> list[Any]:
+        """Return the type arguments of all annotations, such as the str and the int of `dict[str, int]`."""
         return [argument for hint in self._hints for argument in typing.get_args(hint)]
 
 
@@ -86,10 +87,10 @@ def _field_hints(kind: Any) -> dict[str, list[Any]]:
     if hasattr(kind, "model_fields"):  # pydantic
         fields = kind.model_fields.items()
         hints = {name: [field.annotation, *field.metadata] for name, field in fields if not field.exclude}
-        return hints | {"model_extra": [Any]}
+        return hints | {"model_extra": [Any]}  # the attribute that holds a model's undeclared fields
     if dataclasses.is_dataclass(kind):
         names = [field.name for field in dataclasses.fields(kind) if field.compare]
-    elif hasattr(kind, "__attrs_attrs__"):
+    elif hasattr(kind, "__attrs_attrs__"):  # attrs
         names = [field.name for field in kind.__attrs_attrs__ if field.eq]
     else:  # msgspec
         names = kind.__struct_fields__

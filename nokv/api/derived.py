@@ -43,7 +43,9 @@ MISSING: Any = object()
 
 
 class TransactionMethods:
-    """The derived methods of a blocking transaction. The subclass provides the basic ones."""
+    """The derived methods of a blocking transaction.
+
+    The subclass provides the basic ones, and `_replace`, which gives a key a new value and keeps its expiry."""
 
     def count(
         self: Any,
@@ -114,7 +116,7 @@ class TransactionMethods:
         return value is not None
 
     def __getitem__(self: Any, key: Buffer) -> bytes:
-        return cast(bytes, popped(key, self.get(key), MISSING))
+        return cast(bytes, popped(key, self.get(key), default=MISSING))
 
     def __setitem__(self: Any, key: Buffer, value: BytesLike) -> None:
         self.put(key, value)
@@ -173,7 +175,10 @@ class AsyncTransactionMethods:
     """The derived methods of an asyncio transaction. The subclass provides the basic ones.
 
     Several tasks may share a transaction, as in `asyncio.gather`, so one may write a key while another waits to read
-    it. Each method therefore passes what it has read through `_latest`, and does not wait again before it writes."""
+    it. Each method therefore passes what it has read through `_latest`, and does not wait again before it writes.
+
+    The subclass also provides `_latest`, which returns the transaction's own write of a key if there is one,
+    `_expiry_of`, which reads the expiry of a key, and `_replace`, which writes a value with that expiry."""
 
     async def count(
         self: Any,
@@ -200,6 +205,7 @@ class AsyncTransactionMethods:
 
     async def popitem(self: Any, *, family: FamilyLike = None) -> tuple[bytes, bytes]:
         """Delete the first key and return it with its value. Raise NotFound if there is none."""
+        # If another task has deleted the first key during the scan, the next one is tried.
         while first := await self.scan(limit=1, family=family).fetch(1):
             ((key, value),) = first
             if (value := self._latest(key, value, family)) is not None:
@@ -305,6 +311,7 @@ def update_batches(other: Any, more: Mapping[str, Any]) -> Iterator[list[Any]]:
         pairs = other.items()
     elif hasattr(other, "keys"):
         pairs = ((key, other[key]) for key in list(other.keys()))
+
     batch: list[Any] = []
     size = 0
     for pair in map(copied_pair, itertools.chain(pairs, more.items())):

@@ -29,9 +29,13 @@ _PYDANTIC_BOOKKEEPING = "__pydantic_fields_set__"
 def difference(given: Any, found: Any, declared: Declared | None = None, path: str = "value") -> str | None:
     """Return a sentence that names the first part of `given` that `found` does not preserve, or None if it has all.
 
-    With `declared`, the parts that those annotations do not declare may differ."""
+    With `declared`, the parts that those annotations do not declare may differ. `path` names `given` in the result."""
+    # A program's own serializer decides what is kept, so its result is not compared.
     if (declared and declared.has_serializer) or _equal(given, found):
         return None
+
+    # `==` has found a difference, which may not be a real one. Look closer, according to the type. A branch that does
+    # not return has confirmed the difference, and cannot name a smaller part.
     items = declared.items if declared else None
     if isinstance(given, datetime) and isinstance(found, datetime):
         if given.isoformat() == found.isoformat():
@@ -67,6 +71,7 @@ def attributes(value: object) -> dict[str, Any]:
 
 
 def _equal(given: Any, found: Any) -> bool:
+    """Return `given == found`, or False if that comparison has no answer."""
     try:
         return bool(given == found)
     except (ArithmeticError, ValueError, TypeError, RuntimeError):  # a signalling NaN, or arrays and tensors
@@ -88,6 +93,7 @@ def _generic_class(value: object) -> type:
 
 
 def _first_difference(parts: Iterable[tuple[Any, Any, Declared | None, str]]) -> str | None:
+    """Return the first difference among `parts`, each of which holds the arguments of `difference`."""
     for part in parts:
         if (problem := difference(*part)) is not None:
             return problem
@@ -95,6 +101,7 @@ def _first_difference(parts: Iterable[tuple[Any, Any, Declared | None, str]]) ->
 
 
 def _has_same(items: Set[Any], wanted: Any, declared: Declared | None) -> bool:
+    """Return True if a set has an item that preserves `wanted`, even if `==` denies that."""
     if isinstance(wanted, Hashable) and wanted in items:
         return True
     return any(difference(wanted, item, declared) is None for item in items)
@@ -105,6 +112,8 @@ def _dict_difference(given: dict[Any, Any], found: dict[Any, Any], items: Declar
         return f"{path} would come back with {len(found)} items, not with {len(given)}"
     if given.keys() == found.keys():
         return _first_difference((item, found[key], items, f"{path}[{key!r:.40}]") for key, item in given.items())
+
+    # Some keys are not equal, as NaN never is. Match the pairs by their position instead.
     for (key, item), (found_key, found_item) in zip(given.items(), found.items(), strict=True):
         place = f"{path}[{key!r:.40}]"
         parts = [(key, found_key, items, f"the key of {place}"), (item, found_item, items, place)]
@@ -114,6 +123,7 @@ def _dict_difference(given: dict[Any, Any], found: dict[Any, Any], items: Declar
 
 
 def _record_difference(given: Any, found: Any, declared: Declared | None, path: str) -> str | None:
+    """Compare two records by their declared fields, or without `declared` by all their attributes."""
     if declared is None:
         old, new = _compared_attributes(given), _compared_attributes(found)
         return _first_difference(

@@ -43,6 +43,7 @@ def exact_int(item: Any) -> int:
 
 
 def _take(data: bytes, offset: int, size: int) -> bytes:
+    """Return `size` bytes from `offset`. Raise ValueError if `data` ends before."""
     if size > len(data) - offset:
         raise ValueError("it ends inside a part")
     return data[offset : offset + size]
@@ -64,7 +65,7 @@ def _decode_bytes(data: bytes, offset: int) -> tuple[bytes, int]:
     if end < 0:
         raise ValueError("it ends inside a part")
     content = data[offset:end]
-    if b"\1" in content:
+    if b"\1" in content:  # Undo the escapes. They were valid only if escaping the result gives the same bytes.
         content = content.replace(b"\1\1", b"\0").replace(b"\1\2", b"\1")
         if _escaped(content) != data[offset : end + 1]:
             raise ValueError("it has an unknown escape")
@@ -95,11 +96,12 @@ def _number(number: int) -> bytes:
 
 
 def _decode_int(data: bytes, offset: int) -> tuple[int, int]:
+    """Decode the result of `_number`: one byte with the signed length, and then the digits."""
     signed_size = _take(data, offset, 1)[0] - _ZERO_LENGTH
     size = abs(signed_size)
     number = int.from_bytes(_take(data, offset + 1, size))
     if signed_size < 0:
-        number -= (1 << 8 * size) - 1
+        number -= (1 << 8 * size) - 1  # undo the ones' complement
     if size > INT_BYTES_MAX or (number.bit_length() + 7) // 8 != size:
         raise ValueError("an integer is not in its shortest form")
     return number, offset + 1 + size
@@ -150,6 +152,7 @@ def _decode_date(data: bytes, offset: int) -> tuple[date, int]:
 
 
 def _encode_datetime(item: Any) -> bytes:
+    """Encode the microseconds since 1970, with the tag "n" for a naive time, and "t" for one with a zone."""
     _require(item, datetime)
     tag, epoch = (b"n", _EPOCH) if item.utcoffset() is None else (b"t", _EPOCH_UTC)
     since = item - epoch
@@ -160,11 +163,13 @@ def _encode_datetime(item: Any) -> bytes:
 
 
 def _decode_datetime(data: bytes, offset: int) -> tuple[datetime, int]:
-    epoch = _EPOCH if data[offset - 1 : offset] == b"n" else _EPOCH_UTC
+    tag = data[offset - 1 : offset]
+    epoch = _EPOCH if tag == b"n" else _EPOCH_UTC
     microseconds, offset = _decode_int(data, offset)
     return epoch + microseconds * _MICROSECOND, offset
 
 
+# For each type: the tags that it may have, one byte each, and its functions.
 _PARTS: dict[type, tuple[bytes, Encoder, Decoder]] = {
     str: (b"s", _encode_text, _decode_text),
     bytes: (b"b", _encode_bytes, _decode_bytes),
@@ -206,11 +211,12 @@ def leading_parts(data: bytes) -> list[tuple[Any, int]]:
     """Decode a key of unknown types by its tags, as far as it is valid. Return each part with the offset after it."""
     from uuid import UUID
 
+    _, _, decode_uuid = _uuid_part(UUID)
     parts: list[tuple[Any, int]] = []
     offset = 0
     while offset < len(data):
         try:
-            decode = _uuid_part(UUID)[2] if data[offset] == ord("u") else _DECODERS[data[offset]]
+            decode = decode_uuid if data[offset] == ord("u") else _DECODERS[data[offset]]
             item, offset = decode(data, offset + 1)
         except (KeyError, ValueError, OverflowError):
             break
@@ -226,6 +232,7 @@ class Parts:
         self._parts = [_PARTS.get(kind) or _uuid_part(kind) for kind in kinds]
 
     def encode(self, key: Any) -> bytes:
+        """Encode a whole key. Raise TypeError unless it has all its parts."""
         if not isinstance(key, (tuple, list)) or len(key) != len(self._parts):
             raise TypeError(f"expected a tuple ({self._names})")
         return self.encode_leading(key)
@@ -238,6 +245,7 @@ class Parts:
         return b"".join([encode(item) for (_, encode, _), item in zip(self._parts, items, strict=False)])
 
     def decode(self, data: bytes) -> tuple[Any, ...]:
+        """Decode a whole key. Raise ValueError unless it has exactly these parts."""
         items, offset = [], 0
         for tags, _, decode in self._parts:
             if offset == len(data) or data[offset] not in tags:

@@ -55,7 +55,9 @@ def _is_number(item: Any) -> bool:
 
 
 def _from_decimal(key: bytes, data: bytes) -> int | float:
+    """Parse a counter. Raise UsageError, which names `key`, unless it is a decimal number."""
     try:
+        # Nothing may be left after deleting the characters of a number.
         if not data.translate(None, DECIMAL_BYTES):  # Python would also take spaces, underscores and "nan"
             return int(data) if data.lstrip(b"+-").isdigit() else float(data)
     except ValueError:
@@ -81,6 +83,8 @@ def python_scalar(item: Any) -> Any:
         return shorter if shorter == item else item
     if item.dtype.kind not in "mM":  # neither a timedelta64 nor a datetime64
         return item.item()
+
+    # Try the time in its own unit, and then in microseconds, which is the resolution of Python's types.
     for time in (item, item.astype(f"{item.dtype.kind}8[us]")):  # `item()` of nanoseconds is an int
         if time == item and not isinstance(time.item(), int):
             return time.item()
@@ -96,6 +100,8 @@ def whole_number(item: Any) -> Any:
 def converted(value: Any, convert: Callable[[Any], Any]) -> Any:
     """Return a copy of nested collections and records in which each other object is replaced by `convert(object)`."""
     kind = type(value)
+
+    # Collections are built again from their converted items.
     if kind is dict:
         return {converted(key, convert): converted(item, convert) for key, item in value.items()}
     if kind in (Counter, OrderedDict, defaultdict):
@@ -108,10 +114,14 @@ def converted(value: Any, convert: Callable[[Any], Any]) -> Any:
         return kind(converted(item, convert) for item in value)
     if isinstance(value, tuple) and hasattr(kind, "_make"):
         return kind._make(converted(item, convert) for item in value)
+
+    # A pydantic model keeps its fields in its `__dict__`.
     if hasattr(kind, "__pydantic_fields_set__"):
         model = kind.model_copy(value)  # `update=` would also mark all fields as set
         vars(model).update(converted(vars(value), convert))
         return model
+
+    # A msgspec struct or a dataclass is copied, and gets its converted fields. Anything else has no parts.
     names = getattr(kind, "__struct_fields__", None) or getattr(kind, "__dataclass_fields__", ())
     if not names:
         return convert(value)

@@ -33,6 +33,8 @@ def record_codec(kind: Any, *, exact: bool = False) -> Functions | None:
     declared = None if exact else Declared([kind])
     if hasattr(kind, "model_validate_json"):
         return _pydantic_codec(kind, declared)
+
+    # msgspec handles all other types. It reports one that it cannot encode as a CustomType.
     try:
         import msgspec
     except ModuleNotFoundError:
@@ -49,6 +51,7 @@ def record_codec(kind: Any, *, exact: bool = False) -> Functions | None:
         try:
             return decoder.decode(data)
         except msgspec.DecodeError as error:
+            # An imported record may need one of two corrections before it can be decoded.
             if (filled := _empty_cells_as_null(data, kind)) is not None:
                 return decode(filled)
             if b"NaN" in data or b"Infinity" in data:  # An imported file from Python's `json` may have these.
@@ -67,6 +70,8 @@ def record_codec(kind: Any, *, exact: bool = False) -> Functions | None:
             plain = spell_floats(msgspec.to_builtins(value), spelled)
             if spelled:
                 data = dump(plain)
+
+        # Prove that a later read returns the same value.
         try:
             read_back = load(data)
         except msgspec.DecodeError as error:
@@ -98,6 +103,7 @@ def _optional_without_text(kind: Any) -> list[str]:
     from msgspec import inspect
 
     def choices(field: Any) -> set[type]:
+        """Return msgspec's classes for the members of a field's union, or none if its type is no union."""
         declared = field.type.type if isinstance(field.type, inspect.Metadata) else field.type
         return set(map(type, getattr(declared, "types", ())))
 
@@ -105,7 +111,7 @@ def _optional_without_text(kind: Any) -> list[str]:
     return [
         field.encode_name
         for field in fields
-        if choices(field) & {inspect.NoneType, inspect.StrType} == {inspect.NoneType}
+        if inspect.NoneType in choices(field) and inspect.StrType not in choices(field)
     ]
 
 
@@ -132,6 +138,8 @@ def _require_same(value: object, read_back: object, declared: Declared | None) -
 
 
 def _pydantic_codec(model: Any, declared: Declared | None) -> Functions:
+    """Do the work of `record_codec` for a pydantic model, with pydantic's own JSON."""
+
     def encode(value: Any) -> bytes:
         _require_instance(value, model)
         data: bytes = value.model_dump_json(by_alias=True, round_trip=True, warnings="error").encode()
@@ -142,6 +150,7 @@ def _pydantic_codec(model: Any, declared: Declared | None) -> Functions:
         try:
             return model.model_validate_json(data)
         except ValueError as error:  # an imported CSV file has empty text where a number or a date is missing
+            # Find the top-level fields whose empty text was refused. If there are any, try again with null in them.
             places = [each["loc"] for each in getattr(error, "errors", list)() if each["input"] == "" and each["loc"]]
             cells = json.loads(data) if places else None
             empty = [name for name, *_ in places if isinstance(cells, dict) and cells.get(name) == ""]

@@ -96,11 +96,12 @@ class View(Generic[K, V]):
 
     def value_of(self, data: bytes) -> V:
         """Decode a value. Raise Corruption if the codec does not accept it."""
-        return self._value_at(None, data)
+        return self._value_at(key=None, data=data)
 
     def pair_of(self, pair: tuple[bytes, bytes]) -> tuple[K, V]:
         """Decode a key and its value."""
-        return self._key_of(pair[0]), self._value_at(pair[0], pair[1])
+        key, data = pair
+        return self._key_of(key), self._value_at(key, data)
 
     def _key_of(self, data: bytes) -> K:
         try:
@@ -171,6 +172,7 @@ class View(Generic[K, V]):
 
     def _counterpart(self, handle: Any) -> Any:
         """Return the part of a transaction, a batch or a snapshot that holds the family of this view."""
+        # Only a store or a family has `get_versioned`. `raw` must be one, and `handle` must not.
         if not hasattr(self.raw, "get_versioned") or hasattr(handle, "get_versioned"):
             raise UsageError(
                 "within() takes a view of a store or a family into a transaction, a batch or a snapshot",
@@ -178,6 +180,7 @@ class View(Generic[K, V]):
             )
         if not hasattr(self.raw, "name"):  # the plain family
             return handle
+        # A transaction or a batch takes the family with each call. A snapshot has a handle for it.
         return _FamilyWithin(handle, self.raw) if hasattr(handle, "put") else handle.family(self.raw.name)
 
     def __repr__(self) -> str:
@@ -267,13 +270,14 @@ class Typed(View[K, V], MutableMapping[K, V]):
 
     def clear(self) -> None:
         """Delete every key, as the handle's `delete_range` does."""
-        self.raw.delete_range(None, None)
+        self.raw.delete_range(None, None)  # no start and no end
 
     def __getitem__(self, key: K) -> V:
         # `dict(view)` asks for each key that a scan has just yielded, so the scan's value is used (`merging.py`).
         pair = pair_for_copy(self, key)
         if pair is not None:
-            return cast(V, pair[1])
+            _, value = pair
+            return cast(V, value)
         stored = self.key_bytes(key)
         data = self.raw.get(stored)
         if data is None:
@@ -281,13 +285,14 @@ class Typed(View[K, V], MutableMapping[K, V]):
         return self._value_at(stored, data)
 
     def __setitem__(self, key: K, value: V) -> None:
-        if copies:
+        if copies:  # After a write, the pairs that were scanned for `dict(view)` are out of date.
             drop_copy()
         self.put(key, value)
 
     def __delitem__(self, key: K) -> None:
         if copies:
             drop_copy()
+        # With UNREAD as its default, `get` only tests whether the key exists.
         if self.raw.get(self.key_bytes(key), UNREAD) is UNREAD:
             raise NotFound(f"no key {key!r}")
         self.delete(key)
@@ -345,9 +350,9 @@ class Typed(View[K, V], MutableMapping[K, V]):
         """Atomically delete the first key and return it with its value. Raise NotFound if there is none."""
 
         def take(txn: Any, **family: Any) -> tuple[K, V]:
-            for pair in txn.scan(limit=1, **family):
-                decoded = self.pair_of(pair)
-                txn.delete(pair[0], **family)
+            for stored, data in txn.scan(limit=1, **family):
+                decoded = self.pair_of((stored, data))  # first, so that a pair that cannot be decoded stays
+                txn.delete(stored, **family)
                 return decoded
             raise NotFound("there is no key left")
 

@@ -68,9 +68,13 @@ def _parse_connection(text: str) -> dict[str, str]:
     parts = [part.partition("=") for part in text.strip().split(";") if part.strip()]
     if not parts:
         return {}
+
+    # The string is a list of NAME=VALUE, separated by semicolons. The emulator has a short form with a fixed account.
     fields = {name.strip().lower(): value.strip() for name, _, value in parts}
     if fields.get("usedevelopmentstorage", "").lower() == "true":
         return {"account_name": "devstoreaccount1", "use_emulator": "true"}
+
+    # The account and the endpoint can each be derived from the other.
     endpoint = fields.get("blobendpoint", "")
     account = fields.get("accountname") or _account_of(endpoint)
     if not account or not all(equals for _, equals, _ in parts):

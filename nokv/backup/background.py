@@ -57,11 +57,18 @@ def result_of(future: Future[_T]) -> _T:
 def in_parallel(
     work: Callable[[_Item], _T], items: Iterable[_Item], size: Callable[[_Item], int] = lambda _item: 0
 ) -> Iterator[_T]:
-    """Yield the result for each item, in order, while the next ones are under way. This hides a bucket's latency."""
+    """Yield the result for each item, in order, while the next ones are under way. This hides a bucket's latency.
+
+    `size` returns the number of bytes that an item counts towards PARALLEL_BYTES_MAX."""
     running: deque[tuple[Future[_T], int]] = deque()  # each with the size of its item
+
+    def oldest_result() -> _T:
+        future, _ = running.popleft()
+        return result_of(future)
+
     for item in items:
         while len(running) >= PARALLEL_MAX or sum(item_bytes for _, item_bytes in running) > PARALLEL_BYTES_MAX:
-            yield result_of(running.popleft()[0])
+            yield oldest_result()
         running.append((in_background(partial(work, item)), size(item)))
     while running:
-        yield result_of(running.popleft()[0])
+        yield oldest_result()

@@ -2,7 +2,8 @@
 
 The database is built in a staging folder, which is PARTIAL inside an existing directory and WORKDIR.partial beside a
 new one. The file UNFINISHED in it proves that the folder is ours, and lists the names that are being moved out of it.
-Nothing else is ever removed, and no other file's mode is changed.
+Nothing else is ever removed, and no other file's mode is changed. The code calls the staging folder the *stage*, and
+the file UNFINISHED its *mark*.
 """
 
 from __future__ import annotations
@@ -44,12 +45,13 @@ def check_free(workdir: str, files: Files) -> None:
 @contextmanager
 def building(workdir: str, files: Files, *, private: bool = True) -> Iterator[str]:
     """Yield an empty directory whose database becomes `workdir` at the end of the block. An existing `workdir` keeps
-    its owner and mode. An error or an interrupt leaves nothing."""
+    its owner and mode. An error or an interrupt leaves nothing. Only the owner may read `private` files."""
     workdir = os.path.realpath(directory_name(workdir))
     check_free(workdir, files)
     in_place = files.exists(workdir)
     stage = f"{workdir}/{STAGE}" if in_place else f"{workdir}.partial"
     with ExitStack() as locks:
+        # 1. Keep other commands away, and take the staging folder.
         if in_place:
             _lock(locks, workdir, workdir)  # the engine takes the same lock
         else:
@@ -57,6 +59,7 @@ def building(workdir: str, files: Files, *, private: bool = True) -> Iterator[st
         _claim(locks, stage, workdir, files)
         target = f"{stage}/{_WORK}/database"
         try:
+            # 2. Check again under the lock, remove what a killed command has left, and let the caller build.
             check_free(workdir, files)
             _clear(stage, workdir if in_place else None, files)
             os.mkdir(f"{stage}/{_WORK}", 0o700)
@@ -64,6 +67,8 @@ def building(workdir: str, files: Files, *, private: bool = True) -> Iterator[st
             if in_place and not private:  # new files take their permissions from their directory
                 os.chmod(target, stat.S_IMODE(os.stat(workdir).st_mode))
             yield target
+
+            # 3. Put the database in its place.
             _settle(target, os.stat(workdir if in_place else stage), private=private)
             if in_place:
                 _move_up(stage, target, workdir, files)
@@ -77,10 +82,11 @@ def building(workdir: str, files: Files, *, private: bool = True) -> Iterator[st
             except OSError as left:  # the next command removes it
                 error.add_note(f"{stage} could not be cleaned up: {left}")
             raise
-        _remove(stage, None, files)
+        _remove(stage, moved_to=None, files=files)
 
 
 def _lock(locks: ExitStack, folder: str, workdir: str) -> None:
+    """Lock `folder` until `locks` is closed. Raise Locked, which names `workdir`, if another process has the lock."""
     descriptor = os.open(folder, os.O_RDONLY | os.O_CLOEXEC)
     locks.callback(os.close, descriptor)
     try:
@@ -104,7 +110,7 @@ def _claim(locks: ExitStack, stage: str, workdir: str, files: Files) -> None:
         files.sync_dir(stage)
     except BaseException:
         with contextlib.suppress(OSError):  # the first error is the one to report
-            _remove(stage, None, files)
+            _remove(stage, moved_to=None, files=files)
         raise
 
 
@@ -116,7 +122,8 @@ def _moved(stage: str) -> list[str] | None:
     with open(mark, encoding="utf-8", errors="replace") as file:
         if file.read(len(MAGIC)) != MAGIC:
             return None
-        listed = file.read().split("\n")[:-1]
+        *listed, _unfinished_line = file.read().split("\n")
+    # Only a plain name counts, so that no line leads out of the directory. One that is still inside was not moved.
     inside = f"{stage}/{_WORK}/database"
     return [name for name in listed if name.strip(".") and "/" not in name and not os.path.lexists(f"{inside}/{name}")]
 
@@ -149,6 +156,7 @@ def _settle(target: str, owner: os.stat_result, *, private: bool) -> None:
 
 def _clear(stage: str, moved_to: str | None, files: Files) -> None:
     """Remove the unfinished database, including the part that has been moved to the directory `moved_to`."""
+    # With CURRENT, the move was complete and the files are a database, which must stay.
     if moved_to is not None and not os.path.lexists(f"{moved_to}/{CURRENT}"):
         for path in filter(os.path.lexists, (f"{moved_to}/{name}" for name in _moved(stage) or ())):
             (shutil.rmtree if stat.S_ISDIR(os.lstat(path).st_mode) else files.remove)(path)
@@ -158,6 +166,7 @@ def _clear(stage: str, moved_to: str | None, files: Files) -> None:
 
 
 def _remove(stage: str, moved_to: str | None, files: Files) -> None:
+    """Do what `_clear` does, and then remove the staging folder itself."""
     _clear(stage, moved_to, files)
     with contextlib.suppress(FileNotFoundError):
         files.remove(f"{stage}/{STAGE_MARK}")

@@ -37,9 +37,9 @@ def write_database(files: Files, directory: str, families: Mapping[str, int], ro
     tables = list(_write_tables(files, directory, rows))
     level = level_for(sum(table.properties["size"] for table in tables))
     metas = [table.meta(level) for table in tables]
-    write_manifest(
-        files, directory, len(tables) + 1, metas, dict(families), new_history_sequence(SEQUENCE), FIRST_LOG_NUMBER
-    )
+    manifest_number = len(tables) + 1  # the tables have the numbers from 1
+    sequence = new_history_sequence(SEQUENCE)
+    write_manifest(files, directory, manifest_number, metas, dict(families), sequence, FIRST_LOG_NUMBER)
 
 
 def directory_ids(cluster_ids: Mapping[str, int]) -> dict[str, int]:
@@ -50,7 +50,8 @@ def directory_ids(cluster_ids: Mapping[str, int]) -> dict[str, int]:
     """
     free = count(FIRST_FREE_FAMILY)
     ids = {name: RESERVED_FAMILIES.get(name) or next(free) for name in sorted(cluster_ids, key=cluster_ids.__getitem__)}
-    return dict(sorted({PLAIN_NAME: 0, **ids}.items(), key=lambda item: item[1]))
+    ids = {PLAIN_NAME: 0, **ids}
+    return {name: ids[name] for name in sorted(ids, key=ids.__getitem__)}
 
 
 def new_history_sequence(source_sequence: int) -> int:
@@ -63,6 +64,7 @@ def new_history_sequence(source_sequence: int) -> int:
 
 
 def _write_tables(files: Files, directory: str, rows: Iterable[FamilyRow]) -> Iterator[WrittenTable]:
+    """Write the rows into tables of about TABLE_BYTES, numbered from 1, and yield each when it is finished."""
     options = LsmOptions()
     unread = iter(rows)
     row = next(unread, None)

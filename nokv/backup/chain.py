@@ -4,6 +4,8 @@ A *chain* belongs to one base and has one writer, which stores its objects in or
 the chain covers, so that a listing answers `backup list`. Each object repeats its name under its checksum. All times
 are cluster timestamps (nokv/timestamps.py), also for a directory. docs/internals/formats/backup_changes.md has the
 format.
+
+A *base* is an ordinary backup. The writer is a *follower*, a process that reads the later changes of the same source.
 """
 
 from __future__ import annotations
@@ -139,6 +141,7 @@ class Chain:
 
     @property
     def since(self) -> int:
+        """The time of the base. Only a cluster's backup has a timestamp of its own."""
         return self.base.timestamp or end_of_ms(self.base.created_ms)
 
     @property
@@ -163,6 +166,7 @@ class Chain:
         previous_number = 0
         for link in self.links:
             last = spans[-1]
+            # An object extends the last span, or begins a new one after a gap. One with an empty range may do neither.
             if link.since <= last.until or link.number != previous_number + 1:  # A missing object is no gap in time.
                 spans[-1] = Span(last.since, max(link.until, last.until), "")
             elif link.since <= link.until:
@@ -192,7 +196,7 @@ def read_chain(storage: Storage, base: Backup) -> Chain:
 def _list_chain(storage: Storage, base: Backup) -> Chain:
     chain = Chain(base, [])
     for stored in storage.list(f"{CHANGES}/{base.id}"):
-        name = stored.path.rpartition("/")[2]
+        _, _, name = stored.path.rpartition("/")
         if name == END:
             chain.has_end = True
         if match := _NAME.fullmatch(name):
@@ -206,16 +210,18 @@ def _list_chain(storage: Storage, base: Backup) -> Chain:
 
 def delete_chain(storage: Storage, base_id: str) -> int:
     """Remove the objects that follow a base, and return their size."""
-    objects = [
-        stored
-        for stored in storage.list(f"{CHANGES}/{base_id}")
-        if (name := stored.path.rpartition("/")[2].removesuffix(UNFINISHED_SUFFIX)) == END or _NAME.fullmatch(name)
-    ]
+    objects = []
+    for stored in storage.list(f"{CHANGES}/{base_id}"):
+        _, _, file_name = stored.path.rpartition("/")
+        name = file_name.removesuffix(UNFINISHED_SUFFIX)
+        if name == END or _NAME.fullmatch(name):  # any other file is not ours
+            objects.append(stored)
     deque(in_parallel(storage.delete, [stored.path for stored in objects]), maxlen=0)  # runs all deletes
     return sum(stored.size for stored in objects)
 
 
 def encode_changes(path: str, before: int, after: int, entries: Sequence[Entry]) -> bytes:
+    """Return the object to store at `path`. `before` and `after` are the source's positions around the entries."""
     import zstandard
 
     parts = []

@@ -54,13 +54,15 @@ class ClusterReader:
     `families` gives each family the id that it has in the rows, and `seen` is the digest of the rows so far."""
 
     def __init__(self, coordinators: Sequence[str], *, at: int, timeout_s: float, tls_dir: str | None) -> None:
+        """Take the snapshot at the timestamp `at`, or at the present one if that is 0."""
         self._run = LoopThread.shared().run
         self._store = store = AsyncClusterRows(coordinators, timeout_s=timeout_s, tls_dir=tls_dir)
         self._tls = load_tls(tls_dir)
-        self._starts: list[bytes] = []
+        self._starts: list[bytes] = []  # the raw start keys of the regions, in order
         self._pages = self._read()
         self.seen = ContentDigest()
         try:
+            # The present timestamp is needed in any case, because `at` is checked against it.
             self.timestamp = self._run(store.pin(renew_ms=HOLD_MS))
             if at:
                 self._check_issued(at, self.timestamp)
@@ -82,6 +84,7 @@ class ClusterReader:
         return self._run(take())
 
     def _check_issued(self, at: int, now: int) -> None:
+        """Raise unless the cluster can have issued the timestamp `at`."""
         hint = "nokv backup mark prints a timestamp that the cluster keeps for ten minutes"
         if at > now:
             raise UsageError(f"timestamp {at} is in the future: the cluster is at {now}", hint=hint)
@@ -89,7 +92,7 @@ class ClusterReader:
             raise PreconditionFailed(f"timestamp {at} is older than the cluster", hint=hint)
 
     def _founded_ms(self) -> int:
-        """Return the time of the first rooted event, or EARLIEST_MS if it has been trimmed or cannot be read."""
+        """Return the time of the meta-root's first event, or EARLIEST_MS if it has been trimmed or cannot be read."""
 
         def first_event(address: str) -> int:
             with RootAdmin(address, tls=self._tls) as root:
@@ -143,6 +146,7 @@ class ClusterReader:
         return self._run(look_up(names[0])) if names else None
 
     def left_out(self) -> list[str]:
+        """Return sentences for the user about the data that the rows do not include."""
         return self._store.left_out()
 
     def close(self) -> None:
@@ -154,6 +158,7 @@ class ClusterReader:
         self._run(finish())
 
     async def _read(self) -> AsyncGenerator[_Page, None]:
+        """Yield the pages of all families in order, while the next region is already being scanned."""
         ranges = deque((name, *bounds) for name in self.families for bounds in self._divided(self.catalog.find(name)))
         scans: deque[_Scan] = deque()
         try:
@@ -162,11 +167,14 @@ class ClusterReader:
                     name, low, high = ranges.popleft()
                     queue: _PageQueue = asyncio.Queue(PAGES_AHEAD_MAX)
                     scans.append(_Scan(name, asyncio.create_task(self._scan(name, low, high, queue)), queue))
-                page = await scans[0].queue.get()
+
+                # Only the oldest scan is read. It delivers a page, an error, or an empty page at its end.
+                oldest = scans[0]
+                page = await oldest.queue.get()
                 if isinstance(page, Exception):
                     raise page
                 if page:
-                    yield scans[0].family, page
+                    yield oldest.family, page
                 else:
                     scans.popleft()
         finally:
@@ -175,6 +183,7 @@ class ClusterReader:
 
     def _divided(self, space: Keyspace) -> list[tuple[bytes, bytes]]:
         """Cut a family's keys into one range for each region. An empty upper bound means no bound."""
+        # The raw keys of a family begin with its prefix. The plain family, with the id 0, has those of no other family.
         inside = (key for key in self._starts if (key.startswith(space.prefix) if space.id else not in_area(key)))
         return list(pairwise([*sorted({b"", *map(space.unwrap, inside)}), b""]))
 

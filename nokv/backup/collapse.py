@@ -55,6 +55,7 @@ def collapse(
 ) -> ClusterCopy:
     """Copy `source` into `workdir`, and return when that is a complete and durable database.
 
+    The progress goes to `progress` if that is given, and otherwise to `say`, as a line now and then.
     Raises PreconditionFailed if `workdir` is not empty. An error or an interrupt leaves nothing behind.
     """
     with building(workdir, OsFiles()) as partial:
@@ -66,6 +67,7 @@ def collapse(
 def _copy(
     source: ClusterReader | StoreReader, directory: str, say: Callable[[str], None], progress: StageProgress | None
 ) -> ClusterCopy:
+    """Write the rows of `source` into the empty `directory`, and read them back."""
     lasting = ContentDigest()  # of the values without an expiry, which must all be there when the copy is read back
     say(f"the cluster is copied as of timestamp {source.timestamp}")
     total = 0 if progress is None else source.estimate_bytes()

@@ -2,6 +2,8 @@
 
 Both stores are read in key order, family by family, and only the differences are written. An interrupted copy therefore
 needs no record of its progress. A first pass finds out whether anything in the target would be lost.
+
+Throughout, `row` is a row of the source, and `present` the row that the target has for the same key.
 """
 
 from __future__ import annotations
@@ -53,12 +55,12 @@ class Changes:
             self.added += 1
             return True
         if source is None:
-            if _about_to_expire(target):
+            if _about_to_expire(target):  # It goes by itself, and may just have done so in the source.
                 return False
             self.deleted += 1
         elif source[_VALUE] != target[_VALUE] or (source[_EXPIRY] is None) != (target[_EXPIRY] is None):
-            self.overwritten += 1
-        else:
+            self.overwritten += 1  # The values differ, or only one of them expires.
+        else:  # Nothing is lost, but an expiry that is too far off is corrected.
             self.unchanged += 1
             return abs((source[_EXPIRY] or 0) - (target[_EXPIRY] or 0)) > SLACK_MS
         if self.first_loss is None:
@@ -102,7 +104,9 @@ class Copy:
         return changes
 
     def run(self, target: BulkRows, *, replace: bool) -> tuple[Changes, ContentDigest]:
-        """Copy, and return the changes and the snapshot's digest when the target is durable and has been read back."""
+        """Copy, and return the changes and the snapshot's digest when the target is durable and has been read back.
+
+        Without `replace`, raise PreconditionFailed instead of overwriting or deleting a key."""
         changes, digest = Changes(), ContentDigest()
         targets = [target if name == PLAIN_NAME else target.family(name, create=True) for name in self._families]
         for (name, family), there in zip(self._families.items(), targets, strict=True):
@@ -131,28 +135,40 @@ class _FamilyCopy:
 
     def losses(self, target: BulkRows, changes: Changes) -> None:
         there = self._with_progress("compared", target.rows(prefix=self._prefix))
-        for match in _matches(self._rows(), there, whole_source=False):
-            changes.count(*match)
+        for row, present in _matches(self._rows(), there, whole_source=False):
+            changes.count(row, present)
 
     def plan(self, target: BulkRows | None, check: Callable[[list[Row]], None], changes: Changes) -> None:
         there = () if target is None else target.rows(prefix=self._prefix)
         for row, present in _matches(self._with_progress("compared", self._rows()), there):
-            if changes.count(row, present) and row is not None:
+            must_change = changes.count(row, present)
+            if must_change and row is not None:
                 check([row])
 
     def run(self, target: BulkRows, changes: Changes, seen: Callable[[list[Pair]], None], *, replace: bool) -> None:
-        lasting, expiring = ContentDigest(), False
+        """Write the differences page by page, and read the target back. `seen` gets all pairs of the source."""
+        lasting = ContentDigest()  # of the source's rows that do not expire
+        expiring = False  # the source also has rows that do
         for page in _pages(_matches(self._with_progress("copied", self._rows()), target.rows(prefix=self._prefix))):
-            todo = [match for match in page if changes.count(*match)]
+            # 1. Count the page, and keep the keys that have to change.
+            todo = []
+            for row, present in page:
+                must_change = changes.count(row, present)
+                if must_change:
+                    todo.append((row, present))
             if changes.first_loss is not None and not replace:
                 raise _disturbed(
                     f"another client has written {format_literal(changes.first_loss, limit=80)} in the target"
                 )
+
+            # 2. Write them.
             target.put_many([row for row, _ in todo if row is not None])
             target.delete_many([present[_KEY] for row, present in todo if row is None and present is not None])
+
+            # 3. Add the source's rows to the digests.
             rows = [row for row, _ in page if row is not None]
-            seen([row[:_EXPIRY] for row in rows])
-            lasting.add([row[:_EXPIRY] for row in rows if row[_EXPIRY] is None])
+            seen([(key, value) for key, value, _ in rows])
+            lasting.add([(key, value) for key, value, expiry in rows if expiry is None])
             expiring = expiring or any(row[_EXPIRY] is not None for row in rows)
         target.sync()
         self._read_back(target, lasting, expiring=expiring)
@@ -168,6 +184,7 @@ class _FamilyCopy:
             found.add([present[:_EXPIRY] for _, present in page if present is not None and present[_EXPIRY] is None])
             for row, present in page:
                 either = row or present
+                # The digest covers a row without an expiry, and one that is about to expire may be gone on either side.
                 if either is None or either[_EXPIRY] is None or _about_to_expire(either):
                     continue
                 if row is None or present is None or row[_VALUE] != present[_VALUE]:
@@ -227,6 +244,7 @@ def _matches(source: Iterable[Row], target: Iterable[Row], *, whole_source: bool
 
 
 def _pages(matches: Iterable[Match]) -> Iterator[list[Match]]:
+    """Group the matches into lists that are small enough for one write."""
     page: list[Match] = []
     size = 0
     for row, present in matches:

@@ -92,6 +92,8 @@ def create_from_open_directory(
     storage = open_repository(place, must_exist=must_exist)
     files, workdir = OsFiles(), directory_name(workdir)
     require_directory(files, workdir)
+
+    # 1. Refuse a directory that is not a whole database: one that is being promoted, or that of a cluster's server.
     record = read_mode(workdir, files)
     if record.mode == PREPARING:
         hint = f"finish its promotion (nokv migrate init --db {shlex.quote(workdir)}), or undo it (migrate rollback)"
@@ -101,6 +103,8 @@ def create_from_open_directory(
         if record.role == "store":
             hint += f". If that is lost: {collapse_command(workdir)}"
         raise ModeError(f"{workdir} is in mode {record.mode}, not standalone", mode=record.mode, hint=hint)
+
+    # 2. Upload its rows. The newest writes of an etcd member are only in its Raft log, so that is replayed in a copy.
     name, private = source or name_of(workdir), is_private(workdir)
     with Upload(storage, name, private=private, full=full, say=say, progress=progress) as upload:
         if record.role != "etcd":
@@ -141,6 +145,7 @@ def create_from_cluster(
 
 
 def upload_cluster(upload: Upload, cluster: ClusterReader, say: Say) -> Created:
+    """Store and commit the snapshot that `cluster` reads."""
     now = cluster.now()
     upload.add_rows(cluster.families, Source(cluster.pages, cluster.row, CLUSTER_LOOKUPS), cluster.estimate_bytes)
     for sentence in cluster.left_out():
@@ -162,6 +167,8 @@ def has_holes(reader: nokv.DB) -> bool:
     A write with log=False is only in the writer's memory. It shows as a hole in the sequences of the log.
     """
     assert isinstance(reader._parts, Reader)
+    # The tables have all sequences up to `reached`. Each layer is a memtable with later writes from the log. From the
+    # oldest on, each must begin with the next sequence, and must have no gap inside.
     reached = reader._stored_sequence
     for layer in reversed(reader._parts._layers):
         if layer.gap or layer.first > reached + 1:
@@ -171,6 +178,7 @@ def has_holes(reader: nokv.DB) -> bool:
 
 
 def _upload_directory(upload: Upload, path: str, files: Files, mode: str) -> Created:
+    """Store and commit a snapshot of the directory at `path`. Raise ModeError if it is no longer in `mode`."""
     with nokv.open(path, read_only=True, mode=mode, files=files, block_cache_bytes=0) as reader:
         if reader.mode != mode:
             raise ModeError(f"{path} has just become {reader.mode}", mode=reader.mode, hint="run the command again")
@@ -196,9 +204,9 @@ def _upload_rows(upload: Upload, db: nokv.DB, families: Mapping[str, int]) -> Co
     """Read the rows in one pass, which checks the checksums of everything that the backup will hold."""
 
     def pages() -> Iterator[Page]:
-        for name, number in sorted(families.items(), key=lambda item: item[1]):
+        for name in sorted(families, key=families.__getitem__):  # by id
             rows = DirectoryRows(db, name)
-            yield number, rows.rows() if db._expiring else rows.pairs()
+            yield families[name], rows.rows() if db._expiring else rows.pairs()  # pairs lack the expiry times
 
     def row(family: int, key: bytes) -> Row | None:
         names = [name for name, number in families.items() if number == family]
@@ -212,6 +220,7 @@ def _upload_rows(upload: Upload, db: nokv.DB, families: Mapping[str, int]) -> Co
 
 
 def open_repository(place: Repository, *, must_exist: bool) -> Storage:
+    """Open the repository at `place`. With `must_exist`, raise NotFound if it holds no backup."""
     storage = open_storage(place)
     if must_exist and not list(list_backups(storage)):
         hint = "is it mounted? Make the first backup of a new repository without --must-exist"
@@ -222,7 +231,7 @@ def open_repository(place: Repository, *, must_exist: bool) -> Storage:
 def name_of(path: str) -> str:
     """Return the default name of a directory as a source. Unprintable characters are escaped."""
     name = f"{socket.gethostname()}:{os.path.realpath(path)}"
-    return name if name.isprintable() else ascii(name)[1:-1]
+    return name if name.isprintable() else ascii(name)[1:-1]  # without the quotes
 
 
 def _now_ms() -> int:

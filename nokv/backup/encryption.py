@@ -3,6 +3,8 @@
 Every file is one message of Cobblestone-256, the chunked encryption of C2SP, as `cryptography` implements it. Its path
 is the message's context, so a file that was altered, cut or put in another's place does not decrypt. The files are
 encrypted with a random key of the repository, which a small object holds, encrypted in turn with the user's key.
+
+That object is a *key object*. The *guard* is a false backup that keeps earlier releases from adding plain ones.
 """
 
 from __future__ import annotations
@@ -28,6 +30,7 @@ KEY_BYTES = 32
 VERSION = 1
 CACHE_BYTES_MAX = 64 << 20  # of the files that are read in parts; beyond it, the least recently used one goes
 _HEADER_BYTES, _CHUNK_BYTES, _TAG_BYTES = 56, 16 << 10, 16  # the layout of a Cobblestone message
+# The line of a key file: the key and its CRC32C, both in hexadecimal.
 _KEY_LINE = re.compile(r"^nokv-backup-key-1 ([0-9a-f]{64}) ([0-9a-f]{8})\s*$", re.ASCII | re.MULTILINE)
 _KEY_FILE_BYTES_MAX = 4096
 _MAGIC = b"NoKVKEY\0"
@@ -99,7 +102,7 @@ class EncryptedStorage:
         """The backups that an earlier release has put beside the encrypted ones, as of the last listing."""
         self._inner = inner
         self._user_key = user_key
-        self._key: bytes | None = None
+        self._key: bytes | None = None  # the repository's; None until it is unlocked, and while it is empty
         self._folders: set[str] = set()  # the top-level names of the last listing
         self._lock = threading.RLock()
         self._cache: dict[str, bytes] = {}  # the most recently used one is last
@@ -122,7 +125,8 @@ class EncryptedStorage:
     def read_part(self, path: str, offset: int, size: int) -> bytes:
         """Read the whole file, because the library decrypts only from the start, and keep it for the next call."""
         with self._lock:
-            data = self._cache[path] = self._cache.pop(path, b"") or b"".join(self.read(path))
+            data = self._cache.pop(path, b"") or b"".join(self.read(path))
+            self._cache[path] = data  # it is the most recently used one now
             while sum(map(len, self._cache.values())) > CACHE_BYTES_MAX:
                 del self._cache[next(iter(self._cache))]
         return data[offset : offset + size]
@@ -149,14 +153,17 @@ class EncryptedStorage:
     def _unlock(self, listing: Iterable[Stored]) -> bytes | None:
         """Return the repository's key, or None if the repository is empty."""
         files = [*listing]
-        folders = {stored.path.partition("/")[0] for stored in files}
+        paths = [stored.path.partition("/") for stored in files]
+        folders = {folder for folder, _, _ in paths}
         # An interrupted backup exposes its rows too. One that the guard has stopped has stored only markers.
-        paths = (stored.path.partition("/") for stored in files)
         self.plain_backups = {
             folder for folder, _, name in paths if ID.fullmatch(folder) and folder != _GUARD and name not in _NO_DATA
         }
+
+        # The repository is encrypted, has lost its key object, is plain, or is empty.
         if names := _key_objects(files):
-            # A follower keeps its key when the user's key is changed, but not when the repository is replaced.
+            # A running `backup follow` keeps its key when the user's key is changed, but not when the repository is
+            # replaced. It is the same one if an encrypted folder or a key object of the last listing is still there.
             is_same = any(name.endswith(ENCRYPTED) or name in names for name in folders & self._folders)
             if self._key is None or not is_same:
                 self._key = self._open_any(names)
@@ -191,6 +198,8 @@ class EncryptedStorage:
                     return key
             if new_path.startswith(f"{CHANGES}/"):
                 raise NotFound(f"{self.name} has lost its key object", hint="is it mounted?")
+
+            # The repository is empty. Store the guard, and then a new key.
             if isinstance(self._inner, FolderStorage):
                 # Earlier releases fail when they read this as a backup's list, before they have stored any data.
                 for path in (f"{_GUARD}/ENCRYPTED", f"{_GUARD}/{BACKUP_FILE}/ENCRYPTED"):
@@ -198,7 +207,7 @@ class EncryptedStorage:
                         self._inner.write(path, _GUARD_TEXT, private=False)
             key = bytes(_cobblestone().Cobblestone256Encryptor.generate_key())
             name = self._store_key(self._user_key, key)
-            # Each founder writes before it looks, so at most one of them sees only its own key.
+            # Two commands may do this at once. Each writes before it lists, so at most one sees only its own key.
             if _key_objects(self._inner.list()) != [name]:
                 self._inner.delete(name)
                 raise Busy(f"another command is making the first backup in {self.name}", hint="run this one again")
@@ -206,6 +215,7 @@ class EncryptedStorage:
             return key
 
     def _store_key(self, user_key: bytes, key: bytes) -> str:
+        """Write a new key object, read it back, and return its name."""
         name, data = f"KEY-{secrets.token_hex(8)}", wrap_key(user_key, key)
         self._inner.write(name, data, private=False)
         if b"".join(self._inner.read(name)) != data:

@@ -49,6 +49,7 @@ class DirectoryEndpoint:
             return None
 
     def write(self) -> BulkRows:
+        """Open the target. A missing directory or family is created."""
         return self._open(write=True)
 
     def open_store(self) -> nokv.DB | None:
@@ -74,7 +75,7 @@ class DirectoryEndpoint:
 
 
 class ServerEndpoint:
-    """A cluster, an etcd or a TiKV. Its names have no password in them."""
+    """A cluster, an etcd or a TiKV, with the interface of `DirectoryEndpoint`. Its names have no password in them."""
 
     def __init__(self, url: str, tls_dir: str | None, timeout_s: float) -> None:
         address = parse_address(url)
@@ -116,17 +117,20 @@ class ResumeMarker:
     def __init__(self, source: Endpoint, target: Endpoint, prefix: bytes | None, family: str | None) -> None:
         state = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
         self._folder = Path(state, "nokv", "copy")
-        identity = (source.name, target.name, prefix, *([] if family is None else [family]))
+        # The stem of the file's name is a hash of what is copied, and where to.
+        identity: tuple[object, ...] = (source.name, target.name, prefix)
+        if family is not None:
+            identity += (family,)
         self._stem = hashlib.sha256(repr(identity).encode()).hexdigest()[:32]
 
     def _files(self) -> list[Path]:
         """Return the markers of this copy, which are empty files named STEM.TIMESTAMP."""
         named = self._folder.glob(f"{self._stem}.*") if os.path.isdir(self._folder) else ()
-        return [file for file in named if file.suffix[1:].isdecimal() and not file.lstat().st_size]
+        return [file for file in named if file.suffix.removeprefix(".").isdecimal() and not file.lstat().st_size]
 
     def read(self) -> int:
         """Return the timestamp, or 0 if there is none."""
-        return max((int(file.suffix[1:]) for file in self._files()), default=0)
+        return max((int(file.suffix.removeprefix(".")) for file in self._files()), default=0)
 
     def write(self, timestamp: int) -> None:
         self.remove()

@@ -1,5 +1,8 @@
 """Encodes the frames of a run's index files: short sorted lists of (key, item). Pure.
 
+A *run* is the rows that one backup adds (runs.py). An *item* is what an index says about its key, and is opaque here.
+A frame is a checksum, a header, and a compressed body with all keys and then all items.
+
 See docs/internals/formats/backup.md.
 """
 
@@ -27,27 +30,35 @@ _BODY_AT = _CHECKSUM.size + _HEADER.size
 
 
 def encode_frame(keys: list[bytes], items: list[bytes]) -> bytes:
-    body = zlib.compress(join_parts(keys + items), 1)
+    """Return the frame for sorted keys and their items."""
+    body = zlib.compress(join_parts(keys + items), level=1)
     checked = _HEADER.pack(VERSION, len(keys), len(body)) + body
     return _CHECKSUM.pack(crc32c(checked)) + checked
 
 
 def decode_frame(data: bytes, offset: int, path: str) -> tuple[list[bytes], list[bytes], int]:
     """Return the keys and the items of the frame at `offset`, and the offset of its end. Raises Corruption."""
+    # 1. Check the header and the checksum.
     if len(data) - offset < _BODY_AT:
         raise Corruption("a frame is cut off", path=path, offset=offset)
     version, count, size = _HEADER.unpack_from(data, offset + _CHECKSUM.size)
     end = offset + _BODY_AT + size
-    if end > len(data) or crc32c(data[offset + _CHECKSUM.size : end]) != _CHECKSUM.unpack_from(data, offset)[0]:
+    (checksum,) = _CHECKSUM.unpack_from(data, offset)
+    if end > len(data) or crc32c(data[offset + _CHECKSUM.size : end]) != checksum:
         raise Corruption("the checksum of a frame is wrong", path=path, offset=offset)
     if version != VERSION:
         raise Corruption("unknown format of a frame", path=path, expected=VERSION, found=version, hint="upgrade nokv")
+
+    # 2. Decompress the body, which has a key and an item for each entry.
     unpacker = zlib.decompressobj()
     try:
         parts = split_parts(unpacker.decompress(data[offset + _BODY_AT : end], PLAIN_BYTES_MAX), 2 * count)
     except zlib.error as error:
         raise Corruption(f"a frame is malformed: {error}", path=path, offset=offset) from None
-    if not parts or not unpacker.eof or count > ENTRIES_MAX or (keys := parts[:count]) != sorted(keys):
+
+    # 3. It must have its parts, end within PLAIN_BYTES_MAX, have few enough entries, and have its keys in order.
+    keys = parts[:count] if parts else []
+    if not parts or not unpacker.eof or count > ENTRIES_MAX or keys != sorted(keys):
         raise Corruption("a frame is malformed", path=path, offset=offset)
     return keys, parts[count:], end
 

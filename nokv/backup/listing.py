@@ -1,4 +1,8 @@
-"""The list of one backup, BACKUP.json, and its bytes (docs/internals/formats/backup.md)."""
+"""The list of one backup, BACKUP.json, and its bytes (docs/internals/formats/backup.md).
+
+A backup's *list* names its files. A *run* is the rows that one backup adds to those of its *parent*, the backup that it
+builds on (runs.py). A restore needs the runs of all its ancestors.
+"""
 
 from __future__ import annotations
 
@@ -32,10 +36,12 @@ BACKUP_FILE = "BACKUP.json"
 FORMAT = 3
 SIZE_MAX = 256 << 20
 ID = re.compile(r"[0-9]{8}T[0-9]{9}Z-([0-9a-f]{4})?[0-9a-f]{4}", re.ASCII)
-"""The group is a hash of the source's name. The ids of format 1 have none."""
+"""An id: the date and the time in UTC to the millisecond, a hash of the source's name, and four random digits.
+The ids of format 1 have no hash."""
 RUN_FILE = re.compile(r"run([0-9]{2})(-[0-9]{6,10}\.(sst|keys)|\.(blocks|digests|json))", re.ASCII)
+"""A name that `run_file` returns. The first group is the number of the run."""
 _SALT = re.compile(r"[0-9a-f]{32}", re.ASCII)
-_NAME = re.compile(r"(wal/)?[A-Za-z0-9][A-Za-z0-9._-]{0,100}", re.ASCII)
+_NAME = re.compile(r"(wal/)?[A-Za-z0-9][A-Za-z0-9._-]{0,100}", re.ASCII)  # a file's name that cannot leave its folder
 _SHA256 = re.compile(r"[0-9a-f]{64}", re.ASCII)
 
 
@@ -47,18 +53,22 @@ def id_time(ms: int) -> str:
 def id_ms(backup_id: str) -> int:
     """Return the Unix time in milliseconds that an id begins with, or 0 if that is no time before the year 9000."""
     try:
-        ms = calendar.timegm(time.strptime(backup_id[:15], "%Y%m%dT%H%M%S")) * 1000 + int(backup_id[15:18])
+        to_the_second, milliseconds = backup_id[:15], backup_id[15:18]
+        ms = calendar.timegm(time.strptime(to_the_second, "%Y%m%dT%H%M%S")) * 1000 + int(milliseconds)
     except ValueError:
         return 0
     return ms if backup_id < "9000" else 0
 
 
 def run_file(run: int, kind: str, number: int = 0) -> str:
+    """Return the name of a run's file. `kind` is its extension, and `number` is 0 for a kind with a single file."""
     return f"run{run:02d}-{number:06d}.{kind}" if number else f"run{run:02d}.{kind}"
 
 
 @dataclass(slots=True, frozen=True)
 class BackupFile:
+    """One file in a backup's list."""
+
     name: str  # its role in a run, or else its name in the restored directory
     path: str  # in the repository: in the folder of this backup or of an earlier one
     size: int
@@ -109,6 +119,7 @@ class Backup:
 
     @property
     def new_bytes(self) -> int:
+        """The size of the files that this backup has stored itself."""
         return sum(file.size for file in self.files if file.path.startswith(self.id))
 
     @property
@@ -121,6 +132,7 @@ class Backup:
 
     @property
     def runs(self) -> int:
+        """The number of runs, each of which has one file of digests."""
         return sum(file.name.endswith(".digests") for file in self.files)
 
     @property
@@ -136,6 +148,7 @@ def encode_backup(backup: Backup) -> bytes:
 
 def decode_backup(data: bytes, path: str) -> Backup:
     """Decode a backup's list. Raises Corruption, naming `path`, if it is malformed or incomplete."""
+    # 1. Check the envelope: the format, and the checksum of the body.
     if len(data) > SIZE_MAX:
         raise Corruption("the list of a backup is too large", path=path, expected=f"<= {SIZE_MAX}", found=len(data))
     try:
@@ -147,11 +160,15 @@ def decode_backup(data: bytes, path: str) -> Backup:
         raise Corruption("unknown format of a backup", path=path, expected=FORMAT, found=version, hint="upgrade nokv")
     if not isinstance(body, dict) or found != f"{json_checksum(body):08x}":
         raise Corruption("the checksum of a backup's list is wrong", path=path, found=found)
+
+    # 2. Make the objects.
     try:
         files = tuple(_file(entry) for entry in body["files"])
         backup = Backup(**{**body, "files": files}, format=version)
     except (KeyError, TypeError, ValueError) as error:
         raise Corruption(f"not the list of a backup: {error}", path=path) from None
+
+    # 3. A dataclass checks no types, so check them here.
     numbers: tuple[int, ...] = (backup.created_ms, backup.timestamp, backup.keys, backup.epoch, backup.sequence)
     numbers += (backup.live_bytes, backup.row_bytes)
     texts = (backup.id, backup.source, backup.digest, backup.name, backup.salt)
@@ -159,6 +176,7 @@ def decode_backup(data: bytes, path: str) -> Backup:
         raise Corruption("a field of a backup's list has another type", path=path)
     if type(backup.families) is not dict or not all(type(n) is int and 0 <= n < 256 for n in backup.families.values()):
         raise Corruption("the families of a backup's list are malformed", path=path)
+    # "name" is new in format 2, and "salt" in format 3.
     has_its_fields = ("name" in body, "salt" in body) == (version > 1, version > 2)
     if type(backup.private) is not bool or not has_its_fields or not _SALT.fullmatch(backup.salt):
         raise Corruption(f"the fields of a backup's list are not those of format {version}", path=path)

@@ -34,6 +34,7 @@ PAGE_OBJECTS = 1000  # in one answer to a listing
 LARGE_BYTES = 1 << 20  # a larger request begins with the timeout that the last such request has needed
 CHUNK_BYTES = 64 << 10
 TIMEOUT_BYTES = 32 << 20  # a larger request gets a multiple of the timeout
+# The URL of a server. The groups are the host or the IPv6 address, the port with its colon, and the path.
 _ENDPOINT = re.compile(r"https?://([A-Za-z0-9._-]+|\[[0-9A-Fa-f:.]+\])(:[0-9]{1,5})?(/[\w./~-]*)?", re.ASCII)
 _FORK_HINT = "obstore's threads do not survive a fork: start workers with spawn, or use no bucket before the fork"
 _HINTS = {
@@ -75,6 +76,8 @@ class ObjectStorage:
             import obstore.store
         except ImportError:
             raise UsageError(f"{self.name} needs the package obstore", hint="pip install obstore") from None
+
+        # 1. Collect the settings of this kind of bucket.
         given |= options or {}
         if self.name.startswith("s3:"):
             settings = s3_settings(given, os.environ)
@@ -83,13 +86,15 @@ class ObjectStorage:
         else:
             settings = Settings(dict(given), given.get("endpoint", ""))
         if settings.endpoint and not _is_endpoint(settings.endpoint):
-            shown = re.sub(r"[^/]*@", "", settings.endpoint)
+            shown = re.sub(r"[^/]*@", "", settings.endpoint)  # without a user and a password
             raise UsageError(
                 f"the endpoint {shown!r} is not a URL of a server", hint="write https://HOST or http://HOST:PORT"
             )
         account = settings.config.get("account_name", "")  # the names of Azure's containers are unique only within one
         self.identity = identity_of(f"{settings.endpoint.rstrip('/')} {account}{self.name}")
         self._settings = settings
+
+        # 2. Prepare the clients. obstore fixes the timeout of a client, so there is one for each timeout.
         self._new_store: Callable[..., Any] = partial(obstore.store.from_url, self.name)
         if (parts := urlsplit(self.name)).scheme == "s3":  # `from_url` refuses the key aws_endpoint_url_s3
             self._new_store = partial(
@@ -97,9 +102,11 @@ class ObjectStorage:
             )
         self._stores: dict[float, Any] = {}
         self._large_level = 0  # the index of the timeout that large requests have needed
-        self._store(TIMEOUTS_S[0])
+        self._store(TIMEOUTS_S[0])  # a bad setting raises now
 
     def list(self, folder: str = "") -> Iterator[Stored]:
+        """Yield the objects in one folder, or all except those in CHANGES, which `backup follow` writes."""
+
         def pages(store: Any) -> Iterator[Stored]:
             previous, is_sorted = "", True
             for page in store.list(folder or None, chunk_size=PAGE_OBJECTS):
@@ -107,8 +114,10 @@ class ObjectStorage:
                 for meta in page:
                     if folder or not meta["path"].startswith(f"{CHANGES}/"):
                         yield Stored(meta["path"], meta["size"], int(meta["last_modified"].timestamp() * 1000))
-                    previous, is_sorted = meta["path"], is_sorted and previous <= meta["path"]
-                # A follower's objects come last, unless the bucket lists in no order, as S3's directory buckets do.
+                    is_sorted = is_sorted and previous <= meta["path"]
+                    previous = meta["path"]
+                # CHANGES comes last, so its further pages are not fetched. That does not hold for a bucket that lists
+                # in no order, as S3's directory buckets do.
                 if not folder and is_sorted and previous.startswith(f"{CHANGES}/") and len(page) == PAGE_OBJECTS:
                     return
 
@@ -120,20 +129,23 @@ class ObjectStorage:
     def read(self, path: str) -> Iterator[Buffer]:
         """Yield the content with one request per piece, so that little is repeated after a lost connection."""
         try:
-            first, size, _ = self._get(path, 0, PIECE_BYTES)
+            first, size, _ = self._get(path, offset=0, size=PIECE_BYTES)
         except _Empty:
             return
         yield first
         for start in range(len(first), size, PIECE_BYTES):
-            yield self._get(path, start, min(PIECE_BYTES, size - start))[0]
+            piece, _, _ = self._get(path, start, min(PIECE_BYTES, size - start))
+            yield piece
+            del piece  # so that its memory can be freed before the next request
 
     def read_part(self, path: str, offset: int, size: int) -> bytes:
-        return bytes(self._get(path, offset, size)[0])
+        piece, _, _ = self._get(path, offset, size)
+        return bytes(piece)
 
     def etag(self, path: str) -> str | None:
         """Read one byte, because a HEAD also succeeds for an archived object."""
         try:
-            _, size, etag = self._get(path, 0, 1)
+            _, size, etag = self._get(path, offset=0, size=1)
         except _Empty:
             return None
         return f"{etag}/{size}" if etag else None
@@ -192,10 +204,13 @@ class ObjectStorage:
         return self._stores[timeout_s]
 
     def _call(self, path: str, request: Callable[[Any], _T], size: int = 0) -> _T:
-        """Send a request until it is answered. It runs in another thread, because obstore ignores signals."""
+        """Send a request until it is answered. It runs in another thread, because obstore ignores signals.
+
+        `request` gets the client, and `size` is the number of bytes that it transfers."""
         where, pauses = f"{self.name}/{path}", list(PAUSES_S)
-        level = self._large_level if size > LARGE_BYTES else 0
+        level = self._large_level if size > LARGE_BYTES else 0  # an index into TIMEOUTS_S
         while True:
+            # 1. Make one attempt, and wait for it.
             future = in_background(partial(request, self._store(TIMEOUTS_S[level] * (1 + size // TIMEOUT_BYTES))))
             if not has_ended(future, START_TIMEOUT_S) and not _runtime_works.is_set():
                 raise Unavailable(f"{where}: obstore neither answers nor times out", hint=_FORK_HINT)
@@ -205,6 +220,8 @@ class ObjectStorage:
             if error is None:
                 self._large_level = level if size > LARGE_BYTES else self._large_level
                 return future.result()
+
+            # 2. Try again with a longer timeout, or after a pause, until those are used up.
             failure = _translate(error, where, self._settings.login_hint)
             if not isinstance(failure, _Transient):
                 raise failure from None
@@ -217,6 +234,8 @@ class ObjectStorage:
 
 
 class _Transient(Unavailable):
+    """A request has failed in a way that another attempt may cure."""
+
     timed_out = False
 
 
@@ -226,7 +245,10 @@ class _Empty(Corruption):
 
 def _is_endpoint(text: str) -> bool:
     match = _ENDPOINT.fullmatch(text)
-    return match is not None and int((match[2] or ":1")[1:]) < 1 << 16
+    if match is None:
+        return False
+    _host, port, _path = match.groups()
+    return port is None or int(port.removeprefix(":")) < 1 << 16
 
 
 def _translate(error: BaseException, where: str, login_hint: str = "") -> BaseException:
@@ -236,17 +258,21 @@ def _translate(error: BaseException, where: str, login_hint: str = "") -> BaseEx
         return error
     if kind == "PanicException":
         return UsageError(f"{where}: no request can be made of these settings: {_reason(text)}")
+
+    # The text of the error includes the HTTP status and the XML of the server's answer, if there was one.
     status = int(_captured(r"status code: ([0-9]{3})", text) or 0)
     code = _captured(r"<Code>(\w+)</Code>", text)
     message = _captured(r"<Message>([^<]{1,300})</Message>", text)
     said = f"{where}: " + (f"{code}: {message}".rstrip(": ") if code else _reason(text))
+
+    # These failures would only happen again.
     if login_hint and re.search(r"token request|TokenRequest|oauth2", text):
         return NotAllowed(said, hint=login_hint)
     if isinstance(error, FileNotFoundError) or kind == "NotFoundError" or status == 404:
         return FileNotFoundError(errno.ENOENT, "no such bucket or object", where)
     if code in ("InvalidObjectState", "BlobArchived", "BlobBeingRehydrated"):
         return Archived(f"{where} is archived", hint="restore the backup's objects from the archive first")
-    if status == 416:
+    if status == 416:  # Range Not Satisfiable
         return _Empty(said)
     if status in (401, 403) or code in _HINTS or kind in ("PermissionDeniedError", "UnauthenticatedError"):
         return NotAllowed(said, hint=_HINTS.get(code, "check the credentials and their policy"))
@@ -258,6 +284,7 @@ def _translate(error: BaseException, where: str, login_hint: str = "") -> BaseEx
     if "incorrectly configured region" in text:
         return UsageError(f"{where}: the bucket is in another region", hint="name it with ?region= or AWS_REGION")
     hint = "check the endpoint and the network, then run the same command again"
+    # Of the redirects and the client errors, only a timeout (408) and throttling (429) are temporary.
     if 300 <= status < 500 and status not in (408, 429) and code != "RequestTimeout":
         return Unavailable(said, hint="check the endpoint, the bucket and its settings")
 
@@ -269,9 +296,12 @@ def _translate(error: BaseException, where: str, login_hint: str = "") -> BaseEx
 
 
 def _captured(pattern: str, text: str) -> str:
+    """Return the first group of the first match, or an empty string."""
     match = re.search(pattern, text)
     return match[1] if match else ""
 
 
 def _reason(text: str) -> str:
-    return " ".join(text.partition("\n\nDebug source")[0].split())[:500]
+    """Return the message of an obstore error as one short line, without the details for debugging."""
+    message, _, _ = text.partition("\n\nDebug source")
+    return " ".join(message.split())[:500]

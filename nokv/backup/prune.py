@@ -4,6 +4,9 @@ Backups share files, and a new backup may begin at any time, on another machine 
 has two phases. It first marks backups as PRUNED, so that no later backup builds on them. `_sweep` then deletes the
 files that no other backup names, but only if no backup is running that could have seen them unmarked.
 docs/internals/formats/backup.md says why each step is safe.
+
+The marks are empty files in a backup's folder (catalog.py), and a backup's *list* names the files that it needs. A
+*follower* is a running `backup follow`. It stores a backup, its *base*, and then a *chain* of changes (chain.py).
 """
 
 from __future__ import annotations
@@ -39,6 +42,7 @@ from nokv.timestamps import physical_ms
 __all__ = ["Pruned", "expire", "prune", "retained"]
 
 IDLE_MS_MAX = 6 * 3600 * 1000  # an unfinished backup that stored nothing for this long is abandoned
+# The files of a database, of which a backup of format 1 or 2 consists.
 _DATABASE_FILE = re.compile(r"[0-9]{6,}\.(sst|val)|MANIFEST-[0-9]+|CURRENT|MODE\.json|ORIGIN-[0-9]+|wal/[0-9]+\.wal")
 
 
@@ -87,6 +91,7 @@ def prune(
     The rules apply to each source separately, and never to what a follower keeps. Raises Corruption, and changes
     nothing, if a list or the newest kept backup is damaged.
     """
+    # 1. Check the arguments, and that it is known which files each remaining backup needs.
     policy = (keep_last, keep_daily, keep_weekly, keep_monthly)
     if min(policy) < 0 or not (any(policy) or remove):
         hint = "--keep-last N, --keep-daily N, --keep-weekly N or --keep-monthly N"
@@ -104,6 +109,8 @@ def prune(
         options = " ".join(f"--backup {other}" for other in lost)
         hint = f"restore that file, or remove what needs it: nokv backup prune REPOSITORY {options}"
         raise Corruption(f"backup {lost[0]} is damaged: {catalog.damaged[lost[0]]}", path=storage.name, hint=hint)
+
+    # 2. Apply the rules to each source.
     only = None if source is None else catalog.find_source(source)
     for name, backups in catalog.sources(_listed(catalog, removed)).items():
         if any(policy) and only in (None, name):
@@ -115,6 +122,8 @@ def prune(
                 newest = backups[-1] if backups[-1].id in catalog.damaged or not good else good[-1]
                 _check_intact(storage, newest)
             removed |= surplus
+
+    # 3. Mark the backups, and delete their files.
     return _remove(storage, catalog, removed, dry_run=dry_run)
 
 
@@ -144,15 +153,21 @@ def _kept_by_followers(
     followed = catalog.followed(backups)
     if not ids & {base.id for base in followed}:
         return set()
+
+    # 1. Find the period.
     newest_by_period = {catalog.keep_s(base.id) or 0: base for base in followed}
     keep_s = max(
         period_s
         for period_s, base in newest_by_period.items()
         if base is followed[-1] or may_run(read_chain(storage, base))
     )
+
+    # 2. Keep the bases within it, beginning with the last backup before it.
     cutoff_ms = now_ms - keep_s * 1000
     first = max((index for index, backup in enumerate(backups) if backup.data_ms <= cutoff_ms), default=0)
     kept = {base.id for base in catalog.followed(backups[first:] if keep_s else ())}
+
+    # 3. Keep an older base whose chain may still grow, reaches into the period, or is ahead of the newest backup.
     newest_ms = physical_ms(read_chain(storage, backups[-1]).until)
     for chain in (read_chain(storage, base) for base in followed if base.id in ids - kept):
         if may_run(chain) or physical_ms(chain.until) > min(cutoff_ms, newest_ms):
@@ -161,6 +176,7 @@ def _kept_by_followers(
 
 
 def _remove(storage: Storage, catalog: Catalog, removed: set[str], *, dry_run: bool = False) -> Pruned:
+    """Prune the backups in `removed` and the dead ones. A dry run only computes the result."""
     dead = {folder for folder in catalog.unfinished if _is_dead(storage, catalog, folder)} - removed
     # An unfinished backup that the user has named may still commit, so it is treated like one that seems dead.
     dead |= removed & catalog.running
@@ -171,6 +187,7 @@ def _remove(storage: Storage, catalog: Catalog, removed: set[str], *, dry_run: b
         chains = (storage.list(f"{CHANGES}/{folder}") for folder in gone if catalog.keep_s(folder) is not None)
         size = sum(_garbage(catalog, gone).values()) + sum(stored.size for chain in chains for stored in chain)
         return Pruned(kept_ids, sorted(removed | dead), freed_bytes=size, deferred=_is_busy(catalog, gone))
+
     removed |= _abandon(storage, catalog, dead)
     for folder in sorted(removed):
         _mark(storage, folder, PRUNED)
@@ -179,6 +196,7 @@ def _remove(storage: Storage, catalog: Catalog, removed: set[str], *, dry_run: b
 
 
 def _listed(catalog: Catalog, without: set[str]) -> list[Backup]:
+    """Return the committed backups, except those with an id in `without`."""
     return [backup for backup in catalog.committed() if backup.id not in without]
 
 
@@ -194,6 +212,7 @@ def _check_intact(storage: Storage, backup: Backup) -> None:
 
 
 def _is_idle(catalog: Catalog, folder: str) -> bool:
+    """Return True if nothing was stored in a folder for IDLE_MS_MAX."""
     return time.time() * 1000 - max(file.modified_ms for file in catalog.folders[folder].values()) > IDLE_MS_MAX
 
 
@@ -208,10 +227,12 @@ def _is_dead(storage: Storage, catalog: Catalog, folder: str) -> bool:
     If this guess is wrong, that backup fails and nothing else is lost.
     """
     names = catalog.folders[folder]
-    if not _is_marked(catalog, folder):
+    if not _is_marked(catalog, folder):  # it may not be a backup at all
         return False
     if ABANDONED in names or _is_idle(catalog, folder):
         return True
+
+    # Otherwise its process is looked up, which is possible only on the same machine.
     owner = _read_owner(storage, folder, RUNNING if RUNNING in names else STARTED)
     # The process of a backup that is still arriving in a copy has ended too, but that backup may have committed.
     if owner.get("space") != process_space() or owner.get("repository", storage.identity) != storage.identity:
@@ -294,8 +315,9 @@ def _sweep(storage: Storage, earlier: Catalog) -> tuple[int, bool]:
         return 0, False
     again = read_catalog(storage, catalog)
     same = catalog.committed() == again.committed() and catalog.pruned == again.pruned
-    if not same or _is_busy(again, set()) or catalog.archived.keys() != again.archived.keys():
+    if not same or _is_busy(again, pruned=set()) or catalog.archived.keys() != again.archived.keys():
         return 0, True
+
     # A chain goes before the marker of its base, because nothing else leads to it.
     freed = 0
     for folder in catalog.pruned:

@@ -62,6 +62,8 @@ class Summary(NamedTuple):
 
 
 def summarise(storage: Storage, bases: list[Backup]) -> list[Summary]:
+    """List the chain of each base, and return their summaries in the same order."""
+
     def summary(base: Backup) -> Summary:
         chain = read_chain(storage, base)
         intact_until = None
@@ -74,6 +76,7 @@ def summarise(storage: Storage, bases: list[Backup]) -> list[Summary]:
 
 def joined_spans(summaries: list[Summary]) -> list[Span]:
     """Return the times that these chains of one source can restore, in order and without overlaps."""
+    # 1. Collect the spans, each cut off where an object is missing.
     spans = []
     for _, chain_spans, intact_until in summaries:
         for span in chain_spans:
@@ -82,6 +85,7 @@ def joined_spans(summaries: list[Summary]) -> list[Span]:
             elif span.since <= intact_until:
                 spans.append(Span(span.since, intact_until, "an object of changes is missing"))
 
+    # 2. Join those that overlap.
     joined: list[Span] = []
     for span in sorted(spans):
         if not joined or span.since > joined[-1].until:
@@ -107,6 +111,8 @@ def locate(storage: Storage, catalog: Catalog, backup_id: str | None, source: st
         if at is None or backup_id is not None or not catalog.followed(backups):
             raise
         raise _gap(at, summarise(storage, catalog.followed(backups)), backups) from None
+
+    # `keep_s` is None for a backup that no follower has marked as its base.
     if catalog.keep_s(chosen.id) is None and backup_id is None:
         _check_unfollowed(storage, chosen)
     backups = catalog.sources().get(chosen.name, []) if backup_id is None else [chosen]
@@ -130,6 +136,8 @@ def _newest(storage: Storage, chosen: Backup, bases: list[Backup]) -> Point:
         may_be_newer = chain.until > best.until and chain.ending is not Ending.CLOCK
         if may_be_newer and _last_position(storage, chain) >= _last_position(storage, best):
             best = chain
+
+    # A summary has only the last link, so the best chain is listed again, if a follower has made it.
     if best.base not in bases:
         return Point(chosen)
     chain = read_chain(storage, best.base)
@@ -152,6 +160,7 @@ def _last_position(storage: Storage, chain: Chain) -> int:
 
 
 def _first_position(base: Backup) -> int:
+    """Return the source's position at a base: a cluster's timestamp, or a directory's sequence."""
     return base.timestamp or base.sequence
 
 
@@ -165,8 +174,10 @@ def _at(storage: Storage, chosen: Backup, bases: list[Backup], backups: list[Bac
     covering = [summary.chain for summary in summaries if any(span.covers(at) for span in summary.spans)]
     if not covering:
         chains = [summary.chain for summary in summaries]
-        if chosen not in bases and chosen.data_ms == physical_ms(at):
+        if chosen not in bases and chosen.data_ms == physical_ms(at):  # an ordinary backup of exactly this time
             return Point(chosen)
+
+        # No chain covers `at`. That is a gap if a follower should have covered it.
         is_between_chains = chains[0].since < at < chains[-1].since
         # A chain that began before `at` proves that `chosen` lacks later writes.
         is_outdated = any(chosen.data_ms < physical_ms(chain.until) and chain.since <= at for chain in chains)
@@ -177,6 +188,7 @@ def _at(storage: Storage, chosen: Backup, bases: list[Backup], backups: list[Bac
         wanted, found = format_time(physical_ms(at)), format_time(chosen.data_ms)
         return Point(chosen, notes=[f"no follower has stored the state at {wanted}, so this is the backup of {found}"])
 
+    # Of the chains that cover `at`, the newest one is used.
     chain = read_chain(storage, covering[-1].base)
     if not any(span.covers(at) for span in chain.spans()):  # it has just been pruned, or has taken this time back
         raise _gap(at, summarise(storage, bases), backups)
@@ -305,6 +317,7 @@ class _Writer:
         self._batch = WriteBatch()
 
     def apply(self, content: bytes | dict[str, int]) -> None:
+        """Apply the content of an entry, which is an encoded write batch or the source's families."""
         if isinstance(content, dict):
             self._change_families(content)
             return

@@ -1,4 +1,8 @@
-"""Read a backup: into a directory, or only to prove that it can be restored."""
+"""Read a backup: into a directory, or only to prove that it can be restored.
+
+A backup of format 3 consists of *runs* of tables (runs.py). Run 0 has all rows, and each later one has changes to them.
+A *follower* (`backup follow`) may have stored a *chain* of later writes after a backup, which is then called its base.
+"""
 
 from __future__ import annotations
 
@@ -62,11 +66,15 @@ def verify(place: Repository, backup_id: str | None = None, *, progress: Progres
     there is no backup at all."""
     storage = open_storage(place)
     catalog = read_catalog(storage)
-    backups, verified = catalog.backups, Verified([], catalog.damaged, catalog.unfinished, catalog.archived)
-    if backup_id is not None:
-        backups, verified = [choose(catalog, storage.name, backup_id, None, None)], Verified()
+    if backup_id is None:
+        backups = catalog.backups
+        verified = Verified(damaged=catalog.damaged, cut_off=catalog.unfinished, archived=catalog.archived)
+    else:
+        backups = [choose(catalog, storage.name, backup_id, source=None, at=None)]
+        verified = Verified()
     if not backups and not verified.damaged and not verified.archived:
         raise NotFound(f"{storage.name} holds no complete backup", hint="check the path; is it mounted?")
+
     intact: set[BackupFile] = set()
     done, total = 0, sum(file.size for file in {file for backup in backups for file in backup.files})
 
@@ -106,7 +114,7 @@ def check_backup(
         if file.run is not None and file.name.endswith(".sst"):
             Table(_load(storage, file), f"{storage.name}/{file.path}", BlockCache(0)).verify()
         else:
-            deque(read_checked(storage, file), 0)
+            deque(read_checked(storage, file), maxlen=0)  # reading it to its end checks it
         intact.add(file)
         checked(file)
 
@@ -127,21 +135,27 @@ def _check_database(storage: Storage, backup: Backup, intact: set[BackupFile]) -
             raise Corruption(f"the backup lacks {name}", path=where)
         return _load(storage, files[name])
 
+    # 1. Replay the manifest that CURRENT names.
     words = load(CURRENT).decode(errors="replace").split()
     manifest = next((word for word in words if manifest_number(word) is not None), "a manifest")
     versions = VersionSet(where, OsFiles(), read_only=True)
     tables: dict[int, FileMeta] = {}
-    for edit in read_manifest(bytes(load(manifest)), where, manifest_number(manifest) or 0)[0]:
+    edits, _torn_at = read_manifest(bytes(load(manifest)), where, manifest_number(manifest) or 0)
+    for edit in edits:
         versions.fold(edit, tables, where)
+
+    # 2. Check its tables and its value files.
     for meta in tables.values():
-        if files.get(name := table_name(meta.number)) not in intact:
+        name = table_name(meta.number)
+        if files.get(name) not in intact:
             data = load(name)
             Table(data, f"{where}/{name}", BlockCache(0), meta=meta, global_sequence=meta.global_sequence).verify()
             if crc32c(data) != meta.crc32c:
                 raise Corruption("the file's checksum differs from the manifest's", path=f"{where}/{name}", offset=0)
             intact.add(files[name])
     for value in versions.values.metas.values():
-        if files.get(name := value_name(value.number)) not in intact:
+        name = value_name(value.number)
+        if files.get(name) not in intact:
             ValueFile(load(name), f"{where}/{name}", value.number, value.size).verify()
             intact.add(files[name])
 
@@ -201,7 +215,7 @@ def restore_point(
         say(f"{file.name}, {file.size:,} bytes")
 
     with building(os.fspath(workdir), files, private=backup.private) as target:
-        # Raising the revision makes a second directory from the restored one.
+        # 1. Assemble the database. Raising the revision makes a second directory from the restored one.
         assembled = f"{target}.unchanged" if bump_revision else target
         os.makedirs(f"{assembled}/{WAL_DIRECTORY}")
         if not any(file.name.startswith(f"{WAL_DIRECTORY}/") for file in backup.files):  # only format 1 has a log
@@ -211,6 +225,8 @@ def restore_point(
         for file in backup.files:
             if file.run is None:
                 download(file, f"{assembled}/{file.name}")
+
+        # 2. Adjust it. The new origin keeps a key's version in the source from matching one in this directory.
         if bump_revision:
             from nokv.backup.etcd import bump
 
@@ -218,6 +234,8 @@ def restore_point(
         elif backup.format < 3 and not files.exists(f"{target}/{MODE_FILE}"):
             _forget_seed(target)
         write_origin(files, target, time.time_ns() // 1000)
+
+        # 3. Check all its tables, before it gets its final name.
         with (
             nokv.open(target, read_only=True, mode=read_mode(target, files).mode) as db,
             typed_os_errors(target, "read"),
@@ -232,16 +250,22 @@ def _merge_runs(storage: Storage, point: Point, target: str, download: _Download
     backup = point.backup
     files, level = OsFiles(), level_for(backup.table_bytes)
     metas: list[FileMeta] = []
-    for number, file in enumerate((file for file in backup.files if file.name.endswith(".sst")), 1):
-        download(file, path := f"{target}/{table_name(number)}")
+    table_files = (file for file in backup.files if file.name.endswith(".sst"))
+    for number, file in enumerate(table_files, start=1):
+        path = f"{target}/{table_name(number)}"
+        download(file, path)
         table = open_table(files, path, BlockCache(0))
         properties = {**table.properties, "size": file.size, "crc32c": crc32c(files.map_file(path))}
         metas.append(WrittenTable(number, path, properties).meta(0 if file.run else level))
+
+    # The manifest takes the file number after those of the tables.
     sequence = new_history_sequence(max(backup.runs, backup.sequence if backup.source == "directory" else 0))
     write_manifest(files, target, len(metas) + 1, metas, backup.families, sequence, FIRST_LOG_NUMBER)
+
     with nokv.open(target, create=False) as db:
         replay(storage, point, db, partial(stages, "replaying"))
-        if VERSIONS_FAMILY in db._versions.families:  # versions count from the marker, and must not include the jump
+        # The versions of keys count from the write of this marker, so they do not include the jump to `sequence`.
+        if VERSIONS_FAMILY in db._versions.families:
             db.family(VERSIONS_FAMILY).put(MARKER, b"")
         db._compact_reporting(partial(stages, "compacting"))
 

@@ -3,6 +3,8 @@
 The directory is opened behind an overlay, so the two repairs that a cluster would make happen only in memory. The Raft
 logs are applied to their ends, and the locks of committed transactions are committed. Keys of which the store has no
 replica come from the original of its promotion, if the directory still has that.
+
+A *promotion* has turned a standalone directory into this store, and its *original* is the database as it was before.
 """
 
 from __future__ import annotations
@@ -66,10 +68,10 @@ class StoreReader:
     """
 
     def __init__(self, workdir: str, *, partial: bool = False) -> None:
-        self.seen = ContentDigest()
+        self.seen = ContentDigest()  # of the rows that `pages` has yielded
         self._now_ms = time.time_ns() // 1_000_000
         self._pieces: list[_Piece] = []
-        self._left_out: list[str] = []
+        self._left_out: list[str] = []  # sentences for the user about keys that are missing or outdated
         self._opened = ExitStack()
         try:
             self._open(workdir, partial=partial)
@@ -81,6 +83,7 @@ class StoreReader:
         self.families = directory_ids(self._catalog.ids | dict.fromkeys(self._left_behind, 0))
 
     def _open(self, workdir: str, *, partial: bool) -> None:
+        """Open the directory, and find the database that holds each range of keys."""
         files = OsFiles()
         require_directory(files, workdir)
         record = read_mode(workdir, files)
@@ -89,6 +92,8 @@ class StoreReader:
         db = self._db = self._opened.enter_context(
             open_for_reading(workdir, record.mode, files, wal_retainers=("raft",))
         )
+
+        # 1. Read the keys of the store's own regions, after the two repairs.
         replayed = replay_logs(db, record.store_id)
         hosted = disjoint([(region.start_key, region.end_key) for region in replayed.regions])
         missing = complement(hosted)
@@ -96,8 +101,10 @@ class StoreReader:
         self.may_lack_writes = bool(missing) or not replayed.was_alone
         if hosted:
             with db.write_batch() as batch:
-                commit_leftover_locks(region_view(db, Region(0)), batch)
+                commit_leftover_locks(region_view(db, Region(region_id=0)), batch)  # a region with all keys
             self._add_pieces(db, hosted)
+
+        # 2. Take the other keys from the original. Without one, they are left out or the directory is refused.
         if missing and has_original(workdir, files):
             self._add_pieces(self._opened.enter_context(open_original(workdir)), missing)
             keys = "the keys that this store had given away" if hosted else "all keys"
@@ -120,9 +127,12 @@ class StoreReader:
         # The snapshot also stops the engine's clock, so no value expires between its read and that of its expiry time.
         snapshot = self._opened.enter_context(db.snapshot())
         for keys in ranges:
-            self._pieces.append(_Piece(keys, db, MvccReader(region_view(snapshot, Region(0, *keys)), LockedKeys())))
+            start, end = keys
+            view = region_view(snapshot, Region(region_id=0, start_key=start, end_key=end))
+            self._pieces.append(_Piece(keys, db, MvccReader(view, LockedKeys())))
 
     def _read_catalog(self) -> Catalog:
+        """Return the names and ids of the cluster's families, which are stored in one row."""
         for _, value, _ in (row for page in self._raw_pages(CATALOG_KEY, CATALOG_KEY + b"\0") for row in page):
             return decode_catalog(value)
         # A store that lacks the catalog's region still knows the families that were promoted.
@@ -153,10 +163,12 @@ class StoreReader:
                 yield [(space.unwrap(key), value, expires_at_ms) for key, value, expires_at_ms in page]
 
     def _raw_pages(self, low: bytes, high: bytes) -> Iterator[list[Row]]:
+        """Yield the committed rows with low <= raw key < high. An empty `high` means no bound."""
         for piece in self._pieces:
             if (keys := intersection(low, high, *piece.keys)) is None:
                 continue
-            (start, end), more = keys, True
+            start, end = keys
+            more = True
             while more:
                 pairs, more = piece.reader.scan(
                     start,
@@ -167,8 +179,10 @@ class StoreReader:
                     lifetimes=Lifetimes(self._now_ms),
                 )
                 if pairs:
-                    start = pairs[-1][0] + b"\0"
-                    times = _expiry_times(piece.db, pairs[0][0], start)
+                    first_key, _ = pairs[0]
+                    last_key, _ = pairs[-1]
+                    start = last_key + b"\0"
+                    times = _expiry_times(piece.db, first_key, start)
                     yield [(key, value, times.get(key)) for key, value in pairs]
 
     def estimate_bytes(self) -> int:
@@ -183,6 +197,7 @@ class StoreReader:
 
 
 def _expiry_times(db: DB, low: bytes, high: bytes) -> dict[bytes, int]:
+    """Return the expiry of each key in this range that has one. `expiries` also returns where to continue."""
     times: dict[bytes, int] = {}
     while low != high:
         found, low = expiries(db, low, high, TS_MAX)

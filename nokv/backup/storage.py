@@ -35,7 +35,8 @@ __all__ = [
 
 PIECE_BYTES = 8 << 20
 CHANGES = "changes"
-"""The folder of a follower's objects (chain.py). It sorts after all other names of a repository."""
+"""`backup follow` stores the writes that come after a backup in CHANGES/BASE_ID/NAME (chain.py). That backup is their
+*base*. This folder sorts after all other names of a repository."""
 ENCRYPTED = ".encrypted"  # ends the name of a backup's folder in an encrypted repository (encryption.py)
 KEY_OBJECT = re.compile(r"KEY-[0-9a-f]{16}", re.ASCII)
 UNFINISHED_SUFFIX = ".part"
@@ -71,7 +72,9 @@ class Storage(Protocol):
         """Yield the content in pieces. Raises FileNotFoundError and Archived, like the next two methods."""
         ...
 
-    def read_part(self, path: str, offset: int, size: int) -> bytes: ...
+    def read_part(self, path: str, offset: int, size: int) -> bytes:
+        """Return up to `size` bytes of a file from `offset`."""
+        ...
 
     def etag(self, path: str) -> str | None:
         """Return a text that changes with the content of a file that is not empty, or None if there is no such text."""
@@ -121,13 +124,14 @@ def holds(storage: Storage, file: BackupFile) -> bool:
     """Return True if a file is intact. It is read only if the storage does not report the checksum that it did."""
     try:
         if not file.etag or storage.etag(file.path) != file.etag:
-            deque(read_checked(storage, file), 0)
+            deque(read_checked(storage, file), maxlen=0)  # reading it to its end checks it
     except (FileNotFoundError, Corruption):
         return False
     return True
 
 
 def identity_of(location: str) -> str:
+    """Return the `Storage.identity` for a location."""
     return hashlib.sha256(os.fsencode(location)).hexdigest()[:16]
 
 
@@ -175,12 +179,16 @@ class FolderStorage:
         is_change = path.startswith(f"{CHANGES}/")
         if is_change:
             # An object that went into the empty mount point would be missing from its chain when the disk is back.
-            base = f"{self._root}/{path.split('/')[1]}"
+            _changes, base_id, *_ = path.split("/")
+            base = f"{self._root}/{base_id}"
             if not (os.path.isdir(base) or os.path.isdir(base + ENCRYPTED)):
                 raise NotFound(f"{self.name} has lost the base of {path}", hint="is it mounted?")
         _make_folder(self._root, 0o777)
         _make_folder(os.path.dirname(target), 0o700 if private else 0o777)
-        if not (is_change and _write_whole(target, data, private=private)):
+        is_written = False
+        if is_change:
+            is_written = _write_whole(target, data, private=private)
+        if not is_written:
             write_new(target, iter([data]), private=private)
 
     def delete(self, path: str) -> None:
@@ -189,6 +197,7 @@ class FolderStorage:
         with contextlib.suppress(FileNotFoundError):
             os.remove(f"{self._root}/{path}")
             _sync_folder(os.path.dirname(f"{self._root}/{path}"))
+        # Remove the folders that have become empty.
         while path := os.path.dirname(path):
             try:
                 os.rmdir(f"{self._root}/{path}")

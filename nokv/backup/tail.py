@@ -1,4 +1,11 @@
-"""Defines a tail, from which a follower reads a snapshot and every later change, and implements that of a directory."""
+"""Reads a snapshot of a source and every later change, for a *follower*, which is a running `nokv backup follow`.
+
+A *tail* is one connection that delivers these, as `tail -f` does for a file. The follower stores the snapshot as a
+backup, its *base*, and then the changes (chain.py). This module has the protocol, and the tail of a directory.
+
+All times are cluster timestamps. A *position* is a directory's sequence or a cluster's timestamp. A *hole* is a
+sequence that has no record in the log, so that the tail cannot deliver its write.
+"""
 
 from __future__ import annotations
 
@@ -73,13 +80,17 @@ class Tail(Protocol):
 
     One thread calls `begin` and then `store_base`. After `begin`, another one may call `read`."""
 
-    name: str
-    private: bool
-    poll_s: float
+    name: str  # the default name of the source
+    private: bool  # only the owner may read the backups
+    poll_s: float  # the interval between reads
 
-    def begin(self) -> Start: ...
+    def begin(self) -> Start:
+        """Take the snapshot, after which the changes begin."""
+        ...
 
-    def store_base(self, upload: Upload) -> Created: ...
+    def store_base(self, upload: Upload) -> Created:
+        """Store and commit that snapshot as a backup."""
+        ...
 
     def read(self) -> Reading:
         """Raises Broken. After Unavailable or a RetryError, the next call continues without a loss."""
@@ -97,7 +108,7 @@ class DirectoryTail:
         self.poll_s = POLL_S
         self._path = path
         self._files = OsFiles()
-        self._open_snapshot().close()
+        self._open_snapshot().close()  # raises now if the directory cannot be followed
         self._manifest = LiveManifest(path, self._files, SystemClock(), LsmOptions())
         with ExitStack() as stack:
             # While the folder is open, no other one can get its inode.
@@ -109,7 +120,9 @@ class DirectoryTail:
             self._resources = stack.pop_all()
 
     def _open_snapshot(self) -> nokv.DB:
+        """Open the directory for reading. Raise unless it is a standalone database whose log has no hole."""
         names = set(self._files.listdir(self._path)) - {"lost+found"}
+        # An empty directory may be a missing mount, and one with a log or a lock is just being created.
         if CURRENT not in names and (not names or names & {WAL_DIRECTORY, "LOCK"}):
             raise Busy(f"{self._path} holds no database yet", hint="start the program, or check the mount")
         require_directory(self._files, self._path)
@@ -143,6 +156,7 @@ class DirectoryTail:
             return upload_snapshot(upload, self._snapshot, self._created_ms)
 
     def read(self) -> Reading:
+        # 1. Read the log, and then the manifest.
         began_s = time.monotonic()
         first_sequence = self._log.sequence + 1
         earlier = self._versions
@@ -151,6 +165,8 @@ class DirectoryTail:
             self._versions = self._manifest.read()  # after the log, so that it names every family that the log uses
         finally:
             self._check_directory()  # this also explains most errors
+
+        # 2. Check that this continues the history that was read before.
         # If the manifest has changed meanwhile, it may be ahead of what was read. The next read settles that.
         is_current = stop is Stop.END and self._versions is earlier
         if stop is Stop.REWRITTEN or self._versions.last_sequence < earlier.last_sequence:
@@ -159,6 +175,7 @@ class DirectoryTail:
         if stop is Stop.HOLE or (is_current and earlier.last_sequence > self._log.sequence):
             raise self._explain_hole()
 
+        # 3. Make the entries, all with the present time. New families come before the writes that may use them.
         now = self._tick()
         entries = []
         if self._versions.families != self._families:
@@ -169,11 +186,13 @@ class DirectoryTail:
             entries.append(Entry(now, header + operations))
         is_blurred = bool(entries) and physical_ms(now - self._until) > BLUR_MS_MAX
         self._written = now if entries else self._written
+
+        # 4. Claim the state up to now only if no earlier write can be missing.
         # If this process was held up, writes may have come between the read and the look at the clock.
         if not is_current or (time.monotonic() - began_s) * 1000 > BLUR_MS_MAX / 2:
-            return Reading(entries, self._log.sequence, None, is_current=False, is_blurred=is_blurred)
+            return Reading(entries, self._log.sequence, until=None, is_current=False, is_blurred=is_blurred)
         self._until = now
-        return Reading(entries, self._log.sequence, now, is_current=True, is_blurred=is_blurred)
+        return Reading(entries, self._log.sequence, until=now, is_current=True, is_blurred=is_blurred)
 
     def _tick(self) -> int:
         """Return the present time, which is later than every earlier result."""
@@ -184,6 +203,7 @@ class DirectoryTail:
         return self._latest
 
     def _check_directory(self) -> None:
+        """Raise Broken if the directory has been replaced or promoted."""
         try:
             is_same = os.path.samestat(os.fstat(self._folder), os.stat(f"{self._path}/{WAL_DIRECTORY}"))
         except (FileNotFoundError, NotADirectoryError):

@@ -14,8 +14,9 @@ from nokv.timestamps import compose
 __all__ = ["format_time", "parse_seconds", "parse_timestamp"]
 
 _UNITS_S = {"s": 1, "m": 60, "h": 3600, "d": 86400, "w": 604800}
+# A count and a unit, as in "5m", "-5 min" or "5 minutes ago". The groups are the count, the unit and " ago".
 _AGO = re.compile(r"-?([0-9]{1,9}) ?(s|secs?|seconds?|m|mins?|minutes?|h|hours?|d|days?|w|weeks?)( ago)?")
-_NUMBER = re.compile(r"@?([0-9]{1,20}(\.[0-9]+)?)")
+_NUMBER = re.compile(r"@?([0-9]{1,20}(\.[0-9]+)?)")  # a leading @ is allowed, as by `date -d`
 _COMPACT_DATE = re.compile(r"20[0-9]{6}([0-9]{6})?")  # YYYYMMDD or YYYYMMDDhhmmss
 _MS_MAX = 1 << 45  # after the year 3000
 
@@ -36,12 +37,12 @@ def parse_timestamp(text: str) -> int:
             if 10**17 <= number < 12 * 10**17:  # A timestamp. As nanoseconds, it would be before 2009.
                 return int(number)
             ms = _unix_ms(number)
-        elif text[:4].isdigit():
+        elif text[:4].isdigit():  # ISO 8601, which begins with the year
             ms = _ms(datetime.fromisoformat(re.sub(r" ?UTC$", "Z", text)))
         else:  # the date of an HTTP header or an e-mail
             ms = _ms(parsedate_to_datetime(text))
     except (ValueError, OverflowError, OSError):
-        ms = 0
+        ms = 0  # refused below
     if not 0 < ms < _MS_MAX:
         hint = "a timestamp of nokv backup mark, Unix seconds, 2026-03-01T14:30, or '5m ago'"
         raise UsageError(f"{text!r} is not a time", hint=hint)
@@ -51,6 +52,7 @@ def parse_timestamp(text: str) -> int:
 def parse_seconds(text: str) -> int:
     """Return the seconds of a period such as "7d"."""
     match = _AGO.fullmatch(text.strip())
+    # A period is written like an age, but without the minus sign and the "ago".
     if not match or match[0].startswith("-") or match[0].endswith("ago") or not 0 < int(match[1]) < 10**6:
         raise UsageError(f"{text!r} is not a period", hint="write 90m, 36h, 7d or 4w")
     return _seconds(match)

@@ -1,6 +1,8 @@
 """Stores one backup in a repository. It only adds files.
 
-docs/internals/formats/backup.md says why it is safe beside a prune.
+A backup usually stores only a *run*: the rows that differ from an earlier backup, its *parent* (runs.py). The parent
+and its ancestors are the backup's *chain*. Its *list* names its files, and empty *markers* in its folder give its state
+(catalog.py). docs/internals/formats/backup.md says why an upload is safe beside a prune, which removes old backups.
 """
 
 from __future__ import annotations
@@ -61,6 +63,8 @@ class Upload:
 
     Enter it before taking the snapshot, call `add_rows`, `add` any other file, then `commit`. Leaving it without a
     commit marks the backup for the next prune.
+
+    `name` is that of the source. Only the owner may read a `private` backup, and a `full` one shares no file.
     """
 
     def __init__(
@@ -83,7 +87,7 @@ class Upload:
         self._known: dict[str, BackupFile] = {}  # the files that may be shared, by their SHA-256
         self._catalog = Catalog()
         self._about: dict[str, Any] = {}  # the fields of the list that `add_rows` has determined
-        self._committing = False
+        self._committing = False  # COMMITTED may have been written, so a failure must not mark the backup as abandoned
 
     def __enter__(self) -> Self:
         owner = {"space": process_space(), "pid": os.getpid(), "repository": self._storage.identity}
@@ -120,15 +124,16 @@ class Upload:
                 self._progress(done, max(expected, done))
 
         run = self._add_changes(source, chain, runs, progress) if chain else None
-        if run is None:
+        if run is None:  # There is no usable parent, so all rows are stored.
             self._inherited = []
             self._files = []
-            run = store_run(source.pages(), self._storage, None, [], self.add, progress)
+            run = store_run(source.pages(), self._storage, parent=None, runs=[], store=self.add, progress=progress)
         self._about = {"families": dict(families), "salt": run.salt}
         self._about |= {"live_bytes": run.live_bytes, "row_bytes": run.row_bytes}
         return run.keys
 
     def add(self, name: str, data: Buffer) -> None:
+        """Begin to store a file in the background. This waits first if too much is under way."""
         size = memoryview(data).nbytes
         while self._pending and (
             len(self._pending) >= PENDING_FILES_MAX or size + sum(size for _, size in self._pending) > PENDING_BYTES_MAX
@@ -139,11 +144,15 @@ class Upload:
     def commit(self, kind: str, created_ms: int, *, sequence: int = 0, cluster_now: int = 0, **about: Any) -> Created:
         """Make the backup visible. For a cluster, `cluster_now` is a timestamp that it issued after `__enter__`."""
         self._finish_all()
+
+        # 1. Store the list. Of the inherited files, it names only the last, which is the list of the parent.
         epoch = self._epoch(kind, cluster_now)
         about |= {**self._about, "name": self._name, "epoch": epoch, "sequence": sequence, "private": self._private}
         listed = Backup(self.id, created_ms, kind, (*self._inherited[-1:], *self._files), **about)
         data = encode_backup(listed)
         self._store(BACKUP_FILE, [data], len(data))
+
+        # 2. Commit. A prune may take the backup for dead at any time, so that is checked before and after.
         self._check_folder()
         self._committing = True  # from here on, other backups may use these files
         self._write(COMMITTED, b"")
@@ -167,14 +176,19 @@ class Upload:
 
     # -- building on an earlier backup --------------------------------------------------------------------------------
     def _may_share(self, backup: Backup) -> bool:
+        """Return True if this backup may use the files of an earlier one."""
         return not self._full and backup.format == FORMAT and backup.private == self._private
 
     def _choose_chain(self, source: Source) -> tuple[list[Backup], list[RunKeys]]:
         """Return the backups whose runs this one builds on, and these runs. All their files can be read now."""
         earlier = self._catalog.sources().get(self._name)
         chain = self._catalog.chain(earlier[-1]) if earlier and self._may_share(earlier[-1]) else []
-        if not chain or not (chain := chain[: runs_to_keep(chain)]):
+        if chain:
+            chain = chain[: runs_to_keep(chain)]
+        if not chain:
             return [], []
+
+        # If most of the stored rows are outdated, storing all rows again is cheaper than storing the changes.
         runs = read_runs(self._storage, chain[-1])
         with contextlib.suppress(Corruption, OSError, Archived, NotAllowed):  # the steps below meet and report it again
             if is_mostly_stale(chain[-1], runs, source):
@@ -217,7 +231,7 @@ class Upload:
     def _check_folder(self) -> None:
         """Raise PreconditionFailed if a prune has taken this backup for dead."""
         written = set(self._written)
-        names = {stored.path.partition("/")[2] for stored in self._storage.list(self.id)}
+        names = {stored.path.removeprefix(f"{self.id}/") for stored in self._storage.list(self.id)}
         if names == {COMMITTED}:  # a prune has deleted all else, and this alone would pass for a damaged backup
             self._committing = False
         if names & {ABANDONED, PRUNED} or not names >= written:
@@ -228,7 +242,8 @@ class Upload:
             self._finish_oldest()
 
     def _finish_oldest(self) -> None:
-        file = result_of(self._pending[0][0])
+        oldest, _ = self._pending[0]
+        file = result_of(oldest)
         self._pending.popleft()
         self._files.append(file)
         if file.path.startswith(self.id):
@@ -244,9 +259,9 @@ class Upload:
         file = BackupFile(name, f"{self.id}/{name}", size, sha256)
         self._write(name, content.pop())
         try:
-            deque(read_checked(self._storage, file), 0)
+            deque(read_checked(self._storage, file), maxlen=0)  # reading it to its end checks it
         except Corruption:
-            self._check_folder()
+            self._check_folder()  # a prune may have deleted it
             raise Corruption("the repository returned other bytes than it was given", path=file.path) from None
         return replace(file, etag=self._storage.etag(file.path) or "")
 

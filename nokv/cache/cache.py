@@ -83,8 +83,9 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
 
     _store: Store  # in the view of a transaction, a Batch
     _entries: Entries
-    _ticket: Ticket | None = None  # see engine/copies.py
-    _copies = 0
+    # A process that unpickles the same cache several times gets one shared object (engine/copies.py).
+    _ticket: Ticket | None = None  # identifies this cache in its pickles
+    _copies = 0  # the number of times that this object was unpickled and has not been closed yet
 
     def __init__(
         self,
@@ -108,14 +109,17 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
         self._open(location, changes, serializer, namespace, options | {"read_only": read_only})
 
     def _open(self, location: Any, changes: Settings, serializer: Any, namespace: str, options: dict[str, Any]) -> None:
+        """Open the store for a cluster or a directory. `changes` are the settings that replace the stored ones."""
         if "/" in namespace:
             raise UsageError(f"the namespace {namespace!r} contains a slash")
         self._serializer = make_serializer(serializer)
         self._given_serializer = serializer  # for a pickle of this cache
+
         place = locate(location, names_are_paths=True)
         if isinstance(place, Address):
             from nokv.cache.cluster import ClusterStore
 
+            # Keep the caller's own text if it contains the address.
             is_spelled_out = isinstance(location, str) and place.hosts[0] in location
             self.location: str = location if is_spelled_out else place.url
             self._options = _client_options(options, place)
@@ -124,6 +128,7 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
             self.location = os.path.abspath(place)
             self._options = {name: value for name, value in options.items() if name not in CLIENT_OPTIONS}
             store = DirectoryStore(self.location, namespace, changes, self._options)
+
         self._store = store
         self.read_only = store.read_only
         self._entries = Entries(store, self._serializer)
@@ -184,7 +189,7 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
         return _Values(self)
 
     def __len__(self) -> int:
-        return self._store.look(lambda db: int(db.count(prefix=self._entries.name_prefix)), 0)
+        return self._store.look(lambda db: int(db.count(prefix=self._entries.name_prefix)), default=0)
 
     def __bool__(self) -> bool:
         return True
@@ -204,6 +209,7 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
             return self._set(store, name, entry, expires_ms)
 
     def _set(self, store: Store, name: bytes, entry: bytes, expires_ms: int) -> bool:
+        """Write an encoded entry, and count it towards the size limit. Return False if it is too large to be kept."""
         db = store.db
         try:
             if self.read_only:
@@ -241,6 +247,7 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
         return all_kept
 
     def _set_together(self, batch: list[tuple[bytes, bytes]], expires_ms: int) -> bool:
+        """Write (name, entry) pairs in one transaction. Return False if one is too large to be kept."""
         sizes = self._store.write(
             lambda txn: [self._entries.put(txn, name, entry, expires_ms) for name, entry in batch]
         )

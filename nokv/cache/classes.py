@@ -34,8 +34,12 @@ def stored_name(kind: type) -> str:
     listed = _in_module(name)
     if listed is kind:
         return name
-    if listed is not None or _first_owners.setdefault(name, weakref.ref(kind))() is not kind:
+    if listed is not None:  # Its module has replaced it.
         name = _private_name(kind)
+    else:
+        first_owner = _first_owners.setdefault(name, weakref.ref(kind))
+        if first_owner() is not kind:
+            name = _private_name(kind)
     _unlisted[name] = kind
     return name
 
@@ -58,6 +62,7 @@ def _private_name(kind: type) -> str:
 
 
 def _in_module(name: str) -> type | None:
+    """Return the class that a loaded module has under the name "module:qualified.name", or None."""
     module, _, path = name.partition(":")
     found: object = sys.modules.get(module)
     for part in path.split("."):

@@ -1,7 +1,8 @@
 """The store of a cache in a cluster.
 
-Noting reads and fetching the settings takes several requests and a replicated write. A thread does that here, so that a
-hit costs one request. The thread starts with the first read, and ends when there has been none for a while.
+A cache *notes* its reads: it records which entries were read, so that eviction can spare them. That and fetching the
+settings takes several requests and a replicated write. A thread does it here, so that a hit costs one request. The
+thread starts with the first read, and ends when there has been none for a while.
 """
 
 from __future__ import annotations
@@ -25,7 +26,9 @@ IDLE_ROUNDS_MAX = 20  # the thread ends after this many rounds without a read
 
 
 class ClusterStore(Store):
-    """`db` is UNOPENED until a call has found the cache's keys in the cluster."""
+    """A `Store` that reaches its database through a client.
+
+    `_client` is UNOPENED until `open`, and `db` until a call has found the cache's keys. `release` resets both."""
 
     def __init__(self, location: str, namespace: str, changes: Settings, options: dict[str, Any]) -> None:
         super().__init__(location, namespace, changes, options)
@@ -56,7 +59,11 @@ class ClusterStore(Store):
         return super().recover(db, error, attempt)
 
     def look(self, step: Callable[[Any], T], default: T) -> T:
-        if self._stored is None or not self._start_noting():
+        """Run a step that only reads. The thread notes the reads, once the stored settings are known."""
+        if self._stored is None:
+            return super().look(step, default)
+        has_thread = self._start_noting()
+        if not has_thread:
             return super().look(step, default)
         db = self.db
         try:
@@ -74,6 +81,7 @@ class ClusterStore(Store):
         return self._noting
 
     def _note(self) -> None:
+        """The thread's loop. Each round waits for REFRESH_S, and then notes the reads that have come meanwhile."""
         idle_rounds = 0
         try:
             while idle_rounds < IDLE_ROUNDS_MAX and not self._stopping.wait(REFRESH_S):
@@ -101,4 +109,5 @@ class ClusterStore(Store):
 
     def forked(self) -> None:
         super().forked()
-        self._stopping, self._noting = threading.Event(), False
+        self._stopping = threading.Event()
+        self._noting = False  # the thread exists only in the parent

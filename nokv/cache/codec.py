@@ -111,7 +111,7 @@ def stable_repr(value: Any, serializer: Serializer | None = None, use: Use = Use
     An argument of a memoized function also has another text if its dicts have another order, or if it has attributes
     that `==` ignores."""
     try:
-        return _repr(value, serializer, use, {}, {})
+        return _repr(value, serializer, use, texts={}, pickled={})
     except RecursionError:
         message = f"this {type(value).__name__} contains itself or is nested too deeply to be part of a cache key"
         raise UsageError(message, hint="leave it out of memoize's key") from None
@@ -208,13 +208,14 @@ def encode_key(key: Any, serializer: Serializer | None = None) -> bytes:
 
 
 def decode_key(data: bytes, serializer: Serializer | None = None) -> Any:
+    """Return the key or the tag that `encode_key` has encoded. Raises Malformed and UsageError."""
     if data[:1] == b"b":
         return data[1:]
     try:
         text = data[1:].decode(errors="surrogatepass")
         if data[:1] == b"s":
             return text
-        if text.isdigit():
+        if text.isdigit():  # the usual `stable_repr`, which needs no parser
             return int(text)
         import ast
 
@@ -345,7 +346,7 @@ def decode_value(entry: bytes, serializer: Serializer | None) -> Any:
             return loads(entry[start:].decode("utf-8", "surrogatepass"))
         if code == RECORD:
             (mode,) = NUMBER.unpack_from(entry, start)
-            return Record(mode, decode_value(entry[start + NUMBER_BYTES :], None))
+            return Record(mode, decode_value(entry[start + NUMBER_BYTES :], serializer=None))
     except UnknownClass:
         raise
     except _MALFORMED as error:

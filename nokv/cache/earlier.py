@@ -3,6 +3,9 @@
 Such a cache stays where it is, because processes of the earlier release may still use it. Its prefix does not prove
 that a key is the cache's, so each row is also checked for the form that a cache gives it. Any other row is the
 program's: the cache does not see it, and never changes it.
+
+The *mark* is the bytes with which all keys of a newer cache begin (keyspace.py). The *sweep* is the eviction, whose
+state has the cache's clock for access times (sweeper.py).
 """
 
 from __future__ import annotations
@@ -38,31 +41,33 @@ def is_cache_row(name: bytes, value: bytes, read_state: Callable[[], bytes | Non
 
     docs/internals/formats/cache.md lists the kinds of rows."""
     kind, key = name[:1], name[1:]
-    if kind == b"e":
+    if kind == b"e":  # an entry
         return _is_key(key) and _is_entry(value, read_state)
-    if kind == b"u":
+    if kind == b"u":  # the access time of an entry's last read
         return _is_key(key) and len(value) == 4 and _is_access_time(value, read_state)
-    if kind == b"x":
+    if kind == b"x":  # the expiry of an entry
         return _is_key(key) and len(value) == 8 and int.from_bytes(value, "little") < NUMBER_MAX
-    if kind == b"o":
+    if kind == b"o":  # the position of a key in diskcache's Index, or without a key the last position
         return (not key or _is_key(key)) and _is_position(value)
-    if kind == b"p":
+    if kind == b"p":  # the key at a position
         return _is_position(key) and _is_key(value)
-    if kind == b"l":
+    if kind == b"l":  # the lease of the caller that computes a memoized result
         return len(value) == TOKEN_BYTES or value == b"failed"
-    if name == b"c":
+    if name == b"c":  # the settings
         return decode_settings(value) is not None
-    if name == b"s":
+    if name == b"s":  # the state of the sweep
         return stored_access_time(value) is not None
-    return name == b"t" and len(value) == 16
+    return name == b"t" and len(value) == 16  # diskcache's counts of hits and misses
 
 
 def _is_key(key: bytes) -> bool:
+    """Return True for an encoded key. Its first byte says that it is text, bytes, a repr, or a hash."""
     return key[:1] in (b"s", b"b", b"r") or (key[:1] == b"h" and len(key) == HASHED_KEY_BYTES)
 
 
 def _is_entry(value: bytes, read_state: Callable[[], bytes | None]) -> bool:
-    if len(value) < HEAD_BYTES or value[0] & 0xF0 != BYTES:
+    """Return True if `value` has the head of an entry: a kind of this format, and a plausible access time."""
+    if len(value) < HEAD_BYTES or value[0] & 0xF0 != BYTES:  # all kinds have the same high four bits
         return False
     if value[0] & DETAILED and len(value) < HEAD_BYTES + DETAILS.size:
         return False
@@ -86,7 +91,8 @@ class EarlierKeys(Adapter):
 
     def __init__(self, handle: Any, prefix: bytes) -> None:
         super().__init__(handle)
-        self._prefix, self._text_entries = prefix, prefix + b"es"
+        self._prefix = prefix
+        self._text_entries = prefix + b"es"  # the prefix of the entries whose keys are text
         self._read_state = partial(handle.get, _unmarked(prefix) + b"s")
 
     def within(self, txn: Any) -> Adapter:
@@ -114,7 +120,7 @@ class EarlierKeys(Adapter):
         rows = (
             (MARK + key, value) for key, value in self.handle.scan(_unmarked(start), _unmarked(end), reverse=reverse)
         )
-        return islice((row if values else row[0] for row in rows if self._owns(*row)), limit)
+        return islice(((key, value) if values else key for key, value in rows if self._owns(key, value)), limit)
 
     def _rows(self, prefix: bytes) -> Iterator[Row]:
         return self.scan(prefix, successor(prefix) or b"")
@@ -134,7 +140,7 @@ class EarlierKeys(Adapter):
     def put_many(self, pairs: list[Row]) -> None:
         """Store the pairs whose keys are not the program's. Only the notes of reads come here, and may be left out."""
         found = self.handle.get_many([_unmarked(key) for key, _ in pairs])
-        free = [pair for pair, old in zip(pairs, found, strict=True) if not self._is_foreign(pair[0], old)]
+        free = [(key, value) for (key, value), old in zip(pairs, found, strict=True) if not self._is_foreign(key, old)]
         self.handle.put_many([(_unmarked(key), value) for key, value in free])
 
     def delete(self, key: bytes) -> None:
@@ -145,7 +151,7 @@ class EarlierKeys(Adapter):
         """Delete the rows one by one, because the range may also hold keys of the program."""
         for rows in _batches(self._rows(prefix)):
             delete = partial(_delete_rows, rows)
-            if hasattr(self.handle, "commit"):
+            if hasattr(self.handle, "commit"):  # it is a transaction already
                 delete(self.handle)
             else:
                 self.handle.run(delete)
@@ -157,13 +163,15 @@ def copying_steps(db: Any, prefix: bytes) -> Iterator[Callable[[Any], None]]:
     Release 0.3.0 stored no settings, and a state only once it had swept. Without either, nothing proves that the rows
     are a cache's, so the originals stay."""
     rows = EarlierKeys(db, prefix)._rows(prefix)
-    copied = (row for row in rows if row[0].startswith((prefix + b"e", prefix + b"o", prefix + b"p")))
+    wanted = (prefix + b"e", prefix + b"o", prefix + b"p")  # the entries, and their positions in an Index
+    copied = ((key, value) for key, value in rows if key.startswith(wanted))
     return (partial(_put_rows, batch, prefix + b"e") for batch in _batches(copied))
 
 
 def _put_rows(rows: list[Row], entries: bytes, txn: Any) -> None:
+    """Write the rows. The keys with the prefix `entries` keep their expiry, and are left out if that has passed."""
     for key, value in rows:
-        expires_ms = entry_details(value)[0] if key.startswith(entries) else 0
+        expires_ms, _tag = entry_details(value) if key.startswith(entries) else (0, b"")
         if not expires_ms:
             txn.put(key, value)
         elif 0 < (ttl_ms := expires_ms - time.time_ns() // 1_000_000) < NUMBER_MAX:
@@ -178,9 +186,9 @@ def _delete_rows(rows: list[Row], txn: Any) -> None:
 def _batches(rows: Iterable[Row]) -> Iterator[list[Row]]:
     batch: list[Row] = []
     size = 0
-    for row in rows:
-        batch.append(row)
-        size += len(row[0]) + len(row[1])
+    for key, value in rows:
+        batch.append((key, value))
+        size += len(key) + len(value)
         if len(batch) == BATCH_ROWS_MAX or size >= BATCH_BYTES_MAX:
             yield batch
             batch, size = [], 0

@@ -3,6 +3,8 @@
 `nokv.Cache` and nokv.compat.diskcache are both built on this class. Three words are kept apart here: a *key* is the
 program's object, a *name* is the bytes under which the database has it, and an *entry* is the encoded value together
 with its access time, its expiry and its tag.
+
+An `expires_ms` is a Unix time, or 0 for an entry that does not expire. A `tag` is encoded, and empty if there is none.
 """
 
 from __future__ import annotations
@@ -114,7 +116,8 @@ class Entries:
 
     # -- reads --------------------------------------------------------------------------------------------------------
     def fetch(self, name: bytes) -> bytes | None:
-        return self.store.look(lambda db: cast("bytes | None", db.get(name)), None)
+        """Return the entry with this name, or None for a miss."""
+        return self.store.look(lambda db: cast("bytes | None", db.get(name)), default=None)
 
     def fetch_again(self, name: bytes, db: Database, error: NoKVError) -> bytes | None:
         """Continue a `fetch` whose first attempt, which the compiled `get` has made on `db`, raised `error`."""
@@ -235,6 +238,7 @@ class Entries:
             yield self.name_prefix + row.removeprefix(self._expiry_prefix), int.from_bytes(expiry, "little")
 
     def may_have_expired_keys(self) -> bool:
+        """Return True if the list has any row."""
         return self.store.lists_expired and any(self._listed())
 
     def keys_with_expired(self) -> list[Any]:

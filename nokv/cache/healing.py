@@ -9,6 +9,9 @@ Other processes may have the database open, and may be idle for days. It is ther
     5. remove the old files
 
 A crash at any point leaves the old generation, which the next process replaces, or the new one.
+
+A *generation* is one database of a cache's directory, and the *label* is a file with a copy of the caches' size limits
+(layout.py). The *control page* is the shared memory of the processes that have the database open.
 """
 
 from __future__ import annotations
@@ -43,7 +46,8 @@ from nokv.errors import Busy, Corruption, NoKVError
 
 __all__ = ["replace_generation"]
 
-LOCK_S, PAUSE_S = 60.0, 0.01
+LOCK_S = 60.0  # how long to wait for another process that replaces the database
+PAUSE_S = 0.01  # between the attempts to take its lock
 NOTICE_S = 0.05  # a process whose control page has been removed notices that before it writes after this time
 
 
@@ -57,14 +61,20 @@ def replace_generation(location: str, number: int, namespace: str, label: Label)
         # If nothing says that this is a cache, look at it before any process is disturbed.
         if not label.limits and not _is_disposable(old, copy, _repair_copy(old, copy, files), namespace, label):
             return None
+
         with _retired(old, files) as lost_last_writes:
+            # Repair a copy. If any of its entries might be outdated, begin with an empty database instead.
             report = _repair_copy(old, copy, files)
             if not _is_disposable(old, copy, report, namespace, label):
                 return None
-            kept = report is not None and not lost_last_writes and _delete_doubtful(old, copy, report)
+            kept = False
+            if report is not None and not lost_last_writes:
+                kept = _delete_doubtful(old, copy, report)
             if not kept:
                 _make_folder(copy, location, files)
                 nokv.open(copy, durability="sync").close()
+
+            # Make it the current generation.
             label.save()
             files.rename(copy, new)
             files.sync_dir(location)
@@ -87,6 +97,8 @@ def _workshop(path: str, location: str) -> Iterator[str]:
             _make_folder(path, location, OsFiles(), fresh=False)
         with contextlib.ExitStack() as stack:
             try:
+                # -1 means that `path` is not relative to an open directory. The lock counts only if the folder is still
+                # there, because its previous owner removes it.
                 lock = Descriptor(-1, path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
                 stack.callback(lock.close)
                 locked = try_lock(lock, fcntl.LOCK_EX) and os.path.samestat(os.fstat(lock.fileno()), os.stat(path))
@@ -101,6 +113,7 @@ def _workshop(path: str, location: str) -> Iterator[str]:
 
 
 def _make_folder(path: str, location: str, files: OsFiles, *, fresh: bool = True) -> None:
+    """Create a folder with the permissions of `location`. With `fresh`, an existing one is removed first."""
     if fresh:
         shutil.rmtree(path, ignore_errors=True)
     files.makedirs(path)
@@ -122,7 +135,7 @@ def _retired(path: str, files: OsFiles) -> Iterator[bool]:
         except (NoKVError, OSError):  # the control page is gone or damaged
             time.sleep(NOTICE_S)
         else:
-            stack.callback(folder.leave, bool)
+            stack.callback(folder.leave, bool)  # `bool` serves as a callback that does nothing
             retire(folder.page)
             try:
                 check_end(held, path, folder.page)
@@ -149,7 +162,7 @@ def _delete_doubtful(old: str, copy: str, report: RepairReport) -> bool:
 
     If the damaged database can still be opened, it confirms each entry that it can read."""
     doubtful = [(lost.start, lost.end) for lost in report.lost_ranges if lost.stale]
-    if report.lost_elsewhere:
+    if report.lost_elsewhere:  # The keys of that loss are unknown, so all are doubtful.
         doubtful = [(b"", None)]
     if not doubtful:
         return True
@@ -172,6 +185,7 @@ def _delete_doubtful(old: str, copy: str, report: RepairReport) -> bool:
 
 
 def _confirms(damaged: nokv.DB | None, key: bytes, value: bytes) -> bool:
+    """Return True if the damaged database can read `key`, and has this value for it."""
     try:
         return damaged is not None and damaged.get(key) == value
     except Corruption:
@@ -219,6 +233,7 @@ def _is_disposable(old: str, copy: str, report: RepairReport | None, namespace: 
     if other_data or unknown - {namespace} or any(limit_of(settings) is None for settings in known.values()):
         return False
     prefixes = sorted(f"{name}/".encode() for name in {namespace, *label.limits, *known})
+    # It must also stay if some of the lost keys were a program's.
     if report is not None and any(_reaches_beyond(lost, prefixes) for lost in report.lost_ranges):
         return False
 

@@ -1,6 +1,6 @@
 """What a cache keeps in its directory besides the database: its generations and its label.
 
-Generation 0 is the database in the directory itself. A cache that heals continues in the next one, which is a folder.
+Generation 0 is the database in the directory itself. A damaged one is replaced by the next, in a folder (healing.py).
 The label is a file with a copy of the size limits, because they are needed before the database is open, and when it
 cannot be opened.
 
@@ -30,7 +30,7 @@ __all__ = ["Label", "generation_path", "generations", "is_entry", "marked_prefix
 GENERATION = "nokv-generation-"
 LABEL_BYTES_MAX = 1 << 20
 LIMITS = ("size_limit", "eviction_policy", "cull_limit")  # the settings that decide about eviction
-ENTRY_HEADS = (b"eb", b"eh", b"er", b"es")
+ENTRY_HEADS = (b"eb", b"eh", b"er", b"es")  # "e" for an entry, and the kind of its key: bytes, hash, repr or text
 
 
 def generation_path(location: str, number: int) -> str:
@@ -43,7 +43,8 @@ def generations(location: str) -> list[int]:
     found = [0]
     with contextlib.suppress(OSError):  # the open reports it
         for name in os.listdir(location):
-            if name.startswith(GENERATION) and (digits := name.split("-")[2]).isdecimal():
+            digits, _, _checksum = name.removeprefix(GENERATION).partition("-")
+            if name.startswith(GENERATION) and digits.isdecimal():
                 path = generation_path(location, int(digits))
                 if path == f"{location}/{name}" and os.path.isdir(path) and not os.path.islink(path):
                     found.append(int(digits))
@@ -54,30 +55,35 @@ class Label:
     """The label of a directory. One that is missing or damaged has no limits."""
 
     def __init__(self, location: str) -> None:
-        self.location, self._path = location, f"{location}/{CACHE_LABEL}"
+        self.location = location
+        self._path = f"{location}/{CACHE_LABEL}"
         self.limits: dict[str, Settings] = {}  # by namespace
         self.other_data = False  # the database holds more than these caches
         self.foreign_top = False  # the files of generation 0 may be something else than a cache
-        self._saved = b""
+        self._saved = b""  # the content of the file when it was read
         fill_standard_descriptors()
         with contextlib.suppress(OSError), open(os.open(self._path, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
             self._saved = file.read(LABEL_BYTES_MAX)
         self.decode(self._saved)
 
     def decode(self, data: bytes) -> None:
-        body = data[len(CACHE_LABEL_MAGIC) + 4 :]
-        if data[: len(CACHE_LABEL_MAGIC) + 4] == CACHE_LABEL_MAGIC + crc32c(body).to_bytes(4, "little"):
+        """Adopt the content of a label's file, unless it is damaged."""
+        head_bytes = len(CACHE_LABEL_MAGIC) + 4  # with the checksum
+        head, body = data[:head_bytes], data[head_bytes:]
+        if head == CACHE_LABEL_MAGIC + crc32c(body).to_bytes(4, "little"):
             with contextlib.suppress(Malformed, ValueError, TypeError, AttributeError, OverflowError):
-                limits, other_data, foreign_top = decode_value(body, None)
+                limits, other_data, foreign_top = decode_value(body, serializer=None)
                 for settings in limits.values():
-                    limit_of(settings)
+                    limit_of(settings)  # raises if they are malformed
                 self.limits, self.other_data, self.foreign_top = limits, bool(other_data), bool(foreign_top)
 
     def encode(self) -> bytes:
-        body = encode_entry([self.limits, self.other_data, self.foreign_top], 0, 0, b"", None)
+        fields = [self.limits, self.other_data, self.foreign_top]
+        body = encode_entry(fields, access_time=0, expires_ms=0, tag=b"", serializer=None)
         return CACHE_LABEL_MAGIC + crc32c(body).to_bytes(4, "little") + body
 
     def note(self, namespace: str, settings: Settings) -> None:
+        """Copy the limits from the settings of one cache. `save` writes them."""
         self.limits[namespace] = {key: settings[key] for key in LIMITS if key in settings}
 
     @property
@@ -103,7 +109,9 @@ class Label:
 
 
 def is_entry(key: bytes) -> bool:
-    return key.partition(b"/")[2].startswith(ENTRY_HEADS)
+    """Return True if a key of the database has the form of a cache's entry."""
+    _namespace, _, name = key.partition(b"/")
+    return name.startswith(ENTRY_HEADS)
 
 
 def survey(db: Any) -> tuple[dict[str, Settings | None], bool]:
@@ -113,10 +121,13 @@ def survey(db: Any) -> tuple[dict[str, Settings | None], bool]:
     prefixes += marked_prefixes(db)
     caches: dict[str, Settings | None] = {}
     for prefix in prefixes:
+        # The row "c" has a cache's settings, and "s" the state of its eviction.
         settings = decode_settings(db.get(prefix + b"c"))
         if settings is None and stored_access_time(db.get(prefix + b"s")) is not None:
             settings = {}
-        caches[prefix.removeprefix(MARK)[:-1].decode(errors="replace")] = settings
+        namespace = prefix.removeprefix(MARK).removesuffix(b"/")
+        caches[namespace.decode(errors="replace")] = settings
+    # A family with an id other than 0, which is that of the plain one, counts as other data.
     return caches, other_keys or any(db._versions.families.values())
 
 
@@ -125,8 +136,11 @@ def marked_prefixes(db: Any) -> list[bytes]:
     prefixes: list[bytes] = []
     start, end = MARK, successor(MARK)
     while keys := list(db.scan(start, end, values=False, limit=1)):
-        prefixes.append(keys[0].partition(b"/")[0] + b"/")
-        start = max(successor(prefixes[-1]) or b"", keys[0] + b"\0")
+        (key,) = keys
+        marked_namespace, _, _ = key.partition(b"/")
+        prefixes.append(marked_namespace + b"/")
+        # Skip the other keys of this cache. A key without a slash is not under its prefix, but must be passed too.
+        start = max(successor(prefixes[-1]) or b"", key + b"\0")
     return prefixes
 
 

@@ -3,6 +3,9 @@
 A stored name never makes this module import anything but the standard modules below. An object of the program's own
 classes is restored only if the program has loaded its class (classes.py). No constructor of a named tuple or a
 dataclass is called. A msgspec struct or a pydantic model is decoded by its library, which validates it.
+
+An object becomes the name of its *family* and a list of *parts*. The family is a standard type such as "Decimal", or
+"enum", "namedtuple", "dataclass", "struct" or "model". For these five, the first part is the name of the class.
 """
 
 import contextlib
@@ -43,6 +46,7 @@ def _text(value: Any) -> Parts:
 
 
 def _clock(value: Any) -> Parts:
+    """Return the parts of a time or a datetime."""
     return [value.replace(tzinfo=None).isoformat(), value.fold, value.tzinfo]
 
 
@@ -102,14 +106,18 @@ def describe(value: Any, use: Use = Use.VALUE, *, records: bool = True) -> tuple
     Without `records`, structs, models and the objects that only arguments may hold are left to the serializer."""
     kind = type(value)
     family = _family(kind)
+
+    # An argument is never restored, so some objects without a family can be described too.
     if family is None and use is Use.ARGUMENT:
         name = class_name(kind)
         if name in _LOCKS:
             return "lock", []
         if records and name in _ARGUMENTS_ONLY:
             return kind.__name__, _ARGUMENTS_ONLY[name](value)
-    if family is None or (family == "ZoneInfo" and value.key is None):
+    if family is None or (family == "ZoneInfo" and value.key is None):  # A zone from a file has no name.
         return None
+
+    # A function can also see the attributes that the parts leave out.
     others = _other_attributes(value, family) if use is Use.ARGUMENT else {}
     if family in _RECORDS and not records and not others:
         return None
@@ -118,6 +126,7 @@ def describe(value: Any, use: Use = Use.VALUE, *, records: bool = True) -> tuple
 
 
 def _parts(value: Any, family: str, use: Use) -> Parts:
+    """Return the parts of an object of this family."""
     if family in _STANDARD:
         return _STANDARD[family].parts(value)
     kind = type(value)
@@ -182,18 +191,20 @@ def restore(name: str, parts: Parts) -> Any:
     """Return the object that `describe` took apart. Raises UnknownClass, and errors of many types for wrong parts."""
     if (standard := _STANDARD.get(name)) is not None:
         return standard.make(getattr(import_module(standard.module), name), *parts)
-    title, *parts = parts
+    title, *other_parts = parts
     kind: Any = find_class(title)
     if not isinstance(kind, type) or _family(kind) != name:
         raise UnknownClass(f"the cache has an object of the class {title}, which is not loaded", hint="import it first")
-    return _instance(name, kind, parts)
+    return _instance(name, kind, other_parts)
 
 
 def _instance(family: str, kind: Any, parts: Parts) -> Any:
-    """Make an object of a program's class from the result of `_parts`, without the name of the class."""
+    """Make an object of a program's class from the result of `_parts`, without the name of the class.
+
+    Each branch returns only if the parts still fit the class. Otherwise this raises UnknownClass."""
     if family == "enum":
         member_name = parts[0]
-        if member_name is None:
+        if member_name is None:  # a combination of flags
             _, member_value = parts
             return kind(member_value)
         if member_name in kind.__members__:

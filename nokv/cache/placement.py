@@ -5,6 +5,9 @@ meet it. A directory that holds only caches uses its plain family, which is fast
 stays where it is. The key with the settings records the choice.
 
 See docs/internals/formats/cache.md.
+
+A cache's `prefix` begins all its keys. It consists of the *mark* (keyspace.py), the namespace and a slash. "The keys"
+of a cache, or its *keyspace*, is an object with the methods of a database that reaches them.
 """
 
 from __future__ import annotations
@@ -42,7 +45,9 @@ def find_keyspace(db: Any, prefix: bytes, txn: Any = None) -> Any:
 
 
 def make_keyspace(db: Any, prefix: bytes, settings: bytes, *, holds_only_caches: bool) -> Any:
-    """Create a cache with these encoded settings, unless another process does that first. Return its keys."""
+    """Create a cache with these encoded settings, unless another process does that first. Return its keys.
+
+    It goes into the plain family if the database `holds_only_caches`, or has no families."""
     family = None if holds_only_caches else _family(db, create=True)
     keyspace = db if family is None else FamilyKeys(db, family)
 

@@ -4,6 +4,10 @@ How much these take depends on the values, the number of writers and the speed o
 directory. When it is full, they wait until garbage has been removed. In a cache that evicts anyway, each such wait also
 takes a little room from the entries, and each write gives some back. The entries therefore settle at a size at which
 waits are rare.
+
+The *sweeper* evicts entries, and a writer *pays* it: it records what it has written, and evicts as much (sweeper.py).
+One thread of all processes makes room at a time, which is called having the *turn*. A *namespace* is one of several
+caches in a directory. Throughout, `limit` is the size limit of this one in bytes.
 """
 
 from __future__ import annotations
@@ -38,7 +42,7 @@ MERGED_SHARE = 0.1  # a merge copies about this share of the tables before it fr
 TURN_S_MAX = 5.0  # the process with the turn is taken to be stopped if no table has changed for this long
 TURN_PAUSE_S = 0.005
 OTHERS_S = 1.0  # the room of other namespaces is looked up this often, and before each wait
-OWN_NAME = rf"\d{{6,}}\.(sst|val|wal|free)|MANIFEST-\d+|{PARTIAL}.*"
+OWN_NAME = rf"\d{{6,}}\.(sst|val|wal|free)|MANIFEST-\d+|{PARTIAL}.*"  # the names of the engine's files
 
 
 class _Turn(threading.local):
@@ -57,19 +61,20 @@ class DiskSpace:
         self._credit = 0  # the bytes that this process may write before it measures again
         self._unavoidable = 0  # the size of the files that stayed when waiting and evicting last failed to make room
         self._others_bytes = 0  # the room of the other namespaces
-        self._others_due = 0.0
-        self._waits_for_turn = True
+        self._others_due = 0.0  # the monotonic time after which that is looked up again
+        self._waits_for_turn = True  # False after a wait has timed out, until this process gets the turn
         self._thread = _Turn()
 
     def pay(self, db: Any, sweeper: Sweeper, limit: int) -> None:
         """Call `sweeper.pay`, and then wait if the directory is full."""
+        # Deduct about the bytes written since the last call: one step, and the amount by which that was overdrawn.
         self._credit += sweeper.credit - sweeper.step_bytes
         sweeper.pay(db, self._thread.replaced)
         if self._credit <= 0:  # a large cache has many files, so it is not measured with each step
             self._credit = limit // STEPS_PER_LIMIT
-            if self._excess(db, limit, 0) > 0:
+            if self._excess(db, limit, more=0) > 0:
                 with self.turn(db):
-                    self.make_room(db, sweeper, limit, 0, 0)
+                    self.make_room(db, sweeper, limit, size=0, replaced=0)
 
     def make_room(self, db: Any, sweeper: Sweeper, limit: int, size: int, replaced: int) -> None:
         """Make room for an entry of `size` bytes that replaces one of `replaced` bytes, if the directory has too
@@ -77,14 +82,15 @@ class DiskSpace:
         only for the bytes that the write adds."""
         if size:  # `pay` follows in the same turn
             self._thread.replaced = replaced
-            self._thread.is_rewriting = 2 * replaced > size
+            self._thread.is_rewriting = 2 * replaced > size  # it adds `size - replaced`
 
         # The entry counts twice, because it is in the log and in a value file until its segment is freed.
         if (over := self._excess(db, limit, 2 * size)) <= 0:
             return
         earlier = _file_sizes(db.path)
         total = limit + self._others_bytes
-        margin, share = int(FREED_SHARE * total), limit / total
+        margin = int(FREED_SHARE * total)
+        share = limit / total  # this namespace's part of the directory
 
         # 1. A cache whose entries fit may borrow some room. One that evicts anyway gives up a little, to wait less.
         needed = 2 * max(size - replaced, 0)
@@ -98,13 +104,15 @@ class DiskSpace:
         database_of(db)._compact_garbage(over + margin)
         if _log_bytes(db) > margin and self._excess(db, limit, needed) > 0:
             # The segment of a large entry may outlive its flush. Only another flush frees it, which needs a write.
-            sweeper.withhold(db, 0)
+            sweeper.withhold(db, size=0)
             database_of(db).flush()
 
         # 3. Evict for this namespace's share of what is still too much.
         may_evict = overflows or not self._others_bytes  # otherwise the excess may be that of another namespace
-        if may_evict and (over := self._excess(db, limit, needed)) > 0 and sweeper.shrink(db, int(share * over)):
-            database_of(db)._compact_garbage(over + margin)
+        if may_evict and (over := self._excess(db, limit, needed)) > 0:
+            has_shrunk = sweeper.shrink(db, int(share * over))
+            if has_shrunk:
+                database_of(db)._compact_garbage(over + margin)
 
         # 4. If even that was not enough, remember it, so that the next writes do not wait needlessly.
         if self._excess(db, limit, needed) > 0:
@@ -136,12 +144,15 @@ class DiskSpace:
         A namespace that is far from its own limit gets room for its entries and as much garbage. The log may have been
         sized for that limit, so the namespaces also get the part of it that this cache does not explain."""
         whole = database_of(db)
+        # Any named family, and any key that is no cache's, counts as data without a limit.
         if isinstance(db, FamilyKeys) or any(whole._versions.families.values()):
             return None
         if isinstance(db, Adapter):  # a cache in the layout of release 0.4.0
             return 0 if _holds_only(whole, self._prefix.removeprefix(MARK)) else None
         if not _holds_only(whole, MARK):
             return None
+
+        # Add up the other caches. The row "c" has a cache's settings, and "s" the state of its sweeper.
         limits = room = 0
         for prefix in marked_prefixes(whole):
             if prefix != self._prefix:
@@ -184,11 +195,13 @@ def _lock(descriptor: int, page: ControlPage, timeout_s: float) -> bool:
         if waited_s >= timeout_s:
             return False
         time.sleep(TURN_PAUSE_S)
+        # A changed manifest shows that work goes on, so the time begins again.
         waited_s = waited_s + TURN_PAUSE_S if manifest == page[Word.MANIFEST] else 0.0
         manifest = page[Word.MANIFEST]
 
 
 def _holds_only(db: Any, prefix: bytes) -> bool:
+    """Return True if all keys of the plain family begin with `prefix`."""
     before = db.scan(None, prefix, values=False, limit=1)
     after = db.scan(successor(prefix), values=False, limit=1)
     return next(before, None) is None and next(after, None) is None

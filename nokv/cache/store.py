@@ -3,6 +3,9 @@ add what each kind of database needs.
 
 A call is repeated only after an error that proves that it wrote nothing. Work that follows a write, such as eviction,
 never raises, because the caller would take that for a failure of the write.
+
+A *step* is a function that does the work of one call on a database or a transaction. To *note* a read is to record that
+an entry was used, so that eviction spares it. The *sweeper* evicts, and has the clock for access times (sweeper.py).
 """
 
 from __future__ import annotations
@@ -105,6 +108,7 @@ class Store(StoreCore):
         _stores.add(self)
 
     def open(self) -> None:
+        """Open the directory, or create the client."""
         raise NotImplementedError
 
     def locate(self, db: Any) -> Any:
@@ -130,7 +134,7 @@ class Store(StoreCore):
 
     def name_bytes_max(self) -> int:
         """Return the length of the longest key that the cache can give to `db`."""
-        return self.key_bytes_max - self.look(lambda db: getattr(db, "key_bytes_added", 0), 0)
+        return self.key_bytes_max - self.look(lambda db: getattr(db, "key_bytes_added", 0), default=0)
 
     # -- calls --------------------------------------------------------------------------------------------------------
     def run(self, step: Callable[[Any], T]) -> T:
@@ -182,6 +186,7 @@ class Store(StoreCore):
         self.report("a read", error)
 
     def report(self, what: str, error: Exception) -> None:
+        """Log that `what` has failed, at most once in LOG_S."""
         if monotonic() > self._log_due:
             self._log_due = monotonic() + LOG_S
             log("the cache %s goes on after %s has failed: %s", self.location, what, error)
@@ -202,7 +207,7 @@ class Store(StoreCore):
         key = self.prefix + b"c"  # the row with the settings; see docs/internals/formats/cache.md
         changes = self.pending | (changes or {})
         data = db.get(key)
-        if data is not None and data == self._stored and not changes:
+        if data is not None and data == self._stored and not changes:  # nothing is new
             return
 
         def merged(data: bytes | None) -> Settings:
@@ -213,6 +218,7 @@ class Store(StoreCore):
             txn.put(key, encoded)
             return encoded
 
+        # Write only if that changes something. The transaction reads again, so that no other process's change is lost.
         if merged(data) != decode_settings(data) and not self.read_only:
             data = db.run(store)
         self.settings = merged(data)
@@ -228,7 +234,7 @@ class Store(StoreCore):
             self.sweeper = None
         else:
             sweeper = Sweeper(self.prefix, max(limit, SIZE_LIMIT_MIN), evicts=self.size_limit is not None)
-            sweeper.note(db, set())  # fetch the access time before another thread stamps an entry with it
+            sweeper.note(db, keys=set())  # fetch the access time before another thread stamps an entry with it
             self.sweeper = sweeper
 
     # -- the work between calls ---------------------------------------------------------------------------------------
@@ -239,7 +245,7 @@ class Store(StoreCore):
         self.due = monotonic() + NOTE_S
         try:
             self._exchange(self.db)
-        except Indeterminate as error:
+        except Indeterminate as error:  # The caller's own write has not begun, so its outcome is not in doubt.
             if not self._loaded:
                 self.due = 0.0
             raise Unavailable(f"the cache {self.location} does not answer", hint=error.hint) from error
@@ -274,6 +280,7 @@ class Store(StoreCore):
                     self.report("an eviction", error)
 
     def _sweep(self, db: Database) -> None:
+        """Fetch the settings, and then let the sweeper record this process's writes and evict for them."""
         self._refresh_due = 0.0  # another process may have raised the limit, so never evict by old settings
         self._exchange(db)
         if (sweeper := self.sweeper) is not None and sweeper.credit < 0:
@@ -309,6 +316,7 @@ class Store(StoreCore):
                 db.close()
 
     def forked(self) -> None:
+        """Forget the parent's lock and its unrecorded work. The child of a fork calls this."""
         self.mutex = interrupt_safe(threading.RLock())
         self.read = set()
         if self.sweeper is not None:
@@ -366,13 +374,14 @@ def scan(
     """Yield the pairs of a range. If the database is replaced meanwhile, continue in the new one. With `strict`, a
     failure is never taken for the end of the range."""
     for attempt in range(ATTEMPTS_MAX + 1):
-        db = store.run(lambda db: db)
+        db = store.run(lambda db: db)  # the current database, which is opened if necessary
         try:
             for name, entry in db.scan(start, end, reverse=reverse):
                 start, end = (start, name) if reverse else (name + b"\0", end)  # what is left to scan
                 yield name, entry
             return
         except NoKVError as error:
+            # If the store cannot recover, this error or that of the recovery is raised, or ends the scan as a miss.
             try:
                 if attempt == ATTEMPTS_MAX or not store.recover(db, error, attempt):
                     raise

@@ -20,7 +20,7 @@ __all__ = ["execution"]
 
 def _store_address(context: click.Context, _param: click.Parameter, text: str | None) -> str | None:
     """Return STORE if it is an address. A name sets the parameter `store_id` instead, so that NOKV_DB still applies."""
-    named = re.fullmatch(r"(?:store-)?([0-9]{1,20})", text or "")
+    named = re.fullmatch(r"(?:store-)?([0-9]{1,20})", text or "")  # "store-3", or only "3"
     context.params["store_id"] = int(named[1]) if named else None
     return None if named else text
 
@@ -54,11 +54,15 @@ def execution(
     from nokv.maintenance import views
 
     coordinators = coordinators_of(coordinator, directory)
+
+    # One store was named.
     if store_id is not None:
         store = _address_of(store_id, coordinators)
     if address := store or addr:
         emit("execution", views.execution(address, current_tls(), **filters), output, _text)
         return
+
+    # Otherwise all stores are asked. One that does not answer is reported, and the others are still shown.
     if not coordinators:
         raise UsageError("no store to ask", hint="--addr HOST:PORT for one store, or --db for all stores of a cluster")
     found: list[Mapping[str, object]] = []
@@ -76,6 +80,7 @@ def execution(
 
 
 def _store_addresses(coordinators: list[str]) -> dict[int, str]:
+    """Return the address of each store that has one, by its id."""
     from nokv.maintenance import views
 
     stores = views.stores(coordinators, current_tls(), current_processes("store"))["stores"]
@@ -93,6 +98,7 @@ def _address_of(store_id: int, coordinators: list[str]) -> str:
 
 
 def _text(payload: Execution) -> str:
+    """Format the report of one store: its problems and state, its latest requests, and its region changes."""
     restart = payload["restart"]
     missing = restart["missing_raft_pointers"]
     lines = [
@@ -108,23 +114,25 @@ def _text(payload: Execution) -> str:
         table(
             ["time", "last request", "region", "outcome", "detail"],
             [
-                (time_text(a["time_ms"]), a["kind"], a["region_id"], a["outcome"], a["detail"])
-                for a in payload["last_admission"]
+                (time_text(row["time_ms"]), row["kind"], row["region_id"], row["outcome"], row["detail"])
+                for row in payload["last_admission"]
             ],
         ),
     ]
+
     if waiting := [(row["region_id"], row["state"], row["requests"]) for row in payload["waiting_writes"]]:
         lines += ["", table(["region", "waiting writes", "requests"], waiting)]
+
     changes = [
         (
-            time_text(t["time_ms"]),
-            t["region_id"],
-            _change_text(t, payload["regions"]),
-            t["outcome"],
-            t["publish"],
-            t["detail"],
+            time_text(change["time_ms"]),
+            change["region_id"],
+            _change_text(change, payload["regions"]),
+            change["outcome"],
+            change["publish"],
+            change["detail"],
         )
-        for t in payload["topology"]
+        for change in payload["topology"]
     ]
     if changes:
         lines += ["", table(["time", "region", "change", "outcome", "meta-root", "detail"], changes)]
@@ -138,7 +146,7 @@ def _change_text(change: TopologyRow, regions: list[RegionRow]) -> str:
     """Describe a transition in words. Its id, made in `nokv.metaroot.events`, holds peer ids and keys in hex."""
     stores = {str(peer["peer_id"]): f"store-{peer['store_id']}" for region in regions for peer in region["peers"]}
     match change["transition_id"].split("/"):
-        case ["split", _, _, key] if re.fullmatch(r"(?:[0-9a-f]{2})+", key):
+        case ["split", _, _, key] if re.fullmatch(r"(?:[0-9a-f]{2})+", key):  # whole bytes in hex
             return f"split at {bound(bytes.fromhex(key))}"
         case ["merge", target, source, *_]:
             return f"merge region {source} into region {target}"

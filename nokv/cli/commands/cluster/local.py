@@ -7,6 +7,9 @@ A cluster's directory has a description, `cluster.json`, which lists its process
 be the folder of one machine, whose description names the other machines in `outside`. A whole cluster is ready when
 `up` reports it. A machine cannot wait for that, because the others may start later. It starts its own processes, and
 then supervises them.
+
+A *seed* is a standalone directory that becomes store-1 of a new cluster, which is called its *promotion*. A *unit* is
+the systemd service that runs a machine's folder. Throughout, `given` has the options that the command line has set.
 """
 
 from __future__ import annotations
@@ -271,6 +274,8 @@ def _prepare_machine(directory: str, given: dict[str, Any], *, dashboard: bool) 
         if "insecure_listen" in given:
             raise UsageError("--insecure-listen needs --host")
         return None
+
+    # Refuse the options and the directories that do not fit a machine.
     refused = sorted(given.keys() & LOCAL_ONLY)
     if dashboard:
         refused.append("dashboard")
@@ -294,6 +299,7 @@ def _prepare_machine(directory: str, given: dict[str, Any], *, dashboard: bool) 
 
 
 def _flag(parameter: str) -> str:
+    """Return the option of `up` that sets this parameter."""
     return "--config" if parameter == "topology" else f"--{parameter.replace('_', '-')}"
 
 
@@ -314,11 +320,14 @@ def _run_machine(local: LocalCluster, output: str, *, detach: bool) -> None:
     if not detach and not has_terminal and may_handle_signals:
         signal.signal(signal.SIGHUP, supervisor.reload)  # On a terminal, the signal means that it was closed.
     try:
+        # 1. Start the processes.
         with local.locked(wait=True):  # A supervisor may be restarting the processes that got new options.
             failures = _start_each(local)
         # The supervisor retries a process that has failed, so in the foreground one running process is enough.
         if failures and (detach or not any(record.is_running for record in local.records)):
             raise failures[0]
+
+        # 2. Report them, and say what the operator may still have to do.
         payload = {"directory": str(local.directory), "processes": local.describe()}
         emit("cluster-machine", payload, output, lambda _: _processes_text(local.describe()))
         for failure in failures:
@@ -330,6 +339,8 @@ def _run_machine(local: LocalCluster, output: str, *, detach: bool) -> None:
         if unit is not None and not runs_under_systemd:
             install = Hint("cluster install --db {}", local.directory, needs=Needs.NOTHING, note="as root")
             note(f"\nto run it at boot:  {install}\n")
+
+        # 3. Restart those that die, until a signal comes.
         if not detach:
             note("Ctrl-C stops this machine's processes")
             supervisor.run()

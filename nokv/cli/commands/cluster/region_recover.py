@@ -195,6 +195,8 @@ def _describe(lost: Region, recovery: Recovery, store_id: int) -> dict[str, Any]
     outdated_ts = min((source.outdated_ts for source in sources if source.outdated_ts is not None), default=None)
     peers = [peer for peer in lost.peers if peer.store_id != store_id]
     others = ", ".join(f"peer {peer.peer_id} on store {peer.store_id}" for peer in peers) or "none"
+
+    # The keys come from a replica, from the outdated copy of a store that was catching up, or from nowhere.
     keeps, loses = [], []
     if replicas:
         # This store may have missed a split or a merge, so the keys may be in the replica of another region.
@@ -221,7 +223,8 @@ def _describe(lost: Region, recovery: Recovery, store_id: int) -> dict[str, Any]
 
 def _has_catalog(keys: KeyRange) -> bool:
     """Return True if the range includes the row with the names and ids of the created families."""
-    return Region(0, *keys).contains(CATALOG_KEY)
+    start, end = keys
+    return Region(region_id=0, start_key=start, end_key=end).contains(CATALOG_KEY)
 
 
 def _age_text(timestamp: int) -> str:
@@ -261,6 +264,7 @@ def _fill_steps(emptied: list[KeyRange], cluster: Target) -> list[Hint]:
 
 
 def _bound_options(keys: KeyRange) -> list[str]:
+    """Return the options of `export` that select this range. An empty bound needs none."""
     given = [(option, key) for option, key in zip(("--start", "--end"), keys, strict=True) if key]
     return [word for option, key in given for word in (option, format_key(key))]
 

@@ -31,7 +31,10 @@ def member() -> None:
 def _run(
     addresses: list[str], output: str, action: str, member_text: str = "", *, dry_run: bool = False, confirm: str = ""
 ) -> None:
-    """Carry out a subcommand on the member ID or ID=HOST:PORT, and print the members as they are afterwards."""
+    """Carry out a subcommand on the member ID or ID=HOST:PORT, and print the members as they are afterwards.
+
+    `action` is the name of the subcommand, and `addresses` are those of the meta-root."""
+    # 1. Parse the member. `list` names none, which leaves the id at 0.
     node_id, address = 0, ""
     if "=" in member_text:
         [(node_id, address)] = parse_peers((member_text,), "ID=HOST:PORT").items()
@@ -40,6 +43,7 @@ def _run(
     elif member_text:
         raise UsageError(f"{member_text!r} is not ID=HOST:PORT")
 
+    # 2. Make the change. One that drops a member is confirmed first, with the effect that a dry run reports.
     tls = current_tls()
     done = ""
     if action in ("replace", "remove") and not dry_run and wants_name(confirm):
@@ -48,7 +52,8 @@ def _run(
     if action != "list":
         done = change_member(addresses, action, node_id, address, dry_run=dry_run, tls=tls)
 
-    # "next" is the command that starts a new member.
+    # 3. Print the members. "next" is the command that starts a new one, which differs if the cluster runs from the
+    # folders of several machines.
     expected = (node_id, address) if action in ("add", "replace") and not dry_run else None
     payload: RootMembers = {**members_now(addresses, tls, expected=expected), "done": done}
     if payload["next"] and (folder := current_folder()) is not None and folder.outside is not None:

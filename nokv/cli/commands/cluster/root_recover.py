@@ -66,6 +66,8 @@ def recover(
 
     files, now_ms = OsFiles(), time.time_ns() // 1_000_000
     directory_id = secrets.token_hex(8)
+
+    # 1. Make the plan, from the stores or from the surviving meta-root, and have it confirmed.
     if stores:
         if not addr:
             raise UsageError("a new meta-root needs an address", hint="--addr HOST:PORT")
@@ -73,9 +75,11 @@ def recover(
         plan["node_id"] = node_id
     else:
         plan = plan_from_directory(workdir)
-    _confirm(plan, confirm, dry_run, output)
+    _confirm(plan, confirm, dry_run=dry_run, output=output)
     if dry_run:
         return
+
+    # 2. Rewrite the directory. The result is the meta-root's state machine.
     if stores:
         machine = recovery.rebuild(
             workdir,
@@ -89,6 +93,8 @@ def recover(
         )
     else:
         machine = recovery.recover(workdir, files, address=addr or "", directory=directory_id, time_ms=now_ms)
+
+    # 3. Say what remains to be done.
     state = machine.state
     root = state.roots[plan["node_id"]]
     start = f"nokv meta-root --node-id {root.node_id} --addr {root.address} --workdir {workdir}"
@@ -105,16 +111,18 @@ def _steps_in_folder(workdir: str) -> list[str]:
     """Return the next steps if `nokv cluster up` runs this meta-root, and otherwise none."""
     from nokv.local.cluster import LocalCluster
 
+    # The directory must be that of a meta-root in the description of the folder around it.
     folder = Path(workdir).absolute().parent
     if not (folder / "cluster.json").exists():
         return []
     local = LocalCluster.load(folder)
     if not any(Path(record.workdir).name == Path(workdir).name for record in local.role("meta-root")):
         return []
-    if local.outside is None:
-        return []  # `up` would start the lost meta-roots too.
+    if local.outside is None:  # The whole cluster is on this machine, so `up` would start the lost meta-roots too.
+        return []
+
     steps = [Hint("cluster up --db {}", folder, needs=Needs.NOTHING, note="stop it first if it runs")]
-    if local.machine is not None and local.machine.number:
+    if local.machine is not None and local.machine.number:  # `nokv cluster init` has made the folder
         condition = "if the regions have lost their majority too"
         steps.append(Hint("cluster recover --db {}", folder, needs=Needs.NOTHING, condition=condition, loses_data=True))
     return list(steps)

@@ -51,7 +51,8 @@ def _covering(target: Target, rows: list[RegionRow]) -> list[RegionRow]:
     except (Unavailable, RetryError) as error:
         note(f"warning  all regions are listed, because the families cannot be read: {error}")
         return rows
-    spans = own_ranges(*space.bounds(b"", b""))
+    low, high = space.bounds(b"", b"")  # the raw keys of the whole family
+    spans = own_ranges(low, high)
     return [row for row in rows if any(intersection(row["start_key"], row["end_key"], *span) for span in spans)]
 
 
@@ -68,11 +69,16 @@ def _text(payload: Regions) -> str:
 
 def peer_text(peer: PeerRow) -> str:
     """Name a replica by its store, and say if it does not vote or does not answer."""
-    remarks = ["learner"] * (not peer["voter"]) + ["not there"] * (not peer.get("there", True))
+    remarks = []
+    if not peer["voter"]:
+        remarks.append("learner")
+    if not peer.get("there", True):
+        remarks.append("not there")
     return f"store-{peer['store_id']}" + (f" ({', '.join(remarks)})" if remarks else "")
 
 
 def regions_text(rows: list[RegionRow]) -> str:
+    """Format a table of regions. If any start key is not an automatic boundary, a column says why it is kept."""
     if not rows:
         return "no regions"
     columns = ["region", "start", "end", "epoch", "state", "reads/s", "writes/s", "leader", "replicas"]

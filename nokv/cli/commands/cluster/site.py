@@ -1,4 +1,8 @@
-"""`nokv cluster init`: prepare the folders of a cluster on several machines."""
+"""`nokv cluster init`: prepare the folders of a cluster on several machines.
+
+A *site* is the directory with these folders and the list of the machines (`nokv.local.site`). A *node* is one machine
+in that list, and its number is the id of its processes. The *steps* are the commands that the operator runs next.
+"""
 
 from __future__ import annotations
 
@@ -54,6 +58,7 @@ def init(
 
     This command changes only the folders. `nokv cluster add`, `replace` and `remove` also change the running cluster.
     """
+    # 1. Load the site, or with --from read it from its running cluster.
     path = Path(local_path(directory))
     machines = [parse_machine(text, "--host") for text in hosts]
     origin = None if source is None else parse_machine(source, "--source")
@@ -61,6 +66,8 @@ def init(
     contact = None if earlier is None else Path(local_path(earlier))
     if contact is not None:
         before = _site_of_cluster(path, before, contact)
+
+    # 2. Change it, and write its folders. The folder of a client has no machine.
     site = edit_site(before, note, machines, source=origin, replaced=replaced, removed=[removed] if removed else [])
     write_site(path, site, note, earlier=contact)
     folders = [
@@ -72,6 +79,8 @@ def init(
         }
         for name, (role, machine) in site.folders.items()
     ]
+
+    # 3. Say what remains to be done.
     if replaced is not None:
         steps = _replacement_steps(site, site.find(replaced))
     elif removed is not None:
@@ -99,12 +108,15 @@ def _site_of_cluster(path: Path, present: Site, contact: Path) -> Site:
 
 def _start_steps(before: Site, site: Site) -> list[str]:
     """Return the commands that start a new cluster, or the new and changed machines of an existing one."""
+    # In an existing site, only the machines that differ are started. A new meta-root has to join the running ones.
     if before.nodes and (changed := [node for node in site.active if node not in before.nodes]):
         roots = {node.machine.number for node in before.nodes if node.has_meta_root}
         new_roots = [node for node in changed if node.has_meta_root and node.machine.number not in roots]
         if len(before.active) < META_ROOTS:  # The first machines must learn that regions get more replicas now.
             changed += [node for node in site.active if node not in changed]
         return [step for node in changed for step in _node_steps(node, joins=node in new_roots)]
+
+    # A new or unchanged site starts all its machines, and then gets its data from the source.
     steps = [step for node in site.active for step in _node_steps(node, joins=False)]
     if site.source is None:
         return [*steps, "nokv cluster init SITE --source HOST  # a cluster grows from a directory, even an empty one"]
@@ -112,6 +124,7 @@ def _start_steps(before: Site, site: Site) -> list[str]:
 
 
 def _replacement_steps(site: Site, old: Node) -> list[str]:
+    """Return the commands that move the meta-root and the replicas of the machine `old` to its successor."""
     new = site.successor_of(old)
     assert new is not None  # `edit_site` refuses to replace a machine that has been removed.
     leaves = [f"nokv root member remove {old.machine.number} --db admin"] if old.has_meta_root else []

@@ -1,4 +1,9 @@
-"""`nokv cluster add | replace | remove`: change the machines of a site, in its folders and in its running cluster."""
+"""`nokv cluster add | replace | remove`: change the machines of a site, in its folders and in its running cluster.
+
+A *site* is the directory with a folder for each machine (`nokv.local.site`). A *node* is one machine of it, and its
+number is the id of its store and of its meta-root. A change has *arriving* nodes, which join the cluster or take on a
+meta-root, and at most one *leaving* node.
+"""
 
 from __future__ import annotations
 
@@ -43,6 +48,7 @@ def add(directory: str, hosts: tuple[str, ...], wait_s: float, dry_run: bool, ou
     """
     change = _Change(directory, wait_s)
     machines = [parse_machine(text, "--host") for text in hosts]
+
     # A machine whose store was removed by hand comes back under a new number.
     gone = [
         node.machine.host
@@ -51,13 +57,15 @@ def add(directory: str, hosts: tuple[str, ...], wait_s: float, dry_run: bool, ou
     ]
     site = edit_site(change.before, note, machines, removed=gone)
     arriving = [site.find(machine.host) for machine in machines]
+
     # When a third machine comes, the second one gets a meta-root too.
     roots = {root.node_id for root in change.state.status.meta_roots}
     without_root = {number for number, view in change.state.stores.items() if view.liveness == "up"} - roots
     for node in site.active:
         if node.has_meta_root and node.machine.number in without_root and node not in arriving:
             arriving.append(node)
-    change.run(site, arriving, None, dry_run=dry_run, output=output)
+
+    change.run(site, arriving, leaving=None, dry_run=dry_run, output=output)
     if not dry_run and (outdated := change.cluster.outdated_machines(site)):
         names = " and ".join(f"node-{node.machine.number}" for node in outdated)
         note(f"regions get more replicas once you have copied {names} again, restarted there, and repeated this")
@@ -141,12 +149,14 @@ class _Change:
         if dry_run:
             emit("cluster-change", payload, output, lambda _: "\n".join(f"would {step}" for step in steps))
             return
+
         note("\n".join(["plan:", *(f"  {step}" for step in steps)]))
         if leaving is not None and wants_name(confirm):
             ask_name(leaving.machine.host, confirm)
         write_site(self._path, site, note)
         with self._line:
             self.cluster.change(site, self._path, arriving, leaving)
+
         text = "" if leaving is None else f"{leaving.machine.host} has left the cluster, and can be switched off\n"
         text += f"the machines are {', '.join(node.machine.host for node in site.active)}"
         emit("cluster-change", payload, output, lambda _: text)

@@ -32,7 +32,7 @@ __all__ = [
     "stores",
 ]
 
-FOLLOW_S = 1.0
+FOLLOW_S = 1.0  # `drain --follow` asks for the progress this often
 COMMANDS = {
     "list": (".cluster.stores:stores", "Alias of `nokv stores`."),
     "drain": (".cluster.stores:drain", "Move a store's replicas to other stores."),
@@ -108,8 +108,8 @@ def _follow_drain(coordinators: list[str], drain: Drain) -> None:
     """Keep `drain` up to date, until the store is empty or another command has undone the drain."""
     from nokv.maintenance import views
 
-    total = 0
-    confirmed = False
+    total = 0  # the most regions that the store was seen with
+    confirmed = False  # the coordinator has shown the store as draining
     with ProgressLine() as line:
         while drain["drains"] and drain["regions"]:
             total = max(total, drain["regions"])
@@ -178,6 +178,7 @@ def replace(
     from nokv.maintenance.repair import Goal, Repair
     from nokv.maintenance.retire import retire_unless_back
 
+    # 1. Find out what would happen, and have it confirmed. A probe asks the servers for their state.
     goal = Goal(leaving=store_id, successor=successor or 0, replicas=replicas or 0)
     tls = current_tls()
     state, progress = with_probe(coordinators, tls, lambda probe: Repair(probe, goal, wait_s, note).look())
@@ -193,6 +194,8 @@ def replace(
         return
     if wants_name(confirm):
         ask_name(f"store-{store_id}", confirm, effect)
+
+    # 2. Rebuild the replicas, and then retire the store, unless it runs or has come back meanwhile.
     repaired = run_repair(coordinators, goal, wait_s)
     removed = False
     if not runs:
@@ -213,7 +216,7 @@ def replace(
 def remove(store_id: int, confirm: str, dry_run: bool, coordinators: list[str], output: str) -> None:
     """Permanently remove a store that is stopped and has no replicas. Its id is never used again."""
     if dry_run or wants_name(confirm):
-        _retire(coordinators, store_id, dry_run=True)
+        _retire(coordinators, store_id, dry_run=True)  # raises before the prompt if the store cannot be removed
         effect = f"retire store {store_id} permanently; its directory can never join again"
         if dry_run:
             payload = {"store_id": store_id, "dry_run": True, "effect": effect}
