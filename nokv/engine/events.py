@@ -13,9 +13,9 @@ import time
 __all__ = ["ERROR", "INFO", "WARNING", "Repeated", "report"]
 
 LOGGER = "nokv.engine"
-INFO, WARNING, ERROR = 20, 30, 40
-HANDLER_WAIT_S = 1.0
-REPEAT_S = 60.0
+INFO, WARNING, ERROR = 20, 30, 40  # the levels of `logging`
+HANDLER_WAIT_S = 1.0  # the longest time that `report` waits for the handlers
+REPEAT_S = 60.0  # the minimum time between two warnings of one kind
 
 
 def report(level: int, path: str, text: str) -> None:
@@ -31,7 +31,10 @@ def report(level: int, path: str, text: str) -> None:
         logger = logging.getLogger(LOGGER)
         if not logger.isEnabledFor(level) or not logger.hasHandlers():
             return
+        # The record has the line number 0 and no exception.
         record = logger.makeRecord(LOGGER, level, __file__, 0, "%s: %s", (path, text), None)
+
+        # The lock serves as an event: it is held until the handlers have run.
         handled = _thread.allocate_lock()
         handled.acquire()
 
@@ -56,7 +59,9 @@ class Repeated:
         self._kinds: dict[str, tuple[float, int]] = {}  # when each was reported, and how often it has come since
 
     def warn(self, kind: str, detail: object) -> None:
+        """Report a warning, or only count it if one of this kind was reported recently."""
         now = time.monotonic()
+        # A new kind counts as reported long ago.
         reported, missed = self._kinds.get(kind, (now - 2 * REPEAT_S, 0))
         if now - reported < REPEAT_S:
             self._kinds[kind] = reported, missed + 1

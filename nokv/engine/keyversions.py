@@ -24,20 +24,24 @@ __all__ = ["MARKER", "VERSIONS_FAMILY", "get_versioned", "origin_number", "write
 
 VERSIONS_FAMILY = "nokv:versions"
 MARKER = b"since"
-_ORIGIN_FILE = r"ORIGIN-([0-9]{1,18})"
+_ORIGIN_FILE = r"ORIGIN-([0-9]{1,18})"  # the origin in decimal; 18 digits always fit into 63 bits
 
 
 def get_versioned(db: Any, keyspace: Any, key: bytes) -> tuple[bytes | None, int]:
     """Return the value and version of `key` in `keyspace`, which is `db` or one of its families."""
     base, origin = _marker(db)
     with keyspace.iterator(key, key + b"\0") as entry:
-        return (entry.value, origin + max(entry._written_at() - base, 1)) if entry.seek_first() else (None, 0)
+        if not entry.seek_first():
+            return None, 0  # a missing key has the version 0
+        return entry.value, origin + max(entry._written_at() - base, 1)  # entries before the marker count as 1
 
 
 def write_expecting(
     db: Any, family: Any, key: bytes, value: bytes | None, ttl_ms: int | None, expected: int, sync: bool | None
 ) -> int:
-    """Put or delete `key` if it has the expected version, and return its new version. Otherwise raise Conflict."""
+    """Put or delete `key` if it has the expected version, and return its new version. Otherwise raise Conflict.
+
+    A `value` of None deletes the key. The version 0 stands for a missing key, in `expected` and in the result."""
     db._check_open()
     expected = check_version(expected)
     batch = db._new_batch()
@@ -45,8 +49,9 @@ def write_expecting(
         batch.delete(key, family)
     else:
         batch.put(key, value, family, ttl_ms=ttl_ms)
+
     base, origin = _marker(db)
-    sequence = 0  # of the write; `check` learns it while other writers are held back
+    sequence = 0  # the sequence of the write, which `check` learns while other writers are held back
 
     def check() -> None:
         nonlocal sequence
@@ -54,7 +59,7 @@ def write_expecting(
         version = 0 if found is None else origin + max(found - base, 1)
         if version != expected:
             raise wrong_version(key, version, expected)
-        sequence = db.sequence + 1
+        sequence = db.sequence + 1  # the batch's one operation is the next to be written
 
     db.write_if(batch, check, sync=sync)
     return 0 if value is None else origin + sequence - base

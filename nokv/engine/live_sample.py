@@ -64,7 +64,9 @@ class _Source:
         self.size = sum(size * scale for size, (_, _, scale) in zip(sizes, intervals, strict=True))
 
     def draw(self, step: float, visible: int, rng: Random) -> Iterator[_Drawn]:
-        """Yield an entry for every `step` bytes, without the references to value files."""
+        """Yield an entry for every `step` bytes, without the references to value files.
+
+        `visible` is the sequence of the reader's snapshot."""
         places = [(low, high, step / scale) for low, high, scale in self._intervals]
         found = Counter(sample_bytes(self._cursor(), places, visible, rng.random()))
         for (key, sequence, value_bytes), times in found.items():
@@ -95,7 +97,7 @@ def sample_live(
         sizes = [sum(source.size for source in listed) for listed in sources]
         for index, share in enumerate(_shares(sizes)):
             name, _, _ = ranges[index]
-            step = max(sizes[index] / (ENTRIES * share), 1)
+            step = max(sizes[index] / (ENTRIES * share), 1)  # one entry is drawn for this many bytes
             drawn = [entry for source in sources[index] for entry in source.draw(step, snapshot.sequence, rng)]
             references = {table: _references(table, *bounds[index], partial(group_of, name)) for table in tables[index]}
             drawn += _draw_references(view, references)
@@ -115,6 +117,8 @@ def _tables_between(view: View, low: bytes, high: bytes) -> dict[Table, float]:
     found = {}
     for table in (table for level in view.version.levels for table in level):
         if table.meta.largest >= low and table.meta.smallest < high:
+            # The ratio of the raw values to the file's size estimates the compression.
+            # Adding 1 keeps the guess positive.
             expansion = max(table.properties.get("value_bytes", 0) / table.meta.size, 1)
             found[table] = expansion * (1 + sum(size for _, size in table.outline(low, high, 1)))
     return found
@@ -136,6 +140,7 @@ def _divide(table: Table, low: bytes, high: bytes, count: int) -> list[tuple[byt
     """Divide all of [low, high) at the ends of blocks into about `count` parts. Return (low, high, size) of each."""
     parts = []
     size = 0
+    # Each piece is a run of blocks, given by a key at or after its end and by its size.
     for key, piece_size in table.outline(low + b"\0", high + b"\0", count):
         size += piece_size
         if key > low:  # The versions of one key may fill several blocks.
@@ -161,6 +166,8 @@ def _references(table: Table, low: bytes, high: bytes, group_of: Callable[[bytes
     first, last = table.meta.smallest, table.meta.largest
     total = referenced_bytes(table)
     is_slow = total and table.meta.entries > SEARCHED_ENTRIES_MAX
+    # Reading a part is enough if the whole table lies within the range and within one group. The first byte of a stored
+    # key is the id of its family.
     if is_slow and low <= first and last < high and group_of(first[1:]) == group_of(last[1:]):
         entries = list_references(table.cursor(), total // SEARCHED_PART + 1)
         listed = sum(size for _, _, size in entries)
@@ -169,6 +176,7 @@ def _references(table: Table, low: bytes, high: bytes, group_of: Callable[[bytes
 
 
 def _draw_references(view: View, references: dict[Table, list[Reference]]) -> Iterator[_Drawn]:
+    """Yield about BLOCKS of the references, each with the size of the value that it refers to."""
     tables = {(ref.key, ref.sequence): table for table, listed in references.items() for ref in listed}
     for key, sequence, _, copies in thinned(sorted(chain(*references.values())), BLOCKS):
         entry = tables[key, sequence].get(key, sequence)

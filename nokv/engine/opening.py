@@ -53,6 +53,7 @@ def open_db(
 
     Raises NotFound (no database and create=False), Locked, ModeError, Corruption (with file and offset), UsageError,
     and NotSupported (a newer format, or Python 3.13 without the GIL)."""
+    # 1. Check the arguments.
     check_interpreter()
     name = directory_name(path)
     if name == ":memory:":
@@ -70,11 +71,15 @@ def open_db(
     if isinstance(families, (str, bytes)):
         raise UsageError("families must be a list of names", hint=f"families=[{families!r}]")
     settings, lsm = make_options(options)
+
+    # 2. A shared directory has its own way of opening.
     if shared:
         from nokv.engine.shared.opening import open_shared, refuse_options
 
         refuse_options(read_only=read_only, mode=mode != STANDALONE, files=files, executor=executor)
         return open_shared(name, create, durability, tuple(families), clock, settings, lsm)
+
+    # 3. Pin the directory, so that a rename or a chdir cannot redirect its paths, and open the database in it.
     create = create and not read_only
     with typed_os_errors(name):
         held = held_files(name, create, read_only, files if files is not None else OsFiles())
@@ -99,6 +104,7 @@ def open_db(
                 let_go(held)
                 raise
 
+        # A writable open is shielded from Ctrl-C, unless the caller has injected an executor.
         return make() if read_only or executor is not None else _undisturbed(make)
 
 
@@ -138,14 +144,19 @@ def _open(
     options: EngineOptions,
     lsm_options: LsmOptions,
 ) -> DB:
+    """Lock the directory and create the database object. If a step fails, the lock is released again."""
+    # 1. Refuse a directory in which no database may be created, before a lock file is put there.
     if not files.exists(f"{path}/CURRENT"):
         check_new(files, path, create, read_only)
+
+    # 2. Take the lock. A reader needs none.
     lock: DirectoryLock
     if read_only:
         from nokv.engine.reader import NoLock
 
         lock = NoLock(files)
     else:
+        # After an earlier use with `shared=True`, that directory's helper process may still be ending.
         if isinstance(files, OsFiles):
             wait_for_helper(path, members_s=DYING_S / 2)
         try:
@@ -154,6 +165,8 @@ def _open(
             # A wrong mode is reported first, because waiting would not help.
             check_open(path, mode, read_mode(path, files))
             raise refusal(path) from None
+
+    # 3. Check the mode under the lock, and recover. From then on the database owns the lock.
     try:
         check_open(path, mode, read_mode(path, files))
         if not read_only:
@@ -173,10 +186,12 @@ def _open(
     except BaseException:
         lock.release()
         raise
+
+    # 4. Create the missing families. A reader can only check that they exist.
     try:
         if read_only:
             for name in families:
-                db.family(name)
+                db.family(name)  # raises NotFound
         else:
             db._make_families(families)
     except BaseException:

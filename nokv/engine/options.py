@@ -88,15 +88,18 @@ def make_options(given: Mapping[str, Any]) -> tuple[EngineOptions, LsmOptions]:
     if not given:
         return DEFAULTS
     given = {name: _plain(name, value) for name, value in given.items()}
-    if given.keys() & {"l0_files_trigger", "l0_files_slow"}:  # the caller relies on these bounds
+    # A caller that bounds level 0 relies on that bound, so by default a bulk load does not raise it.
+    if given.keys() & {"l0_files_trigger", "l0_files_slow"}:
         given.setdefault("l0_load_factor", 1)
+
+    # `take` checks the options of the tables and removes them from `given`. The rest must be ours.
     lsm = LsmOptions.take(given)
     every = EngineOptions._fields + LsmOptions._fields
     for name, value in given.items():
         if name not in EngineOptions._fields:
             import difflib
 
-            close = difflib.get_close_matches(name, every, 1)
+            close = difflib.get_close_matches(name, every, n=1)
             raise UsageError(
                 f"unknown option {name!r}",
                 hint=f"did you mean {close[0]}?" if close else "known: " + ", ".join(sorted(every)),

@@ -3,6 +3,10 @@ and threads.
 
 Each part receives the parts that it calls in its constructor. None of them refers to the database, which is passed as
 an argument (`background/tasks.py` explains why).
+
+The *pacer* slows writers down while flushes or compactions are behind. *Waste* is the space of deleted, overwritten
+or expired entries. The *cleaner* finds it, and the *reclaimer* is the timer that has it compacted away. `Access`
+holds the database's locks, and its `refusal` is the reason why all writes are refused, if they are.
 """
 
 from __future__ import annotations
@@ -142,6 +146,7 @@ class Background:
             return False
         version = self.versions.current
         # A single sorted run, without newer writes, has waste only if it has deletes or values that expire.
+        # Each table of level 0 is a run, and so is each deeper level that has tables.
         runs = len(version.levels[0]) + sum(map(bool, version.levels[1:]))
         if runs > 1 or len(store._view.mem) or self.versions.values.dead_bytes():
             return True
@@ -186,12 +191,14 @@ class Background:
         return engine_stats(db, self.versions, work)
 
     def forked(self) -> None:
+        """Replace the locks in the child of a fork."""
         self.versions.lock = self.access.manifest
         self.wal.forked()
 
     # -- closing ------------------------------------------------------------------------------------------------------
     @property
     def idle(self) -> bool:
+        """True if none of the database's own executors has started its thread."""
         return not any(thread.started for thread in self.threads)
 
     def stop_threads(self) -> None:
@@ -201,6 +208,7 @@ class Background:
 
     def close(self, store: WritableStore) -> None:
         """Flush, sync and release everything. Raise ReadOnly for a failed sync of which no caller has learned yet."""
+        # True if some write has already raised the failure, so that this call need not.
         has_refused = self.access.has_refused or (self.wal.has_refused and self.wal.failure is not None)
         self._finish(store)
         try:

@@ -237,7 +237,9 @@ class Reader:
         raise Busy(f"{self._path} changes faster than it can be read", hint="try again")
 
     def _start_over(self, store: WritableStore) -> None:
-        """Discard the layers, and restart at the beginning of the log."""
+        """Discard the layers, and restart at the beginning of the log.
+
+        This also checks the whole log for damage."""
         self._layers = []
         self._last = 0
         self._restarts += 1
@@ -258,9 +260,12 @@ class Reader:
         for reader, end, path in self._follower.segments():
             while True:
                 if not self._layers or self._layers[0].mem.used_bytes >= LAYER_BYTES:
+                    # The memtable's argument is only the seed of its skiplist.
                     self._layers.insert(0, _Layer(MemTable(self._last + 1)))
                 layer = self._layers[0]
                 known = layer.mem.largest_sequence
+                # Insert batches until the layer is full or the segment ends. This returns the range of the inserted
+                # sequences, and whether any is missing in between. `first` is 0 if nothing was inserted.
                 first, last, gap = store._hold_and_follow(
                     reader, layer.mem, end, self._flushed, known, LAYER_BYTES, snapshots, path
                 )

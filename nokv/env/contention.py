@@ -3,6 +3,8 @@
 Of the transactions that have read one key and write it, only one can commit. If all of them tried again after a random
 pause, most attempts would be wasted, and an unlucky caller would lose many times. A call that has lost therefore queues
 for the key, and only the first in the queue makes an attempt. The queues affect speed only. Any thread may use them.
+
+`run(function)` is the method of a database or a client that repeats a transaction until it commits.
 """
 
 from __future__ import annotations
@@ -43,11 +45,13 @@ class KeyQueues:
             return queue[0] is signal
 
     def first(self, key: bytes) -> Signal | None:
+        """Return the signal of the first call in the queue of `key`, or None if no call waits for it."""
         with self._mutex:
             queue = self.queues.get(key)
             return queue[0] if queue else None
 
     def leave(self, key: bytes, signal: Signal) -> None:
+        """Remove a call from the queue of `key`. If it was the first, wake the next one."""
         with self._mutex:
             queue = self.queues.get(key)
             if queue is None or signal not in queue:  # an interrupt has come before `join`
@@ -100,6 +104,7 @@ class Turn:
         return True
 
     def leave(self) -> None:
+        """Leave the queue, if the call is in one."""
         place, self._place = self._place, None
         if place is not None:
             self._queues.leave(*place)
@@ -107,7 +112,8 @@ class Turn:
     def _queue(self, key: bytes | None, signal: Signal) -> bool:
         """Join the queue of `key`, unless the call is in it already. Return True if other calls come first."""
         if self._place is not None:
-            if self._place[0] == key:
+            queued_key, _ = self._place
+            if queued_key == key:
                 return False
             self.leave()
         if key is None or self._stalled:
@@ -117,7 +123,8 @@ class Turn:
 
     def _first(self) -> Signal | None:
         assert self._place is not None
-        return self._queues.first(self._place[0])
+        key, _ = self._place
+        return self._queues.first(key)
 
     def _end_wait(self, signal: Signal) -> None:
         """Give up queueing if the wait has ended before this call became the first."""

@@ -393,6 +393,7 @@ class OsFiles:
 
     def open_log(self, path: str, capacity: int, *, recycle: str | None = None) -> MappedLogFile:
         if recycle is not None:
+            # An old file can be recycled only if it has the right size and no other name.
             about = self._stat(recycle)
             if about.st_size != capacity or about.st_nlink > 1:
                 self.remove(recycle)  # a reader may have mapped it, so never truncate; other links are backups
@@ -401,6 +402,8 @@ class OsFiles:
             self.rename(recycle, path)
         at, name = self._change(path)
         file = MappedLogFile(path, capacity, fresh=recycle is None, at=at, name=name)
+
+        # Zero a recycled or a small file (see ZEROED_BYTES_MAX). If that fails, remove it again.
         try:
             if recycle is not None or capacity <= ZEROED_BYTES_MAX:
                 zero(file.map, capacity)

@@ -12,7 +12,15 @@ from nokv.errors import UsageError
 
 __all__ = ["expand_home", "local_path", "unused_path"]
 
+# A host name or an IPv6 address in brackets, and a port.
 _HOST_PORT = r"([\w.-]+|\[[\w:.%]+\]):\d{1,5}"
+# The texts that are taken for an address, one alternative on each line:
+# 1. any URL with "://";
+# 2. a URL of a known scheme with only one slash;
+# 3. a "file:" URL;
+# 4. several HOST:PORT with commas between them;
+# 5. localhost or an IP address, with any port;
+# 6. any other host, or none, with a port of three to five digits.
 _ADDRESS = rf"""(?xia)[a-z][a-z0-9+.-]*://.*
     | (nokv|etcds?|tikv|rediss?|https?|s3|gs):/.*           # pathlib drops the second slash
     | file:.+
@@ -42,8 +50,9 @@ def local_path(path: str | os.PathLike[str]) -> str:
         raise UsageError(f"{name!r}: a path must not contain a zero byte", hint="check the path")
     if not name:
         raise UsageError("the path is empty", hint="name a directory; '.' is the current one")
+
     if ":" in name and re.fullmatch(_ADDRESS, name.strip().rstrip("/")) and not os.path.lexists(name):
-        shown = re.sub(r"(?<=/)[^/].*@", "", name)  # without a password
+        shown = re.sub(r"(?<=/)[^/].*@", "", name)  # without the user and password between a slash and "@"
         raise UsageError(
             f"{shown} is an address, and a local path is needed here",
             hint="nokv.connect opens an address; for a folder of this name, give its absolute path",

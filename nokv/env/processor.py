@@ -32,6 +32,8 @@ class BusyClock:
         self._root = root
         self._cores = math.inf
         self._readings = 0
+        # The clock's value, and the kernel's counts at the last reading: the time that the thread has run, the time
+        # that it has waited for a processor, and the time that the whole process has run.
         self._busy_ns = self._ran_ns = self._waited_ns = self._process_ns = 0
 
     def __call__(self) -> int:
@@ -45,6 +47,7 @@ class BusyClock:
         busy_ns = ran_ns - self._ran_ns
         if self._cores < 1 or not self._shares_cores:
             busy_ns += waited_ns - self._waited_ns
+        # Advance by the thread's busy time, or by the process's time divided by its quota of cores if that is more.
         self._busy_ns += max(busy_ns, int((process_ns - self._process_ns) / self._cores))
         self._ran_ns, self._waited_ns, self._process_ns = ran_ns, waited_ns, process_ns
         return self._busy_ns
@@ -57,13 +60,16 @@ def usable_processors(root: Path = Path("/")) -> int:
 
 
 def _cores(root: Path) -> float:
+    """Return the smallest quota that applies to this process, in cores. It is infinite if there is none."""
     return min(map(_quota, _control_groups(root)), default=math.inf)
 
 
 def _control_groups(root: Path) -> Iterator[Path]:
     """Yield the folders of the process's control group and of its ancestors, whose quotas all apply."""
     for line in _read(root / "proc/self/cgroup").splitlines():
-        controllers, _, name = line.partition(":")[2].partition(":")
+        # A line is ID:CONTROLLERS:PATH. Version 2 of control groups lists no controllers.
+        _id, _, rest = line.partition(":")
+        controllers, _, name = rest.partition(":")
         if not controllers or "cpu" in controllers.split(","):
             group = PurePosixPath(name.lstrip("/"))
             for folder in (group, *group.parents):
@@ -72,6 +78,7 @@ def _control_groups(root: Path) -> Iterator[Path]:
 
 def _quota(group: Path) -> float:
     """Return the number of cores that a control group of version 2 or 1 may use, which may be infinite."""
+    # Both versions give a quota and its period in microseconds. "max" or "-1" in place of the quota means no limit.
     text = _read(group / "cpu.max") or f"{_read(group / 'cpu.cfs_quota_us')} {_read(group / 'cpu.cfs_period_us')}"
     numbers = [int(word) for word in text.split() if word.isdigit()]
     return numbers[0] / numbers[1] if len(numbers) == 2 and all(numbers) else math.inf

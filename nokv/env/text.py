@@ -22,6 +22,7 @@ _GZIP = b"\x1f\x8b"
 _BUFFER_BYTES = 1 << 17
 _HEAD_BYTES = 64
 
+# The byte-order marks. That of UTF-32-LE begins with that of UTF-16-LE, so it comes first.
 _MARKS = (
     (codecs.BOM_UTF32_LE, "utf-32"),
     (codecs.BOM_UTF32_BE, "utf-32"),
@@ -29,6 +30,7 @@ _MARKS = (
     (codecs.BOM_UTF16_LE, "utf-16"),
     (codecs.BOM_UTF16_BE, "utf-16"),
 )
+# The binary formats, each as (first bytes, description, hint).
 _OTHER_KINDS = (
     (b"PK\x03\x04", "a zip archive or a spreadsheet's own file", 'save it as "CSV UTF-8", or unpack it'),
     (b"\xd0\xcf\x11\xe0", "a spreadsheet's own file", 'save it as "CSV UTF-8"'),
@@ -42,7 +44,9 @@ _OTHER_KINDS = (
 
 def _encoding(head: bytes, name: str, wanted: str | None) -> str:
     """Return the encoding of text that begins with `head`. Raise UsageError for a binary format or for unmarked
-    UTF-16."""
+    UTF-16.
+
+    `name` is the file's name for errors, and `wanted` is the encoding that the caller has named, if any."""
     for mark, encoding in _MARKS:
         if head.startswith(mark):
             return encoding
@@ -81,6 +85,7 @@ class _Rejoined(io.RawIOBase):
 
 
 def _peek(raw: BinaryIO) -> tuple[bytes, BinaryIO]:
+    """Return the first bytes of a stream, and a stream that still begins with them."""
     head = raw.read(_HEAD_BYTES)
     return head, io.BufferedReader(_Rejoined(head, raw), _BUFFER_BYTES)
 
@@ -100,7 +105,9 @@ def open_text(raw: BinaryIO, name: str, encoding: str | None = None) -> TextIO:
 
 
 def beginning(text: TextIO, skipped_lines: int = 0) -> str:
-    """Return the first characters of an unread stream from `open_text`, without leading whitespace."""
+    """Return the first characters of an unread stream from `open_text`, without leading whitespace.
+
+    They follow the first `skipped_lines` lines, as far as the stream's buffer reaches."""
     head = text.buffer.peek(_HEAD_BYTES)  # type: ignore[attr-defined]
     rest = codecs.decode(head, text.encoding, "ignore").split("\n", skipped_lines)[-1]
     return rest.lstrip("\ufeff \t\r\n")
@@ -122,7 +129,7 @@ def decode_text(data: bytes, name: str) -> str:
     with packed_errors(name):
         text = open_text(io.BytesIO(data), name).read()
     try:
-        text.encode()
+        text.encode()  # invalid bytes have become surrogates, on which this fails
     except UnicodeEncodeError as error:
         line = text.count("\n", 0, error.start) + 1
         near = text[max(error.start - 10, 0) : error.start + 10].encode("utf-8", "surrogateescape")

@@ -42,6 +42,7 @@ SECTOR_BYTES = 512
 RECORD_BYTES_MAX = 256 << 20
 REPAIR = "restore the whole directory from a backup, or keep what can be read: nokv repair"
 CURRENT = "CURRENT"
+# The one line of CURRENT: `nokv VERSION MANIFEST-NUMBER crc32c CHECKSUM`. The checksum covers the group `text`.
 # The line ending is optional, because an editor may have changed it.
 CURRENT_LINE = re.compile(
     rb"(?P<text>nokv (?P<version>\d{1,9}) (?P<name>MANIFEST-\d{6,20})) crc32c (?P<crc>[0-9a-f]{8})(?:\r?\n)?"
@@ -56,6 +57,7 @@ def manifest_name(number: int) -> str:
 
 
 def manifest_number(name: str) -> int | None:
+    """Return the number in a manifest's file name, or None for any other name."""
     stem = name.removeprefix("MANIFEST-")
     return int(stem) if stem != name and len(stem) >= 6 and stem.isascii() and stem.isdigit() else None
 
@@ -69,6 +71,7 @@ def manifest_marker(files: Files, directory: str, name: str) -> bytes:
 
 
 def _header_crc(length: int, offset: int, number: int) -> int:
+    """Return the checksum of a record's header. It ties the record to its `offset` in the manifest `number`."""
     return crc32c(struct.pack("<IQQ", length, offset, number))
 
 
@@ -80,6 +83,7 @@ class ManifestWriter:
         self.number = number
         self.size = 0
         self.torn = False  # a write has failed, so the file may end in a part of a record
+        # Pack the header with zeros as its last two fields, and replace the last one by the checksum.
         head = HEADER.pack(MAGIC, FORMAT_VERSION, number, 0, 0)[:-CRC_BYTES]
         self._write(head + struct.pack("<I", crc32c(head)))
 
@@ -89,6 +93,7 @@ class ManifestWriter:
         self.sync()
 
     def write(self, edit: VersionEdit) -> None:
+        """Append an edit without syncing it."""
         payload = encode_edit(edit)
         length = len(payload)
         self._write(RECORD.pack(MARK, length, _header_crc(length, self.size, self.number), crc32c(payload)) + payload)
@@ -143,6 +148,7 @@ def read_manifest(
     """Return all edits, and the offset of a torn last record, or None if the file ends cleanly.
 
     A caller that reads a growing manifest repeatedly passes the same `decoded`, so that each record is decoded once."""
+    # 1. Check the header.
     if len(data) < HEADER.size:
         raise Corruption("the manifest is shorter than its header", path=path, offset=0, hint=REPAIR)
     magic, version, stated, _, crc = HEADER.unpack_from(data)
@@ -155,6 +161,8 @@ def read_manifest(
         )
     if stated != number:
         raise Corruption("the manifest has another number", path=path, offset=0, expected=number, found=stated)
+
+    # 2. Decode the records, except those that an earlier call has decoded.
     edits: list[VersionEdit] = []
     offset = HEADER.size
     if decoded is not None and decoded.edits and data.startswith(decoded.data):
@@ -173,7 +181,7 @@ def read_manifest(
 def _read_record(data: bytes, offset: int, path: str, number: int) -> bytes | None:
     """Return the payload of the record at `offset`, or None if the file ends there or the record is torn."""
     start = offset + RECORD.size
-    if start > len(data):
+    if start > len(data):  # the file ends here, or inside the record's header
         return None
     mark, length, head_crc, payload_crc = RECORD.unpack_from(data, offset)
     if mark != MARK or head_crc != _header_crc(length, offset, number) or length > RECORD_BYTES_MAX:
@@ -181,11 +189,13 @@ def _read_record(data: bytes, offset: int, path: str, number: int) -> bytes | No
         if not _has_hole(data, offset) or _record_follows(data, offset, number):
             raise Corruption("the header of a manifest record is damaged", path=path, offset=offset, hint=REPAIR)
         return None
-    if start + length > len(data):
+    if start + length > len(data):  # the file ends inside the payload
         return None
     payload = data[start : start + length]
     if crc32c(payload) == payload_crc:
         return payload
+
+    # A wrong checksum is a torn write only in the last record, and only if a sector of it is missing.
     if start + length < len(data) or not _has_hole(data, offset):
         raise Corruption("the checksum of a manifest record does not match", path=path, offset=offset, hint=REPAIR)
     return None

@@ -1,4 +1,9 @@
-"""A member's side of a request to the maintainer. A process that only reads and writes never imports this."""
+"""A member's side of a request to the maintainer. A process that only reads and writes never imports this.
+
+A *member* is an open handle of the shared directory, and the *maintainer* is the process that does the background
+work for all members. That is normally a separate *helper* process. All of them map the *control page*, on which the
+maintainer counts its heartbeats, and whose TERM rises with each new maintainer.
+"""
 
 from __future__ import annotations
 
@@ -41,10 +46,13 @@ def _exchange(
     connection: socket.socket, request: bytes, operation: str, term: int, timer: StallTimer
 ) -> list[Any] | None:
     """Send a request and return the answer, or None if it should be sent again. The maintainer replies "begun" before
-    it starts to work."""
+    it starts to work.
+
+    `term` is the page's TERM from before the connection was made."""
     page = timer.page
 
     def receive(size: int) -> bytes:
+        """Wait for up to `size` bytes. Return b"" if the maintainer has gone. Raise Busy if it makes no progress."""
         while True:
             replaced = page[Word.TERM] != term  # a child of the dead maintainer may keep the connection open
             try:
@@ -63,20 +71,22 @@ def _exchange(
         begun = answer == ["begun"]
         return read_message(receive) if begun else answer
     except (OSError, EOFError, Busy) as error:
+        # The request may have taken effect, so it can be sent again only if repeating it is harmless.
         if begun and operation in ONCE:
             raise Indeterminate(
                 f"{page.path}: a process died or stopped in the middle of {operation}",
                 hint="check whether it was done, and repeat it if not",
             ) from error
-        if isinstance(error, Busy):
+        if isinstance(error, Busy):  # the maintainer or a writer has stalled, so another attempt would wait too
             raise
-        return None
+        return None  # the connection has broken
 
 
 def _continue_peer(connection: socket.socket, page: ControlPage) -> None:
     """Send SIGCONT to the helper, which has stored its process id in `page` before it began to listen."""
     with contextlib.suppress(OSError):  # it has ended, or belongs to another user
         if LINUX:  # the helper may be in another PID namespace, and the kernel names it as ours does, or as 0
+            # The option's value is a `struct ucred`: three ints, in 12 bytes.
             pid, _uid, _gid = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
         else:
             pid = page[Word.MAINTAINER]
@@ -93,7 +103,7 @@ class StallTimer:
         self._heartbeats = page[Word.HEARTBEAT]
         self.silent_s = 0.0  # the time since the maintainer's last heartbeat
         self._writing = page[Word.LOCK], page[Word.SEQUENCE]  # the lock's owner and the sequence at the last check
-        self._stuck_s = 0.0  # the time for which one slot has had the lock without writing
+        self._stuck_s = 0.0  # the time for which one member has had the lock without writing
 
     def spend(self, pause_s: float, *, connected: bool) -> None:
         """Count a pause in the wait for an answer. The maintainer's heartbeats count only while `connected`."""
@@ -107,6 +117,7 @@ class StallTimer:
         if self._stuck_s >= page.timeout_s:
             raise page.stopped(owner)
 
+        # A new heartbeat ends the silence, and otherwise this pause adds to it.
         earlier, self._heartbeats = self._heartbeats, page[Word.HEARTBEAT]
         self.silent_s = 0.0 if connected and earlier != self._heartbeats else self.silent_s + pause_s
         if self.silent_s >= page.timeout_s:

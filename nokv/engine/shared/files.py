@@ -1,4 +1,8 @@
-"""Files that pass between a member and the maintainer, which may see different file systems outside the directory."""
+"""Files that pass between a member and the maintainer, which may see different file systems outside the directory.
+
+A *member* is an open handle of the shared directory, and the *maintainer* is the process that does the background
+work for all members. `place` (sst/external.py) puts a table under a new name, as a hard link or else as a copy.
+"""
 
 from __future__ import annotations
 
@@ -28,6 +32,7 @@ class PinnedFiles:
         return self._mapped[path]
 
     def link(self, source: str, target: str) -> None:
+        """Make a hard link. If `source` has been removed but is still mapped, raise EXDEV."""
         try:
             self._files.link(source, target)
         except FileNotFoundError:
@@ -50,8 +55,10 @@ def scratch_path(directory: str) -> str:
 
 @contextlib.contextmanager
 def staged(files: OsFiles, directory: str, groups: list[list[str]]) -> Iterator[list[list[str]]]:
-    """Check external tables, link or copy them into `shared/` for the duration of the block, and yield their names
-    there."""
+    """Link or copy external tables into `shared/` for the duration of the block, where the maintainer can read them.
+
+    `groups` has the paths of the tables, grouped as for an ingest. They are checked first. The block gets their
+    names in `shared/`, in the same groups."""
     from nokv.engine.sst.external import check_group, place
 
     for group in groups:

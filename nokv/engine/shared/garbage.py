@@ -16,8 +16,11 @@ COPIED_SHARE_MAX = 0.12  # the share of the database that one merge may copy
 def remove_garbage(
     versions: VersionSet, size: int, snapshots: Iterable[int], expired_ms: int, after_step: Callable[[], None]
 ) -> bool:
-    """Merge level 0 down, which finds the values that it hides. Then collect the value files with the most garbage,
-    until the database is `size` bytes smaller. The last arguments and the result are those of a compactor's `Merge`."""
+    """Try to make the database `size` bytes smaller, by compacting and by rewriting value files. Always return True.
+
+    Garbage is the values that have been overwritten or deleted, which only a merge of their tables reveals.
+    `snapshots` has the sequences of all readers, and values that had expired at `expired_ms` may be dropped.
+    `after_step` is called after each compaction, and may let others run."""
     wanted_bytes = versions.current.stored_bytes() - size
 
     # 1. Finish a compaction that was interrupted.
@@ -25,11 +28,12 @@ def remove_garbage(
         versions.maybe_compact(snapshots, expired_ms)
         after_step()
 
-    # 2. Merge level 0, and then run the compactions that this makes due.
+    # 2. Merge level 0, and then run the compactions that this makes due. `l0_tables=0` keeps level 0 from being
+    # chosen for its number of tables, and a `frugal` compaction copies no values that it need not.
     levels = versions.current.files()
     compaction: Compaction | None
     if _may_merge_level0(versions):
-        compaction = merge_into(levels, levels[0], 1, "asked for")
+        compaction = merge_into(levels, levels[0], output_level=1, reason="asked for")
     else:
         compaction = pick_compaction(levels, versions.options, l0_tables=0)
     while compaction is not None:
@@ -46,6 +50,7 @@ def remove_garbage(
 def _may_merge_level0(versions: VersionSet) -> bool:
     """Return False if level 0 would become so few tables that each one's next merge copies much of the database."""
     level0_bytes, *deeper = (sum(int(meta.size) for meta in level) for level in versions.current.files())
+    # Each of the merged tables would later be merged with about an equal part of the deeper levels.
     tables = max(level0_bytes // versions.options.table_bytes, 1)
     return level0_bytes > 0 and sum(deeper) / tables <= COPIED_SHARE_MAX * versions.current.stored_bytes()
 
@@ -59,6 +64,7 @@ def _worst_files(versions: VersionSet) -> list[int]:
     for number in sorted(shares, key=shares.__getitem__, reverse=True):
         meta = metas[number]
         room -= meta.value_bytes - meta.dead_bytes
+        # The first file is taken even if its live values alone exceed the room.
         if shares[number] < GARBAGE_SHARE_MIN or (room < 0 and chosen):
             break
         chosen.append(number)

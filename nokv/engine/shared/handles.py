@@ -1,4 +1,9 @@
-"""The parts of families and transactions that differ in a shared directory."""
+"""The parts of families and transactions that differ in a shared directory.
+
+Each process reads from its own *tail*: the tables of one manifest, plus the newer part of the log in a private
+memtable. `db._fresh()` returns a tail with every write that has returned in any process. The *maintainer* is the one
+process that flushes and compacts for all of them.
+"""
 
 from __future__ import annotations
 
@@ -44,35 +49,55 @@ class SharedFamily(Family):
 
 
 class SharedTransaction(PointTransaction, Transaction):
-    """A transaction that is serializable among all processes that share the directory."""
+    """A transaction that is serializable among all processes that share the directory.
 
-    _compared: list[Range] | None = None  # the ranges of the last call of `_changed`
+    It begins as the compiled `PointTransaction`, which handles only `get`, `put` and `delete` of single keys in the
+    default family. For any other call, and for a commit that may conflict, that class hands its reads and writes
+    over to the *general* transaction, which is the Python base class `Transaction`.
+
+    A general commit has two checks. `_unchanged` runs without the lock that blocks other writers, and returns the
+    ranges that were read. `SharedDB._commit` then checks those again under that lock, against the writes in between."""
+
+    # The ranges that were read. `Transaction._unchanged` builds this list and passes it only to `_changed`, which keeps
+    # it here for our `_unchanged` to return. It is None until `_changed` has been called.
+    _compared: list[Range] | None = None
 
     def _begin_general(self, db: Any, sync: bool | None, snapshot: Snapshot | None) -> None:
-        """Set up the state of `Transaction`, so that it continues at the snapshot of the compiled transaction."""
+        """Set up the state of `Transaction`, so that it continues at the snapshot of the compiled transaction.
+
+        `PointTransaction` calls this at the handover. `snapshot` is None if the transaction has ended already."""
         Transaction.__init__(self, db, sync)
         if snapshot is not None:
             self._snapshot = snapshot
 
     def _unchanged(self) -> list[Range] | None:  # type: ignore[override]
-        """Raise Conflict, or return the ranges that were read. Return None if nothing at all has been written."""
-        super()._unchanged()
+        """Raise Conflict if anything that was read has changed, and otherwise return the ranges that were read.
+
+        Return None if no process has written to the database since the transaction's snapshot. No list of ranges is
+        built then, and the caller checks again after any write at all."""
+        super()._unchanged()  # if there are newer writes, this calls `_changed`, which sets `_compared`
+
+        # Another process may have dropped a family that was read, so reload the families and check them again.
         self._db._see_families()  # type: ignore[attr-defined]
         self._check_not_dropped()
         return self._compared
 
     def _changed(self, db: Any, sequence: int, ranges: list[Range], _tables: bool) -> Range | None:
-        """Return one of the ranges that has changed since `sequence`, or None."""
+        """Return one of the ranges that has changed since `sequence`, or None. Also store them in `_compared`.
+
+        `_tables` is the base class's answer to whether newer writes may be in tables. It is ignored, because only
+        the tail that is searched here can tell, and the maintainer may flush at any time."""
         self._compared = ranges
         tail = db._fresh()
-        if tail.versions.last_sequence <= sequence:
-            return super()._changed(tail, sequence, ranges, False)
+        if tail.versions.last_sequence <= sequence:  # all newer writes are still in the tail's memtable
+            return super()._changed(tail, sequence, ranges, tables=False)
 
         # Newer writes have been flushed, and the maintainer may have dropped their sequence numbers and tombstones.
         # Compare the values instead: a transaction that would read the same again is equivalent to one that runs now.
         for lower, upper in ranges:
             family, start, end = split_range((lower, upper))
-            then, now = self._reader(family).scan(start, end), compiled.Family(tail, "", family).scan(start, end)
+            then = self._reader(family).scan(start, end)
+            now = compiled.Family(tail, "", family).scan(start, end)  # a scan needs only the id, and no name
             if any(old != new for old, new in zip_longest(then, now)):
                 return lower, upper
         return None

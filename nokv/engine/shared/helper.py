@@ -6,6 +6,10 @@ the helper exits at once, which leaves the directory as the death of all process
 
 On SIGTERM it closes the engine and ends, and the next write starts another helper. It does not end for lack of work:
 a close discards the log from which watchers resume, and a deployment may have removed the code for a successor.
+
+A *member* is an open handle of the shared directory, and the *maintainer* is the process that does the background
+work for all members. They all map the *control page* (`folder.page`). A member's *slot* is the byte of that page's
+file which it keeps locked while it is open.
 """
 
 from __future__ import annotations
@@ -40,8 +44,8 @@ POLL_S = 0.5
 def main(directory: int, settings: str) -> NoReturn:
     """Run the helper process. `directory` is the inherited descriptor, and `settings` the JSON from launch.py."""
     # 1. Become independent of the output, the signals and the limits of the member that has started this process.
-    report = partial(_report, os.dup(1))
-    os.dup2(2, 1)  # That is the null device. Nothing that is printed may reach the socket.
+    report = partial(_report, os.dup(1))  # keep the socket under another descriptor than standard output
+    os.dup2(2, 1)  # Standard error is the null device. Nothing that is printed may reach the socket.
     name_helper()
     for number in (signal.SIGINT, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
@@ -68,7 +72,7 @@ def main(directory: int, settings: str) -> NoReturn:
     else:
         member.leave()  # another helper was faster
     report(encode("ok", None))
-    _end_with_stopped_starter(member, arguments.get("slot", 0))
+    _end_with_stopped_starter(member, slot=arguments.get("slot", 0))
     while not member.has_left(threading.TIMEOUT_MAX):
         pass
     os._exit(0)
@@ -78,12 +82,14 @@ def _join(directory: int, path: str, options: dict[str, object]) -> Member:
     """Join as a member that runs the maintainer itself."""
 
     def exit_if_retired() -> bool:
+        """End the process if a cache has replaced the database, or the control page is lost. Else return False."""
         if member.folder.page[Word.RETIRED]:  # a close would write into a directory that is being removed
             os._exit(0)
         if member.folder.has_lost_page:  # it may hold the page's lock, which only its end can release now
             os._exit(0)
         return False
 
+    # Resolve `path` through the inherited descriptor, because the directory may have been renamed.
     os.fchdir(directory)
     files = OsFiles().hold(path, found_at=".")
     os.chdir("/")
@@ -94,6 +100,7 @@ def _join(directory: int, path: str, options: dict[str, object]) -> Member:
 
 
 def _end_on_sigterm(member: Member) -> None:
+    """Wait for SIGTERM, record its time in milliseconds for the next helper, and leave."""
     signal.sigwait([signal.SIGTERM])
     member.folder.page[Word.TERMINATED] = time.monotonic_ns() // 1_000_000
     member.leave(wait=False)
@@ -103,7 +110,7 @@ def _end_with_stopped_starter(member: Member, slot: int) -> None:
     """Leave if the member that started this helper leaves shortly after a SIGTERM. It may belong to the service that is
     being stopped, whose manager would wait for this helper without signalling it."""
     page = member.folder.page
-    if not slot or not page[Word.TERMINATED]:
+    if not slot or not page[Word.TERMINATED]:  # the starter is unknown, or no helper has had a SIGTERM
         return
     with contextlib.suppress(OSError):  # this helper is leaving
         while abs(time.monotonic() - page[Word.TERMINATED] / 1000) < STOPPING_S and not member.has_left(POLL_S):
@@ -124,7 +131,7 @@ def outlive_members(folder: Folder, descriptor: Descriptor) -> None:
     """Return when the last member has closed, or exit if it was killed."""
     while True:
         descriptor.outlive_members()
-        if descriptor.is_marked(CLOSING_BYTE):
+        if descriptor.is_marked(CLOSING_BYTE):  # the last member is closing, and waits for this helper
             return
         with folder.exclusively():  # a closing member also removes its mark when it sees that another one has joined
             if not descriptor.sees_members() and not descriptor.is_marked(CLOSING_BYTE):

@@ -1,4 +1,9 @@
-"""Starts the helper process of a shared directory. helper.py is what it runs."""
+"""Starts the helper process of a shared directory. helper.py is what it runs.
+
+A *member* is an open handle of the shared directory, and the *maintainer* is the process that does the background
+work for all members. The *helper* is a process that does nothing but that. A *slot* is the number that identifies a
+member.
+"""
 
 from __future__ import annotations
 
@@ -28,10 +33,11 @@ from nokv.env.locks import interrupt_safe
 __all__ = ["LIMITS", "is_limited", "spawn_helper", "start_helper"]
 
 ATTEMPTS = 2  # the first helper may have been killed while it started
-FILES_MIN = 1024
+FILES_MIN = 1024  # a process that may open fewer files counts as limited
 LIMITS = (resource.RLIMIT_FSIZE, resource.RLIMIT_AS, resource.RLIMIT_DATA, resource.RLIMIT_CPU)
 
-# The fork detaches the helper from the member, so that the member's `os.wait()` does not wait for it.
+# The fork detaches the helper from the member, so that the member's `os.wait()` does not wait for it. The first string
+# only labels the process in `ps`. The arguments are the directory's descriptor, the settings, and the import paths.
 PROGRAM = (
     "'nokv helper'; import os, sys; os.fork() and os._exit(0); sys.path += sys.argv[3:]; "
     "from nokv.engine.shared.helper import main; main(int(sys.argv[1]), sys.argv[2])"
@@ -44,9 +50,10 @@ os.register_at_fork(before=_spawning.acquire, after_in_parent=_spawning.release,
 
 def is_limited() -> bool:
     """Return True if this process has hard resource limits that could keep a maintainer from doing its work."""
-    if any(resource.getrlimit(limit)[1] != resource.RLIM_INFINITY for limit in LIMITS):
+    if any(hard != resource.RLIM_INFINITY for _soft, hard in map(resource.getrlimit, LIMITS)):
         return True
-    return 0 <= resource.getrlimit(resource.RLIMIT_NOFILE)[1] < FILES_MIN
+    _soft, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return 0 <= files_max < FILES_MIN  # RLIM_INFINITY may be negative
 
 
 def start_helper(setup: Setup, waiting: Callable[[], object] = bool, slot: int = 0) -> bool:
@@ -63,7 +70,7 @@ def start_helper(setup: Setup, waiting: Callable[[], object] = bool, slot: int =
             except (OSError, EOFError, RuntimeError) as error:
                 reason = repr(error)
             else:
-                outcome(answer)
+                outcome(answer)  # raises the error of the helper's open, if it had one
                 return True
     message = f"{setup.path}: no helper process ({reason}), so other processes may have to wait for this one"
     warnings.warn(message, RuntimeWarning, stacklevel=1)
@@ -76,7 +83,7 @@ def spawn_helper(setup: Setup, slot: int) -> bool:
     if (python := _interpreter()) is None:
         return False
     try:
-        _run(python, setup, None, slot)
+        _run(python, setup, waiting=None, slot=slot)
     except (OSError, RuntimeError):  # `start_helper` reports it
         return False
     return True
@@ -84,16 +91,21 @@ def spawn_helper(setup: Setup, slot: int) -> bool:
 
 def _run(python: str, setup: Setup, waiting: Callable[[], object] | None, slot: int) -> list[object]:
     """Start a helper process, and return its report about the open. Without `waiting`, return no report at once."""
+    # 1. Build the command. -I and -S keep the environment and `site` out, so our import paths are passed along.
     options = setup.options._asdict() | setup.lsm_options._asdict()
     settings = json.dumps({"path": setup.path, "options": options, "slot": slot})
     paths = [os.path.dirname(nokv.__path__[0]), *(path for path in sys.path if os.path.isabs(path))]
     flags = ["-I", "-S", "-B"] if sys.dont_write_bytecode else ["-I", "-S"]
-    command, environment = [python, *flags, "-c", PROGRAM], None
+    command = [python, *flags, "-c", PROGRAM]
+    environment = None
     if getattr(sys, "frozen", False):
         # The helper may outlive us, so it unpacks its own files. A fork would end the process that removes them again.
         command = ["/bin/sh", "-c", '"$@" &', "sh", python, "nokv helper"]
         environment = os.environ | {"PYINSTALLER_RESET_ENVIRONMENT": "1"}
+
+    # 2. Start it, with a copy of the directory's descriptor, and a socket as its standard output.
     with contextlib.ExitStack() as stack:
+        # The copy is numbered 3 or higher, so that it is none of the helper's standard streams.
         directory = fcntl.fcntl(setup.files.held_directory().fd, fcntl.F_DUPFD_CLOEXEC, 3)
         stack.callback(os.close, directory)
         arguments = [str(directory), settings, *paths]
@@ -112,14 +124,17 @@ def _run(python: str, setup: Setup, waiting: Callable[[], object] | None, slot: 
                     start_new_session=True,  # Ctrl-C and Ctrl-Z are for the member
                 )
         process.wait()  # only for the process that detaches the helper
+
+        # 3. Read its two messages: that it has started, and the outcome of its open.
         if waiting is None:
             return []
         ours.settimeout(HEARTBEAT_S)
-        read_message(partial(_receive, ours, waiting, TIMEOUT_S))  # the helper has started
-        return read_message(partial(_receive, ours, waiting, math.inf))  # a recovery takes as long as the log is
+        read_message(partial(_receive, ours, waiting, TIMEOUT_S))
+        return read_message(partial(_receive, ours, waiting, math.inf))  # a long log may take any time to recover
 
 
 def _receive(connection: socket.socket, waiting: Callable[[], object], timeout_s: float, size: int) -> bytes:
+    """Return up to `size` bytes, and call `waiting` at intervals until they come. Raises TimeoutError."""
     while timeout_s > 0:
         waiting()
         with contextlib.suppress(TimeoutError):
@@ -134,7 +149,8 @@ def _interpreter() -> str | None:
     if hasattr(sys, "_nokv_can_be_helper"):
         return sys.executable
     installed = f"{sys.base_exec_prefix}/bin/python{sys.version_info.major}.{sys.version_info.minor}"
-    for path in () if getattr(sys, "frozen", False) else (sys.executable or "", installed):
+    candidates = () if getattr(sys, "frozen", False) else (sys.executable or "", installed)
+    for path in candidates:
         if os.path.basename(path).lower().startswith("python") and os.access(path, os.X_OK):
             return path
     return None

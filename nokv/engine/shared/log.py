@@ -4,6 +4,11 @@
 control page. Acquiring it moves the active segment's end to where the members have stopped, and releasing it tells them
 where to continue. The page is marked as closed in between. If the maintainer dies there, members wait until the next
 maintainer has recovered the log.
+
+A *member* is an open handle of the shared directory, and the *maintainer* is the process that does the background
+work for all members. The log is *lent* while members may append to it. The *control page* is the shared memory that
+tells them where. Its *epoch* rises whenever they must map the active segment again. A segment is *sealed* once a
+later one has begun. A *takeover* is a new maintainer's continuing a log that another process has left.
 """
 
 from __future__ import annotations
@@ -56,6 +61,7 @@ class _EndLock:
     def __enter__(self) -> None:
         with contextlib.ExitStack() as stack:
             stack.enter_context(self._inner)
+            # Only the outermost level locks the page. It takes the end from there, and publishes it at its exit.
             if self._wal.lent and not self._exits:
                 self._wal.lock_page(stack)
                 self._wal.read_page()
@@ -75,19 +81,21 @@ class LentWal(Wal):
     leaving = False  # the maintainer wants to close, and waits no longer for a member that is stopped with the lock
     _page: ControlPage | None = None
     _named = 0  # the segment that this maintainer last wrote to the control page
-    _read_to = (0, 0)  # segment and offset up to which the engine's memtables have the members' records
+    # The (segment, offset) up to which the engine's memtables have the members' records, or (0, 0) after `all_read`.
+    _read_to = (0, 0)
 
     def __init__(self, *arguments: Any, walk: Walk, first_needed: int, **options: Any) -> None:
         """Open the log without passing its records to the engine's `walk`. They count as unread, so members need not
         wait for the replay, and they are flushed one memtable at a time. Even a maintainer that dies soon leaves less
         work for the next one."""
-        self.found_sequence = 0
+        self.found_sequence = 0  # the newest sequence among the records that the open has found
         super().__init__(*arguments, walk=self._pass_over, first_needed=first_needed, **options)
         self._read_to = max(first_needed, self._segments[0].number), DATA_START
         self._wanted_bytes = 2 * self._segments[-1].capacity  # the size of the next segments
         self._began_s = time.monotonic()  # when the active segment was begun
 
     def _pass_over(self, reader: SegmentReader, stop: int, path: str) -> None:
+        """Check the records of a segment, and note their newest sequence without replaying them."""
         self.found_sequence = max(self.found_sequence, skip_batches(reader, stop, path))
 
     def attach(self, page: ControlPage, flushed: int) -> None:
@@ -165,6 +173,7 @@ class LentWal(Wal):
             page[Word.SEGMENT] = self._named = active.number
             page[Word.CAPACITY] = active.capacity
         page[Word.END] = page[Word.PENDING] = active.end
+        # `fits(0)` is false if the segment cannot take even an empty record.
         page[Word.OPEN] = self.lent and self.failure is None and active.fits(0)
 
     def append_durability_marker(self, marker: bytes) -> None:
@@ -178,11 +187,14 @@ class LentWal(Wal):
     @property
     def active_segment(self) -> int:
         """The segment from which the next replayed record comes. The engine stores it in each new memtable."""
-        return self._read_to[0] or super().active_segment
+        read_segment, _ = self._read_to
+        return read_segment or super().active_segment
 
     def unread(self, *, sealed_only: bool) -> Iterator[tuple[SegmentReader, int, str]]:
         """Yield (reader, end, path) for the records that the engine has not replayed. The caller must read each up to
-        `end`."""
+        `end`.
+
+        With `sealed_only`, the active segment is left out."""
         plan = self._plan()
         for number, path, end in plan[:-1] if sealed_only else plan:
             if (number, end) > self._read_to:
@@ -200,6 +212,7 @@ class LentWal(Wal):
         """Sync all segments. Afterwards a member can sync the whole log by syncing the active segment."""
         with self._lock:
             epoch = self.page[Word.EPOCH]
+            # SETTLED is the last epoch in which all older segments were known to be on disk.
             if self.page[Word.SETTLED] != epoch:
                 self.appended += 1  # otherwise the sync is skipped if nothing was written since the segment began
         try:
@@ -217,6 +230,7 @@ class LentWal(Wal):
             if self.page[Word.EPOCH] != epoch:
                 return
             self._follow_rate(self.page[Word.END] + size)
+            # A segment that was prepared in advance must have ample room, because others append to it too.
             if self._spare is not None and self._spare.capacity < 2 * size + PAGE:
                 self._drop_spare()
             self._spare = self._spare or self._create_next(size, deletes=deletes)
@@ -238,6 +252,7 @@ class LentWal(Wal):
         self.sync()
 
     def used_bytes(self) -> int:
+        """Return the size of the filled parts of all segments."""
         return sum(end for _, _, end in self._plan())
 
     def _leave(self) -> None:
@@ -254,14 +269,15 @@ class LentWal(Wal):
         capacity = min(max(self._wanted_bytes, FIRST_SEGMENT_BYTES), self._segment_bytes)
         if 2 * payload_size > capacity:
             capacity += payload_size + PAGE
-        return (capacity + PAGE - 1) // PAGE * PAGE
+        return (capacity + PAGE - 1) // PAGE * PAGE  # rounded up to whole pages
 
     def is_far_ahead(self) -> bool:
         """Return True if the engine must replay the sealed segments before members get a new one.
 
         The first new segment after a takeover is exempt. The next sync creates it anyway, so members would wait for the
         replay although they have room."""
-        return self._named not in (self._read_to[0], self._takeover.resumed_segment)
+        read_segment, _ = self._read_to
+        return self._named not in (read_segment, self._takeover.resumed_segment)
 
     def is_nearly_full(self) -> bool:
         """Return True if less than a quarter of a segment is left for the members."""

@@ -1,6 +1,9 @@
 """Requests from members to the maintainer, through the socket in `shared/`. Each connection carries one request.
 
 Keys are never read or written this way. docs/internals/formats/shared.md lists the messages.
+
+A *member* is an open handle of the shared directory, and the *maintainer* is the process that does the background
+work for all members.
 """
 
 from __future__ import annotations
@@ -34,6 +37,7 @@ _FRAME = struct.Struct("<II")  # the length and the checksum of a message
 
 
 def encode(kind: str, *fields: object) -> bytes:
+    """Return a message: its length and checksum, and then [kind, fields...] as JSON."""
     body = json.dumps([kind, *fields]).encode()
     if len(body) > MESSAGE_BYTES_MAX:
         raise UsageError(f"a request of {len(body)} bytes is too long", hint="do it in parts")
@@ -74,6 +78,7 @@ def outcome(answer: list[Any]) -> Any:
 
 
 def encode_error(error: Exception) -> bytes:
+    """Return the answer from which `outcome` raises this error. Attributes that JSON lacks become their `repr`."""
     if not isinstance(error, NoKVError):
         error = InvariantError(f"the helper (process {os.getpid()}) failed: {error!r}")
     return encode("error", type(error).__name__, str(error), json.loads(json.dumps(vars(error), default=repr)))
@@ -112,7 +117,9 @@ def connect(connection: socket.socket, folder: Folder) -> bool:
 
 class Server:
     """Answers each request on its own thread. It calls `heartbeat` ten times a second while a request is open or
-    `heartbeat` returns True. Otherwise it sleeps."""
+    `heartbeat` returns True. Otherwise it sleeps.
+
+    `answer(kind, *fields)` does the work of a request, and returns its result."""
 
     def __init__(self, folder: Folder, answer: Callable[..., object], heartbeat: Callable[[], bool]) -> None:
         self._folder = folder
@@ -122,11 +129,14 @@ class Server:
         self._serving: list[threading.Thread] = []
         self._thread = threading.Thread(target=self._listen, name="nokv-maintainer", daemon=True)
         fill_standard_descriptors()
+        # If any step fails, `undo` closes the sockets.
         with contextlib.ExitStack() as undo:
             self._listener = undo.enter_context(socket.socket(socket.AF_UNIX))
             # `stop` wakes the thread through this pair. The listener's name may have been removed, and only on Linux
             # does a `shutdown` of the listener end an `accept`.
             self._stop_sender, self._stop_receiver = map(undo.enter_context, socket.socketpair())
+
+            # Replace the socket of an earlier maintainer, and start listening.
             with contextlib.suppress(FileNotFoundError):
                 if stat.S_ISSOCK(os.lstat(SOCKET, dir_fd=folder.inside.fd).st_mode):
                     os.unlink(SOCKET, dir_fd=folder.inside.fd)
@@ -143,6 +153,7 @@ class Server:
         return not os.access(SOCKET, os.F_OK, dir_fd=self._folder.inside.fd)
 
     def _listen(self) -> None:
+        """Accept connections until `stop`. While `busy`, also wake up for each heartbeat."""
         selector = getattr(selectors, "PollSelector", selectors.DefaultSelector)()  # eventlet removes the first
         selector.register(self._listener, selectors.EVENT_READ)
         selector.register(self._stop_receiver, selectors.EVENT_READ)
@@ -162,6 +173,7 @@ class Server:
             busy = wants_heartbeats or any(thread.is_alive() for thread in self._serving)
 
     def _begin(self, connection: socket.socket) -> None:
+        """Serve a connection on a new thread, and forget the threads that have ended."""
         thread = threading.Thread(target=self._serve, args=(connection,), name="nokv-request", daemon=True)
         try:
             thread.start()
@@ -188,6 +200,7 @@ class Server:
                 request = read_message(receive)
                 connection.settimeout(TIMEOUT_S)
                 connection.sendall(encode("begun"))
+                # Until `end`, this counts as a background thread, to which writers in this process hand the GIL.
                 gilhandoff.begin()
                 answer = encode("ok", self._answer(*request))
             except (ConnectionError, EOFError):

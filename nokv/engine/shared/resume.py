@@ -3,6 +3,10 @@
 It takes the maintainer's role for that time only. The first member syncs what an earlier process has left, and creates
 a new database. A member that has no room for its record adds a segment. Afterwards the control page is as a maintainer
 would leave it, and members append until the segment is full.
+
+A *member* is an open handle of the shared directory, and the *maintainer* is the process that does the background
+work for all members. The *control page* is the shared memory that tells members where to append. Its *epoch* rises
+whenever they must map the active segment again.
 """
 
 from __future__ import annotations
@@ -48,11 +52,13 @@ def resume_log(setup: Setup, page: ControlPage, room: int | None = None) -> bool
 
     # 2. Recover as an open does, but without replaying a record.
     if not setup.files.exists(f"{setup.path}/CURRENT"):
-        check_new(setup.files, setup.path, True, False)
+        check_new(setup.files, setup.path, create=True, read_only=False)
     versions = VersionSet(setup.path, setup.files, setup.lsm_options, clock=setup.clock)
     store = cast(WritableStore, SimpleNamespace(_durability=DURABILITY_SYNC))  # a LentWal replays nothing into it
     try:
-        wal = cast(LentWal, recover(store, versions, setup.files, setup.options, ArenaPool(0, 0), None, LentWal))
+        arena = ArenaPool(0, 0)  # it keeps no memory, because the memtable stays empty
+        log = recover(store, versions, setup.files, setup.options, arena, prefaulter=None, log_type=LentWal)
+        wal = cast(LentWal, log)
         sequence = max(versions.last_sequence, wal.found_sequence)
         if room is not None:
             # Always, because the recovery may have replaced the last segment by a copy, and readers map the original.
@@ -65,20 +71,25 @@ def resume_log(setup: Setup, page: ControlPage, room: int | None = None) -> bool
         with interrupt_safe(page):
             page[Word.SEQUENCE] = sequence
             page[Word.END] = page[Word.PENDING] = wal.active.end
-            page[Word.CAPACITY], page[Word.OPEN] = wal.active.capacity, wal.active.fits(0)
+            page[Word.CAPACITY] = wal.active.capacity
+            page[Word.OPEN] = wal.active.fits(0)  # unless the segment cannot take even an empty record
+            # Make them read the manifest and the families, and map the segment, again.
             for word in (Word.MANIFEST, Word.NAMES, Word.EPOCH):
                 page.count(word)
-            page[Word.SETTLED] = page[Word.EPOCH]
+            page[Word.SETTLED] = page[Word.EPOCH]  # all older segments are on disk
             page[Word.SEGMENT] = wal.active.number  # last, because joining members wait for it
+
+        # 4. Decide whether the log is long. One that is still a single segment of the initial size never is.
         if not wal.grown and len(wal.segments()) == 1:
             return False
         bytes_max = min(setup.options.write_buffer_bytes, LOG_BYTES_MAX)
-        return wal.used_bytes() + (room or 0) > bytes_max or sequence - versions.last_sequence > LOG_WRITES_MAX
+        unflushed_writes = sequence - versions.last_sequence
+        return wal.used_bytes() + (room or 0) > bytes_max or unflushed_writes > LOG_WRITES_MAX
     except ReadOnly:
         if room is not None:  # a sync has failed, on which the members' earlier writes may depend
             page[Word.FAILED] = 1
         raise
     finally:
-        if hasattr(store, "_wal"):
+        if hasattr(store, "_wal"):  # `recover` sets it once the log is open, and may have failed later
             cast(LentWal, store._wal).close(sync=False)
         versions.close()

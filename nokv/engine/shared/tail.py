@@ -2,6 +2,10 @@
 
 A tail advances with the log, and a new manifest gets a new tail. Scans and snapshots keep the tail on which they began,
 and with it the mapped tables. The maintainer therefore need not know about them when it compacts.
+
+A *member* is an open handle of the shared directory, and the *maintainer* is the process that does the background
+work for all members. The *control page* is the shared memory that has the newest sequence, and a count of the
+manifest's changes. A tail is *retired* once it no longer follows the log.
 """
 
 from __future__ import annotations
@@ -47,7 +51,12 @@ class _NoWrites:
 
 
 class Tail(TailCore):
-    """A read-only store with the tables of `versions`, whose memtable is filled from the log."""
+    """A read-only store with the tables of `versions`, whose memtable is filled from the log.
+
+    The compiled base class keeps the state of following. `broken` says that the tail cannot advance any more.
+    `oversized` says that it has stopped before a record above `record_bytes_max`, where 0 means no limit. `may_skip`
+    allows missing sequences in the log, until a new tail has been confirmed, and `skipped` says that some were
+    missing."""
 
     def __init__(self, setup: Setup, versions: VersionSet, find_family: Callable[[object], int]) -> None:
         self.versions = versions
@@ -100,10 +109,14 @@ class Tail(TailCore):
         from nokv.engine.sst.encoding import Encoding
         from nokv.engine.sst.writing import write_tables
 
-        view, path = self._view, scratch_path(setup.path)
-        source, snapshots = self._memtable_cursor(view.mem), [*self._snapshot_sequences(), self.sequence]
+        view = self._view
+        path = scratch_path(setup.path)
+        source = self._memtable_cursor(view.mem)
+        snapshots = [*self._snapshot_sequences(), self.sequence]
         source.seek_first()
         ranges = Ranges.merged(view.mem.ranges(), snapshots) if view.mem.ranges() else None
+
+        # This writes at most one table. It is mapped, its name is removed, and it replaces the memtable in the view.
         for written in write_tables(
             setup.files,
             source,
@@ -116,7 +129,7 @@ class Tail(TailCore):
             ranges=ranges,
         ):
             try:
-                table = open_table(setup.files, path, self.versions.cache, written.meta(0))
+                table = open_table(setup.files, path, self.versions.cache, written.meta(level=0))
             finally:
                 setup.files.remove(path)
             level0, *deeper = view.version.levels
@@ -150,11 +163,13 @@ class Tails:
         """Return `tail` or a new one, with every write that has returned. `flush` is called for a very large record."""
         # The maintainer flushes and frees segments at any time, without regard to readers. So this reads
         # optimistically, and starts again from the newer manifest if a part of the log has gone.
-        failures, has_flushed = 0, False
+        failures = 0  # consecutive errors during which the manifest has not changed
+        has_flushed = False
         for _ in range(ATTEMPTS_MAX):
             # 1. Keep the tail if its tables still have the data of the manifest, and otherwise begin a new one.
             target, manifest = page[Word.SEQUENCE], page[Word.MANIFEST]
             versions = self.manifest.read()
+            # `adopt` switches the tail to the new tables if it can.
             if tail is None or tail.broken or not (tail.versions is versions or tail.adopt(versions)):
                 tail = Tail(self._setup, versions, self._find_family)
                 tail.may_skip = True  # a program may have lost writes that it did not log
@@ -169,7 +184,7 @@ class Tails:
                         if tail.may_skip:  # it is new, and step 3 has not confirmed it
                             tail = None
                         continue
-                    tail.record_bytes_max = 0
+                    tail.record_bytes_max = 0  # a flush has been tried already, so lift the limit
                     tail.reach(target)
                 if tail.sequence < target:
                     raise Corruption(
@@ -193,6 +208,7 @@ class Tails:
         """Bound the memory of the earlier tails that snapshots and transactions keep alive."""
         retired = [tail for tail in self.live if tail is not current and tail._newest_snapshot and len(tail._view.mem)]
         room = RETIRED_BUFFERS_MAX * max(self._setup.options.write_buffer_bytes, LARGE_RECORD_BYTES)
+        # The newest tails keep their memtables. Those beyond the bound move theirs to disk.
         for tail in sorted(retired, key=lambda tail: -tail.sequence):
             room -= tail._view.mem.used_bytes
             if room < 0:
@@ -200,6 +216,7 @@ class Tails:
                     tail.spill(self._setup)
 
     def is_outdated(self, page: ControlPage) -> bool:
+        """Return True if the manifest has changed since this member last read it."""
         return self._seen != page[Word.MANIFEST]
 
     def drop_removed_tables(self, page: ControlPage) -> None:
@@ -210,6 +227,7 @@ class Tails:
                 self.manifest.read()
 
     def forked(self) -> None:
+        """Replace the locks in the child of a fork, because a thread of the parent may have held them."""
         for versions in (self.manifest.versions, *(tail.versions for tail in self.live)):
             versions.lock = interrupt_safe(threading.RLock())
 

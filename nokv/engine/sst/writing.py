@@ -64,7 +64,10 @@ def new_builder(
     sink: ValueSink | None = None,
     encoding: Encoding | None = None,
 ) -> TableBuilder:
-    """Return a builder that writes one table to `file`. The caller finishes it, and syncs the file."""
+    """Return a builder that writes one table to `file`. The caller finishes it, and syncs the file.
+
+    `external` marks a table for another directory, and `families` has the encoded names of its families. Large
+    values go to `sink`, which writes them to value files."""
     encoding = encoding or Encoding(table_format=2)
     compression = codec_for(compression, encoding.table_format)
     small_blocks = encoding.table_format == 2 and compression != "zstd"
@@ -104,8 +107,10 @@ def write_table(
 ) -> Iterator[tuple[TableBuilder, WrittenTable]]:
     """Yield a builder to fill. After the block, the file is complete and synced, but its name is not synced.
 
-    The file is removed if nothing was added or if the block raised."""
-    partial = partial_path(path)
+    The file is removed if nothing was added or if the block raised.
+
+    The other arguments are those of `new_builder`."""
+    partial = partial_path(path)  # the temporary name
     file = files.create(partial)
     written = WrittenTable(number, path, properties={})
     try:
@@ -120,6 +125,8 @@ def write_table(
             encoding=encoding,
         )
         yield builder, written
+
+        # Only a table with entries is finished and gets its name.
         if builder.entries:
             written.properties = builder.finish()
             file.sync()
@@ -157,7 +164,7 @@ def write_tables(
     `lower` have been written already. `go_on` is called between two tables, with the tables so far and the key below
     which they hold everything. If it returns False, the rest is left out."""
     made: list[WrittenTable] = []
-    more = source.valid or bool(ranges)
+    more = source.valid or bool(ranges)  # another table is needed
     try:
         while more:
             number, path = next_file()
@@ -171,6 +178,8 @@ def write_tables(
                 sink=sink,
                 encoding=encoding,
             ) as (builder, written):
+                # `fill` adds entries until the table is full, and returns whether any are left. The table covers the
+                # keys from `lower` up to `upper`, and the last one has no upper bound.
                 more = source.valid and builder.fill(source, version_filter, table_bytes)
                 upper = version_filter.after if more else None
                 if ranges:  # each table gets the part of the range deletes up to where the next one begins

@@ -61,12 +61,13 @@ def remove_database(files: Files, path: str, *, by_name: bool = False) -> None:
     # 1. Remove the two folders. A `shared/` with other permissions is the user's, and stays.
     _remove(files, log, [name for name in _list(files, log) if by_name or is_log_file(files, f"{log}/{name}")])
     _remove_folder(files, log)
-    if stat.S_ISDIR(mode := file_mode(files, shared)):
+    mode = file_mode(files, shared)
+    if stat.S_ISDIR(mode):
         _remove(files, shared, _list(files, shared) if by_name else own_shared_files(files, shared))
         if mode & 0o777 in SHARED_MODES:
             _remove_folder(files, shared)
 
-    # 2. Remove the files at the top.
+    # 2. Remove the files at the top: those that are known by their names, and those whose content shows they are ours.
     named = {CURRENT, *filter(is_ours, files.listdir(path))} if by_name else _named_files(files, path)
     own = [name for name in files.listdir(path) if name in named or _is_own(files, path, name)]
     # These two go last, so that a repeated call still finds a database.
@@ -74,14 +75,14 @@ def remove_database(files: Files, path: str, *, by_name: bool = False) -> None:
 
 
 def is_ours(name: str) -> bool:
-    """Return True for the name of a table, a value file, a manifest or an origin of versions."""
+    """Return True for the name of a table, a value file, a manifest or an origin file (see keyversions.py)."""
     return any(parse(name) is not None for parse in (table_number, value_number, manifest_number, origin_number))
 
 
 def _is_own(files: Files, path: str, name: str) -> bool:
     """Return True if the content of a file shows that it is ours. The lock file and an origin are empty."""
     if name == LOCK_FILE or origin_number(name) is not None:
-        return read_part(files, f"{path}/{name}", 0, 1) == b""
+        return read_part(files, f"{path}/{name}", start=0, size=1) == b""
     return is_own(files, f"{path}/{name}")
 
 
@@ -123,7 +124,9 @@ def _remove_folder(files: Files, path: str) -> None:
 
 @contextlib.contextmanager
 def locked(files: Files, path: str, *, shared: bool) -> Iterator[None]:
-    """Lock the directory of a closed database. Raises NotFound if there is none, UsageError for a file, and Locked."""
+    """Lock the directory of a closed database. Raises NotFound if there is none, UsageError for a file, and Locked.
+
+    `shared` asks for a shared lock, for a caller that only reads. It is unrelated to `nokv.open(shared=True)`."""
     require_database(files, path)
     if is_shared(path):
         raise Locked(f"{path} is open with shared=True", hint="close it in all processes first")

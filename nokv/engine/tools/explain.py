@@ -23,6 +23,8 @@ __all__ = ["ExplainedStep", "Lookup"]
 
 Entry = tuple[bytes, int, bytes]
 """An entry as (family || key, kind, value)."""
+# The outcome for each kind of entry: 0 is a delete, 2 an expiring put, and 4 and 5 refer to a value file. The kind 1, a
+# plain put, is just "found".
 _KINDS = {0: "a delete", 2: "found, with a time to live", 4: "found, in a value file", 5: "found, in a value file"}
 
 
@@ -40,20 +42,28 @@ class Lookup:
         self._view = db._view
         self._sequence = db.sequence
         self._families = db.families()
-        self._prefix, self._exact, self._label = b"", True, ""
+        # The current lookup.
+        self._prefix = b""  # the id of the family, and then the key or the prefix
+        self._exact = True  # it is a whole key
+        self._label = ""  # the caller's text for the steps in the memtables
 
     def key(self, family: str, key: bytes, label: str = "") -> Entry | None:
         """Return the newest entry of a key, or None. It may have expired, or be hidden by a range delete."""
-        self._prefix, self._exact, self._label = bytes((self._families[family],)) + key, True, label
+        self._prefix = bytes((self._families[family],)) + key
+        self._exact = True
+        self._label = label
         return next(self._entries(), None)
 
     def first_with_prefix(self, family: str, prefix: bytes, label: str = "") -> Entry | None:
         """Return the first entry with this prefix, or None. Filters do not apply to prefixes, so every level is
         searched."""
-        self._prefix, self._exact, self._label = bytes((self._families[family],)) + prefix, False, label
+        self._prefix = bytes((self._families[family],)) + prefix
+        self._exact = False
+        self._label = label
         return min(self._entries(), key=lambda entry: entry[0], default=None)
 
     def _entries(self) -> Iterator[Entry]:
+        """Yield the matching entry of each memtable and table, newest first, and record the steps on the way."""
         prefix = self._prefix
         for mem in (self._view.mem, *self._view.immutables):
             began = perf_counter_ns()
@@ -63,19 +73,23 @@ class Lookup:
             else:
                 entry = probe.first_in_memtable(mem, prefix)
             yield from self._judge("memtable", perf_counter_ns() - began, self._label, entry)
+
         for number, tables in enumerate(self._view.version.levels):
             began = perf_counter_ns()
-            covering = list(islice(filter(self._covers, tables), 1 if number else None))  # only level 0 overlaps
+            tables_max = 1 if number else None  # only the tables of level 0 overlap each other
+            covering = list(islice(filter(self._covers, tables), tables_max))
             if tables and not covering:
                 self._note(f"level {number}", perf_counter_ns() - began, "no table covers the key")
             for table in covering:
                 yield from self._in_table(f"level {number}", table)
 
     def _covers(self, table: Table) -> bool:
+        """Return True if the table's range of keys may include the key, or a key with the prefix."""
         smallest = table.meta.smallest if self._exact else table.meta.smallest[: len(self._prefix)]
         return bool(smallest <= self._prefix <= table.meta.largest)
 
     def _in_table(self, level: str, table: Table) -> Iterator[Entry]:
+        """Yield the table's matching entry, if any. The search for the block and the read of it are two steps."""
         name = os.path.basename(table.path)
         began = perf_counter_ns()
         passes = not self._exact or probe.may_hold(table, self._prefix)
@@ -86,6 +100,7 @@ class Lookup:
             return
         number, blocks, size, cached = block
         self._note(level, elapsed_ns, f"{name}, block {number + 1:,} of {blocks:,}")
+
         began = perf_counter_ns()
         entry = probe.first_in_table(table, self._prefix)
         elapsed_ns = perf_counter_ns() - began

@@ -86,7 +86,7 @@ def _recovered(files: Files, log: RecoveredLog, record: Callable[..., RecordRow]
     for info in log.segments:
         reader = SegmentReader(files.map_file(info.path), info.number, DATA_START)
         while reader.offset < info.end:
-            found = reader.records(None, info.end, CHUNK)
+            found = reader.records(None, info.end, CHUNK)  # None accepts every type
             for offset, kind, data in found:
                 yield record(info.number, offset, kind, data)
             if len(found) < CHUNK:
@@ -104,10 +104,10 @@ def _survey(files: Files, log: str, record: Callable[..., RecordRow]) -> Iterato
         reader = SegmentReader(data, number)
         while reader.offset < size:
             for offset, kind, payload in reader.records(None, size, CHUNK):
-                if offset >= DATA_START:
+                if offset >= DATA_START:  # the segment's header is left out
                     yield record(number, offset, kind, payload)
             stopped_at, state = reader.offset, reader.state()
-            if state == "record" or stopped_at >= size:
+            if state == "record" or stopped_at >= size:  # only the chunk or the segment has ended
                 continue
 
             # The reader has met damage, or unwritten space. The latter is listed only if a record follows it.
@@ -116,7 +116,7 @@ def _survey(files: Files, log: str, record: Callable[..., RecordRow]) -> Iterato
             row |= {"name": "damaged" if is_damaged else "unwritten", "reason": state}
             if is_damaged:
                 row["expected"], row["found"] = reader.checksums()
-            has_more = reader.resync()
+            has_more = reader.resync()  # moves to the next valid record, if there is one
             if has_more or is_damaged:
                 yield {**row, "size": reader.offset - stopped_at if has_more else None}
 
@@ -149,6 +149,8 @@ def manifest_values(files: Files, directory: str) -> ManifestReport:
     name = read_current(files, f"{directory}/{CURRENT}")
     path = f"{directory}/{name}"
     edits, torn_at = read_manifest(files.read_file(path), path, manifest_number(name) or 0)
+
+    # Replay the edits in order.
     families: dict[str, int] = {}
     tables: dict[int, FileMeta] = {}
     values: dict[int, ValueFileMeta] = {}
@@ -167,6 +169,7 @@ def manifest_values(files: Files, directory: str) -> ManifestReport:
         for field in numbers:
             if (value := getattr(edit, field)) is not None:
                 numbers[field] = value
+
     return {
         "path": path,
         "edits": len(edits),
@@ -202,6 +205,7 @@ def manifest_values(files: Files, directory: str) -> ManifestReport:
 
 # -- tables and value files -------------------------------------------------------------------------------------------
 def _map(files: Files, path: str) -> Buffer:
+    """Map a file. Raise NotFound if it is missing, and UsageError if it is a directory."""
     if not files.exists(path):
         raise NotFound(f"{path} does not exist", hint="check the path")
     try:

@@ -15,6 +15,8 @@ class RecordDetails(TypedDict, total=False):
 
 
 class RecordRow(RecordDetails, total=False):
+    """One record of the write-ahead log. Only a batch has a `sequence` and a number of `operations`."""
+
     segment: int
     offset: int
     type: int | None  # None for an unreadable stretch, which has a reason and may have checksums
@@ -28,6 +30,8 @@ class RecordRow(RecordDetails, total=False):
 
 
 class TypeCount(TypedDict):
+    """The number and size of the log's records of one type and one Raft group, which is 0 if they have none."""
+
     type: int
     name: str
     group: int
@@ -36,6 +40,8 @@ class TypeCount(TypedDict):
 
 
 class RecordCounts(TypedDict):
+    """The totals of a log. `types` counts the records by the name of their type."""
+
     types: dict[str, int]
     records: int
     unreadable: int
@@ -43,6 +49,8 @@ class RecordCounts(TypedDict):
 
 
 class TableRow(TypedDict):
+    """A table as the manifest describes it. `smallest` and `largest` begin with the id of their family."""
+
     level: int
     number: int
     size: int
@@ -53,6 +61,8 @@ class TableRow(TypedDict):
 
 
 class ValueFileRow(TypedDict):
+    """A value file as the manifest describes it. No table refers to `dead_bytes` of its `value_bytes`."""
+
     number: int
     size: int
     records: int
@@ -61,6 +71,8 @@ class ValueFileRow(TypedDict):
 
 
 class ManifestReport(TypedDict):
+    """The state that a manifest's edits add up to. `torn_at` is the offset of an incomplete last record, if any."""
+
     path: str
     edits: int
     torn_at: int | None
@@ -106,6 +118,8 @@ class TableReport(TypedDict):
 
 
 class EntryRow(TypedDict):
+    """One entry of a table. `size` is that of its value, even if that is in a value file."""
+
     family: int
     key: bytes
     sequence: int
@@ -118,6 +132,8 @@ class EntryRow(TypedDict):
 
 
 class ValueRow(TypedDict):
+    """One record of the value file with the number `file`."""
+
     file: int
     offset: int
     family: int

@@ -1,6 +1,10 @@
 """Exports, links and ingests tables (see "external tables" in docs/internals/formats/sst.md).
 
 sst/external.py defines external tables, and versions.py keeps the directory's own set of tables.
+
+An *external* table is one that is written for another directory, and all its entries get one sequence there. A
+*linked* table is a live table of its source that was hard-linked as it is, so its entries have their own sequences.
+A *sinking* table later moves from level 0 to a deep level without a merge.
 """
 
 from __future__ import annotations
@@ -32,7 +36,8 @@ __all__ = [
 ]
 
 SINKING_SHARE = 16
-"""A table that comes with linked ones skips the merges of the upper levels if it has this share of `table_bytes`."""
+"""A table that comes with linked ones skips the merges of the upper levels if it has at least `table_bytes`
+divided by this."""
 AFTER_ALL_KEYS = b"\xff" * (KEY_BYTES_LIMIT + 1) + b"\0"  # a stored range delete needs an upper bound
 
 FamilyRanges = Sequence[tuple[str, bytes | None, bytes | None]]
@@ -147,6 +152,7 @@ def ingest_tables(
         for group, sequence in zip(groups, sequences, strict=True)
         for incoming in external.check_group(versions.files, group)
     ]
+    # Only the cleared ranges that have entries need a range delete.
     deletes = Ranges.of(
         [
             (first, last or AFTER_ALL_KEYS, sequences[0])
@@ -181,7 +187,9 @@ def ingest_tables(
             external.place(versions.files, path, target, link=link, synced=incoming.synced)
             placed.append(target)
             added.append(external.ingested_meta(incoming, number, sequence))
-            # A *sinking* table later moves to a deep level without a merge (`pick_sinking` in compaction/picker.py).
+
+            # Mark the table as sinking (`pick_sinking` in compaction/picker.py). True lets it pass older tables, which
+            # is safe only if they have none of its keys.
             is_large = incoming.size >= versions.options.table_bytes // SINKING_SHARE
             if incoming.linked or (any_linked and is_large):
                 versions.sinking[number] = incoming.linked and path not in replacing
@@ -190,6 +198,7 @@ def ingest_tables(
         if added:
             edit = VersionEdit(added=added, families=families, last_sequence=max(sequences))
             versions.apply(edit, removes_files=False)
+        # replaced.py later removes the old data, and then lets the waiting tables sink.
         if deletes and waiting:
             versions.replacements.append((deletes_table.number, waiting))
     except Exception:

@@ -1,4 +1,11 @@
-"""Recovers a store from its directory: first the manifest, then the writes that are only in the log."""
+"""Recovers a store from its directory: first the manifest, then the writes that are only in the log.
+
+The order of the steps in `recover` matters, because a crash may come between any two. No table is removed before the
+log has been checked against the manifest, and a new database gets its log before its manifest.
+
+A *retainer* is a user of the write-ahead log, such as the engine or Raft, that names the oldest segment it still
+needs. The log frees the segments that no retainer needs.
+"""
 
 from __future__ import annotations
 
@@ -31,12 +38,18 @@ def recover(
     prefaulter: Prefaulter | None,
     log_type: type[Wal],
 ) -> Wal:
-    """Load `store` and `versions` from the directory, or create a new database. Return the log, open for appends."""
+    """Load `store` and `versions` from the directory, or create a new database. Return the log, open for appends.
+
+    `arena` supplies the memtable's memory, and `prefaulter` touches the log's pages ahead of the appends. `log_type`
+    is `Wal`, or the subclass that a shared directory uses."""
+    # 1. Read the manifest. A new database has none until step 6.
     fresh = not files.exists(f"{versions.path}/CURRENT")
     if not fresh:
         versions.recover(create=False)
-    log_number = versions.log_number
+    log_number = versions.log_number  # the oldest segment that may have writes which are not in tables
     flushed = versions.last_sequence  # everything up to here is in tables
+
+    # 2. Give the store the tables, and an empty memtable for the replay. The 1 is the seed of its skiplist.
     mem = MemTable(1, pool=arena)
     store._view = View(mem, (), versions.current)
     store.sequence = flushed
@@ -44,15 +57,18 @@ def recover(
     store._family_count = max(versions.families.values(), default=0) + 1
 
     def replay(reader: SegmentReader, stop: int, path: str) -> None:
-        if reader.number < log_number:
+        """Read one segment up to the offset `stop`, and insert the writes that are not in tables."""
+        if reader.number < log_number:  # all its writes are in tables, so only check the records
             reader.skip_valid(stop)
         else:
-            # Page faults would take half of the replay. A segment that has not been filled ends in a hole.
-            arena.reserve(min(stop, files.data_end(path)) if stop >= ARENA_CHUNK_BYTES else 0)
+            # Get the memory in advance, because page faults would take half of the replay. The arena reserves only
+            # whole chunks, so a smaller segment gets none. `data_end` leaves out the segment's unwritten part.
+            fills_a_chunk = stop >= ARENA_CHUNK_BYTES
+            arena.reserve(min(stop, files.data_end(path)) if fills_a_chunk else 0)
             store._replay_segment(reader, stop, flushed, path)
 
-    # With "sync", reads must not show what a power loss could take back. Other users of the log, such as Raft, also
-    # assume that the records they find are synced.
+    # 3. Open the log, which calls `replay` for each segment. With durability "sync", the records that it finds must be
+    # synced, because reads must not show what a power loss could take back. Other retainers assume that too.
     sync_found = store._durability == DURABILITY_SYNC or bool(options.wal_retainers)
     wal = log_type(
         files,
@@ -64,22 +80,35 @@ def recover(
         first_needed=log_number,
         sync_found=sync_found,
         prefaulter=prefaulter,
-        companion=versions,
+        companion=versions,  # the log's first sync also makes the manifest and its tables durable
     )
     store._wal = wal
+    # From now on, a write of the manifest that finds the disk full frees some of the space that the log keeps in
+    # reserve, and tries again.
     versions.with_room = wal.reserve.spend
-    arena.trim()
+    arena.trim()  # free the memory that the replay has not used
+
+    # 4. Remove the files that the manifest does not name, but first check that the log begins where it says. Otherwise
+    # the manifest may have lost its last edits, and those files would hold the only copy of some writes.
     if not fresh:
         wal.check_beginning(log_number)
         versions.remove_leftovers()
+
+    # 5. Let the log free the segments before the memtable's first one. The manifest which says that their writes are in
+    # tables must be durable before that.
     segments = wal.segments()
     mem.first_segment = _first_segment(segments, log_number)
     if segments[0] < log_number:
-        versions.make_durable()  # before the segments that it does not need are removed
+        versions.make_durable()
     wal.retain(ENGINE, mem.first_segment)
-    if fresh:  # after the log, as a manifest without a log means that the log was lost
-        versions.recover()
+
+    # 6. Create the manifest of a new database. It comes after the log, because the next open would take a manifest
+    # without a log to mean that the log was lost.
+    if fresh:
+        versions.recover(create=True)  # it finds no CURRENT, so it writes the first manifest
         store._view = View(mem, (), versions.current)
+
+    # 7. Finish the sync that step 3 asked for. The log is `settled` if its open left nothing to be synced.
     if sync_found and not wal.settled:
         wal.sync()
     if store.sequence > flushed:
@@ -105,8 +134,9 @@ def check_new(files: Files, path: str, create: bool, read_only: bool) -> None:
     if files.exists(f"{path}/{STAGE}/{STAGE_MARK}"):
         hint = "wait for that command, or run it again if it was interrupted"
         raise PreconditionFailed(f"{path} holds an unfinished restore or collapse", hint=hint)
+    # The result is not needed. This raises NotFound if there is no database, and Corruption if only CURRENT is gone.
     try:
-        VersionSet(path, files, read_only=True).recover(create=False)  # Corruption if only CURRENT is gone
+        VersionSet(path, files, read_only=True).recover(create=False)
     except NotFound:
         if not create:
             raise NotFound(f"{path} holds no database", hint=absent_hint(read_only)) from None

@@ -7,6 +7,10 @@ nothing, and go too.
 
 Readers see the same after each step. If the work is not done, for example after a restart, the ordinary compactions
 get the same result.
+
+A *replacement* is the work that one such ingest has left in `versions.replacements`: the number of its table of
+range deletes, and the numbers of the new tables that wait for it. A table in `versions.sinking` is to be moved from
+level 0 to a deep level without a merge.
 """
 
 from __future__ import annotations
@@ -25,8 +29,9 @@ __all__ = ["remove_replaced"]
 def remove_replaced(versions: VersionSet, snapshots: Sequence[int], after_step: Callable[[], None]) -> bool:
     """Finish the first replacement that all readers see. Return False if there is none.
 
-    `snapshots` has the sequences of all readers, and the present one. The caller holds the compaction lock, and
-    has dropped the covered tables."""
+    `snapshots` has the sequences of all readers, and the present one. `after_step` is called after each rewritten
+    table. The caller holds the compaction lock, and has dropped the tables that range deletes cover entirely."""
+    # 1. Take the oldest replacement, unless a snapshot from before its ingest still reads the old data.
     if not versions.replacements:
         return False
     number, linked = versions.replacements[0]
@@ -36,24 +41,31 @@ def remove_replaced(versions: VersionSet, snapshots: Sequence[int], after_step: 
     del versions.replacements[0]
     if number not in level0:  # An ordinary compaction has come first.
         return remove_replaced(versions, snapshots, after_step)
-    deletes, sequence = level0[number].ranges(), level0[number].meta.max_sequence
+
+    # 2. Rewrite the older tables without the deleted entries, and then drop the table of range deletes.
+    deletes_table = level0[number]
+    deletes = deletes_table.ranges()
+    sequence = deletes_table.meta.max_sequence
     assert deletes is not None
     for meta in _tables_under(versions.current, deletes, sequence):
-        if versions.runner.stopped:
+        if versions.runner.stopped:  # compactions have been told to stop
             return False
-        versions.purge(meta, deletes, snapshots, 0)
+        versions.purge(meta, deletes, snapshots, expired_ms=0)
         after_step()
-    versions.drop_tables([level0[number]])
+    versions.drop_tables([deletes_table])
+
+    # 3. Let the new tables sink. True allows one to pass older tables, and False keeps it above those it overlaps.
     older = _before(versions.current, sequence)
     for meta in (level0[one].meta for one in linked if one in level0):
-        # An older range delete has survived the rewriting, and must not get above the table.
+        # An older range delete may have survived the rewriting, and must not get above the table.
         versions.sinking[meta.number] = not touches(older, meta.smallest, meta.largest + b"\0")
     return True
 
 
 def _tables_under(version: Version, deletes: Ranges, sequence: int) -> list[FileMeta]:
     """Return the tables with entries that `deletes` hide. While those are in level 0, none has newer entries too."""
-    spans = [fragment[:2] for fragment in deletes.fragments()]
+    spans = [(start, end) for start, end, _sequences in deletes.fragments()]
+    # `touching` compares only a table's bounds, and `touches` then looks inside it.
     return [
         table.meta
         for level in _before(version, sequence).levels
@@ -63,4 +75,5 @@ def _tables_under(version: Version, deletes: Ranges, sequence: int) -> list[File
 
 
 def _before(version: Version, sequence: int) -> Version:
+    """Return a version with only the tables that have entries older than `sequence`."""
     return Version([[table for table in level if table.meta.min_sequence < sequence] for level in version.levels])

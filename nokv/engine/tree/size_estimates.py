@@ -41,6 +41,7 @@ class Reference(NamedTuple):
     copies: float = 1
 
 
+# The large values of each table that has been read, in the order of their keys.
 _references: WeakKeyDictionary[Table, list[Reference]] = WeakKeyDictionary()
 
 
@@ -77,11 +78,16 @@ def outline(
         near = [table for table in tables if table.meta.largest >= low and table.meta.smallest < high]
         inside = {table for table in near if low <= table.meta.smallest and table.meta.largest < high}
         piece_bytes = sum(table.meta.size + referenced_bytes(table) for table in inside) / pieces
+
         for table in near:
             first, deeper = table.meta.smallest, metas[table.meta.level + 1 :]
+            # A table's first key is an edge (see `Piece`) if no deeper table spans it.
             if pieces > 1 and first > low and not any(overlapping(files, first, first) for files in deeper):
                 found.append(Piece(name, first[1:], size=0, entries=0, edge=True))
-            # Tables of level 0 overlap, so their errors would add up.
+
+            # A table that lies wholly inside the range need not be read if the places of its large values matter
+            # little: only the total is wanted, or they fill at most one piece. The second reason does not hold in level
+            # 0, whose tables overlap, so that their errors would add up.
             is_minor = pieces == 1 or (table.meta.level > 0 and referenced_bytes(table) <= piece_bytes)
             skips = quick or (table in inside and is_minor)
             found += _table_pieces(table, name, low, high, pieces, reads=not skips)
@@ -94,6 +100,8 @@ def _table_pieces(table: Table, name: str, low: bytes, high: bytes, pieces: int,
     spread = referenced_bytes(table)  # the bytes in value files that have not been located
     is_small = meta.entries <= READ_ENTRIES_MAX
     found: list[Piece] = []
+
+    # Locate the large values if that is allowed, is cheap, or has been done before.
     if spread and (reads or is_small or table in _references):
         with suppress(Corruption):  # Reads of the damaged block report it. The index still gives an estimate.
             references = references_between(table, low, high)
@@ -104,11 +112,12 @@ def _table_pieces(table: Table, name: str, low: bytes, high: bytes, pieces: int,
                 return own + [piece._replace(entries=0) for piece in found]
 
     # The index gives the remaining pieces. Values that were not located are shared out in proportion to the blocks.
+    # The outline from b"" to b"" covers the whole table.
     weight = 1 + spread / sum(size for _, size in table.outline(b"", b"", 1)) if spread else 1
     blocks = table.outline(low, high, pieces)
     block_bytes = sum(size for _, size in blocks)
     located = sum(piece.entries for piece in found)  # These entries must not count again in their blocks.
-    density = max(meta.entries / meta.size - located / max(block_bytes, 1), 0)
+    density = max(meta.entries / meta.size - located / max(block_bytes, 1), 0)  # entries per byte of a block
     for key, size in blocks:
         found.append(Piece(name, key[1:], int(size * weight), size * density))
     return found
@@ -128,6 +137,7 @@ def references_between(table: Table, low: bytes, high: bytes) -> list[Reference]
     if located is None:
         located = thinned([Reference(*entry) for entry in list_references(table.cursor(), total)], REFERENCES_MAX)
         _references[table] = located
+    # A tuple with only a key sorts before all references with that key.
     return located[bisect_left(located, (low,)) : bisect_left(located, (high,))]
 
 

@@ -113,7 +113,7 @@ class VersionSet:
         self.read_only = read_only
         self._clock = clock
         self.cache = cache if cache is not None else BlockCache(self.options.block_cache_bytes)
-        self.set_table_format(None)
+        self.set_table_format(version=None)
         self.values = ValueFiles(path, files, self.options, self.cache)
         self._runner: CompactionRunner | None = None
 
@@ -133,8 +133,11 @@ class VersionSet:
         self._manifest_name = ""
         self._is_durable = False  # the manifest and the files that it names are known to be on disk
         self.failure = ""  # a failed manifest write, or "closed"; no edit is applied afterwards
-        self.on_durable: Callable[[bytes], None] | None = None  # see nokv.engine.wal.log.Companion
-        self.with_room: Callable[[Callable[[], None]], None] = lambda step: step()  # see `Reserve.spend`
+        # Called with a marker of the manifest's state whenever that has become durable. The log stores the marker.
+        self.on_durable: Callable[[bytes], None] | None = None
+        # Runs a write that is safe to repeat. The open replaces it by `Reserve.spend`, which on a full disk frees
+        # reserved space and tries again.
+        self.with_room: Callable[[Callable[[], None]], None] = lambda step: step()
 
         # A dropped file is in `_obsolete` while it may have readers, and then in `_unwanted` until it is removed. The
         # keys are paths. `_mappings` and `_unwanted` keep the files mapped, so that no reader has to unmap one.
@@ -147,8 +150,11 @@ class VersionSet:
         self.remove_error = ""
 
         # Hints for choosing compactions, which are lost at a close.
-        self.sinking: dict[int, bool] = {}  # see `pick_sinking`
-        self.replacements: list[tuple[int, list[int]]] = []  # the deletes and the linked tables; see replaced.py
+        #
+        # The ingested tables that may move down without a merge, by number. True lets one pass older tables.
+        self.sinking: dict[int, bool] = {}
+        # For each ingest that has replaced data: its table of range deletes, and its new tables (replaced.py).
+        self.replacements: list[tuple[int, list[int]]] = []
         self.avoids_damage = False  # background compactions go around a damaged table, instead of failing
         self._damaged: dict[int, str] = {}  # such tables by number, each with its error
 
@@ -179,8 +185,8 @@ class VersionSet:
     ) -> bool:
         """Read CURRENT and the manifest, and open the tables. Return True if this created a new database.
 
-        Tables in `opened` are reused, and the others are added to it. Existing files are not changed: the caller calls
-        `remove_leftovers` afterwards."""
+        Tables in `opened` are reused, and the others are added to it. `decoded` keeps the edits between calls, for a
+        reader. Existing files are not changed: the caller calls `remove_leftovers` afterwards."""
         names = self.files.listdir(self.path)
         try:
             self._manifest_name = read_current(self.files, join(self.path, CURRENT))
@@ -195,6 +201,8 @@ class VersionSet:
         if number is None or self._manifest_name not in names:
             raise Corruption("CURRENT names a manifest that is missing", path=manifest_path, hint=REPAIR)
         edits, torn = read_manifest(self.files.read_file(manifest_path), manifest_path, number, decoded)
+
+        # Replay the edits, and open the files that remain.
         metas: dict[int, FileMeta] = {}
         for edit in edits:
             self.fold(edit, metas, manifest_path)
@@ -213,6 +221,7 @@ class VersionSet:
 
     def _create(self, names: Sequence[str], create: bool) -> bool:
         """Create a database in a directory without CURRENT, unless its files show that it has lost that file."""
+        # A table, a later manifest, or a first manifest that has been used proves that a database was here.
         tables = [name for name in names if table_number(name) is not None]
         manifests = [name for name in names if (manifest_number(name) or 0) > FIRST_MANIFEST]
         if tables or manifests:
@@ -226,6 +235,8 @@ class VersionSet:
             raise Corruption(
                 "CURRENT is missing, but its manifest is there", path=join(self.path, CURRENT), hint=REPAIR
             )
+
+        # Otherwise at most an interrupted creation has left its manifest, which is written again.
         if not create or self.read_only:
             raise NotFound(f"{self.path}: there is no database here", hint="create it by opening it with create=True")
         if manifest_name(FIRST_MANIFEST) in names:
@@ -333,6 +344,7 @@ class VersionSet:
         return [*paths, mode] if self.files.exists(mode) else paths
 
     def _note_durable(self) -> None:
+        """Record that the manifest's present state is on disk, and tell the log."""
         self._is_durable = True
         if self.on_durable is not None:
             self.on_durable(self._durability_marker())
@@ -653,6 +665,7 @@ class VersionSet:
             self._compact_levels(b"", None, snapshots, expired_ms, after_step)
         else:
             self.run(compaction, snapshots, expired_ms)
+        # Then rewrite the value files that have any garbage, or another compression than new ones get.
         while files := [*self.values.garbage(all_of_it=True), *self.values.outdated(self.table_format)]:
             self.collect_values(files, snapshots, expired_ms, after_step)
         return True
@@ -720,7 +733,10 @@ class VersionSet:
         """Run a compaction and return the edit that was applied. It is empty if a resumable compaction was stopped.
 
         A `frugal` one moves only the values of `compaction.rewrite`. Any other also moves those that it meets in files
-        that are small or have much garbage."""
+        that are small or have much garbage.
+
+        `hidden` has range deletes from outside the inputs, whose entries are dropped too. See `maybe_compact` for
+        `snapshots` and `expired_ms`."""
         rewrite = list(compaction.rewrite)
         if not frugal:
             rewrite += self.values.garbage()

@@ -10,6 +10,8 @@ may meanwhile append, begin segments, remove them, and recycle their files. This
   decides.
 - A segment is removed only after its content is in tables and the manifest that says so is durable. A reader that
   reads the log first and the manifest afterwards therefore misses nothing.
+
+A segment's *link* is its first record, which says at which offset the previous segment ended.
 """
 
 from __future__ import annotations
@@ -47,9 +49,9 @@ class Follower:
             reader = LiveSegmentReader(data[info.number], info.number, start)
             yield reader, end, info.path
             self.number, self.offset = info.number, reader.offset
-            if link is None:
+            if link is None:  # no later segment has been used, so this is the end of the log
                 return
-            if reader.offset != link:
+            if reader.offset != link:  # the valid records do not end where the link says
                 recover(self._files, self._directory)  # raises, unless this is where a crash ended the log
                 return
 

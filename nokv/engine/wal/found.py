@@ -7,6 +7,8 @@ then replaces the old one.
 
 On a full disk there is no room for a copy. The same bytes are then stored into the old file again, which makes its
 pages dirty. On a copy-on-write file system that needs room too, so the parts that the disk returns are left out.
+
+A *sync mark* is a record of the log that says up to which position the log had been synced.
 """
 
 from __future__ import annotations
@@ -28,7 +30,9 @@ PIECE = 256 << 10  # bytes that are copied at a time, with the GIL
 
 class FoundSegment:
     """A segment of an earlier process, with the interface that a sync of the log needs. `writer` is set if this process
-    has appended to it and has since moved on."""
+    has appended to it and has since moved on.
+
+    Its `sync` calls `renew`. A sync of the log calls `segment.file.sync()`, so the object is its own `file`."""
 
     def __init__(
         self, renew: Callable[[SegmentInfo], None], info: SegmentInfo, writer: SegmentWriter | None = None
@@ -50,11 +54,14 @@ class FoundSegment:
 def renew(files: Files, info: SegmentInfo) -> None:
     """Make the segment's records up to `info.end` durable, regardless of earlier write errors. Raise OSError if the
     disk fails, or if it now returns other data than before."""
+    # 1. Clear the name for the copy. A user's file of that name is never removed.
     fresh = info.path.removesuffix(SEGMENT_SUFFIX) + FREE_SUFFIX  # the next open removes files with this suffix
     if is_log_file(files, fresh):
         files.remove(fresh)
     elif file_mode(files, fresh):
         raise FileExistsError(errno.EEXIST, "NoKV needs this name, and did not make what is there", fresh)
+
+    # 2. Copy the records and sync the copy. If the disk is full, store them again in place instead.
     file: LogFile | None = None
     try:
         file = files.open_log(fresh, info.capacity)
@@ -71,14 +78,19 @@ def renew(files: Files, info: SegmentInfo) -> None:
         _check(files, info, info.path)
         return
     file.close()
+
+    # 3. Check the copy, and durably put it in the segment's place.
     _check(files, info, fresh)
     files.rename(fresh, info.path)
-    files.sync_dir(info.path.rpartition("/")[0])
+    directory, _, _ = info.path.rpartition("/")
+    files.sync_dir(directory)
 
 
 def store_again(files: Files, path: str, size: int, end: int) -> None:
     """Make the file's bytes before `end` durable by storing them again. They do not change, so hard links to it may be
-    backups."""
+    backups.
+
+    `size` is the size of the whole file."""
     data = bytes(memoryview(files.map_file(path))[:end])
     file = files.reopen_log(path, size)
     try:
@@ -86,7 +98,7 @@ def store_again(files: Files, path: str, size: int, end: int) -> None:
             file.sync()
         for start in range(0, end, PIECE):
             piece = data[start : start + PIECE]
-            if read_uncached(files, path, start, len(piece)) != piece:
+            if read_uncached(files, path, start, len(piece)) != piece:  # the disk lacks it, or cannot be asked
                 file.write(start, piece)
         file.sync()
     finally:
@@ -94,6 +106,7 @@ def store_again(files: Files, path: str, size: int, end: int) -> None:
 
 
 def _store(file: LogFile, data: Buffer, end: int) -> None:
+    """Write the bytes of `data` before `end` to the same offsets of `file`."""
     view = memoryview(data)
     for start in range(0, end, PIECE):
         file.write(start, view[start : min(start + PIECE, end)])

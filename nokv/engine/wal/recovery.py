@@ -12,6 +12,8 @@ This module only reads. docs/internals/formats/wal.md gives the reasons for its 
   3. A valid record follows.                                                 -> Corruption
   4. No valid record follows, so it is the torn tail of an ordinary crash.   -> the log ends at X
 - The log must reach the end that the last close has recorded (end.py).
+
+A *sync mark*, or mark, is a record that says up to which position the log had been synced.
 """
 
 import struct
@@ -59,6 +61,7 @@ def segment_name(number: int) -> str:
 
 
 def segment_number(name: str) -> int | None:
+    """Return the number in a segment's file name, or None for any other name."""
     stem = name[: -len(SEGMENT_SUFFIX)]
     numbered = len(stem) >= NUMBER_DIGITS and stem.isascii() and stem.isdigit()
     return int(stem) if numbered and name.endswith(SEGMENT_SUFFIX) else None
@@ -72,7 +75,8 @@ def is_hard_linked(files: Files, path: str) -> bool:
 
 def is_log_file(files: Files, path: str) -> bool:
     """Return True if NoKV has made `path`: a segment, a freed one, or one that a crash has left unfinished."""
-    if segment_number(path.rpartition("/")[2].replace(FREE_SUFFIX, SEGMENT_SUFFIX)) is None:
+    _, _, name = path.rpartition("/")
+    if segment_number(name.replace(FREE_SUFFIX, SEGMENT_SUFFIX)) is None:
         return False
     head = read_part(files, path, 0, SECTOR_BYTES)
     if head is None:
@@ -167,12 +171,15 @@ def read_info(number: int, path: str, data: Buffer) -> SegmentInfo | None:
     """Return the segment's header, or None if a crash or an unfinished creation left no complete one."""
     reader = SegmentReader(data, number)
     if reader.state() != "record":
+        # Without a valid record anywhere from offset 0 on, the segment was never used.
         if not _Evidence(*reader.evidence(0)).records:
             return None
         # Records follow only a durable header. It is damaged, unless a writer has written it since the first look.
         if reader.state() != "record":
             expected, found = reader.checksums()
             raise Corruption("segment header is damaged", path=path, offset=0, expected=expected, found=found)
+
+    # Read only the record at offset 0. The None accepts every type.
     records = reader.records(None, stop=1, limit=1)
     if not records:  # freed and zeroed by its writer meanwhile
         return None
@@ -219,10 +226,11 @@ def recover(
         log.mark = max(log.mark, reader.mark)
         unmarked_end = reader.unmarked_end
         log.durability_marker = reader.durability_marker or log.durability_marker
-        if evidence is not None:
+        if evidence is not None:  # the log ends in this segment
             after_end, *in_later = evidence
             # A later segment with only a header was prepared and not used. One with a link closes this segment.
             is_open = after_end.is_blank and not any(segment.has_more_than_header for segment in in_later)
+            # The segment must also have been used, and the manifest must not have moved past it.
             log.may_resume = is_open and info.end > DATA_START and info.number >= first_needed
             if log.may_resume and to_write:
                 log.may_resume = not is_hard_linked(files, info.path)
@@ -384,6 +392,7 @@ def read_link(info: SegmentInfo, data: Buffer, previous: int) -> int | None:
     reader = SegmentReader(data, info.number, DATA_START)
     if reader.state() != "record":
         return None
+    # Read only the record at DATA_START. The None accepts every type.
     records = reader.records(None, stop=DATA_START + 1, limit=1)
     if not records:  # freed and zeroed by its writer meanwhile
         return None
@@ -419,12 +428,16 @@ def _may_end(
     after_cut = _Evidence(*reader.evidence(cut, _data_end(files, info)))
     in_later = [_Evidence(*SegmentReader(data[s.number], s.number).evidence(0, _data_end(files, s))) for s in later]
     evidence = [after_cut, *in_later]
+
+    # Apply the cases of the module's docstring.
     synced = any(part.mark is not None and part.mark > (info.number, cut) for part in evidence)
     follows = after_cut.records > 0 or any(part.has_more_than_header for part in in_later)
     if not synced and (not follows or reader.looks_unwritten()):  # cases 4 and 2 of the module's docstring
         return evidence
-    if reader.state() == "record" and reader.offset < info.capacity:
+    if reader.state() == "record" and reader.offset < info.capacity:  # a writer has completed it meanwhile
         return None
+
+    # Case 1 or 3.
     expected, found = reader.checksums() if reader.state().startswith("bad") else (None, None)
     what = "a record that had been synced is damaged" if synced else "a damaged record is followed by valid ones"
     raise Corruption(

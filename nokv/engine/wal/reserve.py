@@ -39,7 +39,10 @@ LEAST_BYTES = 256 << 10  # enough to open the directory and to drop whole tables
 class Reserve:
     """The reserve of the log in `directory`. `delete_bytes` is the room for the deletes themselves.
 
-    A log with small segments belongs to a directory that is meant to stay small, so its file holds less of that."""
+    A log with small segments belongs to a directory that is meant to stay small, so its file holds less of that.
+
+    The complete reserve is that room plus `step_bytes`, the room for one *step*: a flush or a compaction that frees
+    space."""
 
     def __init__(self, files: Files, directory: str, delete_bytes: int = 0, segment_bytes: int = 0) -> None:
         self._files = files
@@ -56,6 +59,7 @@ class Reserve:
 
     def room_bytes(self) -> int:
         """Return the space that can be counted on, including the reserve. It is 0 if it is unknown."""
+        # Under a quota the reported free space means nothing, so only the reserve counts, even while it is lent.
         if self._has_hidden_limit:
             return self._full_bytes() if self._borrowers else self._held_bytes()
         return self._free_bytes() + self._held_bytes()
@@ -65,9 +69,9 @@ class Reserve:
         """Hold as much of the reserve as possible, unless it is lent. Return False if the disk has too little room."""
         with self._lock:
             self._was_filled = True
-            if self._borrowers:
+            if self._borrowers:  # the last `lend` block fills it when it ends
                 return not self._has_hidden_limit
-            if not self.step_bytes and not self._held_bytes():
+            if not self.step_bytes and not self._held_bytes():  # this database keeps no reserve
                 return True
             return self._resize(self._full_bytes())
 
@@ -100,11 +104,12 @@ class Reserve:
         """Leave a reserve that is small in proportion to a closed directory of this size."""
         with self._lock:
             size = min(directory_bytes // CRAMPED_PART, self._full_bytes())
-            if directory_bytes <= self._delete_bytes:
+            if directory_bytes <= self._delete_bytes:  # too small to be worth a reserve
                 size = 0
             elif not self._was_filled and not self._was_short:  # an open that has written little changes nothing
                 size = min(size, self._held_bytes())
             elif not self._was_short and not 0 < self._free_bytes() < ROOMY_BYTES:
+                # The disk has ample room, or its free space is unknown (0), so the smaller share is enough.
                 size = min(size, max(directory_bytes // CLOSED_PART, LEAST_BYTES))
             self._resize(size)
 
@@ -128,7 +133,7 @@ class Reserve:
         """Release the reserve during the block. A small part stays, because another program may take what is lent."""
         with self._lock:
             self._borrowers += 1
-            held = self._held_bytes() if self._borrowers == 1 else 0
+            held = self._held_bytes() if self._borrowers == 1 else 0  # only the first borrower releases anything
         try:
             self._release(held - min(held // 2, LEAST_BYTES))
             yield

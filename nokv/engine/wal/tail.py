@@ -10,6 +10,9 @@ Three checks prove that the batches are the directory's whole history since the 
 - The last batch that was read is still in the file that now has the segment's name. A recovery after a power loss, or
   an older copy of the directory, would use its sequences again for other writes.
 - The link of the next segment says that this one ended no earlier than that batch.
+
+A segment's *link* is its first record, which says at which offset the previous segment ended. The *anchor* is the
+record header of the last batch that was read, which the second check compares.
 """
 
 from __future__ import annotations
@@ -73,15 +76,17 @@ class LogTail:
         while True:
             # The link is read first, because it proves that the current segment is complete.
             following, link = self._successor()
-            if link is not None and link < self._offset:
+            if link is not None and link < self._offset:  # the segment now ends before what was read
                 return operations, Stop.REWRITTEN
             stop, reached = self._take(operations, size_max, link)
             if stop is not Stop.END:
                 return operations, stop
+
             # No link ends the current segment. If its file still exists, the writer may append more to it.
             if following is None or (link is None and self._number in listed):
                 self._skip_to = 0
                 return operations, Stop.END
+
             # Records may be missing before the next segment. That is harmless only if the writer has freed them.
             if link is None or reached < link:
                 if self._is_listed():
@@ -146,22 +151,27 @@ class LogTail:
         return min((info.number for info, _ in used), default=None), None
 
     def _take(self, operations: bytearray, size_max: int, end: int | None) -> tuple[Stop, int]:
-        """Read the current segment. Return why that has stopped, and the offset that it has reached."""
+        """Read the current segment. Return why that has stopped, and the offset that it has reached.
+
+        The batches' operations are appended to `operations`. `end` is the segment's end, or None if no link gives
+        it."""
         if (segment := self._held.get(self._number)) is None:
             return Stop.END, self._offset
-        reader, before = LiveSegmentReader(segment.data, self._number, self._offset), self.sequence
+        reader = LiveSegmentReader(segment.data, self._number, self._offset)
+        before = self.sequence
         self.sequence, last_at, unread, reached = reader.take_batches(
             end or segment.info.capacity, before, self._skip_to, operations, size_max
         )
         self._offset = reader.offset
         self.has_missed = self.has_missed and self.sequence == before
-        if last_at:
+        if last_at:  # the offset of the last batch, or 0 if there was none
             self._anchor = self._header_at(last_at)
+
         # `unread` is the first sequence of the batch before which the reader has stopped, or 0 if there is none.
         if not unread:
             return Stop.END, reached
-        if unread == self.sequence + 1:
+        if unread == self.sequence + 1:  # it is the next batch, and only the size has stopped the reader
             return Stop.FULL, reached
-        if unread > self.sequence:
+        if unread > self.sequence:  # it skips some sequences
             return Stop.HOLE, reached
-        return Stop.REWRITTEN, reached
+        return Stop.REWRITTEN, reached  # it uses sequences that were read already

@@ -7,6 +7,8 @@ ever smaller slices.
 
 A pause takes a hundred times as long as a put. Slices are therefore made large enough that fewer than one put in a
 thousand pauses, as long as that keeps each pause below `RARE_PAUSE_S`.
+
+In all functions, `capacity` is the size at which a memtable is full. The *overshoot* is what it grows beyond that.
 """
 
 from __future__ import annotations
@@ -51,6 +53,7 @@ def longest_pause_s(capacity: int, written: int) -> float:
 
 def overshoot_pause_s(capacity: int, written: int, earlier: int) -> float:
     """Return the pause in a full memtable, after `earlier` such pauses. The end of the flush ends it."""
+    # Each pause is twice as long as the one before. The exponent is bounded so that the power cannot overflow.
     return min(longest_pause_s(capacity, written) * 2.0 ** min(earlier, SLICES), RARE_PAUSE_S)
 
 
@@ -62,10 +65,14 @@ def overshoot_bytes(capacity: int, room: int) -> int:
 
 
 def slice_bytes(*, capacity: int, write_bytes: float, pause_s_per_byte: float) -> int:
-    """Return the size of the next slice, for single writes of `write_bytes` each, or 0 for batches."""
-    least = max(capacity // SLICES, 1)
+    """Return the size of the next slice.
+
+    `write_bytes` is the size of a single write, or 0 for batches. `pause_s_per_byte` is the present pace: the pause
+    that each written byte causes."""
+    least = max(capacity // SLICES, 1)  # an ordinary slice
     wanted = min(RARE_WRITES * write_bytes, SLICES_AT_ONCE * least)
-    # If the pauses cannot be rare, they should be short.
+    # If the pauses cannot be rare, they should be short. They cannot if the largest slice holds too few writes, or if
+    # the pause after even RARE_WRITES_MIN writes would be too long.
     if wanted < RARE_FROM_WRITES * write_bytes or RARE_WRITES_MIN * write_bytes * pause_s_per_byte > RARE_PAUSE_S:
         return least
     if pause_s_per_byte:
@@ -84,6 +91,7 @@ def pause_s(*, capacity: int, used: int, written: int, took_s: float, flush_left
     The running flush needs about `flush_left_s` more, and `capacity - used` bytes can be written in that time."""
     least = max(capacity / SLICES, 1.0)
     left = max(capacity - used, least)
+    # These bytes get their share of the flush's remaining time, less the time that writing them took.
     pause = flush_left_s * min(written / left, 1.0) - took_s
     longest = longest_pause_s(capacity, written)
     # Short pauses are enough if one for each remaining slice, including those of the overshoot, outlasts the flush.

@@ -132,8 +132,8 @@ class Writer(WritePort):
             return True
         with self._access.write:
             self._access.check_writable(store)
-            # No commit or `alone` of another thread is running, because we hold the lock. An interrupt may have kept
-            # the last one from restoring the store's flags.
+            # No other thread is keeping writers out, as a commit does, because we hold the lock. An interrupt may have
+            # kept the last one that did from restoring the store's flags.
             store._exclusive = False
             self._access.let_writers_in(store)
         self._wait_for_room(store, size, deletes=deletes)
@@ -154,12 +154,13 @@ class Writer(WritePort):
             used = store._view.mem.used_bytes
             full = used >= self._options.write_buffer_bytes
             if full and self._access.last_error is None:  # after an error, the writer must retry the flush or report it
+                # The pacer may let a full memtable grow a little more, while the one before it is being flushed.
                 full = not self._pacer.overshoots(store)
             elif not full and used >= store._room_bytes:
                 self._pacer.pace(store)
             fits = not size or self._fits_in_log(size)
         if full or not fits:
-            self._access.undisturbed(partial(self._renew, store, full, size))
+            self._access.undisturbed(partial(self._renew, store, full, size))  # shielded from Ctrl-C
         gilhandoff.hold_on()  # this write has been delayed already, so it should not also yield the GIL
 
     def _wait_for_room(self, store: WritableStore, size: int, *, deletes: bool) -> None:
@@ -188,6 +189,7 @@ class Writer(WritePort):
             if not self._fits_in_log(size):
                 self.prepare_for_deletes(store)
             self._room_in_log(size, deletes=True)
+            # One byte above the used size lets exactly one more write pass the compiled path's check.
             store._room_bytes = max(store._room_bytes, store._view.mem.used_bytes + 1)
 
     def prepare_for_deletes(self, store: WritableStore) -> None:
@@ -322,7 +324,7 @@ class Writer(WritePort):
         if is_held(self._access.write) or not self._access.write.acquire(blocking=False):
             return
         try:
-            if store._state != 0 or self._access.exiting_thread:
+            if store._state != 0 or self._access.exiting_thread:  # not open (STATE_OPEN is 0), or Python is exiting
                 return
             self._access.check_writable(store)
             if len(store._view.mem) and not store._view.immutables and not self._level0_is_full():
@@ -345,6 +347,7 @@ class Writer(WritePort):
         if self._access.refusal or self._wal.failure is not None:
             return
         try:
+            # 1. Decide whether to flush, and prepare the log: sync it if it stays, and otherwise shrink it.
             self._wal.trim()
             keeps_log = self.keeps_log(store)
             if keeps_log and not (even_if_small and len(view.mem)):
@@ -353,19 +356,23 @@ class Writer(WritePort):
                 self._wal.sync()
             else:
                 self._wal.shrink()
-            # A flush frees the segments before the next memtable's first one. So this is needed even if the present
-            # memtable is empty.
+
+            # 2. Flush. That frees the segments before the next memtable's first one, so it is needed even if the
+            # present memtable is empty.
             self._begin_memtable(store)
             if keeps_log:
                 store._view.mem.first_segment = view.mem.first_segment
             self._flusher.flush_all(store)
             self._wal.trim()  # the flush may have kept a segment for recycling
-            # A program that never fills a memtable starts no compaction, and each of its runs adds a table here.
+
+            # 3. Keep level 0 small. A program that never fills a memtable starts no compaction, and each of its runs
+            # adds a table here.
             self._compactor.relieve_level0(store, self._options.l0_files_slow)
         except (OSError, NoKVError, MemoryError) as error:
             self._access.last_error = without_tracebacks(error)
             self._access.warnings.warn("the flush at the close failed, so the data stays in the log", error)
         finally:
+            # 4. In any case, resize the disk space that is kept for deletes to suit a closed directory.
             needs_reserve = not self._options.wal_retainers
             size = self._versions.current.stored_bytes() + self._wal.disk_bytes
             self._wal.reserve.close(size if needs_reserve else 0)
@@ -465,6 +472,7 @@ class Writer(WritePort):
         submit(self._log_executor, store, self._attend)
 
     def _attend(self, _store: WritableStore) -> None:
+        """Do the log's background work, such as preparing the next segment."""
         # Errors are ignored here. A full disk is reported by the append that needs the segment, and a failed sync by
         # the next write.
         with contextlib.suppress(OSError, ReadOnly):

@@ -1,4 +1,8 @@
-"""Users, roles, tokens and permission checks."""
+"""Users, roles, tokens and permission checks.
+
+A range is a key and an end, as in etcd. An empty end means only that key, and OPEN_END all keys from it on. An empty
+user name stands for a caller that has not authenticated.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,7 @@ from nokv.etcd.core.keyspace import OPEN_END
 __all__ = ["READ", "READ_WRITE", "ROOT", "WRITE", "Accounts", "Permission", "Tokens", "User"]
 
 ROOT = "root"
-READ, WRITE, READ_WRITE = 0, 1, 2
+READ, WRITE, READ_WRITE = 0, 1, 2  # the kinds of permission, numbered as in etcd's protocol
 TOKEN_IDLE_S = 300.0
 TOKENS_MAX = 100_000
 """Maximum number of tokens. Beyond it, the least recently used token is dropped."""
@@ -43,6 +47,8 @@ class Accounts:
 
     # -- permission checks ---------------------------------------------------------------------------------------------
     def is_admin(self, name: str) -> bool:
+        """Return True if the user has the role `root`. While authentication is disabled, every caller counts as
+        such."""
         return not self.enabled or (name in self.users and ROOT in self.users[name].roles)
 
     def check_admin(self, name: str) -> None:
@@ -50,6 +56,7 @@ class Accounts:
             raise errors.PERMISSION_DENIED() if name else errors.USER_EMPTY()
 
     def check_known(self, name: str) -> None:
+        """Raise if authentication is enabled and there is no such user."""
         if self.enabled and name not in self.users:
             raise errors.PERMISSION_DENIED() if name else errors.USER_EMPTY()
 
@@ -59,11 +66,15 @@ class Accounts:
             return
         roles = self.users[name].roles if name in self.users else ()
         granted = [permission for role in roles for permission in self.roles.get(role, ())]
+
+        # Go through the permissions in key order, and extend the covered part until it includes the range.
         covered = key  # every key of the range before this one is covered
         for start, range_end, _ in sorted(each for each in granted if each.kind in (kind, READ_WRITE)):
             if start > covered:  # This gap is not covered, because all later permissions begin later still.
                 break
             covered = max(covered, range_end or start + b"\0")
+            # A permission with OPEN_END covers all the rest, and nothing else covers a range with OPEN_END. For any
+            # other range, the covered part must include its first key and reach its end.
             if range_end == OPEN_END or (end != OPEN_END and covered > key and covered >= end):
                 return
         raise errors.PERMISSION_DENIED() if name else errors.USER_EMPTY()
@@ -100,12 +111,12 @@ class Accounts:
 
     def delete_user(self, name: str) -> None:
         self._keep_root(name)
-        self.user(name)
+        self.user(name)  # raises if there is none
         del self.users[name]
 
     def set_password(self, name: str, password: str) -> None:
         user = self.user(name)
-        if not user.password:
+        if not user.password:  # a user who was added without a password cannot get one
             raise errors.INVALID_AUTH_CHANGE()
         user.password = password
 
@@ -131,7 +142,7 @@ class Accounts:
 
     def delete_role(self, name: str) -> None:
         self._keep_root(name)
-        self.role(name)
+        self.role(name)  # raises if there is none
         del self.roles[name]
         for user in self.users.values():
             user.roles = [role for role in user.roles if role != name]
@@ -146,6 +157,7 @@ class Accounts:
         self.roles[name] = others
 
     def _other_permissions(self, role: str, key: bytes, end: bytes) -> list[Permission]:
+        """Return the role's permissions, except the one for exactly this range."""
         return [permission for permission in self.role(role) if (permission.key, permission.range_end) != (key, end)]
 
     def _keep_root(self, name: str) -> None:
@@ -174,6 +186,7 @@ class Tokens:
         return name
 
     def revoke(self, name: str) -> None:
+        """Drop all tokens of the user `name`."""
         self._users = OrderedDict(
             (digest, (user, used_s)) for digest, (user, used_s) in self._users.items() if user != name
         )

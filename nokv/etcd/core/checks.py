@@ -14,6 +14,7 @@ if TYPE_CHECKING:
 
 __all__ = ["DELETE", "PUT", "RANGE", "TXN", "check_key", "check_put", "check_range", "check_txn", "operations", "walk"]
 
+# The kinds of operation, which are the names of the fields of a RequestOp.
 RANGE, PUT, DELETE, TXN = "request_range", "request_put", "request_delete_range", "request_txn"
 
 
@@ -40,9 +41,10 @@ def walk(txn: pb.TxnRequest) -> Iterator[tuple[str, Any]]:
 
 
 def check_key(key: bytes, end: bytes = b"") -> None:
+    """Validate a key, or the range from `key` to `end`."""
     if not key:
         raise errors.EMPTY_KEY()
-    # A range end may be a key plus a zero byte.
+    # Either bound of a range may be a key plus a zero byte, which is the next possible key, and so one byte longer.
     if len(key) > KEY_BYTES_MAX + bool(end) or len(end) > KEY_BYTES_MAX + 1:
         raise errors.KEY_TOO_LONG()
 
@@ -65,8 +67,9 @@ def check_put(request: pb.PutRequest) -> None:
 def check_txn(txn: pb.TxnRequest, operations_max: int) -> set[str]:
     """Validate a transaction, and return the kinds of its operations at any depth."""
     kinds: set[str] = set()
+    longest_list = _check_parts(txn, operations_max, kinds)
     # Writes can collide only among several operations, or in a nested transaction. `_writes` raises the error.
-    if _check_parts(txn, operations_max, kinds) > 1 or TXN in kinds:
+    if longest_list > 1 or TXN in kinds:
         _writes(txn.success)
         _writes(txn.failure)
     return kinds
@@ -91,7 +94,7 @@ def _check_parts(txn: pb.TxnRequest, operations_max: int, kinds: set[str]) -> in
             check_range(request)
         elif kind == DELETE:
             check_key(request.key, request.range_end)
-        else:
+        else:  # A nested transaction may use what this one leaves of the limit.
             _check_parts(request, operations_max - count, kinds)
     return count
 
@@ -110,13 +113,15 @@ def _writes(branch: Iterable[pb.RequestOp]) -> tuple[set[bytes], list[tuple[byte
         """Add sorted keys to `puts`, unless one of them is put already or is in a deleted range."""
         expected = len(puts) + len(keys)
         puts.update(keys)
+        # A duplicate makes the set grow by too little. A range holds a key if its bounds sort to different places.
         if len(puts) < expected or any(bisect_left(keys, start) < bisect_left(keys, end) for start, end in deletes):
             raise errors.DUPLICATE_KEY()
 
     for kind, request in own:
         if kind == TXN:
             # Only one branch of a nested transaction runs, so both may put the same key.
-            (then_puts, then_deletes), (else_puts, else_deletes) = _writes(request.success), _writes(request.failure)
+            then_puts, then_deletes = _writes(request.success)
+            else_puts, else_deletes = _writes(request.failure)
             add(sorted(then_puts | else_puts))
             deletes += then_deletes + else_deletes
     add(sorted(request.key for kind, request in own if kind == PUT))

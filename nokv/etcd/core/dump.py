@@ -1,4 +1,9 @@
-"""A storage-independent form of the state, for snapshot files and for hashes that are equal on all members."""
+"""A storage-independent form of the state, for snapshot files and for hashes that are equal on all members.
+
+In the keyspace (`keyspace.py`), a *position* is a revision and an index within it. The row `r` + position holds the
+record of a change, and a *head* is the metadata of one version of a key. The *sweep* removes the rows that a
+compaction has made unreachable, at a different time on each member.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +27,7 @@ from nokv.etcd.errors import KEY_BYTES_MAX
 __all__ = ["Change", "Dump", "dump_of", "hash_all", "hash_changes", "load"]
 
 BATCH_BYTES = 1 << 20
+"""`load` has its rows written after about this many bytes of records."""
 
 
 class Change(NamedTuple):
@@ -91,6 +97,7 @@ def hash_changes(dump: Dump, revision: int) -> int:
 
 
 def hash_all(dump: Dump) -> int:
+    """Return the CRC-32 of all changes, the leases and the accounts."""
     return zlib.crc32(encode((dump.leases, dump.auth)), hash_changes(dump, dump.revision))
 
 
@@ -100,28 +107,34 @@ def load(machine: Machine, dump: Dump) -> Iterator[None]:
     digest = sha256(encode((dump.revision, dump.compacted, sorted(dump.leases.items()), dump.auth)))
 
     # 1. Write each change at its own position. The keyspace writes at the revision after its current one.
-    last, written_bytes = (1, -1), 0  # `last` is the (revision, sub) of the previous change.
+    last = (1, -1)  # The (revision, sub) of the previous change. It begins just before the lowest valid one.
+    written_bytes = 0
     for change in dump.changes:
         _check(change, last)
         last = change.revision, change.sub
         digest.update(encode(change))
         keyspace.revision = change.revision - 1
         keyspace.changes = change.sub
-        fields = (b"", 0, 0, 0) if change.deleted else change[4:]  # the value, create revision, version and lease
-        keyspace.write(change.key, *fields, keyspace.head(change.key))
+        old = keyspace.head(change.key)
+        if change.deleted:
+            keyspace.write(change.key, value=b"", created=0, version=0, lease=0, old=old)
+        else:
+            keyspace.write(change.key, change.value, change.create_revision, change.version, change.lease, old)
         keyspace.events.clear()
         if keyspace.size_bytes > written_bytes + BATCH_BYTES:
             written_bytes = keyspace.size_bytes
             yield
 
     # 2. Store everything else. The digest shows whether all founders of a cluster have imported the same data.
-    keyspace.revision = max(dump.revision, dump.compacted, last[0])
+    last_revision, _ = last
+    keyspace.revision = max(dump.revision, dump.compacted, last_revision)
     keyspace.changes = 0
     if dump.compacted > 0:
         keyspace.compact(dump.compacted)
     for lease_id, ttl_s in dump.leases.items():
-        machine.leases.grant(lease_id, min(ttl_s, TTL_S_MAX), 0)
-    machine.accounts, machine.roster.origin = dump.auth, digest.hexdigest()[:16]
+        machine.leases.grant(lease_id, min(ttl_s, TTL_S_MAX), index=0)
+    machine.accounts = dump.auth
+    machine.roster.origin = digest.hexdigest()[:16]
     machine.save_accounts()
     machine.save_roster()
     yield
@@ -134,6 +147,7 @@ def _check(change: Change, last: tuple[int, int]) -> None:
             f"the key {change.key[:40]!r}... has {len(change.key)} bytes, and the limit is {KEY_BYTES_MAX}",
             hint="delete the key, compact, and save another snapshot",
         )
+    # The numbers must also fit into a position, which has 32 bits for `sub`. Clients take revisions as signed 64 bits.
     in_order = (change.revision, change.sub) > last and change.revision < 1 << 63 and 0 <= change.sub < 1 << 32
     has_numbers = change.deleted or (change.version > 0 and change.create_revision > 0)
     if not (in_order and change.key and has_numbers):

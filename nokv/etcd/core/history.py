@@ -4,6 +4,9 @@ The history is stored in revision order. Without an index, each resuming watcher
 revision, mostly those of other keys. Instead, the first watcher to read a part of the history builds a block with that
 part's keys in sorted order, and later ones use binary search in it. The history never changes above the compacted
 revision, so a block never becomes stale.
+
+A *position* is the encoded revision of a change and its index within that revision. A *cost* measures work, in units
+of about one key (`steps.py`).
 """
 
 from __future__ import annotations
@@ -38,6 +41,8 @@ class _Block:
 
 
 class HistoryIndex:
+    """The blocks that have been read so far. They need not cover the history without gaps."""
+
     def __init__(self) -> None:
         self._blocks: list[_Block] = []  # in order, without overlaps
         self._size_bytes = 0
@@ -63,15 +68,18 @@ class HistoryIndex:
 
         # 2. Cut out the range. A tuple with only a key sorts before all changes of that key.
         first = bisect_left(block.changes, (key,))
+        # An empty `end` means the single key, so the range ends at the next possible key.
         stop = len(block.changes) if end == OPEN_END else bisect_left(block.changes, (end or key + b"\0",))
         positions = sorted(position for _, position in block.changes[first:stop] if position >= start)
         return positions, block.end, cost
 
     def _read(self, keyspace: Keyspace, start: bytes, at: int) -> tuple[_Block, int]:
         """Read a block from `start`, at most up to the block with index `at`, and return it with its cost."""
+        # Without a later block, the limit is the first position after the current revision.
         end = self._blocks[at].start if at < len(self._blocks) else POSITION.pack(keyspace.revision + 1, 0)
         changes: list[tuple[bytes, bytes]] = []
         size = 0
+        # One change more than fits is read, because its position is where a full block ends.
         for position, key, record in keyspace.history(start, BLOCK_CHANGES + 1):
             if position >= end or len(changes) == BLOCK_CHANGES or size >= BLOCK_BYTES:
                 end = min(end, position)

@@ -14,6 +14,9 @@ response depends on its progress.
 
 etcd keeps an index of all keys and their revisions in memory, and only the records on disk. Here the `k`, `o` and `d`
 rows take the place of that index, so the number of keys is not limited by the memory and a start reads none of them.
+
+A method that returns `Steps` is a generator that can be paused. Each `yield` gives the cost of the work since the
+last one, in units of about one key (`steps.py`). A *slice* is the part of a range that is read between two pauses.
 """
 
 from __future__ import annotations
@@ -164,12 +167,14 @@ class Keyspace:
 
     # -- reading ------------------------------------------------------------------------------------------------------
     def check_revision(self, revision: int) -> None:
+        """Raise etcd's error if `revision` is in the future, or has been compacted."""
         if revision > self.revision:
             raise errors.FUTURE_REVISION()
         if revision < self.compacted:
             raise errors.COMPACTED()
 
     def head(self, key: bytes) -> bytes | None:
+        """Return the current head of `key`, or None if it does not exist."""
         return self.rows.get(b"k" + key)
 
     def head_at(self, key: bytes, revision: int) -> bytes | None:
@@ -180,7 +185,7 @@ class Keyspace:
             return head
         # The first change after the revision has replaced the wanted head. If what it replaced is later too, the key
         # was created in between.
-        for _, old in self.rows.scan(_replaced(key, later), _replaced(key, b"\xff"), 1):
+        for _, old in self.rows.scan(_replaced(key, later), _replaced(key, b"\xff"), limit=1):
             return old if old < later else None
         return None
 
@@ -269,7 +274,7 @@ class Keyspace:
             if len(page) > limit:
                 break
             yield slice_cost(heads, revision)
-        else:
+        else:  # The whole range fits into the page.
             return page, len(page)
         del page[limit:]
 
@@ -306,6 +311,7 @@ class Keyspace:
             data = nested(_KV_FIELD, key_value(key, created, revision, version, lease, value_of(key, record)))
         else:
             data = _DELETE_TYPE + nested(_KV_FIELD, nested(_KEY_FIELD, key) + number(_MOD_REVISION_FIELD, revision))
+        # Follow the key's earlier records back to the newest one of an earlier revision.
         while with_previous and before != _NO_POSITION:
             modified, _ = POSITION.unpack(before)
             record = self.record(before)
@@ -333,13 +339,15 @@ class Keyspace:
             yield [row[len(prefix) :] for row, _ in rows]
             if len(rows) < SLICE_KEYS:
                 return
-            start = rows[-1][0] + b"\0"
+            last_row, _ = rows[-1]
+            start = last_row + b"\0"
 
     # -- writing ------------------------------------------------------------------------------------------------------
     def put(self, key: bytes, value: bytes, lease: int, old: bytes | None) -> None:
         """Write a new version of `key`. `old` is its current head, or None."""
         if old is None:
-            self.write(key, value, self.revision + 1, 1, lease, None)
+            created, version = self.revision + 1, 1  # the first version, in the unfinished revision
+            self.write(key, value, created, version, lease, old)
         else:
             _, _, created, version, _ = HEAD.unpack(old)
             self.write(key, value, created, version + 1, lease, old)
@@ -348,7 +356,7 @@ class Keyspace:
         """Delete keys. A compiled loop builds the rows if there are many."""
         if len(heads) < DELETED_TOGETHER_MIN:
             for row, old in heads:
-                self.write(row[1:], b"", 0, 0, 0, old)
+                self.write(row[1:], value=b"", created=0, version=0, lease=0, old=old)
             return
         revision = self.revision + 1
         keys, records = add_deletions(self.rows.pending, heads, revision, self.changes)
@@ -405,8 +413,10 @@ class Keyspace:
             _, _, _, lease, length = RECORD.unpack_from(record)
             key = record[RECORD.size : RECORD.size + length]
             replaced = _replaced(key, row[1:])
+            # Restore the head that the change replaced, or None, and delete the change's own rows.
             old = pending[b"k" + key] = self.rows.get(replaced)
             pending[row] = pending[replaced] = None
+            # Move the key from the change's lease back to the old head's.
             if lease:
                 pending[b"a" + _LEASE.pack(lease) + key] = None
             if old is not None and any(old[_LEASE_OF_HEAD]):
@@ -439,6 +449,7 @@ class Keyspace:
         self.compacted = revision
 
     def is_swept(self, revision: int) -> bool:
+        """Return True if the sweep has processed all records up to and including `revision`."""
         return self._swept >= POSITION.pack(revision + 1, 0)
 
     def sweep(self, records_max: int, bytes_max: int) -> None:

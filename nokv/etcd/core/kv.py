@@ -3,6 +3,10 @@
 A request over a range of keys can be paused (`steps.py`), and returns its response as a list of pieces. A request that
 raises has changed nothing. As in etcd, a transaction evaluates all comparisons, including nested ones, and validates
 all chosen operations before it runs the first.
+
+A pausable request is a generator. Each `yield` gives the cost of the work since the last, in units of about one key.
+A *head* is the packed metadata of a key's version, and `Heads` is a list of (row key, head) pairs (`keyspace.py`).
+Responses are encoded by hand: `number` and `nested` return one protobuf field each.
 """
 
 from __future__ import annotations
@@ -25,6 +29,7 @@ if TYPE_CHECKING:
 __all__ = ["KeyValues"]
 
 DELETED_AT_ONCE_MAX = 1000
+"""Maximum number of keys that a range deletion removes between two pauses."""
 _Plan = tuple[bool, list[tuple[str, Any]]]
 """Whether the comparisons succeeded, and the chosen operations. A nested transaction appears as its own plan."""
 
@@ -58,9 +63,12 @@ PIECE_BYTES = 256 << 10
 ENCODED_KEYS_MAX, ENCODED_PER_UNIT = 200, 2
 """A piece of a response ends at this many keys or PIECE_BYTES. Encoding ENCODED_PER_UNIT keys costs one unit."""
 SORTED_RUN_KEYS = 2000
+"""The number of keys that are sorted without a pause."""
 
 
 class KeyValues:
+    """Runs requests on a keyspace. `leases` has the ids of the leases that exist."""
+
     def __init__(self, keyspace: Keyspace, leases: Container[int]) -> None:
         self._keyspace = keyspace
         self._leases = leases
@@ -78,8 +86,13 @@ class KeyValues:
         return nested(_RANGE_KVS, key_value) + number(_RANGE_COUNT, 1)
 
     def range(self, request: pb.RangeRequest) -> Steps[list[bytes]]:
-        keyspace, revision, limit = self._keyspace, request.revision, max(request.limit, 0)
-        key, end, order, target = request.key, request.range_end, request.sort_order, request.sort_target
+        """Answer a Range request. Its limit and its revision are ignored unless they are positive."""
+        keyspace, revision = self._keyspace, request.revision
+        limit = max(request.limit, 0)
+        key, end = request.key, request.range_end
+        order, target = request.sort_order, request.sort_target  # The order 0 is none, and the target 0 is the key.
+
+        # A single key and a count need no list of keys.
         if not end:
             body = self.get(request)
             yield 1 + len(body) // BYTES_PER_UNIT
@@ -128,7 +141,9 @@ class KeyValues:
 
     def _sorted(self, heads: Heads, target: int, limit: int, *, reverse: bool) -> Steps[Heads]:
         """Return the first `limit` keys of a stable sort, by sorting short runs and merging them."""
-        runs, first = [], operator.itemgetter(0)
+        # 1. Sort each run of (sort key, pair), and keep as much of it as the limit may need.
+        runs = []
+        first = operator.itemgetter(0)
         for start in range(0, len(heads), SORTED_RUN_KEYS):
             run: list[tuple[Any, tuple[bytes, bytes]]] = []
             for pair in heads[start : start + SORTED_RUN_KEYS]:
@@ -141,6 +156,8 @@ class KeyValues:
                     run.append((HEAD.unpack(head)[_SORT_FIELDS[target]], pair))
             runs.append(sorted(run, key=first, reverse=reverse)[:limit])
             yield len(run) // 4
+
+        # 2. Merge the runs, a slice at a time.
         merged = islice(heapq.merge(*runs, key=first, reverse=reverse), min(limit, len(heads)))
         result: Heads = []
         while piece := [pair for _, pair in islice(merged, SLICE_KEYS)]:
@@ -153,6 +170,7 @@ class KeyValues:
         return value_of(row[1:], self._keyspace.record(head))
 
     def put(self, request: pb.PutRequest) -> bytes:
+        """Write one key, and return the PutResponse."""
         keyspace, key, value, lease = self._keyspace, request.key, request.value, request.lease
         if lease and lease not in self._leases:
             raise errors.LEASE_NOT_FOUND()
@@ -170,6 +188,7 @@ class KeyValues:
         return nested(_PUT_PREVIOUS, keyspace.encode(key, old)) if old is not None and request.prev_kv else b""
 
     def delete(self, request: pb.DeleteRangeRequest, *, answers: bool = True) -> Steps[list[bytes]]:
+        """Delete a key or a range. If `answers` is false, the previous values are left out of the response."""
         keyspace, count = self._keyspace, 0
         previous: list[bytes] = []
         for heads in keyspace.slices(request.key, request.range_end, size_max=DELETED_AT_ONCE_MAX):
@@ -199,6 +218,8 @@ class KeyValues:
 
         if answers:
             return (yield from self._run(plan))
+
+        # Without a response, the reads can be skipped.
         for kind, write in chosen:
             if kind == PUT:
                 self.put(write)
@@ -234,6 +255,8 @@ class KeyValues:
         return not empty or self._holds(compare, [])
 
     def _holds(self, compare: pb.Compare, heads: Heads) -> bool:
+        """Return True if a comparison holds for all `heads`. As in etcd, an absent key fails any comparison of
+        values."""
         target, relation = compare.target, _RELATIONS[compare.result]
         if target == _COMPARE_VALUE:
             return bool(heads) and all(relation(self._value(pair), compare.value) for pair in heads)
@@ -290,6 +313,7 @@ def _has_filters(request: pb.RangeRequest) -> bool:
 
 
 def _filtered(heads: Heads, request: pb.RangeRequest) -> Heads:
+    """Keep the heads that are within the request's bounds on the mod revision and the create revision."""
     if not _has_filters(request):
         return heads
     heads = _between(heads, _MODIFIED, request.min_mod_revision, request.max_mod_revision)

@@ -58,11 +58,16 @@ class Lease:
 
     @property
     def deadline_s(self) -> float:
+        """The time at which the lease runs out, allowing for renewals that a former leader may have made in memory."""
         unseen_s = -math.inf if self.kept_in is None else self.kept_in.ended_s + UNCONFIRMED_S
         return max(self.renewed_s, unseen_s) + self.ttl_s
 
 
 class Leases:
+    """The leases of one member. Each is stored in a row, but its deadline exists only in memory.
+
+    An `index` is that of the Raft entry which is being applied."""
+
     def __init__(self, keyspace: Keyspace) -> None:
         self.now_s = 0.0
         """The lease clock, which the owner advances."""
@@ -70,10 +75,11 @@ class Leases:
         self._keyspace = keyspace
         self._term = _Term()
         self._queue: list[tuple[float, int]] = []  # a heap of (time of the next check, lease id)
+        # Load the stored leases. Each gets its full TTL from now, which is 0 on the lease clock.
         for key, row in keyspace.rows.scan(b"l", b"m"):
             ttl_s, renewed_index = _ROW.unpack(row)
             _, lease_id = _KEY.unpack(key)
-            self.live[lease_id] = Lease(ttl_s, renewed_index, 0.0, self._term, restarted=True)
+            self.live[lease_id] = Lease(ttl_s, renewed_index, renewed_s=0.0, kept_in=self._term, restarted=True)
         self._rebuild_queue()
 
     def _rebuild_queue(self) -> None:
@@ -122,10 +128,12 @@ class Leases:
             lease.spared_s = self.now_s
 
     def end_term(self) -> None:
+        """Note that a new term begins. The leases that were kept alive in the last one get their full TTL from now."""
         self._term.ended_s = self.now_s
         self._term = _Term()
 
     def revoke(self, lease_id: int) -> Steps[None]:
+        """Delete a lease and its keys. Each `yield` is a possible pause, and gives the number of keys just deleted."""
         if lease_id not in self.live:
             raise errors.LEASE_NOT_FOUND()
         keyspace = self._keyspace
@@ -148,7 +156,10 @@ class Leases:
     @property
     def next_check_s(self) -> float:
         """No lease is due before this time."""
-        return self._queue[0][0] if self._queue else math.inf
+        if not self._queue:
+            return math.inf
+        check_s, _ = self._queue[0]
+        return check_s
 
     def due(self, count_max: int, until_s: float, renewing: Container[int]) -> list[tuple[int, int]]:
         """Return the arguments of `expire` for up to `count_max` leases whose time was up at `until_s`.
@@ -159,6 +170,8 @@ class Leases:
             _, lease_id = heapq.heappop(self._queue)
             if (lease := self.live.get(lease_id)) is None:
                 continue
+            # A lease that was renewed or spared goes back into the heap for its new time. One that has run out is
+            # checked again after RETRY_S, in case its expiry is not applied.
             check_s = max(lease.deadline_s, lease.spared_s + lease.ttl_s)
             if check_s <= until_s:
                 check_s = until_s + RETRY_S

@@ -2,6 +2,10 @@
 
 Every member must reach the same state and the same outcomes from the same entries. So a command checks permissions and
 alarms again here, against the replicated state, and its error is an outcome like any other.
+
+A *proposal* is the batch of commands in one Raft entry. The *roster* is the replicated list of members and alarms. A
+method that returns `Steps` is a generator that can be paused. Each `yield` gives the cost of the work since the last
+one, in units of about one key (`steps.py`).
 """
 
 from __future__ import annotations
@@ -127,6 +131,7 @@ class Machine:
     def apply_in_steps(self, proposal: Proposal, *, answers: bool) -> Steps[list[Outcome] | None]:
         """Like `apply`, but pausable. The machine's keys must not be read while it is paused."""
         applied, keyspace = self.applied, self.keyspace
+        # A proposal counts only in the term for which it was made, and only once.
         if proposal.term != applied.term or proposal.sequence <= applied.sequences.get(proposal.session, 0):
             return None
         applied.sequences[proposal.session] = proposal.sequence
@@ -136,6 +141,7 @@ class Machine:
         while len(outcomes) < len(proposal.commands):
             done = len(outcomes)
             op, user, data = proposal.commands[done]
+            # These totals are needed to roll the command back.
             key_count, size_bytes = keyspace.key_count, keyspace.size_bytes
             try:
                 if op is _PUT:
@@ -149,7 +155,7 @@ class Machine:
                     body = self._manage(op, user, data)
             except RpcError as error:
                 outcomes.append(error.with_traceback(None))
-            except NotInMemory:  # The command is rolled back, and runs again.
+            except NotInMemory:  # A read would wait for the disk. The command is rolled back, and runs again.
                 self.needs_disk = True
                 yield NEEDS_DISK
                 yield from keyspace.abandon(key_count, size_bytes)
@@ -204,6 +210,7 @@ class Machine:
 
     # -- other commands ------------------------------------------------------------------------------------------------
     def _manage(self, op: Op, user: str, data: bytes) -> bytes:
+        """Apply a command that changes the roster, the accounts or the tokens, or that compacts. Return no response."""
         if op in _ROSTER_CHANGES:
             change, types = _ROSTER_CHANGES[op]
             change(self.roster, *decode(data, types))
@@ -228,7 +235,7 @@ class Machine:
         if op is Op.REVOKE:
             self.check_lease(user, WRITE, lease_id)
             yield from leases.revoke(lease_id)
-        else:
+        else:  # EXPIRE
             yield from leases.expire(lease_id, argument)
         return b""
 
@@ -241,7 +248,8 @@ class Machine:
             self.accounts.revision += 1
         self.save_accounts()
         if op in (Op.DELETE_USER, Op.SET_PASSWORD):
-            self.tokens.revoke(given[0])
+            name = given[0]  # Both commands begin with the user's name.
+            self.tokens.revoke(name)
         elif op is Op.DISABLE_AUTH:
             self.tokens = Tokens()
 

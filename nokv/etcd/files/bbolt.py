@@ -3,6 +3,9 @@
 Pure: the caller supplies the file. A database is a tree of pages whose values are buckets, and each bucket is a tree of
 keys and values. The reader iterates over buckets in key order, and the writer creates a new file from sorted pairs.
 Existing files are never modified.
+
+A *node* of a tree is a page together with the overflow pages that follow it. A leaf has pairs, and a branch has the
+first key and the page number of each child. Both begin with an array of fixed-size *elements*, one for each.
 """
 
 from __future__ import annotations
@@ -20,10 +23,10 @@ __all__ = ["Database", "Pairs", "write_database"]
 Pairs = Iterable[tuple[bytes, bytes]]
 
 MAGIC, VERSION = 0xED0CDAED, 2
-BRANCH, LEAF, META, FREELIST = 1, 2, 4, 16
-IS_BUCKET = 1
+BRANCH, LEAF, META, FREELIST = 1, 2, 4, 16  # the types of page
+IS_BUCKET = 1  # the flag of a pair whose value is a bucket
 PAGE_BYTES = 4096
-PAGE_SIZES = tuple(1 << bits for bits in range(9, 17))
+PAGE_SIZES = tuple(1 << bits for bits in range(9, 17))  # 512 bytes to 64 KiB
 DEPTH_MAX = 32
 NODE_BYTES_MAX = 256 << 20
 LEAF_PAGES = 8
@@ -65,16 +68,19 @@ class Database:
         self._read = read
         self._path = path
         # The second meta page begins at the page size. If the first one is damaged, every size has to be tried.
-        first = self._meta(0)
+        first = self._meta(offset=0)
         page_sizes = PAGE_SIZES if first is None else [first.page_bytes]
         second = next(filter(None, map(self._meta, page_sizes)), None)
         if first is None and second is None:
             raise Corruption("it is not a bbolt database", path=path, hint="etcdctl snapshot save FILE makes one")
+
+        # The transaction is the first field, so `max` selects the newer of the valid meta pages.
         _, self._page_bytes, root, self._pages = max(filter(None, (first, second)))
         self.size = self._pages * self._page_bytes
         if self.size > size:
             raise Corruption("the file is cut short", path=path, expected=self.size, found=size)
-        self.buckets = {name: value for name, value, flags in self._walk(root, set(), 0) if flags & IS_BUCKET}
+        top_level = self._walk(root, seen=set(), depth=0)
+        self.buckets = {name: value for name, value, flags in top_level if flags & IS_BUCKET}
 
     def pairs(self, name: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield the pairs of a bucket in key order. A missing bucket is treated as empty."""
@@ -82,8 +88,10 @@ class Database:
             return
         bucket = self.buckets[name]
         root = int.from_bytes(bucket[:8], "little")
+        # A small bucket has the root 0, and its only leaf follows its header.
+        found = self._walk(root, seen=set(), depth=0) if root else self._leaf(bucket[_BUCKET.size :], number=0)
         previous = b""
-        for key, value, flags in self._walk(root, set(), 0) if root else self._leaf(bucket[_BUCKET.size :], 0):
+        for key, value, flags in found:
             if key <= previous or flags:
                 raise self._damaged(f"bucket {name!r} is out of order or holds another bucket", root)
             previous = key
@@ -103,8 +111,8 @@ class Database:
         """Read a page and its overflow pages. No page may be read twice, which bounds the work for a damaged file."""
         page = self._read(self._page_bytes, number * self._page_bytes) if _META_PAGES <= number < self._pages else b""
         if len(page) < self._page_bytes:
-            raise self._damaged(f"page {number} is outside the file", 0)
-        own, _, _, further = _PAGE.unpack_from(page)
+            raise self._damaged(f"page {number} is outside the file", number=0)
+        own, _, _, further = _PAGE.unpack_from(page)  # its own number, and the count of its overflow pages
         if own != number or number + further >= self._pages or further * self._page_bytes >= NODE_BYTES_MAX:
             raise self._damaged("a page has a wrong number or size", number)
         numbers = range(number, number + further + 1)
@@ -126,6 +134,7 @@ class Database:
             yield from self._walk(child, seen, depth + 1)
 
     def _leaf(self, node: bytes, number: int) -> Iterator[tuple[bytes, bytes, int]]:
+        """Yield (key, value, flags) for each pair of a leaf. `number` is its page number, for errors."""
         elements = self._elements(node, LEAF, number)
         end = _PAGE.size + len(elements)
         for index, (flags, distance, key_bytes, value_bytes) in enumerate(_LEAF.iter_unpack(elements)):
@@ -152,10 +161,14 @@ def write_database(file: IO[bytes], buckets: Mapping[bytes, Pairs], page_bytes: 
     """Write a database to an empty, seekable file. Only one leaf and the first key of each leaf stay in memory."""
     writer = _Writer(file, page_bytes)
     for _ in range(_META_PAGES):  # They are filled in last, when the root is known.
-        writer.page(META, 0, b"")
-    freelist = writer.page(FREELIST, 0, b"")
-    roots = [(name, _BUCKET.pack(writer.tree(buckets[name], 0), 0)) for name in sorted(buckets)]
+        writer.page(META, count=0, body=b"")
+    freelist = writer.page(FREELIST, count=0, body=b"")
+
+    # Write each bucket's tree, and then the tree of the buckets. Each bucket's sequence is 0.
+    roots = [(name, _BUCKET.pack(writer.tree(buckets[name], flags=0), 0)) for name in sorted(buckets)]
     root = writer.tree(roots, IS_BUCKET)
+
+    # Fill in the meta pages. Their flags and sequence are 0, and each has its page number as its transaction.
     for number in range(_META_PAGES):
         meta = _META.pack(MAGIC, VERSION, page_bytes, 0, root, 0, freelist, writer.pages, number)
         file.seek(number * page_bytes + _PAGE.size)
@@ -163,6 +176,8 @@ def write_database(file: IO[bytes], buckets: Mapping[bytes, Pairs], page_bytes: 
 
 
 class _Writer:
+    """Appends nodes to a file. `pages` is the number of pages so far."""
+
     def __init__(self, file: IO[bytes], page_bytes: int) -> None:
         self.pages = 0
         self._file = file
@@ -195,6 +210,7 @@ class _Writer:
                 raise InvariantError(f"key {key!r} of a bucket is out of order")
             more = _ELEMENT_BYTES + len(key) + len(value)
             free_in_last_page = -size % self._page_bytes
+            # End the leaf if it has its LEAF_PAGES pages and two pairs, and this pair would need a further page.
             if size > least_bytes and len(run) >= 2 and more > free_in_last_page:
                 yield run
                 run, size = [], _PAGE.size
@@ -204,11 +220,13 @@ class _Writer:
 
     def _leaf(self, pairs: list[tuple[bytes, bytes]], flags: int) -> tuple[bytes, int]:
         """Write a leaf, and return its first key and its page number."""
+        # `distance` leads from an element to its key, past the later elements and the earlier pairs.
         elements, distance = [], len(pairs) * _ELEMENT_BYTES
         for key, value in pairs:
             elements.append(_LEAF.pack(flags, distance, len(key), len(value)))
             distance += len(key) + len(value) - _ELEMENT_BYTES
-        return pairs[0][0] if pairs else b"", self.page(LEAF, len(pairs), b"".join(chain(elements, *pairs)))
+        first_key, _ = pairs[0] if pairs else (b"", b"")
+        return first_key, self.page(LEAF, len(pairs), b"".join(chain(elements, *pairs)))
 
     def _branch(self, children: list[tuple[bytes, int]]) -> tuple[bytes, int]:
         """Write a branch over (first key, page number) pairs, and return its own such pair."""
@@ -216,4 +234,5 @@ class _Writer:
         for index, (key, child) in enumerate(children):
             elements += _BRANCH.pack((len(children) - index) * _ELEMENT_BYTES + len(data), len(key), child)
             data += key
-        return children[0][0], self.page(BRANCH, len(children), bytes(elements + data))
+        first_key, _ = children[0]
+        return first_key, self.page(BRANCH, len(children), bytes(elements + data))

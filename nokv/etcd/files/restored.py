@@ -23,6 +23,12 @@ FIRST_LOG = "0000000000000000-0000000000000000.wal"
 READ_BYTES = 1 << 20
 _ENTRY_RECORD = 2  # the type of a log record that holds a Raft entry
 _CONF_CHANGE = 1  # the type of an entry that changes the membership
+_RESTORE_TERM = 1  # the term of all entries that a restore writes
+
+# The numbers of the protobuf fields that are read: of a log record, of a Raft entry, and of a membership change.
+_RECORD_TYPE, _RECORD_DATA = 1, 3
+_ENTRY_TYPE, _ENTRY_TERM, _ENTRY_DATA = 1, 2, 4
+_CHANGE_MEMBER = 4  # the member, as JSON
 
 
 def restored_members(workdir: str) -> list[tuple[str, str]]:
@@ -32,14 +38,13 @@ def restored_members(workdir: str) -> list[tuple[str, str]]:
         return []
     members = []
     try:
-        # These are the numbers of the protobuf fields that are read. A record has its type in 1 and its data in 3. An
-        # entry has its type in 1, its term in 2 and its data in 4. A change has the member, as JSON, in 4.
         for record in _records(_beginning(log)):
-            if record[1] == _ENTRY_RECORD:
-                entry = _fields(record[3])
-                if (entry[1], entry[2]) != (_CONF_CHANGE, 1):  # A restore writes only these, in term 1.
-                    return []
-                member = json.loads(_fields(entry[4])[4])
+            if record[_RECORD_TYPE] == _ENTRY_RECORD:
+                entry = _fields(record[_RECORD_DATA])
+                if (entry[_ENTRY_TYPE], entry[_ENTRY_TERM]) != (_CONF_CHANGE, _RESTORE_TERM):
+                    return []  # A restore writes no other entries, so etcd has run here.
+                change = _fields(entry[_ENTRY_DATA])
+                member = json.loads(change[_CHANGE_MEMBER])
                 members += [(str(member["name"]), str(url)) for url in member["peerURLs"]]
     except (DecodeError, KeyError, TypeError, ValueError):  # A restore writes no such log.
         return []
@@ -61,7 +66,10 @@ def _beginning(path: Path) -> bytes:
 
 
 def _records(data: bytes) -> Iterator[dict[int, Any]]:
-    """Yield the records of a log. Each follows its length (7 bytes) and that of its padding. Zeros end the log."""
+    """Yield the fields of each record of a log.
+
+    A record follows a header of 8 bytes: 7 for its length, and one for that of the padding after it. Zeros end the
+    log."""
     at = 0
     while size := int.from_bytes(data[at : at + 7], "little"):
         if at + 8 + size > len(data):

@@ -26,12 +26,14 @@ SECTOR_BYTES = 512
 """The size of a database is a multiple of this, so the remainder shows whether a digest follows it."""
 READ_BYTES = 1 << 20
 _REVISION = Struct(">qcq")  # revision, "_", number of the change within it
-_TOMBSTONE = b"t"
-_COMPACTIONS = (b"finishedCompactRev", b"scheduledCompactRev")
+_TOMBSTONE = b"t"  # follows the position of a deletion
+_KEY_FIELD = 1  # of a KeyValue message
+_COMPACTIONS = (b"finishedCompactRev", b"scheduledCompactRev")  # the keys of the compacted revision in `meta`
 
 
 def write_snapshot(file: IO[bytes], dump: Dump) -> int:
     """Write `dump` to an empty file that is open for reading and writing, and return its size."""
+    # 1. Build the buckets. Those of the alarms and the members stay empty, and the changes are converted lazily.
     meta = {b"consistent_index": dump.applied_index.to_bytes(8)}
     if dump.compacted > 0:
         meta |= dict.fromkeys(_COMPACTIONS, _REVISION.pack(dump.compacted, b"_", 0))
@@ -43,6 +45,8 @@ def write_snapshot(file: IO[bytes], dump: Dump) -> int:
     for name, pairs in {b"meta": meta, b"lease": leases, **_account_buckets(dump.auth)}.items():
         buckets[name] = sorted(pairs.items())
     buckets[b"key"] = map(_pair, dump.changes)
+
+    # 2. Write the database, and append its digest.
     write_database(file, buckets)
     size = file.seek(0, io.SEEK_END)
     file.write(_digest(file, size))
@@ -54,12 +58,13 @@ def _pair(change: Change) -> tuple[bytes, bytes]:
     """Return the key and the value of a change in the bucket `key`. A deletion has a KeyValue with only its key."""
     position = _REVISION.pack(change.revision, b"_", change.sub)
     if change.deleted:
-        return position + _TOMBSTONE, nested(1, change.key)
+        return position + _TOMBSTONE, nested(_KEY_FIELD, change.key)
     numbers = change.create_revision, change.revision, change.version, change.lease
     return position, key_value(change.key, *numbers, change.value)
 
 
 def _account_buckets(accounts: Accounts) -> dict[bytes, dict[bytes, bytes]]:
+    """Return the pairs of etcd's three buckets for authentication, by the name of the bucket."""
     users, roles = {}, {}
     for name, user in accounts.users.items():
         options = pb.UserAddOptions(no_password=not user.password)
@@ -93,6 +98,7 @@ def read_snapshot(file: IO[bytes], path: str, *, check_hash: bool = True) -> Dum
         file.seek(offset)
         return file.read(count)
 
+    # 1. Check that the file is etcd's, and that it ends with the right digest.
     size = file.seek(0, io.SEEK_END)
     database = Database(read, size, path)
     if not {b"key", b"meta"} <= database.buckets.keys():
@@ -102,11 +108,15 @@ def read_snapshot(file: IO[bytes], path: str, *, check_hash: bool = True) -> Dum
         raise Corruption("the snapshot has no checksum", path=path, hint=hint)
     if check_hash and _digest(file, size - DIGEST_BYTES) != file.read(DIGEST_BYTES):
         raise Corruption("the snapshot's checksum is wrong", path=path, hint="copy or save it again")
+
+    # 2. Read the revisions, the leases and the accounts. The changes are read later.
     with _records(path):
         meta = dict(database.pairs(b"meta"))
         # etcd refuses reads below a compaction as soon as it is scheduled.
-        compacted = max([0, *(_REVISION.unpack(meta[name])[0] for name in _COMPACTIONS if name in meta)])
-        newest = max((_REVISION.unpack_from(position)[0] for position, _ in database.pairs(b"key")), default=1)
+        compactions = (_REVISION.unpack(meta[name]) for name in _COMPACTIONS if name in meta)
+        compacted = max([0, *(revision for revision, _, _ in compactions)])
+        positions = (_REVISION.unpack_from(position) for position, _ in database.pairs(b"key"))
+        newest = max((revision for revision, _, _ in positions), default=1)
         leases = [pb.StoredLease.FromString(value) for _, value in database.pairs(b"lease")]
         ttls = {lease.ID: lease.TTL for lease in leases}
         return Dump(max(newest, compacted), compacted, _changes(database, path), ttls, _accounts(database))
@@ -133,7 +143,9 @@ def _changes(database: Database, path: str) -> Iterator[Change]:
 
 def _accounts(database: Database) -> Accounts:
     state = dict(database.pairs(b"auth"))
-    accounts = Accounts(state.get(b"authEnabled") == b"\1", int.from_bytes(state.get(b"authRevision", b"")[:8]) or 1)
+    enabled = state.get(b"authEnabled") == b"\1"
+    revision = int.from_bytes(state.get(b"authRevision", b"")[:8]) or 1  # It begins at 1, and may not be stored.
+    accounts = Accounts(enabled=enabled, revision=revision)
     for name, value in database.pairs(b"authUsers"):
         user = pb.StoredUser.FromString(value)
         accounts.users[name.decode()] = User("" if user.options.no_password else user.password.decode(), [*user.roles])

@@ -28,6 +28,8 @@ VALUES_MAX = 20_000
 INLINE_BYTES_MAX = 32 << 10
 """A larger response is converted to JSON on a thread, so that Raft's heartbeats continue."""
 
+# The name of the gRPC method for each route below /v3/. In the comprehensions, `n` is the part of the name that the
+# route repeats in lower case: "cluster/member/add" is MemberAdd. Some lease routes also exist below "kv/".
 _NAMES = {
     "kv/range": "Range",
     "kv/put": "Put",
@@ -54,6 +56,7 @@ _NAMES = {
 }
 ROUTES = {f"/{version}/{route}": METHODS[name] for route, name in _NAMES.items() for version in ("v3", "v3beta")}
 
+# The HTTP status for each gRPC code. All others get 500.
 _STATUS = {
     StatusCode.INVALID_ARGUMENT: 400,
     StatusCode.OUT_OF_RANGE: 400,
@@ -92,12 +95,14 @@ async def answer(services: Services, method: EtcdMethod, body: bytes, caller: Ca
         requests = read_requests(method, body)
         if method.path in services.unary:
             return Response(200, await _as_json(method, await services.call(method.path, requests[0], caller)), _JSON)
+        # Some methods with one response, such as Lock, are also implemented as streams.
         answers = services.streams[method.path](each(*requests), caller)
         if not method.response_streaming:
             async with aclosing(answers):
                 return Response(200, await _as_json(method, await anext(answers)), _JSON)
     except RpcError as error:
-        failure = {"error": error.details(), "code": error.code().value[0], "message": error.details()}
+        grpc_code = error.code().value[0]  # The value of a status code begins with its number.
+        failure = {"error": error.details(), "code": grpc_code, "message": error.details()}
         return json_response(failure, _STATUS.get(error.code(), 500))
 
     # The first line of a stream is awaited here, so that an error at its start still gets its HTTP status.
@@ -108,6 +113,8 @@ async def answer(services: Services, method: EtcdMethod, body: bytes, caller: Ca
 
 
 async def _as_json(method: EtcdMethod, data: bytes) -> bytes:
+    """Convert an encoded response of `method` to JSON."""
+
     def convert(encode: Callable[[Any], bytes]) -> bytes:
         return encode(json_format.MessageToDict(method.response.FromString(data), preserving_proto_field_name=True))
 
@@ -122,13 +129,16 @@ async def _lines(method: EtcdMethod, answers: AsyncGenerator[bytes, None]) -> As
                 yield b'{"result":%b}\n' % await _as_json(method, data)
     except RpcError as error:
         status = HTTPStatus(_STATUS.get(error.code(), 500))
-        codes = {"grpc_code": error.code().value[0], "http_code": status.value}
+        grpc_code = error.code().value[0]
+        codes = {"grpc_code": grpc_code, "http_code": status.value}
         yield _encode({"error": {**codes, "message": error.details(), "http_status": status.phrase}}) + b"\n"
 
 
 def read_requests(method: EtcdMethod, body: bytes) -> list[bytes]:
     """Convert the JSON objects in `body` to protobuf. Raises RpcError if they are not requests of `method`."""
-    requests, at, decoder = [], 0, json.JSONDecoder()
+    requests = []
+    at = 0  # the end of the last object that was decoded
+    decoder = json.JSONDecoder()
     try:
         if body.count(b",") + body.count(b"{") > VALUES_MAX:
             raise ValueError(f"the body has more than {VALUES_MAX} values")
@@ -141,11 +151,13 @@ def read_requests(method: EtcdMethod, body: bytes) -> list[bytes]:
             raise ValueError("the method takes only one request")
     except (ValueError, RecursionError, OverflowError, json_format.Error) as error:
         raise RpcError(StatusCode.INVALID_ARGUMENT, str(error)[:300]) from None
-    return requests or [b""]
+    return requests or [b""]  # An empty body is one request with default values.
 
 
 def _known_fields(message: Any, value: Any) -> dict[str, Any]:
-    """Drop unknown fields and reject bad enum values and base64, as etcd does. protobuf's parser has no such mode."""
+    """Drop unknown fields and reject bad enum values and base64, as etcd does. protobuf's parser has no such mode.
+
+    `message` is the protobuf descriptor of the JSON object `value`."""
     if not isinstance(value, dict):
         raise ValueError(f"a {message.name} must be a JSON object")
     known = {}

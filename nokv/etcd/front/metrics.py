@@ -59,7 +59,9 @@ def _histogram(name: str, text: str, series: Mapping[tuple[str, ...], latencies.
 
 
 class Metrics(Collector):
-    """Collects a member's metrics. `collect` must run on the member's event loop."""
+    """Collects a member's metrics. `collect` must run on the member's event loop.
+
+    `traffic` has the counters of each method by its path, and `vitals()` returns further metrics of the process."""
 
     def __init__(self, node: EtcdNode, traffic: dict[str, Traffic], vitals: Callable[[], Iterable[Metric]]) -> None:
         self._node = node
@@ -71,34 +73,43 @@ class Metrics(Collector):
         yield from self._vitals()
 
     def of_member(self) -> Iterator[Metric]:
+        """Yield all metrics except those of `vitals`."""
         stats = self._node.stats()
         yield from (GaugeMetricFamily(name, text, stats[ours]) for ours, (name, text) in _GAUGES.items())
         yield from (CounterMetricFamily(name, text, stats[ours]) for ours, (name, text) in _COUNTERS.items())
+
         for label, value in (("server_version", VERSION), ("server_id", f"{self._node.config.node_id:x}")):
             family = GaugeMetricFamily(f"etcd_{label}", "Always 1.", labels=[label])
             family.add_metric([value], 1)
             yield family
+
         alarms = GaugeMetricFamily("etcd_debugging_server_alarms", "Active alarms.", labels=["server_id", "alarm_type"])
         for node_id, kind in self._node.machine.roster.alarms:
             alarms.add_metric([f"{node_id:x}", pb.AlarmType.Name(kind)], 1)
         if alarms.samples:
             yield alarms
+
         yield _histogram("etcd_disk_wal_fsync_duration_seconds", "Syncs of the Raft log.", {(): latencies.FSYNCS})
         yield from self._calls()
 
     def _calls(self) -> Iterator[Metric]:
+        """Yield the counts, times and bytes of the gRPC calls."""
         started = CounterMetricFamily("grpc_server_started_total", "Calls that began.", labels=_LABELS)
         ended = CounterMetricFamily("grpc_server_handled_total", "Calls that ended.", labels=[*_LABELS, "grpc_code"])
         for method in METHODS.values():
-            # No method of etcd streams only its requests.
+            # The index is the number of directions that stream. No method of etcd streams only its requests.
             kind = ("unary", "server_stream", "bidi_stream")[method.request_streaming + method.response_streaming]
-            labels, traffic = [*method.path.split("/")[1:], kind], self._traffic[method.path]
+            _, service, name = method.path.split("/")  # A path is /SERVICE/METHOD.
+            labels = [service, name, kind]
+            traffic = self._traffic[method.path]
             started.add_metric(labels, traffic.started)
             ended.add_metric([*labels, "OK"], traffic.succeeded)
             for code, count in traffic.failed.items():
                 # The label has Go's spelling of the code, such as FailedPrecondition.
                 ended.add_metric([*labels, code.name.title().replace("_", "").replace("Cancelled", "Canceled")], count)
         yield from (started, ended)
+
+        # Only unary calls are timed. Their labels are again the service and the method from the path.
         timed = {(*path.split("/")[1:], "unary"): times for path, times in latencies.REQUESTS.items()}
         yield _histogram("grpc_server_handling_seconds", "Time until a call is answered.", timed, *_LABELS)
         received = sum(traffic.received_bytes for traffic in self._traffic.values())

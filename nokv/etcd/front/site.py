@@ -46,13 +46,16 @@ VERSIONS = {
 
 
 async def serve_clients(server: Server, services: Services, vitals: Callable[[], Iterable[Metric]]) -> Pages:
-    """Register the gRPC services and HTTP pages with `server`, which must not be started yet."""
+    """Register the gRPC services and HTTP pages with `server`, which must not be started yet.
+
+    `vitals()` returns further metrics of the process, for /metrics."""
     add_lock(services)
     add_election(services)
     SnapshotService(services.gate).register()
     pages = Pages(services, Metrics(services.node, bind_services(server, services), vitals))
     server.site = Site(pages.respond, body_bytes_max=max(BODY_BYTES_MAX, 2 * services.node.config.request_bytes_max))
     server.request_bytes_max = services.node.config.request_bytes_max + (512 << 10)  # etcd's allowance for gRPC
+    # A method's path is /SERVICE/METHOD, so these are the names of the services.
     names = sorted({method.path.split("/")[1] for method in METHODS.values()})
     await add_common_services(server, *names, files=service_descriptors())
     return pages
@@ -66,7 +69,8 @@ class Pages:
         self.metrics = metrics
 
     async def respond(self, request: Request) -> Response:
-        path = request.target.partition("?")[0]
+        """Answer a request on the client port."""
+        path, _, _query = request.target.partition("?")
         if path in ROUTES and self._services.node.config.serves_json:
             return await self._call(path, request)
         if path.startswith("/v2/"):
@@ -114,18 +118,23 @@ class Pages:
         return ""
 
     async def _call(self, path: str, request: Request) -> Response:
+        """Serve a route of the JSON gateway, unless the HTTP request is of a kind that it refuses."""
         if "upgrade" in request.headers and request.method == "GET":
             return Response(501, b"WebSocket is not supported: POST the request\n")
         if request.method != "POST":
             return Response.of_status(405)
         if "origin" in request.headers:  # Otherwise any web page could write to a store on loopback.
             return Response(403, b"requests of web pages are not served\n")
+
+        # As in grpc-gateway, the headers become the call's metadata, without their optional prefix.
         metadata = tuple((name.removeprefix("grpc-metadata-"), value) for name, value in request.headers.items())
         caller = replace(identify(metadata, request.certificate), peer=request.peer)
         return await answer(self._services, ROUTES[path], request.body, caller)
 
     async def _health_problem(self, excluded: list[str], *, alone: bool) -> str:
-        """Return why the member is unhealthy, in etcd's wording, or "". With `alone`, no quorum is required."""
+        """Return why the member is unhealthy, in etcd's wording, or "". With `alone`, no quorum is required.
+
+        `excluded` names the alarms that do not count."""
         node = self._services.node
         for _, kind in node.machine.roster.alarms:
             if pb.AlarmType.Name(kind) not in excluded:
@@ -135,7 +144,7 @@ class Pages:
         if not node.leader_id:
             return "RAFT NO LEADER"
         try:
-            await node.barrier()
+            await node.barrier()  # a linearizable read, which needs a quorum
         except RpcError as error:
             return f"RANGE ERROR:{error.details()}"
         return ""

@@ -29,6 +29,7 @@ LEASE_TTL_S = 60
 
 
 async def each(*requests: bytes) -> AsyncIterator[bytes]:
+    """Yield the requests, as the request stream of a call."""
     for request in requests:
         yield request
 
@@ -65,6 +66,7 @@ class Session:
         self._caller = replace(caller, push=None)  # The responses of its watches are not for the client.
 
     async def call(self, name: str, request: Any) -> Any:
+        """Call the unary method `name`, and return its decoded response."""
         method = METHODS[name]
         answer = await self._services.call(method.path, request.SerializeToString(), self._caller)
         return method.response.FromString(answer)
@@ -74,7 +76,7 @@ class Session:
         # The byte "0" follows "/", so this range has all keys of the queue.
         request = pb.RangeRequest(key=name + b"/", range_end=name + b"0", limit=1, sort_target=pb.RangeRequest.CREATE)
         request.sort_order = pb.RangeRequest.DESCEND if before else pb.RangeRequest.ASCEND
-        request.max_create_revision = max(before - 1, 0)
+        request.max_create_revision = max(before - 1, 0)  # The bound is inclusive, and 0 means none.
         return await self.call("Range", request)
 
     async def events(self, key: bytes, end: bytes, after: int) -> AsyncGenerator[Any, None]:
@@ -92,6 +94,7 @@ class Session:
                     yield response.header, event
 
     async def next_change(self, key: bytes, end: bytes, after: int) -> None:
+        """Wait for the first change of the range after revision `after`, or until that revision is compacted."""
         async with aclosing(self.events(key, end, after)) as events:
             await anext(events, None)
 
@@ -101,10 +104,10 @@ class Session:
         lease = lease or (await self.call("LeaseGrant", pb.LeaseGrantRequest(TTL=LEASE_TTL_S))).ID
         key = b"%b/%x" % (name, lease)
         put, get = pb.PutRequest(key=key, value=value, lease=lease), pb.RangeRequest(key=key)
-        join = if_created(key, 0, request_put=put)
+        join = if_created(key, revision=0, request_put=put)
         join.failure.add(request_range=get)
         joined = await self.call("Txn", join)
-        revision = joined.header.revision
+        revision = joined.header.revision  # The key's create revision, which is its place in the queue.
         if not joined.succeeded:
             (known,) = joined.responses[0].response_range.kvs
             revision = known.create_revision

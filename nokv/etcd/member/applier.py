@@ -3,6 +3,8 @@
 An ordinary batch of entries is applied at once. But a range deletion or a lease expiry can change any number of keys.
 Such an entry is paused after each slice, and later entries wait for it. Until it finishes, readers and watchers see the
 state before it (`Directory.keyspace`). An entry that needs the disk is paused too, and that command runs on a thread.
+
+A *slice* is a bounded amount of work, whose cost is counted in units of about one key.
 """
 
 from __future__ import annotations
@@ -45,8 +47,8 @@ class Applier:
         self._writes = writes
         self._slice_cost = slice_cost
         self._written = written
-        self._paused: Steps[bool] | None = None
-        self._done: list[tuple[Reply, Outcome]] = []
+        self._paused: Steps[bool] | None = None  # the generator of the first waiting entry, if that has begun
+        self._done: list[tuple[Reply, Outcome]] = []  # the outcomes for the next call of `written`
 
     @property
     def paused(self) -> bool:
@@ -54,6 +56,7 @@ class Applier:
         return self._paused is not None
 
     def add(self, entry: Entry, membership: ConfState | None) -> None:
+        """Queue a committed entry. `membership` is the one that it establishes, or None for an ordinary entry."""
         self.waiting.append((entry, membership))
         self._waiting_bytes += len(entry.data)
 
@@ -72,6 +75,8 @@ class Applier:
         """Apply entries until one has to pause or many rows have gathered, and write the rows."""
         directory, rows = self._directory, self._directory.machine.rows
         while self.waiting:
+            # 1. Begin or continue the first entry. `without_waiting` makes a read that needs the disk raise instead,
+            # and the machine then pauses and sets `needs_disk`. `finished` is None while the entry is incomplete.
             steps = self._paused or self._apply(*self.waiting[0])
             if not directory.machine.needs_disk:
                 finished = without_waiting(advance, steps, self._slice_cost)
@@ -81,12 +86,18 @@ class Applier:
                 self._paused = steps
                 directory.write_part()
                 return
-            resumed, self._paused = self._paused is not None, None
+
+            # 2. The entry is complete.
+            resumed = self._paused is not None
+            self._paused = None
             entry, _ = self.waiting.popleft()
             self._waiting_bytes -= len(entry.data)
-            # The last part of a paused entry is written at once, which makes the entry visible.
+            # The last part of a paused entry is written at once, which makes the entry visible. Other entries are
+            # written together, up to a bound on their rows. One key changes several rows, hence the factor.
             if resumed or len(rows.pending) > 4 * self._slice_cost:
                 break
+
+        # 3. Write the complete entries, and report their outcomes.
         directory.write()
         done, self._done = self._done, []
         self._written(done)

@@ -19,8 +19,10 @@ log = logging.getLogger("nokv.etcd")
 
 RETRY_S = 0.5
 ATTEMPTS = 60
+"""A new member asks this often, RETRY_S apart, until a running member knows its address."""
 
 Ask = Callable[[str, Introduction], Awaitable[MemberStatus | None]]
+"""Asks the member at a peer address for its status. The result is None if there is no answer."""
 
 
 async def identify(config: EtcdConfig, urls: Urls, files: Files, ask: Ask) -> None:
@@ -31,7 +33,7 @@ async def identify(config: EtcdConfig, urls: Urls, files: Files, ask: Ask) -> No
     """
     # 1. Read the stored id. Only a member without one depends on a correct --initial-cluster.
     record = read_mode(config.workdir, files) if files.exists(config.workdir) else None
-    stored = record.store_id if record is not None and record.role == ROLE else 0
+    stored = record.store_id if record is not None and record.role == ROLE else 0  # 0 means none
     others = [address for address in urls.initial.values() if address != urls.peer_address]
     if not stored and config.name not in urls.initial:
         raise UsageError(f"--initial-cluster does not name this member, {config.name!r}", hint="check --name")
@@ -41,10 +43,13 @@ async def identify(config: EtcdConfig, urls: Urls, files: Files, ask: Ask) -> No
     # 2. Ask the others for the addresses of all members. A new member of an existing cluster waits until it is listed.
     known: dict[int, str] = {}
     for attempt in range(ATTEMPTS):
-        answers = await asyncio.gather(*(ask(address, Introduction(0, urls.peer_address, "")) for address in others))
+        anonymous = Introduction(node_id=0, address=urls.peer_address, directory="")
+        answers = await asyncio.gather(*(ask(address, anonymous) for address in others))
         for answer in answers:
+            # A founder ignores the members of a cluster with another token. `roots` lists an answer's members.
             if answer is not None and (urls.existing or answer.token in ("", config.token)):
                 known |= {entry.node_id: entry.address for entry in answer.report.roots.values() if entry.address}
+        # Only a member that has no id, and joins a cluster that does not list it yet, has to ask again.
         if stored or not urls.existing or urls.peer_address in known.values():
             break
         if not attempt:
@@ -55,9 +60,10 @@ async def identify(config: EtcdConfig, urls: Urls, files: Files, ask: Ask) -> No
         raise MemberRefused(f"no running member knows the peer address {urls.peer_address}", hint=hint)
 
     # 3. Look this member up in the running cluster, or else among the founders. A stored id takes precedence.
-    founders = {number: urls.initial[name] for number, name in enumerate(sorted(urls.initial), 1)}
+    founders = {number: urls.initial[name] for number, name in enumerate(sorted(urls.initial), start=1)}
     peers = known if urls.existing or urls.peer_address in known.values() else founders
     listed = next((node_id for node_id, address in peers.items() if address == urls.peer_address), 0)
     config.node_id = stored or listed
+    # If the list contradicts the stored id, it is dropped, and the directory supplies the other members.
     config.peers = peers if listed == config.node_id else {config.node_id: urls.peer_address}
     config.joins = urls.existing

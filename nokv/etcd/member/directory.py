@@ -105,7 +105,9 @@ def import_restored(workdir: str) -> None:
 
 
 def _open_database(workdir: str, node_id: int, files: Files, executor: Executor | None, options: Options) -> nokv.DB:
-    """Open a member's database. Claim a directory that is unused, and refuse one that belongs to something else."""
+    """Open a member's database. Claim a directory that is unused, and refuse one that belongs to something else.
+
+    `node_id` is _NO_MEMBER for an import."""
     files.makedirs(workdir)
     record = read_mode(workdir, files)
     if record.mode == STANDALONE:  # Installers keep their own files in the directory, so only stores are refused.
@@ -119,9 +121,11 @@ def _open_database(workdir: str, node_id: int, files: Files, executor: Executor 
         write_mode(workdir, ModeRecord(CLUSTER, node_id, role=ROLE), files)
     elif record.role != ROLE:
         raise ModeError(f"{workdir} belongs to a {record.role}, not to nokv etcd", mode=record.mode)
-    elif record.store_id not in (node_id, _NO_MEMBER):
+    elif record.store_id not in (node_id, _NO_MEMBER):  # Any member may take imported data.
         hint = f"use --node-id {record.store_id}, or another directory" if node_id else "use a new directory"
         raise PreconditionFailed(f"{workdir} belongs to member {record.store_id}", hint=hint)
+
+    # As a retainer, Raft keeps the engine from freeing the log segments that it still needs.
     options = {"compression": "lz4", **options, "wal_retainers": ("raft",)}  # point reads are slower with zstd
     return nokv.open(workdir, mode="cluster", files=files, executor=executor, **options)
 
@@ -237,8 +241,10 @@ class Directory:
         installed = self.db.get(_INSTALLING_ROW) == applied.index.to_bytes(8)
         log.recover_applied(applied.index, applied.term, applied.membership, from_snapshot=installed)
         self.raftlog.sync()  # A flush must not make rows durable before their entries are.
+
         for entry in log.entries(applied.index + 1, log.last_index() + 1, NO_LIMIT):
             is_due = whole or entry.index <= log.hard_state.commit
+            # An uncommitted entry is applied only if this member is the sole voter.
             if not is_due and [*map(node_of, applied.membership.voters)] != [node_id]:
                 break
             machine.advance(entry.index, entry.term)
@@ -251,6 +257,8 @@ class Directory:
                     self.write_part()
             machine.keyspace.events.clear()  # There are no watchers yet.
             self.write()
+
+        # Tell the log how far the machine has come.
         log.recover_applied(applied.index, applied.term, applied.membership, from_snapshot=False)
         log.set_conf_state(applied.membership)
 
@@ -289,7 +297,7 @@ class Directory:
         A founder's log starts after entry 1, so every later member receives a snapshot, which includes any imported
         data.
         """
-        start = 1 if founders else 0
+        start = 1 if founders else 0  # both the index and the term of the entry after which the log starts
         self.machine.applied = Applied(start, start, ConfState(voters=founders))
         self.write()
         self.db.flush()
@@ -317,19 +325,21 @@ def load_directory(workdir: str, dump: Dump) -> None:
     """Create a directory from `dump`, with which any member can found a new cluster. Safe to repeat if interrupted."""
     if _has_folder_of_etcd(workdir, OsFiles()):
         raise _directory_of_etcd(workdir)
-    _load(workdir, dump, b"")
+    _load(workdir, dump, source=b"")
 
 
 def _load(workdir: str, dump: Dump, source: bytes) -> None:
     """Import `dump`. `source` is the fingerprint of the restored folder that it comes from, or empty."""
     files = OsFiles()
-    with _open_database(workdir, _NO_MEMBER, files, None, {}) as db:
-        if source and db.get(_IMPORTED_ROW) == source:
+    with _open_database(workdir, _NO_MEMBER, files, executor=None, options={}) as db:
+        if source and db.get(_IMPORTED_ROW) == source:  # This very folder has been imported already.
             return
         if db.get(_IMPORTED_ROW) is not None:
             raise PreconditionFailed(f"{workdir} holds imported data already", hint="use a new directory")
         if any(db.scan(limit=1)):  # An interrupted import has left these rows.
             db.delete_range(None, None)
+
+        # The mark of a finished import is written last.
         machine = Machine(db, PARSERS)
         for _ in load(machine, dump):
             _write_rows(db, machine.take_rows(), files)
@@ -345,5 +355,6 @@ def dump_directory(workdir: str) -> Iterator[Dump]:
     record = read_mode(workdir, files)
     if record.role != ROLE:
         raise NotFound(f"{workdir} is not a directory of nokv etcd", hint="check the path")
-    with closing(Directory(workdir, record.store_id, files, None, {})) as directory, directory.dump() as dump:
+    opened = Directory(workdir, record.store_id, files, executor=None, options={})
+    with closing(opened) as directory, directory.dump() as dump:
         yield dump

@@ -4,6 +4,9 @@ A leader can renew once it has applied an entry of its own term, and for as long
 therefore expires a lease only after a linearizable read that began when the lease's time was already up. If that read
 was slow, renewals were held up too, so the leader waits as long again for them. A backlog thus delays expiries, but
 does not prevent them.
+
+The *lease clock* (`Leases.now_s`) is the time in which deadlines are counted. It stands still while there is no
+leader. Fields that end in `_s` are on that clock, and those that end in `_ns` on the monotonic one.
 """
 
 from __future__ import annotations
@@ -35,7 +38,7 @@ class Expiries:
         self._terms = 0  # the number of calls of `begin_term`
         self._confirming = False  # a read is under way
         self._confirmed_s = -math.inf  # the lease clock at the start of the last successful read
-        self._suspended_until_ns = math.inf
+        self._suspended_until_ns = math.inf  # no lease expires before this time, or before the first `begin_term`
 
     def begin_term(self) -> None:
         """Note that the first entry of a term is applied. Clients now get time to find a working member."""
@@ -55,7 +58,9 @@ class Expiries:
             del self._renewing[lease_id]
 
     def due(self, leases: Leases) -> list[tuple[int, int]]:
-        """Return the expiries to propose now. Only a leader that has applied an entry of its own term may call this."""
+        """Return the expiries to propose now. Only a leader that has applied an entry of its own term may call this.
+
+        Each is a lease id and the index of the renewal that has run out."""
         if self._clock_ns() < self._suspended_until_ns:
             return []
         expiries = leases.due(EXPIRIES_PER_TICK, self._confirmed_s, self._renewing)
@@ -66,6 +71,7 @@ class Expiries:
         return expiries
 
     def _confirm(self, terms: int, asked_s: float, asked_ns: int, response: bytes | RpcError) -> None:
+        """Handle the end of a linearizable read. The first three arguments are from the time when it began."""
         self._confirming = False
         # A read from an earlier term proves nothing, and a snapshot may have restarted the lease clock since.
         if terms == self._terms and not isinstance(response, RpcError):

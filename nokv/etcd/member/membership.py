@@ -9,6 +9,9 @@ one Raft log, so a member that has lost its log gets a new one and cannot vote t
 
 The *roster* is the list of members in the replicated state, which ordinary commands change. Raft's own membership
 follows it: the leader compares the two, and proposes one configuration change at a time.
+
+A *directory id* is the random name of one data directory. An *incarnation* is a number that a member raises at each
+start and once a minute. The other members remember it, and so recognise an old copy of that directory.
 """
 
 from __future__ import annotations
@@ -103,6 +106,7 @@ class Membership:
         return "" if votes and not self._driver.record.copied else "it does not vote until it has caught up"
 
     async def ask_others(self) -> list[MemberStatus]:
+        """Return the statuses of all other known members that answer."""
         return await self._ask((self.others | self._peers.known()) - {self._id})
 
     async def _ask(self, nodes: Iterable[int]) -> list[MemberStatus]:
@@ -177,7 +181,9 @@ class Membership:
         asked_s = now()
         statuses = await self.ask_others() if self.others else []
         for other in statuses:
-            if not other.extends:  # As the next leader, it would let leases expire that were renewed in memory.
+            # A member of an older release does not know that a leader extends leases in memory. As the next leader, it
+            # would let those leases expire.
+            if not other.extends:
                 raise no_rolling_upgrade(f"member {other.report.node_id}")
         if not (node.directory.has_log or node.config.joins) and node.config.token:
             for other in statuses:
@@ -220,6 +226,7 @@ class Membership:
         recorded = {other.report.roots[self._id].address for other in statuses if self._id in other.report.roots}
         for address in sorted(recorded - {"", self._peer_address}):
             there = await self._peers.ask_at(address, self._introduction())
+            # It is not the original if it does not answer, has another directory, or is itself a copy.
             if there is None or there.directory != self._driver.record.directory or there.report.copied:
                 continue
             # A process that does not take part yet may be this one, under another name.
@@ -263,10 +270,12 @@ class Membership:
         return admission.peer_id
 
     def discard_log(self) -> None:
+        """Remove the Raft log of the abandoned peer id."""
         self._node.directory.raftlog.remove(GROUP_ID)
 
     def start_empty(self, peer_id: int) -> None:
-        self._node.directory.begin_log(())
+        """Start Raft with the new peer id and an empty log, which the leader's snapshot will fill."""
+        self._node.directory.begin_log(founders=())
         self._node.begin(peer_id)
 
     # -- taking part ---------------------------------------------------------------------------------------------------
@@ -282,7 +291,12 @@ class Membership:
             if not self.published:
                 name = node.config.name or f"member-{self._id}"
                 announced = Member(
-                    self._peer_address, record.peer_id, False, record.directory, name, self._client_address
+                    peer_address=self._peer_address,
+                    peer_id=record.peer_id,
+                    learner=False,
+                    directory=record.directory,
+                    name=name,
+                    client_address=self._client_address,
                 )
                 announced.client_urls = node.config.urls.client_urls if node.config.urls else []
                 announced.peer_scheme = "http" if node.ports.tls is None else "https"
@@ -334,6 +348,7 @@ class Membership:
     # -- serving other members -----------------------------------------------------------------------------------------
     async def status(self, asker: Introduction) -> MemberStatus:
         """Report this member's log and its view of the cluster, and note what the asker says about itself."""
+        # 1. Refuse a member of an older release (see `_start`), and note the asker's address and incarnation.
         if asker.node_id in self._peers.known() and not asker.extends:
             refusal = no_rolling_upgrade(f"member {asker.node_id}")
             raise RpcError(StatusCode.FAILED_PRECONDITION, f"{refusal}: {refusal.hint}")
@@ -346,6 +361,7 @@ class Membership:
         if asker.node_id in self._peers.known():
             self._driver.met(asker.node_id, asker.directory, asker.incarnation)
 
+        # 2. Build the report. A removed member is listed without an address and a directory.
         entries = {
             node_id: MemberEntry(node_id, member.peer_id, member.peer_address, member.directory)
             for node_id, member in roster.members.items()
@@ -382,6 +398,8 @@ class Membership:
             return Admission()
 
     async def _admit(self, asker: Introduction) -> Admission:
+        """Record the asker's directory in the roster and return its new peer id, unless the member still runs
+        elsewhere."""
         node = self._node
         await node.barrier()
         if asker.node_id in node.machine.roster.removed:
