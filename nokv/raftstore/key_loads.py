@@ -61,6 +61,7 @@ class KeyLoads:
         self._batch_keys = 0
 
     def add(self, load: KeyLoad) -> None:
+        """Add a load to the current batch, which starts at the end of the event-loop iteration or when it is full."""
         if self._batch_keys + len(load.keys) > BATCH_KEYS_MAX:
             self._start()
         self._batch.append(load)
@@ -76,12 +77,18 @@ class KeyLoads:
     def _read_tables(self, batch: list[KeyLoad]) -> None:
         """Load what the tables hold for a batch. This runs on another thread."""
         view, now_ns = batch[0].view, self._now_ns()
-        db, (_, write_family, _) = cast(DB, view.engine), view.family_ids
+        db = cast(DB, view.engine)
+        _, write_family, _ = view.family_ids
         loads = [load for load in batch if now_ns < load.deadline_ns]
+
+        # 1. Load the commit records, and learn from them which other rows the requests will read.
         fetch_for_seeks(db, [(write_family, versioned_key(key, load.ts)) for load in loads for key in load.keys])
         with db.snapshot() as snapshot:
             rows_by_load = [_further_rows(db, snapshot.sequence, load) for load in loads]
-        if large := fetch_for_gets(db, [row for rows in rows_by_load for row in rows]):
+
+        # 2. Load those rows. The ones whose values are in value files are only noted, and `_finish` has them read.
+        large = fetch_for_gets(db, [row for rows in rows_by_load for row in rows])
+        if large:
             for load, rows in zip(loads, rows_by_load, strict=True):
                 load.large_rows = [row for row in rows if row in large]
 
@@ -98,12 +105,15 @@ def _further_rows(db: DB, sequence: int, load: KeyLoad) -> list[Row]:
     lock_family, write_family, default_family = load.view.family_ids
     keys, locked, promoted = load.keys, load.locked_keys, load.view.promoted
     rows = [(lock_family, key) for key in map(encode_key, keys) if key in locked] if locked else []
+    # This appends the rows of long values to `rows`. `missing` has the positions of the keys without a commit record.
     _, missing = committed_many(db, sequence, keys, load.ts, write_family, default_family, Lifetimes(0), unread=rows)
     return rows + [row for position in missing if (row := promoted.row_of(keys[position])) is not None]
 
 
 def _read_large_values(load: KeyLoad) -> None:
+    """Load the values that are in value files, up to the load's `bytes_max` for each family."""
     db, sizes = cast(DB, load.view.engine), Counter[int]()
     for family, key in load.large_rows:
-        if not 0 < load.bytes_max <= sizes[family]:
+        has_enough = 0 < load.bytes_max <= sizes[family]
+        if not has_enough:
             sizes[family] += fetch_value(db, family, key)

@@ -25,6 +25,8 @@ class SizeLimits(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class StoreOptions:
+    """The settings of one store. A *part* is a region that is small enough to be copied to another store at once."""
+
     election_ticks: int = 10
     heartbeat_ticks: int = 2
     pause_ms: int = 1_150
@@ -54,6 +56,7 @@ class StoreOptions:
     split_above_bytes: int | None = None
     """A region that is larger than this is split in half. 0 turns that off, and None leaves it to `size_limits`."""
     part_bytes: int = PART_BYTES
+    """The size of the largest part."""
     join_after_s: float = 30
     """Neighbours join when both have been written for this long. 0 turns that off."""
     split_above_ops: int = 0
@@ -70,5 +73,5 @@ class StoreOptions:
         if split_bytes is None:
             split_bytes = LARGE_REGION_BYTES if joins else self.part_bytes
         if not joins:
-            return SizeLimits(split_bytes, split_bytes, 0)
-        return SizeLimits(split_bytes, min(self.part_bytes, split_bytes), 2 * split_bytes // 3)
+            return SizeLimits(split_bytes, part_bytes=split_bytes, join_bytes=0)
+        return SizeLimits(split_bytes, part_bytes=min(self.part_bytes, split_bytes), join_bytes=2 * split_bytes // 3)

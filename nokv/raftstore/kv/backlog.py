@@ -3,6 +3,8 @@
 A proposed write cannot be taken back, and it delays everything else on the event loop. So a store starts only as much
 as it has lately finished in a short time. Other writes wait here, where a refusal is cheap and definite. Their answers
 say how long they waited, which makes clients slow down (client/routing/throttle.py).
+
+A write is *under way* from its start to its answer. A *step* is a command of a transaction, such as a prewrite.
 """
 
 from __future__ import annotations
@@ -94,6 +96,7 @@ class WriteBacklog:
 
     @property
     def is_overloaded(self) -> bool:
+        """True if writes have been waiting for OVERLOADED_NS, and have done so until recently."""
         is_recent = self._now_ns() - self._queued_until_ns < OVERLOADED_NS // 2
         return is_recent and self._queued_until_ns - self._queued_from_ns >= OVERLOADED_NS
 
@@ -101,6 +104,7 @@ class WriteBacklog:
         """Return True if a decoded write may start now. Otherwise the caller must pass it to `hold`."""
         cost = _cost(request)
         if self._queues or (self._under_way and not self._has_room(cost)):
+            # A step that only finishes a transaction never waits, because other writes may wait for its locks.
             return isinstance(request, StepRequest) and only_finishes(request.step)
         self._start(request, cost)
         return True
@@ -126,16 +130,16 @@ class WriteBacklog:
     def tick(self) -> None:
         """Take the room from writes that make no progress, adapt it to the store's speed, and start waiting writes."""
         self._ticks += 1
-        for request, (_, _, tick) in list(self._under_way.items()):
+        for request, (_reply, _cost_bytes, start_tick) in list(self._under_way.items()):
             # The groups of a divided request wait for no lock, so they are proposed at once.
             is_in_log = request.state in (WriteState.PROPOSED, WriteState.DIVIDED)
-            if self._ticks - tick >= (STUCK_TICKS if is_in_log else BLOCKED_TICKS):
-                request.reply, cost, _ = self._under_way.pop(request)
+            if self._ticks - start_tick >= (STUCK_TICKS if is_in_log else BLOCKED_TICKS):
+                request.reply, cost, _ = self._under_way.pop(request)  # Its answer no longer passes through `_answer`.
                 self._finished += cost
         self._measure()
         if self._queues:
             now_ns = self._now_ns()
-            if now_ns - self._queued_until_ns >= OVERLOADED_NS // 2:
+            if now_ns - self._queued_until_ns >= OVERLOADED_NS // 2:  # After such a break, a new period begins.
                 self._queued_from_ns = min(queue[0].since_ns for queue in self._queues.values())
             self._queued_until_ns = now_ns
             self._refuse_if(_Waiting.is_hopeless)
@@ -146,7 +150,7 @@ class WriteBacklog:
         used = self._started - self._finished
         if not used or used + cost <= self._room:
             return True
-        # A write that is larger than the whole room leaves a part of it to others.
+        # A write that is larger than the whole room leaves a quarter of it to others.
         _, oldest_cost, _ = next(iter(self._under_way.values()))
         return oldest_cost > self._room and used - oldest_cost + cost <= self._room // 4
 
@@ -172,14 +176,16 @@ class WriteBacklog:
             return
         before = self._sample
         if before is not None and before.finished_bytes == self._finished:
-            return
+            return  # Nothing has finished, so the sample goes on.
         now = self._sample = _Sample(self._now_ns(), self._busy_clock(), self._finished)
         if before is None:
-            return
+            return  # A speed needs two samples.
+
         # The room is what the store finishes in BUSY_NS of work or in COMMIT_NS of real time, whichever is less.
         took_ns = now.now_ns - before.now_ns
         periods = max((now.busy_ns - before.busy_ns) / BUSY_NS, max(took_ns, 1) / COMMIT_NS)
         room = (now.finished_bytes - before.finished_bytes) / periods
+        # Move towards it as a moving average, in which a sample counts by its duration.
         weight = min(1, took_ns / MEASURE_NS)
         self._room += int((room - self._room) * weight)
         self._room = max(ROOM_BYTES_MIN, min(self._room, ROOM_BYTES_MAX))
@@ -207,13 +213,17 @@ class WriteBacklog:
         for stream, queue in list(self._queues.items()):
             kept = self._queues[stream] = deque()
             for waiting in queue:
-                (refused if condition(waiting, now_ns) else kept).append(waiting)
+                if condition(waiting, now_ns):
+                    refused.append(waiting)
+                else:
+                    kept.append(waiting)
             if not kept:
                 del self._queues[stream]
         for waiting in refused:
             self._release(waiting, now_ns, refuse=True)
 
     def _release(self, waiting: _Waiting, now_ns: int, *, refuse: bool) -> None:
+        """End the wait of a write that is in no queue: start it, or refuse it with Busy."""
         request = waiting.request
         self._waiting_bytes -= waiting.cost
         request.waited_ms = max(1, (now_ns - waiting.since_ns) // 1_000_000)

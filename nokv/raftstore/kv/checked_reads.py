@@ -5,7 +5,9 @@ at once. Nothing is applied in between, so a confirmation proves that the store 
 read. This needs keys that no write in flight touches. Every other read, and every read whose confirmation fails, takes
 the queue of its region (replica/reads.py). One thread.
 
-A read that misses the page cache has its keys loaded, and then begins once more, with a new confirmation.
+Writes in flight are known only in a store with a *gate*, the object through which its writes get their timestamps
+(replica/timestamp_gate.py). A read that misses the page cache has its keys loaded, and then begins once more,
+with a new confirmation.
 """
 
 from __future__ import annotations
@@ -60,7 +62,8 @@ class CheckedReads:
         self._timestamps = timestamps
         self._runtime = runtime
         self._waiting: list[CheckedRead] = []
-        self._unsettled: dict[StorePeer, set[bytes] | None] = {}  # valid during one flush
+        # For each replica, the keys that writes in flight may touch, or None for all. It is valid during one flush.
+        self._unsettled: dict[StorePeer, set[bytes] | None] = {}
         self._overdue_loads = 0
 
     def takes(self, peer: StorePeer) -> bool:
@@ -68,12 +71,14 @@ class CheckedReads:
 
         Writes in flight are tracked only with a gate, and a leader with a read lease needs no check.
         """
+        # The splitter sets `note` while it samples the keys of a busy region.
         observed = self._runtime.tracers or peer.requests.note is not None
         if observed or self._timestamps.gate is None:
             return False
         return peer.is_leader and peer.raw.state.config.read_mode is _SAFE
 
     def add(self, read: CheckedRead) -> None:
+        """Run a read at the end of this event-loop iteration."""
         if not self._waiting:
             self._runtime.schedule(self._flush)
         self._waiting.append(read)
@@ -148,6 +153,8 @@ class CheckedReads:
             if isinstance(error, NotInMemory) and may_load and self._overdue_loads < OVERDUE_LOADS_MAX:
                 raise
             return []  # The caller falls back to the ordinary read, which goes to the disk or reports the failure.
+
+        # `next_ms` is now the earliest expiry among the values that were read.
         if lifetimes.next_ms != NEVER_MS:
             newest_ts = max(max(peer.applier.state.max_ts, peer.requests.reads.newest_read_ts) for peer in peers)
             if lifetimes.next_ms <= max(self._timestamps.now_ms(), physical_ms(newest_ts)):
@@ -158,7 +165,10 @@ class CheckedReads:
 
 
 class RegionRead:
-    """An admitted request for keys of one region. `otherwise()` admits it again, into the region's queue."""
+    """An admitted request for keys of one region. `otherwise()` admits it again, into the region's queue.
+
+    `ask` runs first, then `read`, and `_checked` when the quorum has answered. Each of them may give the request up.
+    """
 
     __slots__ = ("_diagnostics", "_has_left", "_keys", "_may_load", "_otherwise", "_peer", "_request", "_results")
 
@@ -171,8 +181,8 @@ class RegionRead:
         self._keys: Sequence[bytes] = request.reads  # type: ignore[assignment]  # They are all gets.
         self._otherwise = otherwise
         self._has_left = False  # True once the queue or another object has taken over the request
-        self._results = b""
-        self._may_load = True
+        self._results = b""  # the packed values; empty unless `read` has succeeded
+        self._may_load = True  # False in the second attempt, which follows a load
 
     def ask(self, reads: CheckedReads) -> None:
         peer, request = self._peer, self._request
@@ -180,11 +190,11 @@ class RegionRead:
             self._give_up()
         elif reads.is_cold and self._may_load and reads.will_miss(peer, self._keys):
             self._begin_again_after_load(reads)
-        elif not (
-            reads.may_read(peer, self._keys)
-            and peer.region.epoch.version == request.range_version
-            and peer.host.check_leader(peer.region_id, self._checked)
-        ):
+        elif reads.may_read(peer, self._keys) and peer.region.epoch.version == request.range_version:
+            is_asked = peer.host.check_leader(peer.region_id, self._checked)
+            if not is_asked:
+                self._give_up()
+        else:
             self._give_up()
 
     def read(self, reads: CheckedReads) -> None:
@@ -225,6 +235,7 @@ class RegionRead:
         self._diagnostics.admit(_READ, _ACCEPTED, self._peer.region_id)
 
     def _give_up(self) -> None:
+        """Leave the request to the region's queue, unless it has been passed on already."""
         if not self._has_left:
             self._has_left = True
             self._otherwise()

@@ -4,6 +4,18 @@ The store reads all regions at one instant, and has its leadership of each confi
 that instant (checked_reads.py). A region in which one of the keys is being written contributes nothing, and neither
 does a region that cannot answer for any other reason. The client reads those keys in the ordinary way.
 docs/internals/transactions.md has the argument. One thread.
+
+A *part* is the keys of one region. `CheckedReads` drives a read through these stages, the first two of them in one
+event-loop iteration:
+
+1. `ask` makes the parts, and adds their regions to the *shared check*, which confirms many leaderships at once.
+2. `read` reads the values, just after that check has been sent.
+3. Each part is *settled*: its values are kept if its leadership is confirmed, and dropped if not. A part that the
+   shared check has not confirmed gets a second chance, a ReadIndex round of its region.
+4. The answer is sent when the last part is settled.
+
+If stage 1 or 2 needs the disk, another thread loads the keys, and a new object begins again at stage 1. This happens at
+most once for a request.
 """
 
 from __future__ import annotations
@@ -31,7 +43,8 @@ __all__ = ["SpanningRead"]
 NOT_READ = 0
 """The result for a key that the client must read again."""
 _KNOWN = b"known"
-"""The `results` of a request that waits only for the confirmation of its leader."""
+"""A placeholder for `KvRequest.results`. A region does not read for a request whose results are not empty, and answers
+it as soon as its leadership is confirmed (replica/reads.py)."""
 
 
 class _Part:
@@ -44,7 +57,9 @@ class _Part:
         self.keys = keys
         self.positions = positions
         self.term = peer.raw.state.term
+        """The term in which the values are read. A confirmation in another term proves nothing about them."""
         self.checked = False
+        """True if the shared check includes this region, and so will report a result for it."""
 
 
 class SpanningRead:
@@ -79,20 +94,27 @@ class SpanningRead:
         self._key_regions = key_regions
         self._results: list[PackedResult] = [NOT_READ] * len(key_regions)
         self._unconfirmed: dict[_Part, None] = {}
+        """The parts that are not settled yet, as an ordered set. `ask` fills it, and `_settle` empties it."""
         self._size = 0
+        """The total size of the values that have been read."""
         self._may_load = True
-        self._has_left = False  # another object has taken over the request
+        """True in the first attempt. In the second, a part that needs the disk is left to the client."""
+        self._has_left = False
+        """True once this first attempt has passed the request to the second. This object then does nothing more."""
 
     def ask(self, reads: CheckedReads) -> None:
         """Group the keys by region, and ask for a check in each region that can answer for all of its keys."""
         all_keys = cast("list[bytes]", self._request.reads)
         if self._stream.full or self._router.closed:
-            return
+            return  # Without parts, `read` answers NOT_READ for every key.
+
+        # If recent reads have needed the disk, try a few keys first, so that no check is sent needlessly.
         if reads.is_cold and self._may_load and all_keys:
             peer = self._router.find(self._key_regions[0])
             if peer is not None and peer.serves_own_term and reads.will_miss(peer, all_keys):
                 self._begin_again_after_load(reads, peer, all_keys)
                 return
+
         by_region: defaultdict[int, list[int]] = defaultdict(list)
         for position, region_id in enumerate(self._key_regions):
             by_region[region_id].append(position)
@@ -104,11 +126,14 @@ class SpanningRead:
             region = peer.region
             for key in keys:
                 if key < region.start_key or (region.end_key and key >= region.end_key):
-                    break
+                    break  # The client's route is outdated, so this region contributes nothing.
             else:
                 part = _Part(peer, keys, positions)
                 self._unconfirmed[part] = None
-                if peer.requests.note is None:
+                # The splitter sets `note` while it samples the keys in the region's queue. The part then skips the
+                # shared check, so that its confirmation goes through that queue and its keys are counted.
+                is_sampled = peer.requests.note is not None
+                if not is_sampled:
                     part.checked = peer.host.check_leader(region_id, partial(self._checked, part))
 
     def read(self, reads: CheckedReads) -> None:
@@ -120,20 +145,30 @@ class SpanningRead:
             self._unconfirmed.clear()
             self._answer()
             return
+
+        # One read for all regions is cheapest. If that is impossible or finds no values, each region is tried alone.
+        unread: list[_Part] = []
         try:
-            # One read for all regions is cheapest. If it fails, each region is tried alone.
-            unread = [] if _share_a_reader(parts) and self._read(reads, parts) else parts
-            unread = [part for part in unread if not self._read(reads, [part])]
+            is_read_together = False
+            if _share_a_reader(parts):
+                is_read_together = self._read(reads, parts)
+            if not is_read_together:
+                for part in parts:
+                    is_read = self._read(reads, [part])
+                    if not is_read:
+                        unread.append(part)
         except NotInMemory:
             self._begin_again_after_load(reads, parts[0].peer, [key for part in parts for key in part.keys])
             return
         self._diagnostics.admit(AdmissionKind.READ, AdmissionOutcome.ACCEPTED, self._key_regions[0])
         self._stream.unsent_bytes += self._size
+
+        # A part without values needs no confirmation. One that is not in the shared check asks its region at once.
         for part in unread:
             self._settle(part, confirmed=False)
         for part in parts:
             if not part.checked:
-                self._checked(part, False)
+                self._checked(part, confirmed=False)
 
     def _begin_again_after_load(self, reads: CheckedReads, peer: StorePeer, keys: list[bytes]) -> None:
         """Pass the request to a new object, because all its values and checks must belong to the same instant."""
@@ -164,12 +199,15 @@ class SpanningRead:
     def _checked(self, part: _Part, confirmed: bool) -> None:
         """Take the result of the shared check. Without its confirmation, the region's queue asks in the same term."""
         if part not in self._unconfirmed:
-            return
+            return  # The part has been settled or given up since its check was sent.
         peer = part.peer
         if confirmed:
             peer.requests.reads_taken += len(part.keys)
         elif peer.is_leader and peer.term == part.term:
-            if self._router.closed or not self._queue_proof(part):
+            is_queued = False
+            if not self._router.closed:
+                is_queued = self._queue_proof(part)
+            if not is_queued:
                 self._settle(part, confirmed=False)
             return
         self._settle(part, confirmed=confirmed)
@@ -180,8 +218,9 @@ class SpanningRead:
         def reply(_proof: KvRequest, error: NoKVError | None, _results: bytes, _commit_ts: int) -> None:
             self._settle(part, confirmed=error is None)
 
+        # This request is the store's own, so it has neither a request id nor packed commands.
         proof = ReadRequest(0, b"", reply, self._request.deadline_ns, part.peer.region_id, reads=part.keys)
-        proof.results = _KNOWN
+        proof.results = _KNOWN  # The values have been read already, so only the confirmation is wanted.
         try:
             part.peer.submit(proof)
         except NoKVError:

@@ -2,6 +2,9 @@
 
 Each region carries out its steps as if they had come by themselves, and all regions share one sync. If the group has
 every prewrite of a parallel commit and they all succeed, the store cleans up after it (locks/cleanup.py). One thread.
+
+A *step* is a command of a transaction, such as a prewrite. A *part* is a request that this module makes for one region.
+*Piggybacks* are the waiting steps of earlier clean-ups, which share a part's log entry.
 """
 
 from __future__ import annotations
@@ -35,29 +38,34 @@ class SpanningSteps:
         self._steps = request.step.parts
         self._regions = regions
         self._results: list[Any] = [None] * len(regions)
-        self._commits: list[tuple[LocalCommit, int, int]] = []  # with the bounds of their steps
+        # Each parallel commit, with the positions [first, end) of its prewrites among the steps.
+        self._commits: list[tuple[LocalCommit, int, int]] = []
         self._left = 1  # the answers that are missing, and one for `submit` itself
         self._commit_ts = 0
 
     def submit(self) -> None:
         """Queue the steps of each region as one group, together with the steps of the clean-up that wait there."""
         steps, cleanup = self._steps, self._cleanup
+
+        # 1. Group the positions of the steps by region. A parallel commit begins with the prewrite of its primary key.
         groups: dict[int, list[int]] = {}
         for position, step in enumerate(steps):
             if isinstance(step, Prewrite):
                 if step.is_parallel and step.first_key(b"") == step.primary:
                     self._note_commit(step, position)
                 if step.waits_for_locks:  # it must keep its place behind a lock, which a group cannot
-                    self._submit_part(self._regions[position], step, [position], [])
+                    self._submit_part(self._regions[position], step, [position], piggybacks=[])
                     continue
             groups.setdefault(self._regions[position], []).append(position)
         if groups:  # Otherwise all steps may wait for locks, and the backlog must soon take the request's room back.
             self._request.state = WriteState.DIVIDED
+
+        # 2. Submit each group behind its region's piggybacks.
         for region_id, positions in groups.items():
             piggybacks = cleanup.take(region_id)
             members: list[Step] = [step for step, _ in piggybacks] + [steps[position] for position in positions]
             self._submit_part(region_id, StepGroup(members), positions, piggybacks)
-        self._part_done()
+        self._part_done()  # `submit` has counted as a part, so that no early answer could end the request.
 
     def _note_commit(self, primary: Prewrite, first: int) -> None:
         """Tell the clean-up about the parallel commit of the step at `first`, if all its other prewrites follow."""
@@ -73,6 +81,7 @@ class SpanningSteps:
             self._cleanup.begin(commit)
 
     def _submit_part(self, region_id: int, step: Step, positions: list[int], piggybacks: list[Piggyback]) -> None:
+        """Submit `step` to one region. `positions` are those of the client's steps that it contains."""
         reply = partial(self._replied, positions, piggybacks, isinstance(step, StepGroup))
         part = StepRequest(0, b"", reply, self._request.deadline_ns, region_id, step=step)
         part.seen_ts = self._request.seen_ts
@@ -107,6 +116,7 @@ class SpanningSteps:
         self._part_done()
 
     def _part_done(self) -> None:
+        """Count one finished part. After the last, hand the commits to the clean-up and answer the request."""
         self._left -= 1
         if not self._left:
             for commit, first, end in self._commits:

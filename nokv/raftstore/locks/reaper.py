@@ -1,4 +1,7 @@
-"""Finishes the transactions of dead clients, so that no reader has to wait for that. One event loop."""
+"""Finishes the transactions of dead clients, so that no reader has to wait for that. One event loop.
+
+Beside locks, the family `lock` holds *outcomes*, the records that tell how a transaction has ended. They are skipped.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +25,8 @@ FinishLock = Callable[[bytes, Lock, int], Awaitable[int]]
 """Called with a key, its lock and a reader's timestamp. If the lock's client is dead, it finishes this lock and the
 next ones of the transaction, and returns 0. Otherwise it returns the earliest timestamp of the commit."""
 
+_NO_READER_TS = 0
+"""The timestamp for `FinishLock` when no reader waits for the lock."""
 CHECK_S = 1.0
 RANGE_CHECKS = 10
 """A store without locked keys checks its regions for range locks once in this many rounds."""
@@ -42,9 +47,10 @@ class LockReaper:
         self._leaders = leaders
         self._time_ms = time_ms
         self._finish = finish
-        self._cursors: dict[Applier, bytes] = {}
+        self._cursors: dict[Applier, bytes] = {}  # for each region, the stored key at which the next round goes on
 
     async def run(self) -> None:
+        """Run forever, and check the regions once in CHECK_S."""
         for check in count(1):
             await asyncio.sleep(CHECK_S)
             cursors, self._cursors = self._cursors, {}
@@ -59,11 +65,12 @@ class LockReaper:
                     logger.debug("expired locks stay for now: %s", error)
 
     async def _finish_ranges(self, applier: Applier) -> None:
+        """Finish the transactions whose range locks in this region have expired."""
         one_per_transaction = {record.start_ts: record for record in applier.view.ranges.locks.values()}
         for record in one_per_transaction.values():
             lock = decode_lock(record.as_lock())
             if lock.expires_ms() < self._time_ms():
-                await self._finish(record.low, lock, 0)
+                await self._finish(record.low, lock, _NO_READER_TS)
 
     async def _check(self, applier: Applier, cursor: bytes) -> None:
         """Finish the expired locks from `cursor` on. Finishing one may end many, so they are read again each time."""
@@ -79,7 +86,8 @@ class LockReaper:
                     self._cursors[applier] = next_cursor
                 return
             key, lock = expired[0]
-            if await self._finish(key, lock, 0):
+            min_commit_ts = await self._finish(key, lock, _NO_READER_TS)
+            if min_commit_ts:
                 alive.add(lock.start_ts)
             cursor = lock_key(key) + b"\0"
 

@@ -1,4 +1,8 @@
-"""The local records of the timestamp below which a region's versions may be gone, and of the ranges that kept more."""
+"""The local records of the timestamp below which a region's versions may be gone, and of the ranges that kept more.
+
+A *sweep* is a run of garbage collection. It removes old versions below the region's *collected* timestamp, except in
+the *kept* ranges, whose older versions a watcher still needs.
+"""
 
 from __future__ import annotations
 
@@ -57,6 +61,7 @@ def kept_key(region_id: int) -> bytes:
 
 
 def encode_kept(range_safe_points: RangeSafePoints) -> bytes:
+    """Encode the collected timestamp, followed by the head and the two bounds of each kept range."""
     ranges = (_RANGE.pack(after_ts, len(low), len(high)) + low + high for low, high, after_ts in range_safe_points.kept)
     return encode_record(_KIND_KEPT, _TIMESTAMP.pack(range_safe_points.timestamp) + b"".join(ranges))
 
@@ -73,7 +78,8 @@ def decode_kept(data: bytes) -> RangeSafePoints:
         kept.append(RangeHistory(body[low_at:high_at], body[high_at:at], after_ts))
     if at != len(body):
         raise Corruption("local metadata of the ranges kept for watchers is malformed", expected=at, found=len(body))
-    return RangeSafePoints(_TIMESTAMP.unpack_from(body)[0], tuple(kept))
+    (timestamp,) = _TIMESTAMP.unpack_from(body)
+    return RangeSafePoints(timestamp, tuple(kept))
 
 
 def read_kept(view: Any, region_id: int) -> tuple[RangeHistory, ...]:
@@ -86,7 +92,10 @@ def read_kept(view: Any, region_id: int) -> tuple[RangeHistory, ...]:
 
 
 def collected_records(region_id: int, range_safe_points: RangeSafePoints, *, had_kept: bool) -> _Records:
-    """Return the puts and deletes in the family `local` that make `range_safe_points` the region's."""
+    """Return the puts and deletes in the family `local` that make `range_safe_points` the region's.
+
+    `had_kept` says that a record of kept ranges exists, which must then be replaced or deleted.
+    """
     records: _Records = [(collected_key(region_id), encode_collected(range_safe_points.timestamp))]
     if range_safe_points.kept or had_kept:
         records.append((kept_key(region_id), encode_kept(range_safe_points) if range_safe_points.kept else None))

@@ -1,5 +1,8 @@
 """The replicas of a store that do not run any more: those that are lost, and those that were merged away.
 
+A replica is *lost* if its Raft state is missing, outdated or damaged (plans/rebuild.py). In a merge, the *target* takes
+over the keys of the *source*. A `Frozen` names both, and the entry at which the source stopped serving.
+
 data/removal.py has the replicas that were removed, because their data is deleted too. Everything runs on one thread.
 """
 
@@ -56,6 +59,7 @@ class LostReplicas:
             self._lost[region_id] = asked
 
     def settled(self, region_id: int) -> None:
+        """Forget a lost replica that needs no further action."""
         if self._lost.pop(region_id, None) is not None:
             self._meta.delete_lost(region_id)
 
@@ -95,6 +99,7 @@ class MergedRegions:
         return None if region is None else (region, self.target_of(region_id))
 
     def has_ended(self, region_id: int) -> bool:
+        """Return True if the region was merged away, and no recovery has brought it back."""
         return region_id in self._merged and self.stands(self._merged[region_id])
 
     def successor_of(self, region_id: int) -> int:

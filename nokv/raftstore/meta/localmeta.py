@@ -184,6 +184,7 @@ def encode_applied(state: ApplyState) -> bytes:
 
 
 def decode_applied(data: bytes, what: str = "an apply state") -> ApplyState:
+    """Decode the result of `encode_applied`. Raises Corruption, whose message names `what`."""
     body = decode_record(_KIND_APPLIED, data, what)
     if len(body) < _APPLY_HEAD.size:
         raise Corruption(f"local metadata of {what} is malformed")
@@ -191,6 +192,8 @@ def decode_applied(data: bytes, what: str = "an apply state") -> ApplyState:
     lists_fit = max(sizes) <= _PEERS_MAX and _APPLY_HEAD.size + _ID_BYTES * sum(sizes) <= len(body)
     if not lists_fit or from_snapshot > 1 or auto_leave > 1:
         raise Corruption(f"local metadata of {what} is malformed")
+
+    # The four lists of peer ids follow the head, and the optional spans follow them.
     lists: list[tuple[int, ...]] = []
     at = _APPLY_HEAD.size
     for size in sizes:
@@ -206,7 +209,7 @@ def _decode_spans(data: bytes, what: str) -> Spans | None:
     if not data:
         return None
     count, rest = divmod(len(data) - _SPAN_COUNT.size, _SPAN.size)
-    if rest or count > SPANS_MAX or _SPAN_COUNT.unpack_from(data)[0] != count:
+    if rest or count > SPANS_MAX or _SPAN_COUNT.unpack_from(data) != (count,):
         raise Corruption(f"local metadata of {what} is malformed")
     return tuple(_SPAN.iter_unpack(data[_SPAN_COUNT.size :]))
 
@@ -285,7 +288,8 @@ def encode_number(kind: int, number: int) -> bytes:
 
 def decode_number(kind: int, data: bytes, what: str) -> int:
     with _decoding(what):
-        return int(struct.unpack("<Q", decode_record(kind, data, what))[0])
+        (number,) = struct.unpack("<Q", decode_record(kind, data, what))
+        return int(number)
 
 
 encode_promise = partial(encode_number, _KIND_PROMISE)
@@ -462,6 +466,7 @@ class LocalMeta:
         batch.delete(_MERGED + _key_id(source_id), self.family)
 
     def put_records(self, batch: WriteBatch, records: Iterable[tuple[bytes, bytes | None]]) -> None:
+        """Add (key, value) records to `batch`. A value of None is a delete."""
         for key, value in records:
             if value is None:
                 batch.delete(key, self.family)

@@ -1,5 +1,6 @@
 """This store's durable records of the other stores: their addresses and their incarnations.
 
+An *incarnation*, also called a *start*, is a number that rises each time a store starts (plans/identity.py).
 Addresses come from coordinators, from a leader that is about to add a replica here, and from membership changes.
 Everything runs on one thread.
 """
@@ -28,6 +29,7 @@ class OtherStores:
 
     # -- addresses ----------------------------------------------------------------------------------------------------
     def ids(self) -> list[int]:
+        """Return the ids of the stores whose address is known, in rising order."""
         return sorted(self._addresses)
 
     def address_of(self, store_id: int) -> str:

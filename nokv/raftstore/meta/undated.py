@@ -23,10 +23,15 @@ SPANS_MAX = 32
 
 
 def is_open(spans: Spans | None) -> bool:
-    return bool(spans and spans[-1][1] == TS_MAX)
+    """Return True if the last span has been opened and not closed yet."""
+    if not spans:
+        return False
+    _, last_high = spans[-1]
+    return last_high == TS_MAX
 
 
 def covers(spans: Spans | None, timestamp: int) -> bool:
+    """Return True if `timestamp` is in one of the spans, so that a read at it must be refused."""
     return any(low < timestamp <= high for low, high in spans) if spans else False
 
 
@@ -50,11 +55,12 @@ def _normalized(spans: Spans) -> Spans:
     """Sort the spans, join those that overlap, and then join the oldest until at most SPANS_MAX are left."""
     result: list[tuple[int, int]] = []
     for low, high in sorted(spans):
-        if result and low <= result[-1][1]:
+        if result:
             last_low, last_high = result[-1]
-            result[-1] = (last_low, max(last_high, high))
-        else:
-            result.append((low, high))
+            if low <= last_high:
+                result[-1] = (last_low, max(last_high, high))
+                continue
+        result.append((low, high))
     while len(result) > SPANS_MAX:
         (low, _), (_, high) = result[:2]
         result[:2] = [(low, high)]

@@ -3,6 +3,8 @@
 Apart from applying the log, this is the only way to create region truth. It writes the local catalog and the Raft state
 of one region with one voter, without an event loop or a coordinator. Every function is durable when it returns, and may
 be called again with the same arguments.
+
+This first state is the *seed*. Writing it *promotes* a standalone directory: its data becomes that of the region.
 """
 
 from __future__ import annotations
@@ -51,7 +53,8 @@ def write_seed_catalog(db: DB, region: Region, store_id: int, families: Sequence
     present = meta.all_regions()
     if present and present != [region]:
         raise PreconditionFailed(f"{db.path} holds regions already: {[r.region_id for r in present]}")
-    state = ApplyState(RAFT_INIT_INDEX, RAFT_INIT_TERM, SEED_TS, True, _conf_state(region))
+
+    state = ApplyState(RAFT_INIT_INDEX, RAFT_INIT_TERM, SEED_TS, from_snapshot=True, conf_state=_conf_state(region))
     meta.save_ident(StoreIdent(store_id, ident.address if ident is not None else ""))
     meta.save_format_v3()
     with meta.durably() as batch:
@@ -60,7 +63,8 @@ def write_seed_catalog(db: DB, region: Region, store_id: int, families: Sequence
         if families and not present:
             catalog = encode_catalog(Catalog({name: db.family(name).id for name in families}))
             batch.put(SEED_FAMILIES_KEY, encode_write(KIND_PUT, SEED_TS, catalog), db.family(FAMILY_WRITE))
-            batch.put(*promoted_record(families), meta.family)
+            key, record = promoted_record(families)
+            batch.put(key, record, meta.family)
 
 
 def read_seed_catalog(db: DB) -> list[Region]:
@@ -95,7 +99,8 @@ def check_raft_seed(db: DB, region: Region) -> None:
 
     # The log of a seed has no entries: it begins and ends at the initial index.
     _, members = group.initial_state()
-    found = (group.first_index() - 1, group.last_index(), group.term(group.last_index()), members)
+    snapshot_index = group.first_index() - 1
+    found = (snapshot_index, group.last_index(), group.term(group.last_index()), members)
     expected = (RAFT_INIT_INDEX, RAFT_INIT_INDEX, RAFT_INIT_TERM, _conf_state(region))
     if found != expected:
         raise PreconditionFailed(

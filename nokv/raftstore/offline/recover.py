@@ -4,7 +4,8 @@ Raft cannot make this decision, because it is unknown what the lost voters had a
 the rooted log records it (`nokv/maintenance/recovery.py`). This module then makes the directory match that record. The
 old replicas apply their whole logs, committed or not, so that as little as possible is lost. Each recovered region
 starts a new log on the resulting data. Its range may differ from theirs, because this store may have missed splits and
-merges. Where the store has no replica any more, an outdated range may still supply the data.
+merges. Where the store has no replica any more, an *outdated range* may still supply the data. That is the data which a
+former replica has left in the directory (data/outdated.py).
 
 The functions are synchronous, and work on the directory of a stopped store.
 """
@@ -88,7 +89,7 @@ def regions_left(db: DB, store_id: int) -> list[RegionLeft]:
         found.append(RegionLeft(region, own, applied.index, last_index, last_term, forgot))
     for outdated in OutdatedRanges(db, meta):
         region, state = outdated.region, outdated.state
-        own = region.peer_on(store_id) or Peer(0, store_id)
+        own = region.peer_on(store_id) or Peer(peer_id=0, store_id=store_id)
         found.append(RegionLeft(region, own, state.index, state.index, state.term, outdated_ts=state.max_ts))
     return found
 
@@ -122,8 +123,9 @@ def adopt_regions(
     for source in sources:
         _cut_range_records(db, source.region, [region for region in regions if region.overlaps(source.region)])
     missing = without(key_ranges(regions), key_ranges(source.region for source in sources))
-    server_api.clear_ranges(db, [stored for keys in missing for stored in region_ranges(db, Region(0, *keys))])
-    if any(Region(0, *keys).contains(CATALOG_KEY) for keys in missing):
+    holes = [Region(region_id=0, start_key=low, end_key=high) for low, high in missing]
+    server_api.clear_ranges(db, [stored for hole in holes for stored in region_ranges(db, hole)])
+    if any(hole.contains(CATALOG_KEY) for hole in holes):
         _write_new_catalog(db, max(map(_recoveries, regions)))
     db.flush()
 
@@ -205,6 +207,7 @@ class _Replay:
                 self._apply_log(self._waiting.pop())
 
     def _apply_log(self, region_id: int) -> None:
+        """Apply the whole log of one replica, unless it is not on this store or has been applied already."""
         region, state = self._meta.region(region_id), self._meta.applied(region_id)
         own = None if region is None else region.peer_on(self._store_id)
         if own is None or state is None or region_id in self._appliers:
@@ -277,6 +280,7 @@ def _write_new_catalog(db: DB, recoveries: int) -> None:
 
 
 def _end_replica(meta: LocalMeta, batch: WriteBatch, region: Region) -> None:
+    """Add the records that turn a replica into a tombstone, and delete its unpublished events."""
     meta.put_region(batch, replace(region, state=RegionState.TOMBSTONE))
     meta.delete_applied(batch, region.region_id)
     meta.put_frozen(batch, region.region_id, None)
@@ -302,4 +306,5 @@ def _begin_replica(meta: LocalMeta, batch: WriteBatch, region: Region, sources: 
     if collected_ts := max((source.collected_ts for source in sources), default=0):
         batch.put(collected_key(region.region_id), encode_collected(collected_ts), meta.family)
     if any(source.counts_versions for source in sources):
-        batch.put(*versions_record(region.region_id, True), meta.family)
+        key, record = versions_record(region.region_id, counts=True)
+        batch.put(key, record, meta.family)

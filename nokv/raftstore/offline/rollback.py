@@ -1,7 +1,7 @@
 """The store's part of `nokv migrate rollback`: find out whether the cluster has changed anything, and remove the store.
 
 It removes what `bootstrap.py` and a first start have written, without an event loop. The families that the directory
-had before its promotion are never touched.
+had before its promotion are never touched. The *seed* is the state in which the promotion has left the directory.
 """
 
 from __future__ import annotations
@@ -35,6 +35,7 @@ def changed_since_seed(db: DB, region_id: int, peer: Peer) -> str:
 
     Anything doubtful counts as a change.
     """
+    # 1. The store must still have the one intact replica of the one region.
     meta = LocalMeta.find(db)
     regions = meta.all_regions() if meta is not None else []
     if meta is None or not regions:
@@ -45,6 +46,8 @@ def changed_since_seed(db: DB, region_id: int, peer: Peer) -> str:
         return found
     if meta.lost_replicas():
         return "its replica has lost a part of its log"
+
+    # 2. The cluster's families must be empty. The seed has written at most one key, so a scan of two shows any other.
     for name in MVCC_FAMILIES:
         try:
             written = any(key != SEED_FAMILIES_KEY for key, _ in db.family(name).scan(limit=2))
@@ -54,6 +57,8 @@ def changed_since_seed(db: DB, region_id: int, peer: Peer) -> str:
             return "the cluster has written to it"
     if read_collected(db, region_id):
         return "the cluster has written to it, and removed old versions since"
+
+    # 3. No change may be waiting in the Raft log.
     applied = meta.applied(region_id)
     if applied is None:
         return f"region {region_id} has no apply state"
@@ -61,6 +66,7 @@ def changed_since_seed(db: DB, region_id: int, peer: Peer) -> str:
 
 
 def _not_alone(region: Region, region_id: int, peer: Peer) -> str:
+    """Describe how `region` differs from the seed, which has all keys and only `peer`. Return "" if it does not."""
     if region.region_id != region_id or region.start_key or region.end_key:
         return f"region {region.region_id} does not hold all keys"
     others = [str(other.store_id) for other in region.peers if other.store_id != peer.store_id]

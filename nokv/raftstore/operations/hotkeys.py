@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
+from typing import Final
 
 from nokv._ext.cluster.transaction import written_keys
 from nokv.raftstore.request import ReadRequest, StepRequest, WriteRequest
@@ -18,7 +19,9 @@ __all__ = ["NOTED_MIN", "KeyNotes", "load_middle"]
 NOTED_MIN = 50
 """Minimum number of sampled keys for choosing a split point."""
 NOTED_MAX = 20_000
+"""A sample is full when it has this many keys, or when they have the following total size."""
 NOTED_BYTES_MAX = 4 << 20
+_SCAN_START: Final = 0  # the position of the first key in a scan command
 
 
 class KeyNotes:
@@ -29,6 +32,7 @@ class KeyNotes:
         self._bytes = 0
 
     def note(self, request: ReadRequest | WriteRequest) -> None:
+        """Add the keys of a request to the sample. A scan counts as its first key."""
         if len(self.keys) >= NOTED_MAX or self._bytes >= NOTED_BYTES_MAX:
             return
         if isinstance(request, StepRequest):
@@ -36,7 +40,7 @@ class KeyNotes:
         elif isinstance(request, WriteRequest):
             keys = sorted(written_keys(request.commands))
         else:
-            keys = [read if isinstance(read, bytes) else read[0] for read in request.reads]
+            keys = [read if isinstance(read, bytes) else read[_SCAN_START] for read in request.reads]
         self.keys += keys[: NOTED_MAX - len(self.keys)]
         self._bytes += sum(map(len, keys))
 
@@ -51,7 +55,8 @@ def load_middle(keys: Sequence[bytes]) -> tuple[bytes, str]:
     # The median may occur many times. Split before or after all of them, whichever is nearer to the middle.
     middle = ordered[count // 2]
     below, up_to = bisect_left(ordered, middle), bisect_right(ordered, middle)
-    if up_to < count and abs(2 * up_to - count) < abs(2 * below - count):
+    is_after_nearer = abs(2 * up_to - count) < abs(2 * below - count)
+    if up_to < count and is_after_nearer:
         middle, below = ordered[up_to], up_to
     if 4 * min(below, count - below) < count:  # one key fills the range between the quartiles
         return ordered[count // 2], "most of its load goes to one key"

@@ -60,6 +60,7 @@ class Joiner:
         while True:
             await asyncio.sleep(after_s / IDLE_CHECKS)
             streaks.check(self.router.all_hosted())
+            # The result stays within a quarter of the size at which regions are split, unless splits are off.
             size_max = min(SMALL_REGION_BYTES, self.size_limits().split_bytes // 4 or SMALL_REGION_BYTES)
             await self._merge_all(streaks, size_max, "both regions are small and idle")
 
@@ -117,7 +118,7 @@ class Joiner:
                 raise Busy(f"region {peer.region_id} has no leader now")
             async with self.peers.at(address) as leader:
                 load += (await leader.region_status_message(peer.region_id)).operations_per_s
-        return 2 * load > self.split_above_ops
+        return 2 * load > self.split_above_ops  # The load must have room to double.
 
 
 class _Activity(NamedTuple):
@@ -151,37 +152,49 @@ class _Streaks:
             if now is None:
                 continue
             was_written, was_idle = now.commands > before.commands, now == before
-            if was_written if self._written else was_idle:
+            continues_streak = was_written if self._written else was_idle
+            if continues_streak:
                 self._counts[peer] = counts.get(peer, 0) + 1
             if self._written and (self._catch_ups.find(peer.region_id) or _lacks_member(peer, before.region)):
                 incomplete |= {before.region.voter_stores(), now.region.voter_stores()}
                 incomplete.add(frozenset(now.region.destination))
         # The other regions of those voters may be parts that wait for their turn to be copied.
-        for peer in self._counts if incomplete else ():
-            if peer.region.voter_stores() in incomplete:
-                self._counts[peer] = min(self._counts[peer], 0)
+        if incomplete:
+            for peer in self._counts:
+                if peer.region.voter_stores() in incomplete:
+                    self._counts[peer] = min(self._counts[peer], 0)  # This ends a streak, but keeps a cooldown.
 
     def due(self) -> list[StorePeer]:
+        """Return the replicas whose streak is long enough for a merge, in the order of their keys."""
         return sorted(filter(self.is_due, self._counts), key=lambda peer: peer.region.start_key)
 
     def is_due(self, peer: StorePeer) -> bool:
+        """Return True if the streak is long enough. An idle replica must also be unchanged since the last check."""
         return self._counts[peer] >= self._checks and (self._written or _Activity.of(peer) == self._seen[peer])
 
     def cool_down(self, peers: Sequence[StorePeer]) -> None:
+        """Leave these replicas out of the next checks, by giving them a negative count."""
         self._counts.update(dict.fromkeys(peers, -COOLDOWN_CHECKS))
 
 
 def _runs(replicas: Sequence[StorePeer]) -> Iterator[list[StorePeer]]:
     """Return the sequences in which each replica could be merged with the next, if this store leads any."""
     runs: list[list[StorePeer]] = []
+    previous: StorePeer | None = None
     for peer in replicas:
-        if not runs or not _may_merge(runs[-1][-1], peer):
+        if previous is None or not _may_merge(previous, peer):
             runs.append([])
         runs[-1].append(peer)
+        previous = peer
+    # The last replica of a run is never a target, so leading it does not count.
     return (run for run in runs if any(peer.is_leader for peer in run[:-1]))
 
 
 def _may_merge(lower: StorePeer, upper: StorePeer) -> bool:
+    """Return True if the regions meet at a boundary that no operator has set, and have the same stores.
+
+    All replicas of both must be voters.
+    """
     left, right = lower.region, upper.region
     if left.end_key != right.start_key or right.boundary is Boundary.OPERATOR:
         return False
@@ -198,6 +211,8 @@ def _lacks_member(peer: StorePeer, before: Region) -> bool:
 
 def _is_followed_by_all(peer: StorePeer) -> bool:
     """Return True if the replica leads, and all members are alive and have its data."""
-    if not peer.is_leader or any(one.match + 1 < peer.log.first_index() for one in peer.raw.state.progress.values()):
+    if not peer.is_leader:
         return False
+    if any(one.match + 1 < peer.log.first_index() for one in peer.raw.state.progress.values()):
+        return False  # The next entry that a member needs has left the log, so it needs a snapshot.
     return all(member.ready for member in members_seen_by(peer))

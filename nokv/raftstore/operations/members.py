@@ -146,7 +146,10 @@ class MemberChanges:
                     await self.remove(region_id, peer_id, reason=operation.reason)
 
     async def heard(self, ask: Callable[[], _T], timeout_s: float) -> _T:
-        """Return `ask()`. While it raises MembersMissing, retry for a short time."""
+        """Return `ask()`. While it raises MembersMissing, retry for a short time.
+
+        A new leader needs that time until it has heard from the other members.
+        """
         deadline = _now() + min(HEARD_WITHIN_S, timeout_s / 2)
         while True:
             try:
@@ -157,6 +160,7 @@ class MemberChanges:
             await asyncio.sleep(HEARD_POLL_S)
 
     async def _ask_target(self, region: Region, peer: Peer, address: str) -> None:
+        """Ask the store at `address` to prepare for `peer`, and tell it where the other members are."""
         if not address:
             raise PreconditionFailed(f"the address of store {peer.store_id} is not known", hint="give store_address")
         addresses = {member.store_id: self._other_stores.address_of(member.store_id) for member in region.peers}

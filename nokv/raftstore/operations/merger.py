@@ -4,6 +4,9 @@
 2. Publish the plan to the meta-root. Nothing is proposed without it.
 3. Propose the entries to the Raft logs of both regions, which decide the outcome (topology/merges.py).
 
+The *target* takes over the keys of the *source*. The source is *frozen* meanwhile, which means that it serves nothing,
+and it *thaws* if the merge fails.
+
 If the entries have no effect, the plan is cancelled. Everything runs on one event loop.
 joiner.py chooses the automatic merges.
 """
@@ -60,7 +63,7 @@ class Merger:
 
         Any error except Indeterminate means that the regions were not merged.
         """
-        self._router.leading(target_id)
+        self._router.leading(target_id)  # This raises unless this store leads the target.
         source = self._router.find(source_id)
         if source is None or not source.hosted:
             raise PreconditionFailed(
@@ -91,6 +94,7 @@ class Merger:
             await asyncio.sleep(RETRY_S)
 
     async def _lead(self, source_id: int) -> None:
+        """Make this store the leader of the source. Raises Busy if that is not possible now."""
         source = self._router.hosted(source_id)
         if source.is_leader:
             return

@@ -43,6 +43,7 @@ PLANNED_PUBLISH_TIMEOUT_S = 2.0
 PROPOSAL_SHARE = 0.9  # The rest of a timeout is left for the answer to the caller.
 RETRY_MIN_S = 0.1
 RETRY_MAX_S = 5.0
+_ALL_REGIONS = 0  # the region id with which `planned_changes` returns the plans of every region
 _Cancelled = PeerAdditionCancelled | PeerRemovalCancelled | RegionSplitCancelled | RegionMergeCancelled
 _CANCELLED: dict[str, type[_Cancelled]] = {
     "add-peer": PeerAdditionCancelled,
@@ -103,6 +104,7 @@ class EventPublisher:
                 if isinstance(pending.event, RegionBootstrapped):
                     await on_born()
                 continue
+            # Only a failure that may be temporary gets here. The same event is tried again after a pause.
             await asyncio.sleep(delay_s)
             delay_s = min(delay_s * 2, RETRY_MAX_S)
 
@@ -116,8 +118,9 @@ class EventPublisher:
         self._runtime.diagnostics.transition(change.transition_id, detail=reason)
         changes_range = not isinstance(change, MembershipChange)
         deadline_ns = self._runtime.now_ns() + int(timeout_s * PROPOSAL_SHARE * 1e9)
+        is_swap = isinstance(change, MembershipChange) and change.kind is ChangeKind.BEGIN_SWAP
         try:
-            if not (isinstance(change, MembershipChange) and change.kind is ChangeKind.BEGIN_SWAP):
+            if not is_swap:
                 await self.publish_planned(change, region, needed=changes_range, reason=reason)
             timeout_ms = max((deadline_ns - self._runtime.now_ns()) // 1_000_000, 1)
             return await outcome_of(partial(self._topology.propose, change, region.region_id, timeout_ms))
@@ -142,9 +145,10 @@ class EventPublisher:
             async with asyncio.timeout(PLANNED_PUBLISH_TIMEOUT_S):
                 try:
                     await self._control.publish(planned)
-                except PreconditionFailed:
+                except PreconditionFailed:  # An abandoned plan may be in the way. If so, cancel it and try once more.
                     regions = (change.target, change.source) if isinstance(change, MergePlan) else (region,)
-                    if not any([await self._take_back_plans(one.region_id) for one in regions]):
+                    cancelled = [await self._take_back_plans(one.region_id) for one in regions]
+                    if not any(cancelled):
                         raise
                     await self._control.publish(planned)
         except (Unavailable, RetryError, TimeoutError) as error:
@@ -182,7 +186,8 @@ class EventPublisher:
             return False
         plans = [plan for plan in await self._control.planned_changes(region_id) if plan.kind in _CANCELLED]
         if not plans:  # the region may be the source of a planned merge
-            plans = [plan for plan in await self._control.planned_changes(0) if source_of_merge(plan) == region_id]
+            all_plans = await self._control.planned_changes(_ALL_REGIONS)
+            plans = [plan for plan in all_plans if source_of_merge(plan) == region_id]
         for plan in plans:
             await self._control.publish(_CANCELLED[plan.kind](plan.transition_id, plan.region_id))
             logger.info("region %d: cancelled the abandoned plan %s", region_id, plan.transition_id)

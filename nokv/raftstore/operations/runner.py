@@ -52,8 +52,8 @@ class OperationRunner:
         self._window_ns = window_ms * 1_000_000
         self._cooldown_ns = cooldown_ms * 1_000_000
         self._window_start_ns = 0
-        self._started = 0
-        self._era = 0
+        self._started = 0  # the number of leader transfers in the current window
+        self._era = 0  # the newest era seen; an era is the period in which one coordinator holds the lease
         self._seen: OrderedDict[int, None] = OrderedDict()
         self._cooldown_until_ns: OrderedDict[int, int] = OrderedDict()  # by region, for leader transfers
         self._outcomes: list[OperationOutcome] = []
@@ -144,6 +144,7 @@ class OperationRunner:
         return list(self._outcomes)
 
     def reported(self, count: int) -> None:
+        """Forget the oldest `count` outcomes, which a coordinator has received."""
         del self._outcomes[:count]
 
     def _report(self, outcome: OperationOutcome) -> None:

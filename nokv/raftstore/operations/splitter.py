@@ -6,6 +6,9 @@
 
 If the entry has no effect, the plan is cancelled. events.py handles the consequences of applying it. Everything runs on
 one event loop.
+
+A *copy* is the transfer of a region's data to a replica that needs a snapshot. A large region is first divided into
+*parts*, which are copied one by one (plans/catch_up.py).
 """
 
 from __future__ import annotations
@@ -88,7 +91,7 @@ class Splitter:
         region = self.topology.check_split(region_id)
         if not key:
             key = await self.tasks.in_thread(lambda: middle_key(self.db, region, share))
-        first_id = await self.control.alloc_id(1 + len(region.peers))
+        first_id = await self.control.alloc_id(1 + len(region.peers))  # for the child, and for each of its peers
         split = self.topology.plan_split(region_id, key, first_id, boundary)
         if split.epoch != region.epoch:
             raise Busy(f"region {region_id} has changed meanwhile")
@@ -162,7 +165,11 @@ class Splitter:
         if not peer.hosted:
             return False
         has_cooled_down = self._cooldown_until_ns.get(peer.region_id, 0) <= self.runtime.now_ns()
-        return has_cooled_down and peer.changes_nothing and 1 < len(peer.region.voters()) == len(peer.region.peers)
+        if not has_cooled_down or not peer.changes_nothing:
+            return False
+        voters = len(peer.region.voters())
+        has_learner = voters != len(peer.region.peers)
+        return voters > 1 and not has_learner
 
     async def _split_if_large(self, peer: StorePeer, above_bytes: int) -> None:
         db, region = self.db, peer.region
@@ -188,6 +195,7 @@ class Splitter:
         return has_cooled_down and self._may_split(peer)
 
     async def _split_load(self, peer: StorePeer) -> None:
+        """Sample the keys of a busy region, and split it at the middle of its load if that would help."""
         region, notes = peer.region, KeyNotes()
         peer.requests.note = notes.note
         try:
@@ -208,7 +216,10 @@ class Splitter:
     async def _split_by_itself(
         self, peer: StorePeer, region: Region, key: bytes, boundary: Boundary, what: str
     ) -> None:
-        """Make an automatic split and log its result. `what` describes the region's size or load for the log."""
+        """Make an automatic split and log its result. `what` describes the region's size or load for the log.
+
+        An empty `key` halves the region by size. Nothing happens if it has changed since `region` was its descriptor.
+        """
         async with self._automatic_split:
             if not self._may_split(peer) or peer.region.epoch != region.epoch:
                 return

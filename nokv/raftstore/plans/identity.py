@@ -1,7 +1,7 @@
 """The identity of a store's directory, and the decision whether it may act as the store that it names. Pure.
 
 Each start of a store gets a rising number in the rooted truth, the incarnation, and a token that only the directory of
-that start knows. A start has three steps:
+that start knows. The *truth* is the state that the meta-root replicates. A start has three steps:
 
     write the next token into the directory      durable first: the truth may grant it and the answer be lost
     ask the truth for incarnation + 1            compare-and-set: of two that start at once, one wins
@@ -47,10 +47,13 @@ class StoreIdentity:
         return replace(self, next_token=self.next_token or token)
 
     def granted(self, cluster_id: str, incarnation: int) -> StoreIdentity:
+        """Return the identity to save after the request was granted. The requested token becomes the current one."""
         return replace(self, cluster_id=cluster_id, incarnation=incarnation, token=self.next_token, next_token="")
 
 
 class StartVerdict(Enum):
+    """Whether a directory may start as the store that it names."""
+
     GO = "go"
     FORGOT = "forgot"  # this directory lacks a part of what the store has done
     WRONG_CLUSTER = "wrong cluster"

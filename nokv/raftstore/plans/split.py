@@ -68,6 +68,8 @@ class RegionSplit:
         roles = {peer.store_id: peer.role for peer in region.peers}
         if sorted(roles) != sorted(store_id for store_id, _ in self.peers):
             return None
+
+        # Both halves get the next range version. Each peer of the child has the role of the parent's on its store.
         epoch = replace(region.epoch, version=region.epoch.version + 1)
         peers = tuple(Peer(peer_id, store_id, roles[store_id]) for store_id, peer_id in self.peers)
         child = Region(
@@ -82,6 +84,7 @@ class RegionSplit:
         return replace(region, end_key=self.key, epoch=epoch), child
 
     def planned(self, region: Region) -> RegionSplitPlanned:
+        """Return the event that announces this split to the meta-root. `region` is the descriptor before it."""
         halves = self.apply_to(region)
         if halves is None:
             raise PreconditionFailed(f"region {region.region_id} has changed meanwhile")
@@ -92,14 +95,17 @@ class RegionSplit:
 
 
 def divides(region: Region, key: bytes) -> bool:
+    """Return True if a split at `key` leaves a non-empty range on both sides."""
     return region.start_key < key and region.contains(key)
 
 
 def check_key(region: Region, key: bytes) -> None:
+    """Raise UsageError unless the region can be split at `key`."""
     if len(key) > WRITE_KEY_MAX:
         raise UsageError(f"a key has at most {WRITE_KEY_MAX:,} bytes, not {len(key):,}")
     if not divides(region, key):
         where = "begins there already" if key == region.start_key else "does not hold this key"
+        # Stores merge regions across any boundary that an operator has not set.
         may_go = key and key == region.start_key and region.boundary is not Boundary.OPERATOR
         advice = (
             ". To keep stores from removing this boundary, merge the regions at it and split again" if may_go else ""
@@ -149,6 +155,8 @@ def decode_split(region_id: int, payload: bytes) -> RegionSplit | None:
     key_offset = _HEAD.size + count * _PEER.size
     if key_size > WRITE_KEY_MAX or len(body) != key_offset + key_size:
         return None
+
+    # The child needs an id, and peers with distinct ids on distinct stores. An id is never 0.
     peers = tuple(_PEER.iter_unpack(body[_HEAD.size : key_offset]))
     stores, ids = {store_id for store_id, _ in peers}, {peer_id for _, peer_id in peers}
     if len(stores) != count or len(ids) != count or 0 in ids or child_id == 0:

@@ -17,18 +17,20 @@ def members_seen_by(leader: StorePeer) -> list[MemberProgress]:
     return [
         MemberProgress(
             peer_id,
-            not progress.is_learner,
-            peer_id == leader.peer_id or _is_active(leader, peer_id, progress.recent_active or progress.was_active),
-            0 if peer_id == leader.peer_id else last - progress.match,
+            voter=not progress.is_learner,
+            active=(
+                peer_id == leader.peer_id or _is_active(leader, peer_id, progress.recent_active or progress.was_active)
+            ),
+            behind=0 if peer_id == leader.peer_id else last - progress.match,
         )
         for peer_id, progress in leader.raw.status().progress.items()
     ]
 
 
 def _is_active(leader: StorePeer, peer_id: int, recent: bool) -> bool:
-    """Return whether a member counts as alive.
+    """Return whether a member counts as alive. `recent` says whether Raft has recorded it as active.
 
-    The leader of a hibernated region has not contacted its members recently, so in that case the answer also
+    The leader of a hibernated (`quiet`) region has not contacted its members recently, so in that case the answer also
     depends on whether the member's process is known to be running.
     """
     return recent and (not leader.raw.quiet or leader.host.hears(leader.region_id, peer_id))

@@ -17,6 +17,9 @@ a later read at the same timestamp would see more. Two invariants close the gap:
 2. A read runs only when every write in flight that may be ordered before it is *settled*: applied, or certain never to
    be. `_order_behind_writes` finds these writes.
 
+The *region's time* is its largest applied timestamp. Where a read or a watcher needs a later one, the leader proposes
+an entry without writes that advances it. A region is *frozen* while it waits to be merged, and then refuses requests.
+
 A follower answers only reads whose client allows it. It does not know the writes in flight, so its leader delays the
 answer to the ReadIndex request instead (`defer`). docs/internals/transactions.md has the whole argument.
 
@@ -141,6 +144,7 @@ class RequestQueue:
 
         # 1. Make sure that the writes of this flush commit above every timestamp that a read has named.
         #    `floor_reads` must also wait for an entry that advances the region's time to `floor` (reads.py).
+        #    `doubtful` reads have met a value that may have expired, which only such an entry can decide.
         floor, floor_reads = reads.take_floor_reads() if reads.queued or reads.doubtful else (0, [])
         if floor > writes.newest_ts or reads.newest_read_ts > writes.newest_ts:
             writes.newest_ts = max(reads.newest_read_ts, floor)

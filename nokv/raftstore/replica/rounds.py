@@ -53,8 +53,8 @@ class Rounds:
         self._now_ns = now_ns
         self._busy_clock = busy_clock
         self._waited_for: dict[RoundMember, None] = {}  # the replicas that may have a request with a deadline
-        self._due: dict[RoundMember, None] = {}
-        self._gathered: dict[RoundMember, None] = {}
+        self._due: dict[RoundMember, None] = {}  # the replicas of the round that is scheduled
+        self._gathered: dict[RoundMember, None] = {}  # the replicas that wait until the previous round is applied
         self._under_way: set[RoundMember] = set()  # the regions of the previous round that have applied nothing since
         self._round_tick = 0  # when that round began
         self._ticks = 0
@@ -99,6 +99,7 @@ class Rounds:
                 del self._waited_for[peer]
 
     def _run(self) -> None:
+        """Flush the due replicas. On a saturated store, a round of several regions holds back the next one."""
         due, self._due = self._due, {}
         for peer in due:
             if not peer.removed:
@@ -108,6 +109,7 @@ class Rounds:
             self._under_way = {peer for peer in due if peer.requests.writes.has_proposals}
 
     def _release(self) -> None:
+        """Schedule a round for the replicas that have waited for the previous one."""
         if self._gathered and not self._due:
             self._schedule(self._run)
         self._due |= self._gathered
@@ -119,6 +121,7 @@ class Rounds:
         return self._busy_share >= SATURATED_SHARE
 
     def _measure(self) -> None:
+        """Update the share of the time for which the store is busy, or forget it if no round has asked lately."""
         if self._ticks > self._measure_until_tick:
             self._sample, self._busy_share = None, 0.0
             return

@@ -51,6 +51,7 @@ class TimestampGate:
         lease_clock: Callable[[], int],
     ) -> None:
         self.calls = 0
+        """The number of the last call that has begun."""
         self.answered = 0
         """The number of the last call that brought a timestamp."""
         self.unreachable = False
@@ -63,6 +64,7 @@ class TimestampGate:
         self._renew_ns = 0  # a write after this time starts the call for the next lease
         self._recalled_call = 0  # the last call that had begun before a recall
         self._watchers: dict[Callable[[], None], None] = {}
+        # Each waiting read, as the number of the call that it waits for and its continuation. The numbers never fall.
         self._reads: list[tuple[int, Callable[[], None]]] = []
         self._wake = asyncio.Event()
         oracle.on_recall(self.end_lease)
@@ -74,9 +76,9 @@ class TimestampGate:
             if now_ns >= self._renew_ns:
                 self._renew_ns = self._lease_until_ns
                 self._wake.set()
-            return 0
+            return 0  # Under a lease, the write need not wait.
         self._wake.set()
-        return self.calls + 1
+        return self.calls + 1  # The call in progress began before the write arrived, so only the next one counts.
 
     def probe(self) -> None:
         """Ask for a timestamp although no request needs one, so that `unreachable` is up to date."""
@@ -107,7 +109,7 @@ class TimestampGate:
         """Make one call at a time whenever a request needs one, and repeat it until it succeeds."""
         while True:
             await self._wake.wait()
-            give_up_ns = self._now_ns() + int(ASK_TIMEOUT_S * 0.9e9)  # a timer may fire a little early
+            give_up_ns = self._now_ns() + int(ASK_TIMEOUT_S * 0.9e9)  # 90% of it, as a timer may fire a little early
             while not await self._ask():
                 if not self.unreachable and self._now_ns() >= give_up_ns:
                     self.unreachable = True
@@ -125,7 +127,7 @@ class TimestampGate:
             return False
         self.answered, self.unreachable = self.calls, False
         self._heard(timestamp, asked_ns)
-        if self.calls != self._recalled_call:
+        if self.calls != self._recalled_call:  # A recall during this call has cancelled the lease that it brings.
             self._lease_until_ns = lease_from_ns + lease_ms * 1_000_000
             # Renew after half of the lease, or earlier if that would leave less than three round trips for the call.
             trip_ns = self._lease_clock() - lease_from_ns
@@ -134,6 +136,7 @@ class TimestampGate:
         return True
 
     def _release(self, call: int) -> None:
+        """Wake all watchers, and resume the reads that wait for a call with a number up to `call`."""
         watchers, self._watchers = self._watchers, {}
         for wake in watchers:
             wake()

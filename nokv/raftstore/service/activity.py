@@ -57,12 +57,12 @@ async def hot_keys(activity: RequestActivity, router: Router, request: pb.HotKey
             message.keys.add(key=key, count=uses, region_id=regions.id_of(key), client=client)
         return message
 
-    clients = [
-        pb.HotClient(
-            client=client, reads=work.reads, scanned=work.scanned, writes=work.writes, scan_key=work.largest_page[1]
+    clients = []
+    for client, work in sample.busiest_clients(HOT_KEYS_MAX).items():
+        _rows, scan_key = work.largest_page
+        clients.append(
+            pb.HotClient(client=client, reads=work.reads, scanned=work.scanned, writes=work.writes, scan_key=scan_key)
         )
-        for client, work in sample.busiest_clients(HOT_KEYS_MAX).items()
-    ]
     return pb.HotKeysResponse(
         reads=listed(sample.reads), writes=listed(sample.writes), conflicts=listed(sample.conflicts), clients=clients
     )
@@ -74,9 +74,12 @@ def slow_requests(activity: RequestActivity, meter: Meter) -> pb.SlowRequestsRes
 
 async def blockers(store: RegionStore) -> pb.BlockersResponse:
     """Return the locks of each transaction in the regions that the store leads, and the watched ranges."""
+    # 1. List the locks of keys and of ranges, each as (key, start_ts).
     locks = await asyncio.to_thread(_read_locks, store.storage.db, list(islice(store.storage.locked_keys, LOCKS_MAX)))
     for peer in store.hosted():
         locks += [(record.low, record.start_ts) for record in peer.applier.view.ranges.locks.values()]
+
+    # 2. Group them by transaction. Clients are named for all locks, but only those of led regions are reported.
     response = pb.BlockersResponse()
     led = _RegionIndex(store.leaders.led())
     keys_of: dict[int, set[bytes]] = {}
@@ -88,6 +91,8 @@ async def blockers(store: RegionStore) -> pb.BlockersResponse:
     for start_ts, keys in keys_of.items():
         age_ms = max(store.timestamps.now_ms() - physical_ms(start_ts), 0)
         response.locks.add(start_ts=start_ts, key=min(keys)[:KEY_BYTES_MAX], keys=len(keys), age_ms=age_ms)
+
+    # 3. Add the watched ranges.
     now_ns = store.runtime.now_ns()
     for watched in store.watchers.clients.current(now_ns):
         age_ms = (now_ns - watched.since_ns) // 1_000_000

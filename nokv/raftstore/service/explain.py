@@ -69,10 +69,11 @@ class _Get(Tracer):
         self.answered = asyncio.Event()
         self._peer, self._key = peer, key
         self._round: bytes | None = None  # the context of the first ReadIndex round after the submit
-        self._behind = 0
+        self._behind = 0  # the number of entries that were not applied yet when that round was confirmed
         self.began_ns = self._last_ns = perf_counter_ns()
 
     def _step(self, name: str, detail: str) -> None:
+        """Record a stage that has lasted from the end of the previous one until now."""
         before, self._last_ns = self._last_ns, perf_counter_ns()
         self.steps.append(ExplainedStep(name, self._last_ns - before, detail))
 
@@ -90,6 +91,7 @@ class _Get(Tracer):
         return False
 
     def hold(self, request: KvRequest, resume: Callable[[], None]) -> None:
+        """Look the key up step by step, now that the get is ready to run, and then let it run."""
         self.full = False
         self._step("apply", f"waited for {self._behind:,} more of the log" if self._behind else "nothing to wait for")
         try:
@@ -100,19 +102,23 @@ class _Get(Tracer):
         resume()
 
     def _look_up(self) -> list[ExplainedStep]:
+        """Return the steps in which the engine finds the key's newest commit record, and its value if that is apart."""
         lookup = Lookup(self._peer.applier.db)
         newest = lookup.first_with_prefix(FAMILY_WRITE, encode_key(self._key), "cluster's writes")
         if newest is None or not self._peer.applier.reader.rewritten(self._key, TS_MAX):
+            # The cluster has not written the key, so it may be in the data from before the directory's promotion.
             lookup.key(FAMILY_PLAIN, self._key, "promoted data")
-        elif newest[1] == PUT:
-            kind, start_ts, short_value = decode_write(newest[2])
+            return lookup.steps
+        _, entry_kind, record = newest
+        if entry_kind == PUT:
+            kind, start_ts, short_value = decode_write(record)
             if kind == PUT and short_value is None:
                 lookup.key(FAMILY_DEFAULT, versioned_key(self._key, start_ts), "long values")
         return lookup.steps
 
     def reply(self, _request: KvRequest, error: NoKVError | None, results: bytes, _commit_ts: int) -> None:
         self._step("read", "the get itself, after these steps")
-        result = self.error or error or unpack_results(results)[0]
+        result = self.error or error or unpack_results(results)[0]  # The request has a single get.
         self.error = result if isinstance(result, NoKVError) else None
         self.value = result if isinstance(result, bytes) else None
         self.answered.set()

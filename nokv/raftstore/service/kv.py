@@ -42,6 +42,8 @@ LAST_READ = "nokv-last-read"
 RESUMES_SCANS = "nokv-resumes-scans"
 """The header of a client that takes a key to continue from as the result of a scan."""
 PIECES = (("nokv-pieces", "1"),)  # clients of 0.2.0 and 0.3.0 send a large group in pieces only if they see this
+_CLUSTER_V3 = True
+"""The value of the field `cluster_v3` in every response."""
 
 _Batch = tuple[list[RegionCommands], list[int]]
 """A decoded KvBatchRequest: its groups, and the ids of the requests that the client has dropped."""
@@ -97,7 +99,7 @@ class KvService(kv_pb2_grpc.KvServicer):
         """
         if self._finish_lock is None:
             raise NotSupported("this store cannot finish transactions for a reader")
-        self._store.timestamps.check_read(request.read_ts, 0)
+        self._store.timestamps.check_read(request.read_ts, 0)  # No region's applied timestamp vouches for `read_ts`.
         # A replica's view also shows the range lock that covers the key. Without a replica, the engine is asked.
         views = (peer.applier.view for peer in self._store.hosted() if peer.region.contains(request.key))
         record = next(views, self._store.storage.db).family(FAMILY_LOCK).get(lock_key(request.key))
@@ -133,13 +135,13 @@ class KvService(kv_pb2_grpc.KvServicer):
         if self._ended:
             context.set_trailing_metadata(((LAST_READ, "0"),))
             return
-        replies = ReplyBuffer(lambda ready: context.write_now(encode_response(ready, True)))
+        replies = ReplyBuffer(lambda ready: context.write_now(encode_response(ready, _CLUSTER_V3)))
         replies.client = client_of(context)
         replies.resumes_scans = RESUMES_SCANS in dict(context.invocation_metadata())
         reading = self._streams[replies] = asyncio.create_task(self._read(request_iterator, replies, context))
         try:
             while ready := await replies.take():
-                yield encode_response(ready, True)
+                yield encode_response(ready, _CLUSTER_V3)
             context.set_trailing_metadata(((LAST_READ, str(replies.last_read)),))
         finally:
             del self._streams[replies]
@@ -147,6 +149,7 @@ class KvService(kv_pb2_grpc.KvServicer):
             reading.cancel()
 
     async def _read(self, requests: AsyncIterator[_Batch], replies: ReplyBuffer, context: Any) -> None:
+        """Submit the requests of one stream until it ends. A group that comes in pieces is submitted after its last."""
         uploads = _Uploads()
         caller = caller_of(context)
         submit = self._submit if caller.may(Role.WRITER) else _ReadsOnly(caller, self._submit)

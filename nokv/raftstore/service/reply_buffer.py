@@ -76,7 +76,8 @@ class ReplyBuffer:
             self._dropped.discard(number)
             self._run_held()  # Its answer may have been counted in `unsent_bytes`.
         else:
-            if error is None and len(results) > UNDIVIDED_BYTES_MAX and not request.answer_bytes_max:
+            takes_pieces = request.answer_bytes_max != 0  # An older client wants everything in one message.
+            if error is None and len(results) > UNDIVIDED_BYTES_MAX and not takes_pieces:
                 error = UsageError(
                     f"the answer has {len(results):,} bytes, and this client takes {UNDIVIDED_BYTES_MAX:,}",
                     hint="ask for fewer keys at once, or update the client",
@@ -85,14 +86,20 @@ class ReplyBuffer:
                 refusal = RegionReply(number, waited_ms=request.waited_ms)
                 refusal.error = error_to_pb(error).SerializeToString()
                 self._small.append(refusal)
-            elif len(results) > PIECE_BYTES and request.answer_bytes_max:
+            elif len(results) > PIECE_BYTES and takes_pieces:  # The header goes with the last piece.
                 self._large.append((RegionReply(number, b"", commit_ts, request.go_on_ts), results, 0))
                 self.unsent_bytes += len(results)
             else:
                 self._small.append(RegionReply(number, results, commit_ts, request.go_on_ts, request.waited_ms))
                 self.unsent_bytes += len(results)
-            if self.unanswered or not self._answer_now():
+
+            # The last answer that the client waits for is sent at once. Others gather until `take` runs.
+            is_sent = False
+            if not self.unanswered:
+                is_sent = self._answer_now()
+            if not is_sent:
                 self.wake()
+
         # The stream reads again only when it is half empty, so that it does not stop and start for each request.
         if self._room is not None and self.unanswered - self.watching <= UNANSWERED_MAX // 2:
             room, self._room = self._room, None
@@ -117,6 +124,8 @@ class ReplyBuffer:
     def drop(self, numbers: Iterable[int]) -> None:
         """Cancel the requests with these ids. Their answers are not computed, or not sent any further."""
         dropped = set(numbers)
+
+        # 1. Remove the answers that are queued.
         small, self._small = self._small, []
         for reply in small:
             if reply.request_id in dropped:
@@ -131,6 +140,8 @@ class ReplyBuffer:
                 self.unsent_bytes -= len(results) - sent
             else:
                 self._large.append((head, results, sent))
+
+        # 2. Remove the reads that wait for room. They are never resumed.
         kept: deque[tuple[KvRequest, Callable[[], None]]] = deque()
         for request, resume in self._held:
             if request.request_id in dropped:
@@ -139,11 +150,14 @@ class ReplyBuffer:
             else:
                 kept.append((request, resume))
         self._held = kept
+
+        # 3. The other requests may still be in the store, so `reply` discards their answers.
         if self.unanswered:
             self._dropped |= dropped
         self._run_held()
 
     def wake(self) -> None:
+        """Make a waiting `take` look for answers again."""
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(None)
 

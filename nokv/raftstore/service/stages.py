@@ -43,10 +43,11 @@ class StageClock(Tracer):
         self._totals = {(operation, name): Passed() for operation, names in STAGES.items() for name in names}
         self._logged: dict[KvRequest, tuple[Instant, Instant]] = {}  # the start and the end of the save of each put
         self._asked: dict[bytes, Instant] = {}  # by the context of the ReadIndex
-        self._saving: Instant = (0, 0)  # the start of the running save
-        self._began: Instant = (0, 0)  # the start of the running apply
-        self._applied: tuple[Instant, Instant] = ((0, 0), (0, 0))
-        self._confirmed: tuple[Instant, Instant] = ((0, 0), (0, 0))
+        never: Instant = (0, 0)
+        self._saving = never  # the start of the running save
+        self._began = never  # the start of the running apply
+        self._applied = (never, never)  # the start and the end of the last apply
+        self._confirmed = (never, never)  # when the last confirmed ReadIndex round was asked for, and confirmed
 
     def start(self) -> None:
         """Begin a measurement. Raises Busy if one is running."""
@@ -112,6 +113,7 @@ class StageClock(Tracer):
                 self._add("get", len(request.reads), began, asked, confirmed, ready, self._clock())
 
     def _add(self, operation: str, count: int, *instants: Instant) -> None:
+        """Count `count` operations that have passed the points of their stages at these `instants`."""
         for name, begin, end in zip(STAGES[operation], instants, instants[1:], strict=False):
             self._totals[operation, name].add(count, begin, end)
 

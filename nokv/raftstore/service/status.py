@@ -31,6 +31,7 @@ LAGS_MAX = 1_000
 
 
 def region_status(store: RegionStore, region_id: int, mode: str) -> admin_pb2.RegionStatusResponse:
+    """Return the state of the local replica. For a region that was merged away, name the region that has its keys."""
     peer = store.router.find(region_id)
     if peer is None or not peer.hosted:
         answer = admin_pb2.RegionStatusResponse(hosted=False, mode=mode)
@@ -93,7 +94,7 @@ def execution_status(
         response.figures.CopyFrom(_figures(store))
         return response
 
-    # The records that `nokv execution` shows, for one region or for all.
+    # The records that `nokv execution` shows, for one region or, with the id 0, for all.
     for admission in (*diagnostics.last_admission.values(), *diagnostics.last_refusal.values()):
         if request.region_id in (0, admission.region_id):
             message = admin_pb2.Admission(**_values_of(admission))
@@ -126,6 +127,7 @@ def execution_status(
 
 
 def store_stats(store: RegionStore, link: ControlLink, runner: OperationRunner) -> ServerStats:
+    """Return the store's own sections of the statistics of its process."""
     admissions = store.runtime.diagnostics.admissions.items()
     counts = sorted((kind.value, outcome.value, count) for (kind, outcome), count in admissions)
     return {

@@ -1,4 +1,8 @@
-"""Checks the fields of requests to the service `TxnKv`, and converts results to its messages (txn.proto)."""
+"""Checks the fields of requests to the service `TxnKv`, and converts results to its messages (txn.proto).
+
+Keys here are *raw*: the key of a named family begins with that family's prefix. All such keys form one range, the
+*area*, and the keys of the plain family are on both sides of it (nokv/keyspace.py).
+"""
 
 from __future__ import annotations
 
@@ -82,6 +86,7 @@ def without_values(keys: Sequence[bytes]) -> list[Mutation]:
 
 
 def mutations_of(messages: Sequence[pb.KvMutation]) -> list[Mutation]:
+    """Check the mutations of a prewrite, and return them as (key, value). A value of None is a delete."""
     check_count("mutations", messages, 1, KEYS_MAX)
     mutations: list[Mutation] = []
     for message in messages:
@@ -95,6 +100,7 @@ def mutations_of(messages: Sequence[pb.KvMutation]) -> list[Mutation]:
 
 
 def expiries_of(messages: Sequence[pb.KvMutation], now_ms: int) -> dict[bytes, int]:
+    """Return the time at which each key with a `ttl_ms` expires."""
     return {message.key: expiry_after(now_ms, message.ttl_ms) for message in messages if message.ttl_ms}
 
 
@@ -106,7 +112,7 @@ def lock_ttl_ms(request: pb.KvPrewriteRequest | pb.KvTxnHeartBeatRequest, now_ms
             hint="KvTxnHeartBeat keeps a longer transaction alive",
         )
     ttl_ms = now_ms - physical_ms(request.start_ts) + (request.lock_ttl_ms or LOCK_TTL_MS)
-    if ttl_ms >= 1 << 32:
+    if ttl_ms >= 1 << 32:  # It must fit into 32 bits, which last for 49 days.
         raise UsageError(f"the start_ts {request.start_ts} is many weeks old", hint=TIMESTAMP_HINT)
     return ttl_ms
 
@@ -119,11 +125,15 @@ def scan_bounds(request: pb.KvScanRequest, region: Region) -> tuple[bytes, bytes
     check_key_size(high, KEY_BYTES_LIMIT)
     if high and low > high:
         raise UsageError("start_key is after end_key", hint="the bounds keep their meaning in a reverse scan")
+
+    # A scan of a named family ends where the next family begins. A plain scan must not end inside the area.
     if in_area(low):
         family_end = family_prefix(family_id_of(low) + 1)
         high = min(high or family_end, family_end)
     elif in_area(high):
         high = AREA_START
+
+    # A reverse scan begins just below `high`, or in the last region if it has no upper bound.
     if not request.reverse:
         begins_here = region.contains(low)
     elif high:

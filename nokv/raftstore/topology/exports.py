@@ -1,5 +1,8 @@
 """Exports and sends the snapshots of the regions that this store leads, as plans/catch_up.py decides.
 
+A *copy* tracks the transfer of one region to the members that need a snapshot. A large region may first be *divided*
+by splits. It is then *exported*, which writes the snapshot's files, and those are sent to each member.
+
 snapshots.py is the receiving side. Everything runs on the store's thread, except for the export itself.
 """
 
@@ -59,6 +62,7 @@ class RegionExports:
         raise SnapshotTemporarilyUnavailable
 
     def _request_of(self, peer: StorePeer) -> SnapshotRequest:
+        """Describe the region and its members to `catch_ups`, which decides how it is copied."""
         region, runtime = peer.region, self._runtime
         limits = runtime.options.size_limits(format_v5=self._storage.meta.format_v5())
         following, lagging = _stores_by_progress(peer)
@@ -73,6 +77,7 @@ class RegionExports:
         )
 
     def _export(self, peer: StorePeer, copy: Copy) -> None:
+        """Write the region's snapshot on another thread, and report the result to `catch_ups`."""
         db, files = self._storage.db, self._storage.files
         region, applied, merged = peer.region, peer.applied, self._storage.merged.into(peer.region_id)
         directory = self.folder.new_path(region.region_id, applied.index)
@@ -130,7 +135,9 @@ class RegionExports:
         for copy in self.catch_ups:
             peer = self._router.find(copy.region_id)
             if peer is not None and peer.is_leader:
-                for store_id in copy.receivers & _stores_before(peer, copy.applied_index or peer.log.first_index() - 1):
+                # Before an export has begun, a member needs one if it lacks the entry just before the log.
+                needed_index = copy.applied_index or peer.log.first_index() - 1
+                for store_id in copy.receivers & _stores_before(peer, needed_index):
                     owed[store_id] += copy.size_bytes
         return owed
 
@@ -165,5 +172,8 @@ def _stores_by_progress(leader: StorePeer) -> tuple[frozenset[int], frozenset[in
         if member.peer_id == leader.peer_id:
             following.add(member.store_id)
         elif progress is not None and (progress.recent_active or progress.was_active):
-            (lagging if progress.next < leader.log.first_index() else following).add(member.store_id)
+            if progress.next < leader.log.first_index():
+                lagging.add(member.store_id)
+            else:
+                following.add(member.store_id)
     return frozenset(following), frozenset(lagging)

@@ -51,6 +51,8 @@ class NewReplicas:
         storage, host = self._storage, parent.host
         own, early = child.peer_on(storage.store_id), self._early.pop(child.region_id, None)
         self._router.note_split(parent.region_id, child.region_id)
+
+        # 1. Start nothing if the child has no replica here, has ended since, or runs already.
         if own is None or storage.merged.has_ended(child.region_id):
             return None
         if storage.removed.has(child.region_id, own.peer_id):  # this is a replay, and the replica was removed later
@@ -59,11 +61,15 @@ class NewReplicas:
         found = self._router.find(child.region_id)
         if found is not None and found.hosted:
             return None
+
+        # 2. Open the replica.
         self._replicas.drop_empty_peer(child.region_id)  # a message may have created it before the split was applied
         self._replicas.open_peer(child)
         peer = self._router.find(child.region_id)
         if peer is None:
             return None
+
+        # 3. Help it to a leader soon: begin the election, or answer a vote request that has come early.
         if parent.is_leader and len(child.peers) > 1:
             host.tell_commit(parent.region_id)  # the child's other replicas can vote once they apply the split
             host.campaign(child.region_id, "a split has created the region")  # Its clients need not wait for a timeout.
@@ -82,6 +88,8 @@ class NewReplicas:
     def prepare_target(self, region: Region, peer: Peer, addresses: dict[int, str]) -> None:
         """Prepare for a leader to add `peer` on this store. Raises PreconditionFailed if the store cannot take it."""
         storage, region_id = self._storage, region.region_id
+
+        # 1. The peer id must be new here, and no hosted region may have any of the keys.
         if peer.store_id != storage.store_id:
             raise PreconditionFailed(f"this is store {storage.store_id}, not store {peer.store_id}")
         if storage.removed.has(region_id, peer.peer_id):
@@ -102,6 +110,8 @@ class NewReplicas:
             )
         for other in self._router.overlapping(region):
             raise PreconditionFailed(f"this store is not empty: it hosts region {other.region_id}, which overlaps")
+
+        # 2. Remove what earlier replicas have left, and allow the leader's first message to start the new one.
         storage.other_stores.learn_addresses(addresses)
         if mine is not None and mine.peer_id != peer.peer_id:
             # This learner was given up before its snapshot came. It would keep the new one from starting.

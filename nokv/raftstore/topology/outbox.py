@@ -35,6 +35,11 @@ class PendingEvent:
 
 
 class EventOutbox:
+    """The unpublished events of one store, the oldest first.
+
+    An event is either an applied change, or a *plain descriptor*, which only reports the present state of a region.
+    """
+
     def __init__(self, db: DB, meta: LocalMeta, diagnostics: Diagnostics) -> None:
         self.wake: Callable[[], None] = lambda: None
         """Called when an event was added."""
@@ -75,6 +80,7 @@ class EventOutbox:
                 self.add(RegionPublished(peer.region))
 
     def next(self) -> PendingEvent | None:
+        """Return the oldest event without removing it, or None if there is none."""
         return self._queue[0] if self._queue else None
 
     def succeeded(self, pending: PendingEvent) -> None:
@@ -96,12 +102,14 @@ class EventOutbox:
             self._diagnostics.transition(transition_id, publish=state, detail=detail, attempts=attempts)
 
     def _remove(self, pending: PendingEvent) -> None:
+        """Remove an event from the queue and from the local metadata."""
         if pending in self._queue:
             self._queue.remove(pending)
         if pending.stored_at is None:
             return
         batch, event = WriteBatch(), pending.event
-        self._meta.delete_event(batch, *pending.stored_at)
+        region_id, epoch = pending.stored_at
+        self._meta.delete_event(batch, region_id, epoch)
         if isinstance(event, RegionSplitCommitted):  # the event is stored under both regions
             for region in (event.parent, event.child):
                 self._meta.delete_event(batch, region.region_id, region.epoch)

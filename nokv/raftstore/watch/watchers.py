@@ -1,9 +1,15 @@
 """Answers the requests of watchers with pages of changes, in the order of their commits.
 
-A request names a range and the timestamp after which it wants changes. It waits here until there is one, or until the
-range is *resolved* up to the request's `read_ts`. A range is resolved up to the region's largest applied timestamp,
-except that a lock may still commit at its `min_commit_ts`. Both are replicated, so an answer needs no confirmation of
-the leader and stays true after an election. To resolve a quiet region, its leader proposes an entry without writes.
+A request names a range and its *position*, the timestamp after which it wants changes. There are two kinds:
+
+- An *open-ended* request has the `read_ts` 0. It waits here until there is a change.
+- A *bounded* request waits until the range is *resolved* up to its `read_ts`, so that nothing more can commit there.
+
+A range is resolved up to the *region's time*, which is its largest applied timestamp, except that a lock may still
+commit at its `min_commit_ts`. Both are replicated, so an answer needs no confirmation of the leader and stays true
+after an election. To resolve a quiet region, its leader advances that time with an entry without writes (`pass_time`).
+A request that has waited for its longest time is *hurried*: it is answered with whatever is known, even with nothing.
+
 All pages are read from the replica's index (data/commit_index.py), however far behind the watcher is.
 docs/internals/execution.md has the whole design. One thread.
 """
@@ -40,7 +46,7 @@ __all__ = ["Watchers"]
 WAIT_NS = 2_000_000_000
 """A request is answered after this time even if nothing has changed, so that its client notices a dead store."""
 LOCK_WAIT_NS = 50_000_000
-"""A request with a timestamp waits this long for a lock. Then its client checks whether the lock's owner is alive."""
+"""A bounded request waits this long for a lock. Then its client checks whether the lock's owner is alive."""
 INDEXING_WAIT_NS = 200_000_000
 """A request waits this long for the index. Then its client is told that the store is at work, and asks again."""
 WAITING_MAX = 65_536
@@ -112,7 +118,7 @@ class Watchers:
             raise Busy(f"region {peer.region_id}: {WAITING_MAX} watchers are waiting")
         low, high, after_ts, flags = cast("Scan", request.reads[0])
         if request.read_ts > peer.applied.max_ts:
-            peer.pass_time(request.read_ts)
+            peer.pass_time(request.read_ts)  # Without writes, the region's time would never get there.
         now_ns = self._runtime.now_ns()
         if request.stream is not None:
             request.stream.watching += 1
@@ -124,14 +130,15 @@ class Watchers:
         index = peer.applier.index
         touched = None if index is None else index.take_touched()  # sorted keys, or None if any key may be touched
         touches_nothing = touched is not None and not touched
-        # A request with a timestamp also waits for the region's time, which any entry may advance.
+        # A bounded request also waits for the region's time, which any entry may advance.
         if touches_nothing and not any(map(_READ_TS, self._waiters.get(peer, ()))):
             return  # Idle watchers of other keys must not slow a write.
         for waiter in self._waiters.pop(peer, ()):
             is_touched = touched is None or _any_in(touched, waiter.low, waiter.high)
             if is_touched:
                 waiter.has_nothing_in = None
-            self._serve_or_keep(peer, waiter, is_due=is_touched or waiter.request.read_ts != 0)
+            is_bounded = waiter.request.read_ts != 0
+            self._serve_or_keep(peer, waiter, is_due=is_touched or is_bounded)
 
     def changed(self, peer: StorePeer) -> None:
         """Serve all waiters of a replica, which may have lost its leadership or a part of its range."""
@@ -144,17 +151,21 @@ class Watchers:
         now_ns = self._runtime.now_ns()
         for peer in list(self._waiters):
             for waiter in self._waiters.pop(peer, ()):
-                is_late = now_ns - waiter.since_ns >= (WAIT_NS if waiter.needs is None else INDEXING_WAIT_NS)
-                is_due = is_late or waiter.request.read_ts != 0 or not peer.is_leader
-                self._serve_or_keep(peer, waiter, is_due=is_due, hurried=is_late)
+                wait_ns_max = WAIT_NS if waiter.needs is None else INDEXING_WAIT_NS
+                hurried = now_ns - waiter.since_ns >= wait_ns_max
+                is_bounded = waiter.request.read_ts != 0  # Its wait for a lock may have ended.
+                is_due = hurried or is_bounded or not peer.is_leader
+                self._serve_or_keep(peer, waiter, is_due=is_due, hurried=hurried)
 
     def close(self) -> None:
+        """Refuse all waiting requests, because the store stops."""
         waiters, self._waiters = self._waiters, {}
         for peer, of_peer in waiters.items():
             for waiter in of_peer:
                 _answer(waiter, NotLeader("the store stops", region_id=peer.region_id))
 
     def _filled(self, peer: StorePeer, indexed: IndexedRange, error: NoKVError | None) -> None:
+        """Serve or refuse the requests that have waited for older commits to be added to this range of the index."""
         for waiter in self._waiters.pop(peer, ()):
             if waiter.needs is indexed and error is not None:
                 _answer(waiter, error)
@@ -198,9 +209,10 @@ class Watchers:
         page, has_more = at_once
 
         # 3. Send it if it tells the watcher what it has asked for, or if a lock has been in the way for too long.
+        is_bounded = request.read_ts != 0
         if page.lock is not None:
             is_ready = self._runtime.now_ns() - waiter.since_ns >= LOCK_WAIT_NS
-        elif request.read_ts:
+        elif is_bounded:
             is_ready = has_more or page.resolved_ts >= request.read_ts
         else:
             is_ready = bool(page.changes)
@@ -241,11 +253,11 @@ class Watchers:
             return None
 
         def read() -> tuple[ChangePage, bool] | None:
-            found = _Found([], None)
+            found = _Found(changes=[], next_row=None)
             if waiter.has_nothing_in is not index:
                 found = _find(view, index, waiter, AT_ONCE_ROWS_MAX)
             if found.next_row is not None and _size_of(found.changes) < _page_bytes(waiter):
-                return None
+                return None  # The limit of rows was reached before the page was full.
             locks = ((key, view.family(FAMILY_LOCK).get(key)) for key in keys)
             return _page(view, waiter, found, locks, peer.applied.max_ts), found.next_row is not None
 
@@ -343,7 +355,8 @@ def _resolved(view: RegionView, waiter: _Waiter, stored: _Locks, max_ts: int) ->
     for key, record in chain(range_locks, key_locks):
         lock = decode_lock(record)
         below_ts = lock.min_commit_ts - 1
-        if lock.start_ts in request.passing:  # the client knows that it commits after `read_ts`
+        # In `passing`, the client lists the transactions that it knows cannot commit at or below `read_ts`.
+        if lock.start_ts in request.passing:
             below_ts = max(below_ts, request.read_ts)
         if below_ts < request.read_ts and blocking is None:
             blocking = KeyLocked("the key is locked by a transaction", lock=(key, record))
@@ -359,16 +372,22 @@ def _page(view: RegionView, waiter: _Waiter, found: _Found, locks: _Locks, max_t
     """
     resolved_ts, lock = _resolved(view, waiter, locks, max_ts)
     changes = found.changes
+    # The page covers the keys below `end`, and the commits up to and including `until_ts`.
     end = waiter.high
-    until_ts = max_ts
-    if found.next_row is not None:
-        until_ts, next_key = found.next_row
+    if found.next_row is None:
+        until_ts = max_ts
+    else:
+        next_ts, next_key = found.next_row
         # Rows are ordered by key within a commit. If the next is beyond the range, the page has all of that commit.
         is_whole = bool(waiter.high) and next_key >= waiter.high
-        if not is_whole and until_ts == waiter.after_ts + 1 and until_ts <= resolved_ts:
-            end = next_key  # The watcher is just before this commit, so the commit is divided by key.
-        elif not is_whole:
-            until_ts -= 1
+        is_just_before = next_ts == waiter.after_ts + 1
+        if is_whole:
+            until_ts = next_ts
+        elif is_just_before and next_ts <= resolved_ts:  # Divide the commit by key.
+            until_ts = next_ts
+            end = next_key
+        else:  # Leave the incomplete commit to a later page.
+            until_ts = next_ts - 1
             # One later change remains if there is no other, so that the client asks for its timestamp.
             changes = [change for change in changes if change.commit_ts <= until_ts] or changes[:1]
         if waiter.after_ts < until_ts <= resolved_ts:
