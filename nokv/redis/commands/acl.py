@@ -15,14 +15,15 @@ from nokv.redis.storage.layout import USERS, pack
 family = Family("server")
 
 USERS_BYTES_MAX = 1 << 20
-_CHANGES = "admin noscript no_multi later may_replicate"
+_CHANGES = "admin noscript no_multi later may_replicate"  # the flags of the commands that change users
 
 
 @family.declare("ACL|SETUSER username [rule ...]", _CHANGES)
 def setuser(call: Call, name: bytes, *rules: bytes) -> Reply:
     if name == DEFAULT_USER:
         raise CommandError("ERR the user 'default' may do everything: protect it with requirepass")
-    if not name or name.split() != [name] or b"\0" in name:
+    is_one_word = name.split() == [name]
+    if not is_one_word or b"\0" in name:
         raise CommandError("ERR Usernames can't contain spaces or null characters")
     users = stored_users(call)
     users[name] = reduce(with_rule, rules, users.get(name, User(name)))
@@ -34,7 +35,8 @@ def deluser(call: Call, *names: bytes) -> Reply:
     if DEFAULT_USER in names:
         raise CommandError("ERR The 'default' user cannot be removed")
     users = stored_users(call)
-    return _store(call, (user for user in users.values() if user.name not in names), len(users.keys() & names))
+    remaining = (user for user in users.values() if user.name not in names)
+    return _store(call, remaining, reply=len(users.keys() & names))
 
 
 def _store(call: Call, users: Iterable[User], reply: Reply) -> Reply:
@@ -101,7 +103,15 @@ def all_users(client: Client) -> dict[bytes, User]:
     """Return the stored users and the default one, who may do everything and has the password of `requirepass`."""
     password = client.server.settings.password
     passwords = (password_hash(password),) if password else ()
-    default = User(DEFAULT_USER, True, bool(password), passwords, has_keys=True, has_channels=True, commands=("+@all",))
+    default = User(
+        DEFAULT_USER,
+        enabled=True,
+        needs_password=bool(password),
+        passwords=passwords,
+        has_keys=True,
+        has_channels=True,
+        commands=("+@all",),
+    )
     return client.server.users | {DEFAULT_USER: default}
 
 

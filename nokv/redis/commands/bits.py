@@ -30,15 +30,16 @@ BITS_AT_ONCE = 8 << 20
 @family.reads("GETBIT key offset")
 def getbit(call: Call, key: bytes, offset: bytes) -> Reply:
     at = _offset(offset)
-    return _read(call, call.open(key, STRING), at, 1)
+    return _read(call, call.open(key, STRING), at, width=1)
 
 
 @family.writes("SETBIT key offset value")
 def setbit(call: Call, key: bytes, offset: bytes, value: bytes) -> Reply:
-    at, bit = _offset(offset), integer(value, "bit is not an integer or out of range", 0, 1)
+    at, bit = _offset(offset), integer(value, "bit is not an integer or out of range", low=0, high=1)
     entry = call.open(key, STRING)
-    old = _read(call, entry, at, 1)
-    if _flip(call, entry, at, 1, old ^ bit):
+    old = _read(call, entry, at, width=1)
+    changed = _flip(call, entry, at, width=1, mask=old ^ bit)
+    if changed:
         call.save(entry, b"setbit")
     return old
 
@@ -50,7 +51,7 @@ def bitcount(call: Call, key: bytes, *words: bytes) -> Reply:
     if len(words) not in (0, 2, 3):
         raise syntax_error()
     start, end = map(integer, words[:2]) if words else (0, -1)
-    if end < start < 0:
+    if end < start < 0:  # As in Redis, this is empty even if both indexes are before the string.
         return 0
     return sum(_read(call, entry, at, width).bit_count() for at, width in _split(entry, start, end, _unit_bits(words)))
 
@@ -81,7 +82,8 @@ def bitpos(call: Call, key: bytes, wanted: bytes, *words: bytes) -> Reply:
 
 @family.writes("BITOP AND|OR|XOR|NOT destination key [key ...]")
 def bitop(call: Call, name: bytes, destination: bytes, *keys: bytes) -> Reply:
-    operation = (operator.and_, operator.or_, operator.xor, None)[choice(name, b"AND", b"OR", b"XOR", b"NOT")]
+    operations = (operator.and_, operator.or_, operator.xor, None)  # NOT has no operator of two arguments.
+    operation = operations[choice(name, b"AND", b"OR", b"XOR", b"NOT")]
     if operation is None and len(keys) > 1:
         raise CommandError("ERR BITOP NOT must be called with a single source key.")
     entries = [call.open(key, STRING) for key in keys]
@@ -91,7 +93,8 @@ def bitop(call: Call, name: bytes, destination: bytes, *keys: bytes) -> Reply:
     result = reduce(operation, numbers) if operation else next(numbers) ^ _ones(size * 8)
     old = call.find(destination)
     if size:
-        strings.store(call, destination, old, result.to_bytes(size, "little"), 0, b"set")
+        expires_ms = 0  # The result never expires.
+        strings.store(call, destination, old, result.to_bytes(size, "little"), expires_ms, b"set")
     elif old:
         call.delete(old)
     return size
@@ -159,26 +162,31 @@ def _fields(words: Sequence[bytes]) -> Iterator[_Field]:
             if (overflow := values[0].upper()) not in (b"WRAP", b"SAT", b"FAIL"):
                 raise CommandError("ERR Invalid OVERFLOW type specified")
             continue
-        sign, width = values[0][:1], to_integer(values[0][1:]) or 0
+
+        # A type is `i` for signed or `u` for unsigned, followed by the width, as in `i16`.
+        type_, offset = values[:2]
+        sign, width = type_[:1], to_integer(type_[1:]) or 0
         if not 0 < width <= {b"i": 64, b"u": 63}.get(sign, 0):
             raise CommandError(
                 "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is."
             )
         # An offset that begins with # counts fields of this width instead of bits.
-        at = _offset(values[1][1:], width) if values[1].startswith(b"#") else _offset(values[1])
+        at = _offset(offset[1:], width) if offset.startswith(b"#") else _offset(offset)
         lowest = -(1 << (width - 1)) if sign == b"i" else 0
-        yield _Field(name, at, width, lowest, 0 if name == b"GET" else integer(values[2]), overflow)
+        operand = 0 if name == b"GET" else integer(values[2])
+        yield _Field(name, at, width, lowest, operand, overflow)
 
 
 def _offset(word: bytes, unit_bits: int = 1) -> int:
     """Parse an offset in units of `unit_bits`, and return it in bits."""
     highest = (strings.STRING_BYTES_LIMIT * 8 - 1) // unit_bits
-    return unit_bits * integer(word, "bit offset is not an integer or out of range", 0, highest)
+    return unit_bits * integer(word, "bit offset is not an integer or out of range", low=0, high=highest)
 
 
 def _unit_bits(words: Sequence[bytes]) -> int:
     """Return how many bits one index of `start end [BYTE|BIT]` stands for."""
-    return (8, 1)[choice(words[2], b"BYTE", b"BIT")] if len(words) == 3 else 8
+    counts_bits = len(words) == 3 and choice(words[2], b"BYTE", b"BIT") == 1
+    return 1 if counts_bits else 8
 
 
 def _split(entry: Entry, start: int, end: int, unit_bits: int) -> Iterator[tuple[int, int]]:

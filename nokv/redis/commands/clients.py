@@ -57,6 +57,8 @@ def auth(client: Client, *words: bytes) -> Reply:
             "ERR AUTH <password> called without any password configured for the default user. "
             "Are you sure your configuration is correct?"
         )
+
+    # A password without a name is that of the default user.
     user = all_users(client).get(words[0] if len(words) == 2 else DEFAULT_USER)
     digest = password_hash(words[-1])
     matches = user is not None and any(hmac.compare_digest(digest, each) for each in user.passwords)
@@ -64,6 +66,7 @@ def auth(client: Client, *words: bytes) -> Reply:
         name = None if user is None else user.name.decode(errors="replace")
         client.server.refused_logins.wrong_password(client.address("peername"), name)
         raise CommandError("WRONGPASS invalid username-password pair or user is disabled.")
+
     client.parser.logged_in = True
     client.user = user.name
     client.denied = denied_commands(user) | client.denied_by_role
@@ -127,6 +130,7 @@ def setinfo(client: Client, attribute: bytes, value: bytes) -> Reply:
 @family.on_connection("CLIENT|INFO")
 def info(client: Client) -> Verbatim:
     now_s = time.monotonic()
+    # The letters of Redis for a client that is subscribed, in MULTI, blocked or tracking keys. N stands for none.
     flags = {"P": client.topics, "x": client.queued is not None, "b": client.wait, "t": client.tracking is not None}
     facts = {
         "id": client.id,
@@ -188,7 +192,8 @@ def kill(client: Client, *words: bytes) -> Reply:
     filters = [b"ADDR", words[0], b"SKIPME", b"NO"] if is_old_form else list(words)
     own = _kill(client.server, filters, client)
     # An id or an address names one client. If it was here, the other gateways need not be asked.
-    if own and {b"ID", b"ADDR"} & {word.upper() for word in filters[::2]}:
+    filter_names = {word.upper() for word in filters[::2]}
+    if own and {b"ID", b"ADDR"} & filter_names:
         return combine([own])
     return everywhere(client, [b"client|kill", *filters], own, combine)
 
@@ -196,7 +201,8 @@ def kill(client: Client, *words: bytes) -> Reply:
 def _kill(server: Server, words: list[bytes], sender: Client | None = None) -> int:
     """Close the clients of this gateway that fit all filters, and return their number. `sender` gets its reply."""
     given = dict(options(words, dict.fromkeys((b"ID", b"TYPE", b"ADDR", b"LADDR", b"USER", b"SKIPME"), 1)))
-    spared = sender if choice(given.pop(b"SKIPME", [b"YES"])[0], b"NO", b"YES") else None
+    (skip_me,) = given.pop(b"SKIPME", [b"YES"])
+    spared = sender if choice(skip_me, b"NO", b"YES") else None
     clients = [
         other
         for other in server.clients.values()
@@ -216,10 +222,11 @@ def unblock(client: Client, number: bytes, reason: bytes = b"TIMEOUT", *more: by
     own = _unblock(client.server, [number, reason])
     if int(number) in client.server.clients:
         return own
-    return everywhere(client, [b"client|unblock", number, reason], 0, sum)
+    return everywhere(client, [b"client|unblock", number, reason], own=0, combine=sum)
 
 
 def _unblock(server: Server, words: list[bytes]) -> int:
+    """Run `CLIENT UNBLOCK id reason` at this gateway. Return 1 if that client was blocked here, and otherwise 0."""
     other = server.clients.get(integer(words[0]))
     if other is None or other.wait is None:
         return 0
@@ -234,6 +241,7 @@ PEER_REQUESTS.update({b"client|list": _list, b"client|kill": _kill, b"client|unb
 
 
 def _label(word: bytes, what: str) -> str:
+    """Return a client's name or library as text. Only printable ASCII characters other than the space are allowed."""
     if not re.fullmatch(rb"[!-~]*", word):
         raise CommandError(f"ERR {what} cannot contain spaces, newlines or special characters.")
     return word.decode()
@@ -242,7 +250,7 @@ def _label(word: bytes, what: str) -> str:
 def _fits(client: Client, name: bytes, value: bytes) -> bool:
     """Return True if a client passes one filter of CLIENT LIST or CLIENT KILL."""
     if name == b"ID":
-        return client.id == integer(value, "client-id should be greater than 0", 1)
+        return client.id == integer(value, "client-id should be greater than 0", low=1)
     if name == b"TYPE":
         if value.lower() not in (b"normal", b"pubsub", b"master", b"replica", b"slave"):
             raise CommandError(f"ERR Unknown client type '{quoted(value)}'")

@@ -24,25 +24,30 @@ from nokv.redis.storage.layout import CURSORS, Pair, span, u64
 from nokv.redis.storage.positions import DOUBLINGS_MAX, Advance, Position, store_advances, stored_position
 
 SMALL_COLLECTION = 128
+"""A collection with at most this many members is returned in one page."""
 PAGE_ROWS_MAX = 10_000
 DRAWS_MAX = 1 << 20
 """Maximum number of random members with repetitions in one reply."""
 RANDOM_AMONG_ROWS_MAX = 32
+"""`random_row` narrows its range until at most this many rows are left, and then draws one of them."""
 CURSOR_PERIOD_MS = 3_600_000
 """Releases up to 0.5.0 store a row for each cursor. The upper half of its number is the period in which it was stored,
 and it is kept until the next one has ended."""
 PERIODS = 1 << 14
 """Clients get the period modulo this. A cursor then has at most 14 digits, which is all that Lua prints."""
 HASHED_CURSORS = range(1 << 32, PERIODS << 32)
+"""The numbers that this release gives out as cursors."""
 
 
 def literal_prefix(pattern: bytes) -> bytes:
     """Return the beginning of a glob pattern that every match has."""
+    # It ends at the first special character: *, ?, [ or a backslash.
     return re.split(rb"[*?[\\]", pattern, maxsplit=1)[0]
 
 
 def parse_cursor(word: bytes) -> int:
     """Parse a cursor as C's `strtoull` does: an empty word is 0, and a negative number wraps around."""
+    # The word must be empty or have up to 20 digits after an optional sign, and its magnitude must fit into 64 bits.
     if not re.fullmatch(rb"([-+]?\d{1,20})?", word) or abs(int(word or 0)) >> 64:
         raise CommandError("ERR invalid cursor")
     return int(word or 0) % (1 << 64)
@@ -85,10 +90,12 @@ class Page:
             name, _ = rows.pop()
             rows_left = (size() if position is None else position.rows_left) - count
             doublings = 0 if position is None else position.doublings
-            if rows_left < 0:
+            if rows_left < 0:  # The scan has passed as many rows as there were, so its pages double.
                 rows_left = size()
                 doublings = min(doublings + 1, DOUBLINGS_MAX)
             reached = Position(_cursor_for(call, name), name, rows_left, doublings)
+
+        # 3. Remember where the scan goes on, or that it has ended.
         if cursor or reached:
             _record(call, Advance(call.space, cursor, reached))
         matching = [(name, value) for name, value in rows if matches(self.pattern, name)]
@@ -160,7 +167,8 @@ def random_row(call: Call, prefix: bytes) -> Pair | None:
         first, _ = rows[0]
         [(last, _)] = step.scan(start, end, reverse=True, limit=1)
         shared = shared_length(first, last)
-        byte = random.randint(first[shared] if shared < len(first) else -1, last[shared])
+        lowest = first[shared] if shared < len(first) else -1
+        byte = random.randint(lowest, last[shared])
         if byte < 0:  # This stands for the first row, which ends before that byte.
             rows = rows[:1]
             break

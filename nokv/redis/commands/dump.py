@@ -18,6 +18,9 @@ from nokv.redis.rdb.writer import restore_payload
 family = Family("generic")
 server_family = Family("server")
 
+_REPLCONF_BYTES_MAX = 100
+"""REPLCONF keeps this much of an option's new value, and as much of its earlier ones."""
+
 
 @family.reads("DUMP key")
 def dump(call: Call, key: bytes) -> Reply:
@@ -31,9 +34,11 @@ def restore(call: Call, key: bytes, time: bytes, payload: bytes, *words: bytes) 
     given = dict(options(words, {b"REPLACE": 0, b"ABSTTL": 0, b"IDLETIME": 1, b"FREQ": 1}))
     if b"IDLETIME" in given and b"FREQ" in given:
         raise syntax_error()
-    if b"IDLETIME" in given and integer(given[b"IDLETIME"][0]) < 0:
+    (idle_time,) = given.get(b"IDLETIME", [None])
+    (frequency,) = given.get(b"FREQ", [None])
+    if idle_time is not None and integer(idle_time) < 0:
         raise CommandError("ERR Invalid IDLETIME value, must be >= 0")
-    if b"FREQ" in given and not 0 <= integer(given[b"FREQ"][0]) <= 255:
+    if frequency is not None and not 0 <= integer(frequency) <= 255:
         raise CommandError("ERR Invalid FREQ value, must be >= 0 and <= 255")
     if (old := call.find(key)) and b"REPLACE" not in given:
         raise CommandError("BUSYKEY Target key name already exists.")
@@ -70,7 +75,8 @@ def replconf(client: Client, *words: bytes) -> Reply:
         if name not in (b"capa", b"rdb-only", b"listening-port", b"ip-address"):
             raise CommandError(f"ERR Unrecognized REPLCONF option: {quoted(name)}")
         # An option may be repeated, as `capa` is. Its values are joined, and cut so that they stay small.
-        client.replication[name] = client.replication.get(name, b"")[-100:] + b" " + value[:100].lower()
+        earlier = client.replication.get(name, b"")[-_REPLCONF_BYTES_MAX:]
+        client.replication[name] = earlier + b" " + value[:_REPLCONF_BYTES_MAX].lower()
     return OK
 
 

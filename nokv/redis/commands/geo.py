@@ -39,12 +39,15 @@ Point = tuple[float, float]  # longitude and latitude
 
 @family.writes("GEOADD key [NX|XX] [CH] longitude latitude member [longitude latitude member ...]")
 def geoadd(call: Call, key: bytes, *words: bytes) -> Reply:
+    # The flags end at `first`. Each place after them has three words, which become a score and a member for ZADD.
     first = next((at for at, word in enumerate(words) if word.upper() not in (b"NX", b"XX", b"CH")), len(words))
-    if (len(words) - first) % 3 or {word.upper() for word in words[:first]} >= {b"NX", b"XX"}:
+    flags = {word.upper() for word in words[:first]}
+    if (len(words) - first) % 3 or flags >= {b"NX", b"XX"}:
         raise syntax_error()
     zadd_words = list(words[:first])
     for at in range(first, len(words), 3):
-        zadd_words += b"%d" % _encode(_point(words[at : at + 2])), words[at + 2]
+        longitude, latitude, member = words[at : at + 3]
+        zadd_words += b"%d" % _encode(_point((longitude, latitude))), member
     return zadd(call, key, *zadd_words)
 
 
@@ -134,7 +137,7 @@ def search(call: Call, *words: bytes, form: str) -> Reply:
         query.destination = words[0]
         words = words[1:]
     entry = call.open(words[0], ZSET)
-    options_at = {"search": 1, "member": 4, "point": 5}[form]
+    options_at = {"search": 1, "member": 4, "point": 5}[form]  # after the key, and any center, radius and unit
     if form != "search":
         query.center = _point(words[1:3]) if form == "point" else _member(call, entry, words[1])
         if entry.size or form == "point":
@@ -192,6 +195,7 @@ def _parse_options(call: Call, query: _Search, entry: Entry, words: Sequence[byt
             query.set_size(values)
             known.pop(b"BYBOX" if name == b"BYRADIUS" else b"BYRADIUS", None)
 
+    # Check the combination of the options. The errors have the texts of Redis.
     if query.destination is not None and given & {b"WITHDIST", b"WITHHASH", b"WITHCOORD"}:
         what = "GEOSEARCHSTORE" if form == "search" else "STORE option in GEORADIUS"
         raise CommandError(f"ERR {what} is not compatible with WITHDIST, WITHHASH and WITHCOORD options")
@@ -215,7 +219,8 @@ def _find(call: Call, query: _Search, entry: Entry, *, stops_early: bool) -> lis
             del found[query.count :]
             break
     if query.order or (query.count and not stops_early):  # COUNT without ANY asks for the nearest places.
-        return (heapq.nlargest if query.order == b"DESC" else heapq.nsmallest)(query.count or len(found), found)
+        select = heapq.nlargest if query.order == b"DESC" else heapq.nsmallest
+        return select(query.count or len(found), found)
     return found[: query.count or None]
 
 
@@ -239,12 +244,14 @@ def _points(call: Call, entry: Entry, members: Sequence[bytes]) -> list[Point | 
 
 def _member(call: Call, entry: Entry, member: bytes) -> Point | None:
     """Return the position of a search's center. It is None only if the set is empty."""
-    if (point := _points(call, entry, [member])[0]) is None and entry.size:
+    (point,) = _points(call, entry, [member])
+    if point is None and entry.size:
         raise CommandError("ERR could not decode requested zset member")
     return point
 
 
 def _coordinates(point: Point) -> Reply:
+    """Format a position as Redis does, with 17 decimals and without trailing zeros."""
     return [Decimal((b"%.17f" % each).rstrip(b"0").rstrip(b".")) for each in point]
 
 
@@ -254,6 +261,7 @@ def _cell(degrees: float, limit: float, bits: int) -> int:
 
 
 def _interleave(column: int, row: int) -> int:
+    """Return the number whose odd bits are those of `column`, and whose even bits are those of `row`."""
     return int(f"{column:b}", 4) << 1 | int(f"{row:b}", 4)  # binary digits read in base 4 have a gap after each bit
 
 
@@ -266,5 +274,5 @@ def _standard_geohash(point: Point) -> bytes:
     """Return the geohash that other systems use, whose latitudes reach to the poles.
 
     It has eleven letters of five bits each. There are bits for only ten, so as in Redis the last one is 0."""
-    code = _encode(point, 90)
+    code = _encode(point, latitude_max=90)
     return bytes(_LETTERS[(code >> shift) & 31] for shift in range(2 * BITS - 5, 0, -5)) + b"0"

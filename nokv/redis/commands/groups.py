@@ -1,7 +1,8 @@
 """Consumer groups of streams, and XINFO. Pure.
 
 A group remembers the last message that it has delivered. A delivered message is *pending* for its consumer until XACK
-releases it, or XCLAIM or XAUTOCLAIM gives it to another consumer. `storage/stream.py` has the rows.
+releases it, or XCLAIM or XAUTOCLAIM gives it to another consumer. `storage/stream.py` has the rows. A group that a
+command has opened is called `readers` here, because `group` is its name or its stored record.
 """
 
 from __future__ import annotations
@@ -136,7 +137,7 @@ def xpending(call: Call, key: bytes, group: bytes, *words: bytes) -> Reply:
 
 def _pending_summary(readers: OpenGroup) -> Reply:
     if not readers.group.pending:
-        return 0, None, None, NULL_ARRAY
+        return 0, None, None, NULL_ARRAY  # The reply is the count, the first and the last id, and the consumers.
     first, _ = next(readers.all_pending(0, ID_MAX))
     last, _ = next(readers.all_pending(0, ID_MAX, reverse=True))
     consumers = [(consumer.name, b"%d" % consumer.pending) for consumer in readers.consumers() if consumer.pending]
@@ -168,7 +169,9 @@ def xclaim(call: Call, key: bytes, group: bytes, consumer: bytes, min_idle: byte
         if may_claim:
             deliveries = given.get(b"RETRYCOUNT", -1)
             if deliveries < 0:  # The claim counts as one more delivery, unless it returns only the id.
-                deliveries = (old.deliveries if old else 1) + (b"JUSTID" not in given)
+                deliveries = old.deliveries if old else 1
+                if b"JUSTID" not in given:
+                    deliveries += 1
             readers.assign(id_, old, Pending(consumer, delivered_ms, deliveries))
             claimed.append((id_, fields))
     readers.save()
@@ -196,7 +199,7 @@ def xautoclaim(call: Call, key: bytes, group: bytes, consumer: bytes, min_idle: 
     count, only_ids = AUTOCLAIM_COUNT, False
     for name, values in options(words[1:], {b"COUNT": 1, b"JUSTID": 0}):
         if name == b"COUNT":
-            count = integer(values[0], "COUNT must be > 0", 1, AUTOCLAIM_COUNT_MAX)
+            count = integer(values[0], "COUNT must be > 0", low=1, high=AUTOCLAIM_COUNT_MAX)
         else:
             only_ids = True
 
@@ -212,7 +215,8 @@ def xautoclaim(call: Call, key: bytes, group: bytes, consumer: bytes, min_idle: 
             readers.release(id_, old)
             deleted.append(show(id_))
         elif _idle_ms(call, old) >= idle_ms:
-            readers.assign(id_, old, Pending(consumer, call.now_ms, old.deliveries + (not only_ids)))
+            deliveries = old.deliveries if only_ids else old.deliveries + 1
+            readers.assign(id_, old, Pending(consumer, call.now_ms, deliveries))
             claimed.append(show(id_) if only_ids else (show(id_), fields))
     if claimed or deleted:
         readers.save()
@@ -239,6 +243,7 @@ def groups(call: Call, key: bytes) -> Reply:
 @family.reads("XINFO|STREAM key [FULL [COUNT count]]")
 def stream_info(call: Call, key: bytes, *words: bytes) -> Reply:
     stream = Stream(call, call.existing(key, STREAM))
+    # The options are nothing, FULL, or FULL COUNT and a number.
     if len(words) not in (0, 1, 3) or [word.upper() for word in words[:2]] != [b"FULL", b"COUNT"][: len(words)]:
         raise _misused(call)
     facts = {
@@ -251,8 +256,8 @@ def stream_info(call: Call, key: bytes, *words: bytes) -> Reply:
         b"recorded-first-entry-id": show(stream.first()),
     }
     if not words:
-        first = next(iter(shown(stream.range(0, ID_MAX, 1))), None)
-        last = next(iter(shown(stream.range(0, ID_MAX, 1, reverse=True))), None)
+        first = next(iter(shown(stream.range(0, ID_MAX, limit=1))), None)
+        last = next(iter(shown(stream.range(0, ID_MAX, limit=1, reverse=True))), None)
         return facts | {b"groups": len(stream.groups()), b"first-entry": first, b"last-entry": last}
 
     count = integer(words[2]) if len(words) == 3 else FULL_INFO_COUNT

@@ -32,14 +32,14 @@ def hexpire(call: Call, key: bytes, time: bytes, *words: bytes, unit: bytes) -> 
     given, fields = _arguments(words, dict.fromkeys((b"NX", b"XX", b"GT", b"LT"), 0))
     if len(given) > 1:
         raise CommandError("ERR Multiple condition flags specified")
-    return _change(call, entry, fields, at_ms, next(iter(given), b""))
+    return _change(call, entry, fields, at_ms, condition=next(iter(given), b""))
 
 
 @family.writes(f"HPERSIST key {_FIELDS}")
 def hpersist(call: Call, key: bytes, *words: bytes) -> Reply:
     entry = call.open(key, HASH)
     _, fields = _arguments(words, {})
-    return _change(call, entry, fields, None)
+    return _change(call, entry, fields, at_ms=None)
 
 
 @family.reads(f"HTTL key {_FIELDS}", unit_ms=1000, relative=True)
@@ -76,25 +76,31 @@ def hgetex(call: Call, key: bytes, *words: bytes) -> Reply:
     if len(given) > 1:
         raise CommandError("ERR Only one of EX, PX, EXAT, PXAT or PERSIST arguments can be specified")
     values = call.lookup(entry, FIELDS, fields)
-    for unit, time in given.items():
-        _change(call, entry, fields, _time(call, unit, time[0]) if time else None)
+    for unit, time in given.items():  # There is at most one option. PERSIST is the one without a time.
+        _change(call, entry, fields, at_ms=_time(call, unit, time[0]) if time else None)
     return values
 
 
 @family.writes(f"HSETEX key [FNX|FXX] [{_EXPIRY}|KEEPTTL] FIELDS numfields field value [field value ...]")
 def hsetex(call: Call, key: bytes, *words: bytes) -> Reply:
     given, pairs = _arguments(words, _UNITS | {b"FNX": 0, b"FXX": 0, b"KEEPTTL": 0}, width=2)
-    if len(given.keys() - {b"FNX", b"FXX"}) > 1 or given.keys() >= {b"FNX", b"FXX"}:
+    expiry_options = given.keys() - {b"FNX", b"FXX"}
+    if len(expiry_options) > 1 or given.keys() >= {b"FNX", b"FXX"}:
         raise syntax_error()
     times = [_time(call, unit, time[0]) for unit, time in given.items() if time]
     entry = call.open(key, HASH)
-    values = call.lookup(entry, FIELDS, pairs[::2])
+
+    # FXX requires that all of the fields exist, and FNX that none does.
+    fields = pairs[::2]
+    values = call.lookup(entry, FIELDS, fields)
     if (b"FXX" in given and None in values) or (b"FNX" in given and values.count(None) < len(values)):
         return 0
-    hash_put(call, entry, tuple(pairs), b"KEEPTTL" in given)
+
+    keeps_expiries = b"KEEPTTL" in given
+    hash_put(call, entry, tuple(pairs), keeps_expiries)
     call.save(entry, b"hset")
     for at_ms in times:
-        _change(call, entry, pairs[::2], at_ms)
+        _change(call, entry, fields, at_ms)
     return 1
 
 
@@ -106,16 +112,20 @@ def _arguments(
     if at is None:
         raise CommandError("ERR Mandatory argument FIELDS is missing or not at the right position")
     given = dict(options(words[:at], known))
-    if integer(words[at + 1], "Parameter `numFields` should be greater than 0", 1) * width != len(words) - at - 2:
+    count = integer(words[at + 1], "Parameter `numFields` should be greater than 0", low=1)
+    field_words = words[at + 2 :]
+    if count * width != len(field_words):
         raise CommandError("ERR The `numfields` parameter must match the number of arguments")
-    return given, words[at + 2 :]
+    return given, field_words
 
 
 def _time(call: Call, unit: bytes, word: bytes) -> int:
     """Return the Unix time in milliseconds that the option EX, PX, EXAT or PXAT names."""
     if (count := integer(word)) < 0:
         raise CommandError("ERR invalid expire time, must be >= 0")
-    at_ms = count * (1000 if unit.startswith(b"EX") else 1) + (0 if unit.endswith(b"AT") else call.now_ms)
+    unit_ms = 1000 if unit.startswith(b"EX") else 1
+    from_ms = 0 if unit.endswith(b"AT") else call.now_ms
+    at_ms = from_ms + count * unit_ms
     if at_ms > EXPIRY_MS_MAX:
         raise CommandError(f"ERR invalid expire time in '{call.command.name}' command")
     return at_ms

@@ -18,6 +18,11 @@ from nokv.redis.storage.layout import HASH, Pair, span
 
 family = Family("hash")
 
+_FIELDS_PER_DRAW = 512
+"""HRANDFIELD reads the whole hash unless it has more than this many fields for each one that is asked for."""
+_FALLBACK_ROWS_PER_DRAW = 64
+"""If the draws find too few distinct fields, HRANDFIELD chooses among the first rows, this many for each field."""
+
 family.writes("HSET key field value [field value ...]")(hset)
 family.writes("HMSET key field value [field value ...]")(hmset)
 family.writes("HINCRBY key field increment")(hincrby)
@@ -69,10 +74,13 @@ def hdel(call: Call, key: bytes, *fields: bytes) -> Reply:
 
 @family.writes("HINCRBYFLOAT key field increment")
 def hincrbyfloat(call: Call, key: bytes, field: bytes, amount: bytes) -> Reply:
-    if not (change := add_floats(b"0", amount)):
+    # Check the increment by itself. The sum is None if a text is no number, and empty if it is not finite.
+    change = add_floats(b"0", amount)
+    if not change:
         raise CommandError(NOT_A_FLOAT if change is None else "ERR value is NaN or Infinity")
     entry = call.open(key, HASH)
-    total = float_sum(call.present(entry, FIELDS, [field]).get(field, b"0"), amount, "ERR hash value is not a float")
+    old = call.present(entry, FIELDS, [field]).get(field, b"0")
+    total = float_sum(old, amount, "ERR hash value is not a float")
     hash_put(call, entry, (field, total), keeps_expiries=True)
     call.save(entry, b"hincrbyfloat")
     return total
@@ -88,15 +96,19 @@ def hscan(call: Call, key: bytes, *words: bytes) -> Reply:
 def hrandfield(call: Call, key: bytes, *words: bytes) -> Reply:
     count = parse_draws(words, b"WITHVALUES") if words else 1
     rows = _random_fields(call, call.open(key, HASH), count)
-    if not words:
-        return rows[0][0] if rows else None
-    return call.pairs(rows) if len(words) == 2 else [field for field, _ in rows]
+    if not words:  # Without a count, the reply is a single field instead of an array.
+        if not rows:
+            return None
+        field, _ = rows[0]
+        return field
+    with_values = len(words) == 2
+    return call.pairs(rows) if with_values else [field for field, _ in rows]
 
 
 def _random_fields(call: Call, entry: Entry, count: int) -> list[Pair]:
     """Return `count` distinct fields with their values. A negative count asks for that many, with repetitions."""
     # A single draw costs several scans, so a hash that is not far larger than the count is read as a whole.
-    if abs(count) * 512 >= entry.size:
+    if abs(count) * _FIELDS_PER_DRAW >= entry.size:
         rows = list(hgetall(call, entry.key).items())
         return [rows[rank] for rank in draw(call, entry.size, count)]
 
@@ -107,6 +119,6 @@ def _random_fields(call: Call, entry: Entry, count: int) -> list[Pair]:
         return list(islice(draws, -count))
     distinct = dict(draws)
     if len(distinct) < count:  # among uneven names, most draws can hit the same field
-        first = call.step.scan(*span(prefix), limit=count * 64)
+        first = call.step.scan(*span(prefix), limit=count * _FALLBACK_ROWS_PER_DRAW)
         distinct.update((row[len(prefix) :], value) for row, value in call.state.random.sample(first, count))
     return list(distinct.items())[:count]

@@ -32,7 +32,7 @@ def count(_client: object) -> Reply:
 def list_(_client: object, *words: bytes) -> Reply:
     names = sorted({*COMMANDS, *(command.name.encode() for command in every_command())})
     for _, (kind, pattern) in options(words, {b"FILTERBY": 2}):
-        choice(kind, b"PATTERN")
+        choice(kind, b"PATTERN")  # This refuses any other filter.
         names = [name for name in names if matches(pattern.lower(), name)]
     return names
 
@@ -52,13 +52,16 @@ def getkeys(_client: object, *words: bytes) -> Reply:
 
 
 def _named(name: bytes) -> Command | None:
+    """Return the command with this name, or None. The name of a subcommand is like `config|get`."""
     parent, _, child = name.lower().partition(b"|")
     command = COMMANDS.get(parent)
     return command.subcommands.get(child) if command and child else command
 
 
 def _info(command: Command) -> Reply:
+    """Return the entry of COMMAND INFO for a command."""
     flags = Members(flag for flag in _SHOWN_FLAGS if flag in command.flags)
+    # The keys of these commands have no fixed positions.
     if command.numkeys_at or " STREAMS " in command.usage or "[STORE " in command.usage:
         flags.append("movablekeys")
     categories = Members([f"@{_CATEGORIES.get(command.group, command.group)}"])
@@ -68,6 +71,7 @@ def _info(command: Command) -> Reply:
 
 
 def _docs(command: Command) -> Reply:
+    """Return the entry of COMMAND DOCS for a command."""
     doc: dict[bytes, Reply] = {b"summary": command.usage.encode(), b"since": b"7.0.0", b"group": command.group.encode()}
     words = re.findall(r"[][]|[^][\s]+", command.usage)  # Each bracket counts as a word.
     if arguments := _arguments(iter(words[command.name_words :])):
@@ -84,7 +88,8 @@ def _arguments(words: Iterator[str]) -> list[Reply]:
         if word == "[":
             inner = _arguments(words)
             optional = Members(["optional"])
-            found.append({b"name": inner[0][b"name"], b"type": b"block", b"flags": optional, b"arguments": inner})
+            first = inner[0]  # An optional block is named after its first argument.
+            found.append({b"name": first[b"name"], b"type": b"block", b"flags": optional, b"arguments": inner})
         elif word.isalpha() and word.isupper():
             found.append({b"name": word.lower().encode(), b"type": b"pure-token", b"token": word.encode()})
         else:

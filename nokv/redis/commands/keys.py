@@ -1,4 +1,8 @@
-"""Commands for keys of any type, and for whole databases. Pure."""
+"""Commands for keys of any type, and for whole databases. Pure.
+
+A key is stored as a *head*, the row with its type, size and expiry, and as further rows for the members of a
+collection. A *space* is the set of rows that one database uses at present.
+"""
 
 from __future__ import annotations
 
@@ -120,7 +124,10 @@ def copy(call: Call, source: bytes, destination: bytes, *words: bytes) -> Reply:
         raise CommandError(_SAME)
     entry = call.find(source)
     with call.selected(db):
-        if entry is None or not _copy(call, entry, destination, replaces):
+        if entry is None:
+            return 0
+        is_copied = _copy(call, entry, destination, replaces)
+        if not is_copied:
             return 0
         call.notify("g", b"copy_to", destination)
     return 1
@@ -132,7 +139,10 @@ def move(call: Call, key: bytes, index: bytes) -> Reply:
         raise CommandError(_SAME)
     entry = call.find(key)
     with call.selected(db):
-        if entry is None or not _copy(call, entry, key, False):
+        if entry is None:
+            return 0
+        is_copied = _copy(call, entry, key, replaces=False)
+        if not is_copied:
             return 0
     call.remove(entry)
     call.notify("g", b"move_from", key)
@@ -169,10 +179,15 @@ def keys(call: Call, pattern: bytes) -> Reply:
 @family.reads("SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]")
 def scan(call: Call, cursor: bytes, *words: bytes) -> Reply:
     number, page = parse_cursor(cursor), Page(words, with_type=True)
-    cursor, rows = page.read(call, call.space.heads, number, lambda: call.counts(call.space)[0])
+
+    def key_count() -> int:
+        count, _expiring = call.counts(call.space)
+        return count
+
+    next_cursor, rows = page.read(call, call.space.heads, number, key_count)
     entries = (decode_head(call.space, key, head) for key, head in rows)
     alive = filter(call.is_alive, entries)
-    return cursor, [entry.key for entry in alive if page.type in (None, TYPE_NAMES[entry.kind].encode())]
+    return next_cursor, [entry.key for entry in alive if page.type in (None, TYPE_NAMES[entry.kind].encode())]
 
 
 @family.reads("RANDOMKEY")
@@ -188,13 +203,14 @@ def randomkey(call: Call) -> Reply:
 def dbsize(call: Call) -> Reply:
     if call.state.has_peers:  # a key that is not counted must not come back
         call.remove_overdue(call.overdue(call.space.expiries, OVERDUE_MAX))
-    return call.counts(call.space)[0]
+    count, _expiring = call.counts(call.space)
+    return count
 
 
 @family.writes("FLUSHDB [ASYNC|SYNC]", every=False)
 @family.writes("FLUSHALL [ASYNC|SYNC]", every=True)
 def flush(call: Call, mode: bytes = b"SYNC", *more: bytes, every: bool) -> Reply:
-    choice(mode, b"ASYNC", b"SYNC")
+    choice(mode, b"ASYNC", b"SYNC")  # The mode is checked, but makes no difference.
     if more:
         raise syntax_error()
     for db in range(DATABASES) if every else [call.db]:

@@ -20,6 +20,10 @@ from nokv.redis.storage.layout import LIST
 family = Family("list")
 
 _ENDS = b"LEFT", b"RIGHT"
+_LEFT, _RIGHT = False, True  # the values of the argument `right` of the compiled functions
+# LTRIM estimates that a copy costs as much as removing this many times the copied elements, plus a fixed overhead.
+_COPY_COST_FACTOR = 4
+_COPY_OVERHEAD_ELEMENTS = 16
 
 family.writes("LPUSH key element [element ...]")(containers.lpush)
 family.writes("RPUSH key element [element ...]")(containers.rpush)
@@ -41,7 +45,9 @@ def pushx(call: Call, key: bytes, *values: bytes, right: bool) -> Reply:
 def blocking_pop(call: Call, *words: bytes, right: bool) -> Reply:
     keys, wait_ms = words[:-1], timeout_ms(words[-1])
     entry = call.first_of(keys, LIST)
-    return [entry.key, *list_pop(call, entry, 1, right)] if entry else call.block(keys, LIST, wait_ms)
+    if entry:
+        return [entry.key, *list_pop(call, entry, 1, right)]
+    return call.block(keys, LIST, wait_ms)
 
 
 @family.writes("LMPOP numkeys key [key ...] LEFT|RIGHT [COUNT count]", blocks=False)
@@ -98,15 +104,15 @@ def ltrim(call: Call, key: bytes, first: bytes, last: bytes) -> Reply:
     if entry := call.find(key, LIST):
         start, stop = slice_bounds(start, stop, entry.size)
         # If far more is removed than stays, it is cheaper to copy what stays and leave the old rows to the sweeper.
-        if (stop - start + 16) * 4 < entry.size:
+        if (stop - start + _COPY_OVERHEAD_ELEMENTS) * _COPY_COST_FACTOR < entry.size:
             kept = list_slice(call, entry, start, stop)
             call.discard(entry.rows)
             entry.rows = call.new_rows()
             entry.size = 0
-            list_extend(call, entry, kept, True)
+            list_extend(call, entry, kept, _RIGHT)
         else:
-            list_cut(call, entry, entry.size - stop, True)
-            list_cut(call, entry, start, False)
+            list_cut(call, entry, entry.size - stop, _RIGHT)
+            list_cut(call, entry, start, _LEFT)
         call.save(entry, b"ltrim")
     return OK
 
@@ -116,7 +122,7 @@ def linsert(call: Call, key: bytes, where: bytes, pivot: bytes, value: bytes) ->
     offset = choice(where, b"BEFORE", b"AFTER")  # 0 or 1
     if (entry := call.find(key, LIST)) is None:
         return 0
-    if (at := next(_positions(call, entry, pivot, False), None)) is None:
+    if (at := next(_positions(call, entry, pivot, backwards=False), None)) is None:
         return -1
     _splice(call, entry, at + offset, at + offset, [value])
     call.save(entry, b"linsert")
@@ -148,13 +154,15 @@ def lpos(call: Call, key: bytes, value: bytes, *words: bytes) -> Reply:
     rank, limits = 1, {}
     for name, (word,) in options(words, {b"RANK": 1, b"COUNT": 1, b"MAXLEN": 1}):
         if name != b"RANK":
-            limits[name] = integer(word, f"{name.decode()} can't be negative", 0) or None
+            limits[name] = integer(word, f"{name.decode()} can't be negative", low=0) or None  # 0 means no limit.
         elif not (rank := integer(word, low=-INT_MAX)):
             raise CommandError(
                 "ERR RANK can't be zero: use 1 to start from the first match, 2 from the second ... "
                 "or use negative to start from the end of the list"
             )
-    matches = _positions(call, call.open(key, LIST), value, rank < 0, limits.get(b"MAXLEN"))
+
+    # The result begins with the match number `rank`, counted from 1. A negative rank counts from the right.
+    matches = _positions(call, call.open(key, LIST), value, backwards=rank < 0, within=limits.get(b"MAXLEN"))
     found = islice(matches, abs(rank) - 1, None)
     return list(islice(found, limits[b"COUNT"])) if b"COUNT" in limits else next(found, None)
 

@@ -1,4 +1,8 @@
-"""Publish and subscribe. Pure."""
+"""Publish and subscribe. Pure.
+
+A *topic* is one byte for its kind (CHANNEL, PATTERN or SHARD), followed by the name of a channel or by a pattern. On a
+cluster, the `Relay` knows the topics that have subscribers at the other gateways, the *peers*.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,7 @@ from nokv.redis.core.table import Family, wrong_arity
 family = Family("pubsub")
 
 _FLAGS = "pubsub no_multi subscribed"
-_LETTERS = {CHANNEL: b"", PATTERN: b"p", SHARD: b"s"}
+_LETTERS = {CHANNEL: b"", PATTERN: b"p", SHARD: b"s"}  # the first letter of a confirmation, as in `psubscribe`
 
 
 @family.on_connection("SUBSCRIBE channel [channel ...]", _FLAGS, kind=CHANNEL)
@@ -34,7 +38,7 @@ def subscribe(client: Client, *names: bytes, kind: bytes) -> Reply:
 def unsubscribe(client: Client, *names: bytes, kind: bytes) -> Reply:
     own, left = client.topics.get(kind, {}), []
     if not names and not own:
-        _confirm(client, kind, b"unsubscribe", None)
+        _confirm(client, kind, b"unsubscribe", name=None)
     for name in names or list(own):
         if name in own:
             del own[name]
@@ -49,7 +53,8 @@ def unsubscribe(client: Client, *names: bytes, kind: bytes) -> Reply:
 
 def _confirm(client: Client, kind: bytes, what: bytes, name: bytes | None) -> None:
     """Confirm a change with the number of subscriptions. As in Redis, shard channels are counted separately."""
-    count = sum(len(names) for other, names in client.topics.items() if (other == SHARD) == (kind == SHARD))
+    is_shard = kind == SHARD
+    count = sum(len(names) for other, names in client.topics.items() if (other == SHARD) == is_shard)
     client.output.add(Push([_LETTERS[kind] + what, name, count]))
 
 
@@ -81,5 +86,7 @@ def numsub(call: Call, *names: bytes, kind: bytes) -> Reply:
     replies: list[Reply] = []
     for name in names:
         topic = kind + name
-        replies += name, call.state.subscriptions.count(topic) + sum(relay.count(peer, topic) for peer in relay.peers())
+        here = call.state.subscriptions.count(topic)
+        elsewhere = sum(relay.count(peer, topic) for peer in relay.peers())
+        replies += name, here + elsewhere
     return replies

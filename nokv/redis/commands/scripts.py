@@ -26,6 +26,7 @@ _ARGUMENTS = "numkeys [key ...] [arg ...]"
 def eval_(
     call: Call, text: bytes, keys: bytes, *words: bytes, by_digest: bool = False, read_only: bool = False
 ) -> Reply:
+    """Run a script. `text` is its source or, `by_digest`, its SHA-1. `keys` says how many of the `words` are keys."""
     if (number := integer(keys)) > len(words):
         raise CommandError("ERR Number of keys can't be greater than number of args")
     if number < 0:
@@ -61,11 +62,16 @@ def kill(client: Client) -> Reply:
     def combine(counts: list[int]) -> Reply:
         return OK if any(counts) else CommandError("NOTBUSY No scripts in execution right now.")
 
-    return OK if _kill(client.server, []) else everywhere(client, [b"script|kill"], 0, combine)
+    killed_here = _kill(client.server, [])
+    if killed_here:
+        return OK
+    return everywhere(client, [b"script|kill"], own=0, combine=combine)
 
 
 def _kill(server: Server, _words: list[bytes]) -> int:
-    for script in (running := list(server.state.scripts.running)):
+    """Tell the scripts that run at this gateway to stop, and return their number."""
+    running = list(server.state.scripts.running)
+    for script in running:
         script.killed = True
     return len(running)
 

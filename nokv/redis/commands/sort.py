@@ -22,6 +22,7 @@ _OPTIONS = {b"BY": 1, b"LIMIT": 2, b"GET": 1, b"ASC": 0, b"DESC": 0, b"ALPHA": 0
 @family.reads(f"SORT_RO {_USAGE}", known=_OPTIONS)
 @family.writes(f"SORT {_USAGE} [STORE destination]", known=_OPTIONS | {b"STORE": 1})
 def sort(call: Call, key: bytes, *words: bytes, known: dict[bytes, int]) -> Reply:
+    # 1. Parse the options. Only GET may be repeated with an effect each time.
     given, gets = {}, []
     offset, count, descending = 0, -1, False
     for name, values in options(words, known):
@@ -33,25 +34,29 @@ def sort(call: Call, key: bytes, *words: bytes, known: dict[bytes, int]) -> Repl
         elif name in (b"ASC", b"DESC"):
             descending = name == b"DESC"
 
+    # 2. Read the members. LRANGE also handles an absent key, and refuses one of another type.
     entry = call.find(key)
     if entry and entry.kind in (SET, ZSET):
         items = sets.members(call, entry) if entry.kind == SET else list(sorted_sets.scores(call, entry))
     else:
         items = containers.lrange(call, key, b"0", b"-1")
 
-    # A BY pattern without a star asks for the stored order.
+    # 3. Sort them. A BY pattern without a star asks for the stored order.
     (by,) = given.get(b"BY", [b"#"])
     if b"BY" not in given or b"*" in by:
-        items.sort(key=lambda item: (_weight(_fetch(call, by, item), b"ALPHA" in given), item))
+        items.sort(key=lambda item: (_weight(_fetch(call, by, item), alpha=b"ALPHA" in given), item))
     if descending:
         items.reverse()
 
+    # 4. Apply LIMIT and GET, and return the result or store it.
     chosen = items[offset : None if count < 0 else offset + count]
     found = [_fetch(call, pattern, item) for item in chosen for pattern in gets or [b"#"]]
     if b"STORE" not in given:
         return found
-    with call.result(given[b"STORE"][0], LIST, b"sortstore") as target:
-        containers.list_extend(call, target, [value or b"" for value in found], True)
+    (destination,) = given[b"STORE"]
+    at_right_end = True
+    with call.result(destination, LIST, b"sortstore") as target:
+        containers.list_extend(call, target, [value or b"" for value in found], at_right_end)
     return len(found)
 
 
@@ -59,7 +64,9 @@ def _weight(value: bytes | None, alpha: bool) -> Any:
     """Return what a value is sorted by. A missing one comes first with ALPHA, and otherwise counts as 0."""
     if alpha:
         return value is not None, value
-    if (number := to_float((value or b"").partition(b"\0")[0], False)) is None:
+    text, _, _ = (value or b"").partition(b"\0")  # As in Redis, the number ends at a zero byte.
+    strict = False  # An empty text counts as 0.
+    if (number := to_float(text, strict)) is None:
         raise CommandError("ERR One or more scores can't be converted into double")
     return number
 
@@ -73,4 +80,7 @@ def _fetch(call: Call, pattern: bytes, item: bytes) -> bytes | None:
     entry = call.find(before + item + (suffix if field else after))
     if entry is None or entry.kind != (HASH if field else STRING):
         return None
-    return call.lookup(entry, containers.FIELDS, [field])[0] if field else strings.read(call, entry)
+    if not field:
+        return strings.read(call, entry)
+    (value,) = call.lookup(entry, containers.FIELDS, [field])
+    return value

@@ -1,7 +1,8 @@
 """Streams: adding, trimming and reading. `groups.py` has the other commands of consumer groups. Pure.
 
 A message id is one integer here, with the milliseconds in its upper 64 bits and the sequence in the lower ones. So
-`id + 1` is the next possible id. `storage/stream.py` has the rows.
+`id + 1` is the next possible id. `storage/stream.py` has the rows. On a cluster a stream also stores its *floor*, an
+id below which it has no message, so that scans need not step over the trimmed ones.
 """
 
 from __future__ import annotations
@@ -41,6 +42,7 @@ def find_stream(call: Call, key: bytes) -> Stream | None:
 
 
 def find_group(call: Call, key: bytes, name: bytes, context: str = "") -> OpenGroup:
+    """Return a consumer group, or raise NOGROUP. `context` is added to the end of that error."""
     stream = find_stream(call, key)
     if stream is None or (group := stream.group(name)) is None:
         raise CommandError(f"NOGROUP No such key '{quoted(key)}' or consumer group '{quoted(name)}'{context}")
@@ -84,6 +86,7 @@ class _Trim:
         return size
 
     def check(self, *, required: bool) -> None:
+        """Raise CommandError if the options do not fit together. `required` says that MAXLEN or MINID must be given."""
         if self.limit and not self.strategy:
             raise CommandError("ERR syntax error, LIMIT cannot be used without specifying a trimming strategy")
         if required and not self.strategy:
@@ -188,7 +191,7 @@ def xsetid(call: Call, key: bytes, word: bytes, *words: bytes) -> Reply:
         elif (deleted := parse_id(value)) > last:
             raise CommandError("ERR The ID specified in XSETID is smaller than the provided max_deleted_entry_id")
     stream = Stream(call, call.existing(key, STREAM))
-    if stream.range(last + 1, ID_MAX, 1):
+    if stream.range(last + 1, ID_MAX, limit=1):
         raise CommandError("ERR The ID specified in XSETID is smaller than the target stream top item")
     if added is not None:
         if added < stream.entry.size:
@@ -307,7 +310,10 @@ def xreadgroup(call: Call, *words: bytes) -> Reply:
                 "consumer by specifying a proper ID, or use the > ID to get new messages. The $ ID would just return "
                 "an empty result set."
             )
-        messages = _deliver(call, group, read) if word == b">" else _redeliver(call, group, read, parse_id(word))
+        if word == b">":
+            messages = _deliver(call, group, read)
+        else:
+            messages = _redeliver(call, group, read, after=parse_id(word))
         # As in Redis, a read of the consumer's history lists the stream even if it has no messages.
         if messages or word != b">":
             found.append((key, messages))
@@ -325,7 +331,7 @@ def _deliver(call: Call, group: OpenGroup, read: _Read) -> Reply:
     for id_ in ids:
         group.advance(id_)
         if read.acknowledges:
-            group.assign(id_, earlier.get(id_), Pending(read.consumer, call.now_ms, 1))
+            group.assign(id_, earlier.get(id_), Pending(read.consumer, call.now_ms, deliveries=1))
     return shown(messages)
 
 

@@ -14,6 +14,7 @@ family = Family("string")
 
 _EXPIRY_USAGE = "EX seconds|PX milliseconds|EXAT unix-seconds|PXAT unix-milliseconds"
 _GETEX_OPTIONS = {b"EX": 1, b"PX": 1, b"EXAT": 1, b"PXAT": 1, b"PERSIST": 0}
+_NO_EXPIRY = 0
 
 family.reads("GET key")(strings.get)
 family.reads("MGET key [key ...]")(strings.mget)
@@ -56,7 +57,7 @@ def getex(call: Call, key: bytes, *words: bytes) -> Reply:
     if (entry := call.find(key, STRING)) is None:
         return None
     value = strings.read(call, entry)
-    for unit, time in given.items():
+    for unit, time in given.items():  # There is at most one option. PERSIST is the one without a time.
         if time:
             call.expire(entry, strings.expiry_of(call, unit, time[0]))
         else:
@@ -72,7 +73,7 @@ def mset(call: Call, *words: bytes, only_new: bool) -> Reply:
     if only_new and any(map(call.find, words[::2])):
         return 0
     for key, value in zip(words[::2], words[1::2], strict=True):
-        strings.store(call, key, call.find(key), value, 0, b"set")
+        strings.store(call, key, call.find(key), value, _NO_EXPIRY, b"set")
     return 1 if only_new else OK
 
 
@@ -94,6 +95,7 @@ def append(call: Call, key: bytes, value: bytes) -> Reply:
 def getrange(call: Call, key: bytes, first: bytes, last: bytes) -> Reply:
     start, end = integer(first), integer(last)
     entry = call.open(key, STRING)
+    # As in Redis, reversed negative indexes give nothing, even if both are before the string.
     return b"" if end < start < 0 else strings.read(call, entry, *clamped(start, end, entry.size))
 
 
@@ -118,7 +120,8 @@ def incrbyfloat(call: Call, key: bytes, amount: bytes) -> Reply:
 
 def float_sum(left: bytes, right: bytes, not_a_float: str) -> bytes:
     """Add two numbers that are given as text. `not_a_float` is the error for a text that is no number."""
-    if not (total := add_floats(left, right)):
+    total = add_floats(left, right)  # It is None if a text is no number, and empty if the sum is not finite.
+    if not total:
         raise CommandError(not_a_float if total is None else "ERR increment would produce NaN or Infinity")
     return total
 

@@ -17,16 +17,21 @@ _OPTIONS = {b"REDIRECT": 1, b"PREFIX": 1, b"BCAST": 0, b"OPTIN": 0, b"OPTOUT": 0
 @family.on_connection("CLIENT|TRACKING ON|OFF [REDIRECT id] [PREFIX prefix] [BCAST] [OPTIN|OPTOUT] [NOLOOP]")
 def tracking(client: Client, switch: bytes, *words: bytes) -> Reply:
     server, pairs = client.server, list(options(words, _OPTIONS))
-    if choice(switch, b"ON", b"OFF"):
+    turns_off = choice(switch, b"ON", b"OFF") == 1
+    if turns_off:
         server.tracker.stop(client)
         return OK
     if server.state.has_peers:
         raise CommandError(
             "ERR CLIENT TRACKING needs a directory: on a cluster, writes at other gateways would be missed"
         )
-    given, prefixes = dict(pairs), tuple(values[0] for name, values in pairs if name == b"PREFIX")
+
+    # Check the options. PREFIX may be repeated, and the invalidations go to the `receiver`.
+    given = dict(pairs)
+    prefixes = tuple(values[0] for name, values in pairs if name == b"PREFIX")
     mode = [name.lower() for name in (b"BCAST", b"OPTIN", b"OPTOUT") if name in given]
-    receiver = server.clients.get(integer(given[b"REDIRECT"][0])) if b"REDIRECT" in given else client
+    (receiver_id,) = given.get(b"REDIRECT", [None])
+    receiver = client if receiver_id is None else server.clients.get(integer(receiver_id))
     if receiver is None:
         raise CommandError("ERR The client ID you want redirect to does not exist")
     if receiver is client and client.output.protocol == 2:
@@ -38,12 +43,16 @@ def tracking(client: Client, switch: bytes, *words: bytes) -> Reply:
 
     if mode == [b"bcast"] and not prefixes:  # The empty prefix matches every key.
         prefixes = (b"",)
+
+    # Start tracking, or change the options of a client that tracks already.
+    skips_own_writes = b"NOLOOP" in given
     if (current := client.tracking) is None:
-        server.tracker.start(Tracking(server.tracker, client, receiver, mode, prefixes, b"NOLOOP" in given))
+        server.tracker.start(Tracking(server.tracker, client, receiver, mode, prefixes, skips_own_writes))
     elif current.mode != mode:
         raise CommandError("ERR You can't switch the mode before disabling tracking for this client")
     else:
-        current.receiver, current.skips_own_writes = receiver, b"NOLOOP" in given
+        current.receiver = receiver
+        current.skips_own_writes = skips_own_writes
         current.prefixes = tuple(dict.fromkeys(current.prefixes + prefixes))
     return OK
 
@@ -59,6 +68,7 @@ def caching(client: Client, answer: bytes) -> Reply:
 
 @family.on_connection("CLIENT|GETREDIR")
 def getredir(client: Client) -> int:
+    """Return the id of the client that gets the invalidations, 0 without a redirection, or -1 if tracking is off."""
     if client.tracking is None:
         return -1
     return 0 if client.tracking.receiver is client else client.tracking.receiver.id

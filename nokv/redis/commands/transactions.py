@@ -3,6 +3,9 @@
 WATCH remembers the version token of each key, which shows a change by any gateway. A key that is created and deleted
 again has no version token. In a directory its watchers are told of each commit. On a cluster WATCH leaves a marker row
 for an absent key, and the transaction that creates the key deletes the marker.
+
+A *step* is one atomic unit of reads and writes. A command that has only the connection returns `Deferred` to get a
+step, and a step returns `Later` for what must run once, after its commit.
 """
 
 from __future__ import annotations
@@ -57,7 +60,8 @@ def exec_(client: Client) -> Reply:
             with call.selected(db):
                 if _version(call, key, marks=False) != version:
                     return NULL_ARRAY
-        return Later(partial(_settle, [_run_queued(call, request) for request in requests]))
+        results = [_run_queued(call, request) for request in requests]
+        return Later(partial(_settle, results))
 
     return Deferred(run, requests)
 
@@ -87,7 +91,7 @@ def watch(client: Client, *keys: bytes) -> Reply:
     def run(call: Call) -> Reply:
         return Later(partial(_watch, {key: _version(call, key, marks=True) for key in keys}))
 
-    return Deferred(run, ())
+    return Deferred(run, requests=())
 
 
 @family.on_connection("UNWATCH")
@@ -106,9 +110,10 @@ def _version(call: Call, key: bytes, *, marks: bool) -> KeyVersion:
     step = call.step
     entry, swap = call.find(key), step.get(SWAPS + bytes([call.db]))
     if entry is not None or not call.state.has_peers:
-        return KeyVersion(None if entry is None else entry.version_token, None, swap)
+        return KeyVersion(version_token=None if entry is None else entry.version_token, marker=None, swap=swap)
 
-    # A marker is an id and its end. A renewal keeps the id, so that it fails no other client's EXEC.
+    # A marker holds an id and the time at which it ends. A renewal keeps the id, so that it fails no other client's
+    # EXEC, and lasts twice as long as needed, so that most WATCH commands write nothing.
     row = WATCH_MARKERS + bytes([call.db]) + key
     marker = step.get(row) or b""
     until_ms = int.from_bytes(marker[ID_BYTES:])
@@ -120,4 +125,4 @@ def _version(call: Call, key: bytes, *, marks: bool) -> KeyVersion:
         if int.from_bytes(step.get(WATCHED_UNTIL) or b"") < until_ms:  # only until then do writers look for markers
             step.put(WATCHED_UNTIL, u64(until_ms + MARKER_MS))
         call.needs_write = call.has_watch_markers = True
-    return KeyVersion(None, marker_id, swap)
+    return KeyVersion(version_token=None, marker=marker_id, swap=swap)

@@ -29,7 +29,8 @@ def integer(word: bytes, message: str = "", low: int = INT_MIN, high: int = INT_
 
 
 def natural(word: bytes) -> int:
-    return integer(word, "value is out of range, must be positive", 0)
+    """Parse an integer that is not negative."""
+    return integer(word, "value is out of range, must be positive", low=0)
 
 
 def int32(word: bytes, message: str = "") -> int:
@@ -37,6 +38,7 @@ def int32(word: bytes, message: str = "") -> int:
 
 
 def database(number: int) -> int:
+    """Return `number` if it is the index of a database, and otherwise raise CommandError."""
     if not 0 <= number < DATABASES:
         raise CommandError("ERR DB index is out of range")
     return number
@@ -67,7 +69,10 @@ def choice(word: bytes, *allowed: bytes) -> int:
 def options(
     words: Sequence[bytes], known: Mapping[bytes, int], unknown_error: Callable[[bytes], str] | None = None
 ) -> Iterator[tuple[bytes, Sequence[bytes]]]:
-    """Yield each option in upper case, with its values. `known` says how many values each takes."""
+    """Yield each option in upper case, with its values. `known` says how many values each takes.
+
+    A word that is unknown or lacks its values is a syntax error, or has the error text `unknown_error(word)`.
+    """
     at = 0
     while at < len(words):
         name = words[at].upper()
@@ -80,12 +85,14 @@ def options(
 
 def multi_pop(words: Sequence[bytes], *ends: bytes) -> tuple[Sequence[bytes], bool, int]:
     """Parse `numkeys key [key ...] END [COUNT count]` into the keys, whether END is `ends[1]`, and the count."""
-    number = integer(words[0], "numkeys should be greater than 0", 1)
-    if number + 1 >= len(words):
+    key_count = integer(words[0], "numkeys should be greater than 0", low=1)
+    end_at = 1 + key_count  # the position of END, after `numkeys` and the keys
+    if end_at >= len(words):
         raise syntax_error()
-    second, count = bool(choice(words[number + 1], *ends)), 0
-    for _, (value,) in options(words[number + 2 :], {b"COUNT": 1}):
+    is_second_end = bool(choice(words[end_at], *ends))
+    count = 0  # It stays 0 until COUNT is given, which is allowed only once.
+    for _, (value,) in options(words[end_at + 1 :], {b"COUNT": 1}):
         if count:
             raise syntax_error()
-        count = integer(value, "count should be greater than 0", 1)
-    return words[1 : number + 1], second, count or 1
+        count = integer(value, "count should be greater than 0", low=1)
+    return words[1:end_at], is_second_end, count or 1

@@ -1,5 +1,10 @@
 """The context of a command: the keyspace within one step, and how its client wants to be answered. Pure.
 
+A *step* is one atomic unit of reads and writes of rows. On a cluster it may first be a *dry run*, which finds out which
+rows to fetch and is then repeated. A key's *head* is the row with its type, size and expiry. A *space* is the set of
+rows that one database uses, and the *catalog* names the space of each. The *sweeper* removes expired and discarded rows
+in the background.
+
 The operations on single keys are in the compiled base classes, in `nokv/_ext/redis/keyspace.pyx` and `dispatch.pyx`.
 """
 
@@ -76,7 +81,8 @@ class Call(Executor):
     """The step does not run on the event loop, so a script may take its time."""
     may_put_off = False
     """The owner of the step handles ExpiryBacklog."""
-    _fields_left: int | None = None  # the sweeper's budget
+    _fields_left: int | None = None
+    """During `remove_overdue`, the number of expired fields that may still be removed. It is None at other times."""
     quota = NO_QUOTA
     """On a cluster: `maxmemory` as this step has loaded or stored it."""
 
@@ -103,6 +109,7 @@ class Call(Executor):
 
     @contextmanager
     def selected(self, db: int) -> Iterator[None]:
+        """Select another database for the duration of the block."""
         before = self.db
         self.select(db)
         try:
@@ -136,6 +143,7 @@ class Call(Executor):
         self.save(entry, event if entry.size else b"")
 
     def expire(self, entry: Entry, at_ms: int) -> None:
+        """Make a key expire at this time. If the time has passed, the key is deleted."""
         if at_ms <= self.now_ms:
             self.delete(entry)
         else:
@@ -144,6 +152,7 @@ class Call(Executor):
             self.notify("g", b"expire", entry.key)
 
     def persist(self, entry: Entry) -> bool:
+        """Remove the expiry of a key. Return False if it had none."""
         if not entry.expires_ms:
             return False
         entry.expires_ms = 0
@@ -178,6 +187,7 @@ class Call(Executor):
         return (not has_expired or len(self.expired) < OVERDUE_MAX) and self.find(entry.key) is not None
 
     def keys(self, prefix: bytes = b"") -> Iterator[bytes]:
+        """Yield the keys of the selected database that have this prefix and have not expired."""
         space, skip = self.space, len(self.space.heads)
         for row, head in self.step.walk(*span(space.heads + prefix)):
             entry = decode_head(space, row[skip:], head)
@@ -199,9 +209,10 @@ class Call(Executor):
         try:
             for key in keys:
                 if self.state.has_peers and (head := self.step.get(self.space.heads + key)):
-                    collections += decode_head(self.space, key, head).kind != layout.STRING
+                    is_collection = decode_head(self.space, key, head).kind != layout.STRING
+                    collections += 1 if is_collection else 0
                 with suppress(RowsMissing):  # A dry run goes on, so that the scans of all keys are fetched together.
-                    self.find(key)
+                    self.find(key)  # Finding a key removes it, or its fields, if they have expired.
                 if not self._fields_left or collections == collections_max:
                     return True
             return False
@@ -228,20 +239,23 @@ class Call(Executor):
     def assign(self, numbers: dict[int, int]) -> None:
         """Give these databases other spaces."""
         spaces = [numbers.get(db, space.number) for db, space in enumerate(self.spaces)]
-        self.step.put(layout.CATALOG, row := layout.encode_catalog(self.version(), spaces))
+        row = layout.encode_catalog(self.version(), spaces)
+        self.step.put(layout.CATALOG, row)
         self.spaces = layout.decode_catalog(row)
         self.select(self.db)
-        self.changed.extend((db, None) for db in numbers)
+        self.changed.extend((db, None) for db in numbers)  # None stands for all keys of the database.
 
     def version(self) -> int:
         """Return the format version of the stored data."""
-        return (self.step.get(layout.CATALOG) or b"\1")[0]
+        catalog = self.step.get(layout.CATALOG)
+        return catalog[0] if catalog else 1  # The version is the catalog's first byte.
 
     def require_version(self, version: int) -> dict[bytes, bytes]:
         """Raise the format version, so that older releases refuse the data. Return the rows that this writes."""
         if self.version() >= version:
             return {}
-        self.step.put(layout.CATALOG, row := layout.encode_catalog(version, [space.number for space in self.spaces]))
+        row = layout.encode_catalog(version, [space.number for space in self.spaces])
+        self.step.put(layout.CATALOG, row)
         return {layout.CATALOG: row}
 
     # -- maxmemory on a cluster ---------------------------------------------------------------------------------------

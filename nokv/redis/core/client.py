@@ -51,10 +51,13 @@ class BlockedCommand(Protocol):
 
 
 class Server(Protocol):
+    """The gateway, as commands see it. A *gateway* is one Redis server process, and a cluster may have several."""
+
     state: GatewayState
     settings: Settings
     clients: dict[int, Client]
     saved_s: int
+    """The Unix time that LASTSAVE returns."""
     tracker: Tracker
     users: dict[bytes, User]
     refused_logins: RefusedLogins
@@ -82,12 +85,17 @@ class Server(Protocol):
 
 
 class Client(Protocol):
+    """One connection, as commands see it."""
+
     id: int
     db: int
     labels: dict[str, str]
+    """The values of CLIENT SETNAME and CLIENT SETINFO."""
     replication: dict[bytes, bytes]
+    """The options that the client has sent with REPLCONF."""
     began_s: float
     heard_s: float
+    """When the client was last active. Like `began_s`, this is a reading of the monotonic clock."""
     last_command: CommandCore | None
     topics: dict[bytes, dict[bytes, None]]
     """The names of its subscriptions, by their kind."""
@@ -97,7 +105,9 @@ class Client(Protocol):
     """The requests since MULTI, or None outside a transaction."""
     watched: dict[DbKey, KeyVersion]
     queue_failed: bool
+    """A request since MULTI was refused, so EXEC aborts."""
     watch_failed: bool
+    """A watched key is known to have changed, so EXEC runs nothing."""
     user: bytes
     denied: dict[str, str]
     """The error for each command that its user or its certificate may not run."""
@@ -113,20 +123,28 @@ class Client(Protocol):
     def output(self) -> Output: ...
     @property
     def wait(self) -> BlockedCommand | None: ...
-    def address(self, side: str) -> str: ...
+    def address(self, side: str) -> str:
+        """Return the address of one end of the socket. `side` is "peername" or "sockname"."""
+
     def descriptor(self) -> int: ...
     def unsent_bytes(self) -> int: ...
     def idle_s(self) -> float: ...
     def push(self, message: Push) -> None: ...
     def flush(self) -> None: ...
-    def drop(self) -> None: ...
+    def drop(self) -> None:
+        """Close the connection at once, without sending the remaining replies."""
+
     def reset(self) -> None: ...
     def resume(self) -> None: ...
     def unblock(self, reply: Reply) -> None: ...
-    def announce(self, topics: list[bytes]) -> None: ...
+    def announce(self, topics: list[bytes]) -> None:
+        """Hold back the client's confirmation until the other gateways know that these subscriptions have changed."""
+
     def watch(self, versions: dict[bytes, KeyVersion]) -> None: ...
     def end_transaction(self) -> None: ...
-    def settled(self, reply: Reply) -> Reply: ...
+    def settled(self, reply: Reply) -> Reply:
+        """Return what is sent for the result of a command: a `Later` is computed, and an exception becomes an error."""
+
     async def send_raw(self, data: bytes) -> None: ...
 
 

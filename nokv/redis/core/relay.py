@@ -5,6 +5,8 @@ appends to the log of every gateway with receivers, its own included, in the tra
 log conflict, so all subscribers see messages in the order of their commits.
 
 Requests between gateways, such as CLIENT LIST, go through a separate inbox that needs no order.
+
+A *topic* is a channel or a pattern, after one byte for its kind. A *step* is one atomic unit of reads and writes.
 """
 
 from __future__ import annotations
@@ -27,6 +29,7 @@ FORGOTTEN_AFTER_MS = 300_000
 INBOX_MS = 30_000
 """An older letter is ignored, because its sender has stopped waiting."""
 LETTERS_AT_ONCE_MAX = 32
+_NUMBER_BYTES = 8  # the size of a time or of a message's number, as `u64` encodes it
 RECEIVED_AT_ONCE_MAX, RECEIVED_BYTES_MAX = 500, 8 << 20
 
 # The tags that follow MAIL and a gateway's name in its rows.
@@ -78,7 +81,9 @@ class Relay:
         """Return when the lease of each registered gateway ends or has ended, by its name."""
         rows = ((row[len(GATEWAYS) :], until) for row, until in self._step.scan(*span(GATEWAYS)))
         # A row of another shape is a key of the program that shares the store.
-        return {name: int.from_bytes(until) for name, until in rows if (len(name), len(until)) == (ID_BYTES, 8)}
+        return {
+            name: int.from_bytes(until) for name, until in rows if len(name) == ID_BYTES and len(until) == _NUMBER_BYTES
+        }
 
     def peers(self) -> list[bytes]:
         """Return the other gateways that hold a lease."""
@@ -103,13 +108,17 @@ class Relay:
         return {peer: unpack(_ADDRESS, row) for peer, row in zip(peers, rows, strict=True) if row}
 
     def do_all_record_sizes(self) -> bool:
-        """Return False if a gateway of a release before 0.6.0 is running, or may only be slow."""
+        """Return True if every registered gateway records the sizes of its writes, which `maxmemory` needs.
+
+        Releases before 0.6.0 do not. A gateway whose lease has ended still counts, because it may only be slow.
+        """
         return None not in self._step.get_many([MAIL + name + _RECORDS_SIZES_TAG for name in self._leases()])
 
     def started_gateways(self) -> int:
         return int.from_bytes(self._step.get(GATEWAY_COUNT) or b"")
 
     def next_gateway_number(self) -> int:
+        """Count the start of this gateway, and return its number."""
         number = self.started_gateways() + 1
         self._step.put(GATEWAY_COUNT, u64(number))
         quota = decode_quota(self._step.get(QUOTA))
@@ -122,6 +131,7 @@ class Relay:
         return self._step.get(GATEWAYS + self._state.name) is not None
 
     def register(self, address: tuple[str, int], client_address: tuple[str, int]) -> None:
+        """Store where this gateway receives wake-up datagrams and where it serves clients, and take its lease."""
         self._step.put(MAIL + self._state.name + _CLIENT_ADDRESS_TAG, pack(client_address))
         self._step.put(MAIL + self._state.name + _ADDRESS_TAG, pack(address))
         self._step.put(MAIL + self._state.name + _RECORDS_SIZES_TAG, b"")
@@ -146,10 +156,12 @@ class Relay:
 
     # -- messages -----------------------------------------------------------------------------------------------------
     def topics(self, gateway: bytes, kind: bytes) -> list[bytes]:
+        """Return the topics of this kind that have subscribers at a gateway."""
         prefix = MAIL + gateway + _TOPIC_TAG
         return [row[len(prefix) :] for row, _ in self._step.scan(*span(prefix + kind))]
 
     def count(self, gateway: bytes, topic: bytes) -> int:
+        """Return the number of subscribers of a topic at a gateway."""
         return int.from_bytes(self._step.get(MAIL + gateway + _TOPIC_TAG + topic) or b"")
 
     def send(self, topic: bytes, payload: bytes) -> int:
@@ -177,7 +189,9 @@ class Relay:
         start, end = message_row(gateway, after + 1), message_row(gateway, after + 1 + RECEIVED_AT_ONCE_MAX)
         messages, size = [], 0
         for row, message in self._step.walk(start, end):
-            messages.append(Message(*unpack(_MESSAGE, message), gateway, int.from_bytes(row[-8:])))
+            topic, payload = unpack(_MESSAGE, message)
+            number = int.from_bytes(row[-_NUMBER_BYTES:])
+            messages.append(Message(topic, payload, gateway, number))
             size += len(message)
             if size > RECEIVED_BYTES_MAX:
                 break
@@ -185,6 +199,7 @@ class Relay:
 
     # -- requests -----------------------------------------------------------------------------------------------------
     def post(self, gateway: bytes, letter: Letter) -> None:
+        """Put a letter into a gateway's inbox. Its row begins with the time, so that old letters can be skipped."""
         self._step.put(MAIL + gateway + _INBOX_TAG + u64(self._step.now_ms) + self._state.new_id(), pack(letter))
 
     def take_letters(self) -> list[Letter]:

@@ -16,6 +16,7 @@ REDIS_VERSION = "7.0.15"
 HELLO_VERSION = "7.4.0"
 """The release that HELLO names. redis-py refuses to use its client cache with an earlier one."""
 _ALL_EVENTS = "g$lshzxetd"
+"""The classes of keyspace events for which the letter `A` of `notify-keyspace-events` stands."""
 # The field of `Settings` and the lowest value for each setting that is an integer.
 _NUMBERS = {
     b"maxclients": ("clients_max", 1),
@@ -34,6 +35,8 @@ EVICTION_POLICIES = (
 
 @dataclass(slots=True)
 class Settings:
+    """The settings of one gateway. `shown` and `_NUMBERS` give the names that Redis has for them."""
+
     password: bytes = b""
     appendfsync: str = "everysec"
     events: str = ""
@@ -99,14 +102,18 @@ class Settings:
 
 def parse_size(text: str) -> int | None:
     """Return the bytes of a size such as 100mb, or None. As in Redis, `k` is 1,000 and `kb` is 1,024."""
+    # A size is up to 18 digits, an optional unit, and an optional `b`.
     if (parts := re.fullmatch(r"([0-9]{1,18})([kmg]?)(b?)", text.lower())) is None:
         return None
     digits, unit, is_binary = parts.groups()
-    size: int = int(digits) * (1024 if is_binary else 1000) ** ("", "k", "m", "g").index(unit)
+    base = 1024 if is_binary else 1000
+    exponent = ("", "k", "m", "g").index(unit)
+    size: int = int(digits) * base**exponent
     return size if size < 1 << 63 else None
 
 
 def parse_events(letters: str) -> str | None:
     """Return the letters in a fixed order, with `A` spelled out. Return None if a letter is unknown."""
-    given, known = set(letters.replace("A", _ALL_EVENTS)), _ALL_EVENTS + "nKE"
+    given = set(letters.replace("A", _ALL_EVENTS))
+    known = _ALL_EVENTS + "nKE"  # `A` includes neither new keys (n) nor the two kinds of channel (K and E).
     return "".join(sorted(given, key=known.index)) if given <= set(known) else None

@@ -20,14 +20,16 @@ SLOW_WORD_BYTES_MAX = 128
 
 
 class SlowLog:
+    """The latest slow requests, for SLOWLOG."""
+
     def __init__(self) -> None:
         self.entries: deque[tuple[Any, ...]] = deque()  # newest first, as SLOWLOG GET returns them
-        self._count = 0
+        self._count = 0  # the id of the next entry
 
     def add(self, words: Sequence[bytes], time_s: int, us: int, address: str, name: str, length_max: int) -> None:
         """Log a request that has taken `us` microseconds, shortened as in Redis and without passwords."""
         shown = [_shortened(word) for word in words[:SLOW_WORDS_MAX]]
-        if len(words) > SLOW_WORDS_MAX:
+        if len(words) > SLOW_WORDS_MAX:  # The note replaces the last shown word, which therefore counts as left out.
             shown[-1] = b"... (%d more arguments)" % (len(words) - SLOW_WORDS_MAX + 1)
         public = _public_words(shown)
         shown[public:] = [b"(redacted)"] * (len(shown) - public)
@@ -43,7 +45,10 @@ def _shortened(word: bytes) -> bytes:
 
 
 def _public_words(words: Sequence[bytes]) -> int:
-    """Return how many words at the start of a request cannot be a password."""
+    """Return how many words at the start of a request cannot be a password.
+
+    In a request that may have one, these are only the names of the command and of its subcommand.
+    """
     lowered = [word.lower() for word in words]
     if b"auth" in lowered or b"requirepass" in lowered:
         return 1

@@ -124,6 +124,12 @@ class Family:
     def declare(
         self, usage: str, flags: str = "", *, access: str = "", shortcut: Any = None, **bound: Any
     ) -> Callable[[_F], _F]:
+        """Return a decorator that declares its function as the command with this `usage`.
+
+        `flags` are separated by spaces. `access` is "readonly", "write", "connection" or empty. `shortcut` is described
+        in `Command`. The `bound` arguments are passed to the function in each call.
+        """
+
         def register(function: _F) -> _F:
             # A script has no connection, so it cannot call a command that needs one.
             on_connection = access == "connection"
@@ -170,12 +176,12 @@ def _key_places(usage: str, words: list[str]) -> KeyPlaces:
     fixed = list(itertools.takewhile(lambda word: word not in ("numkeys", "STREAMS"), words))
     places = [at for at, word in enumerate(fixed) if word in KEY_WORDS]
     if not places:
-        return KeyPlaces(0, 0, 0)
+        return KeyPlaces(first=0, last=0, step=0)
     if "[key value ...]" in usage:
-        return KeyPlaces(places[0], -1, 2)
+        return KeyPlaces(first=places[0], last=-1, step=2)
     if "[key ...]" in usage and fixed == words:  # Any number of keys precede the last words, such as a timeout.
-        return KeyPlaces(places[0], places[-1] - len(words), 1)
-    return KeyPlaces(places[0], places[-1], 1)
+        return KeyPlaces(first=places[0], last=places[-1] - len(words), step=1)
+    return KeyPlaces(first=places[0], last=places[-1], step=1)
 
 
 def _stream_keys(words: Sequence[bytes], start: int) -> Sequence[bytes]:
@@ -204,8 +210,9 @@ def every_command() -> list[Command]:
 
 
 def quoted(word: bytes, size: int | None = None) -> str:
-    """Return a word of a request as text for an error message."""
-    return word[:size].partition(b"\0")[0].decode("latin-1")
+    """Return a word of a request as text for an error message. It ends at a zero byte, or after `size` bytes."""
+    text, _, _ = word[:size].partition(b"\0")
+    return text.decode("latin-1")
 
 
 def wrong_arity(name: str) -> CommandError:

@@ -18,10 +18,14 @@ from nokv.redis.core.table import Command
 TRACKED_BYTES_MAX = 128 << 20
 """Beyond this, the key that has been tracked for the longest time is invalidated."""
 KEY_OVERHEAD_BYTES = 350
+"""The estimated memory of a tracked key, in addition to its own bytes."""
 INVALIDATIONS = b"__redis__:invalidate"
+"""The channel on which a receiver that speaks RESP2 gets its invalidations."""
 
 
 class Receiver(Protocol):
+    """The part of a client's connection that tracking uses."""
+
     id: int
     topics: dict[bytes, dict[bytes, None]]
     closing: bool
@@ -47,6 +51,7 @@ class Tracking:
     skips_own_writes: bool
 
     def note_read(self, command: Command, words: list[bytes]) -> None:
+        """Remember the keys that a request reads, unless the client is in broadcast mode."""
         if not self.prefixes:
             self.tracker.remember(self, command.keys(words))
 
@@ -74,7 +79,8 @@ class Tracker:
         self._size_bytes = 0
 
     def start(self, tracking: Tracking) -> None:
-        self.sessions[tracking.client] = tracking.client.tracking = tracking
+        self.sessions[tracking.client] = tracking
+        tracking.client.tracking = tracking
         if tracking.prefixes:
             self._broadcasts.add(tracking)
         self._needs_changes(True)
@@ -105,17 +111,18 @@ class Tracker:
     def trim(self, keys_max: int) -> bool:
         """Invalidate up to `keys_max` keys while the table is too large. Return True if it still is."""
         if self._size_bytes > TRACKED_BYTES_MAX:
-            self._tell(list(islice(self._readers, keys_max)), (), None)
+            self._tell(list(islice(self._readers, keys_max)), broadcasts=(), writer=None)
         return self._size_bytes > TRACKED_BYTES_MAX
 
     def invalidate(self, changed: list[bytes | None], writer: object) -> None:
         """Report changed keys, where None stands for a whole database."""
         if None in changed:
             for tracking in list(self.sessions.values()):
-                tracking.send(None)
+                tracking.send(keys=None)
         self._tell([key for key in dict.fromkeys(changed) if key is not None], self._broadcasts, writer)
 
     def _tell(self, keys: list[bytes], broadcasts: Iterable[Tracking], writer: object) -> None:
+        """Invalidate `keys` for their readers, and for those of `broadcasts` that have a matching prefix."""
         stale = {each: [key for key in keys if key.startswith(each.prefixes)] for each in broadcasts}
         for key in keys:
             if (readers := self._readers.pop(key, None)) is not None:
@@ -124,5 +131,7 @@ class Tracker:
                     stale.setdefault(tracking, []).append(key)
         for tracking, found in stale.items():
             client = tracking.client
-            if found and client.tracking is tracking and not (tracking.skips_own_writes and client is writer):
+            is_current = client.tracking is tracking  # `stop` leaves the entries of a client behind.
+            is_skipped = tracking.skips_own_writes and client is writer
+            if found and is_current and not is_skipped:
                 tracking.send(found)

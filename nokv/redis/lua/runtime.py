@@ -1,7 +1,8 @@
 """Finds, stores and runs scripts. `sandbox.lua` defines what they can reach.
 
 On a cluster, scripts are stored in rows, so that EVALSHA works at every gateway. SCRIPT FLUSH starts a new generation
-of these rows.
+of these rows. A script runs within one *step*, an atomic unit of reads and writes. On a cluster the step may first be a
+*dry run*, which finds out which rows to fetch and is then repeated.
 """
 
 from __future__ import annotations
@@ -52,6 +53,7 @@ class Interpreter(LuaState):
             raise NeedsThread
 
     def call_other(self, kind: int, words: list[bytes]) -> Reply:
+        """Answer `redis.sha1hex`, `redis.log`, or a `redis.call` that the compiled code has not run."""
         if kind == _SHA1HEX:
             return digest_of(words[0]) if len(words) == 1 else CommandError("ERR wrong number of arguments")
         if kind == _LOG:
@@ -60,6 +62,8 @@ class Interpreter(LuaState):
             if not self.call.lacks_rows():  # A dry run is repeated, and would log twice.
                 logger.log(_LOG_LEVELS[words[0]], "script: %r", b" ".join(words[1:]))
             return None
+
+        # Except for PING and ECHO, such a command is refused. Find the error that Redis would give.
         if not words:
             return CommandError("ERR Please specify at least one argument for this redis lib call")
         if words[0].lower() not in COMMANDS:
@@ -78,6 +82,7 @@ def digest_of(source: bytes) -> bytes:
 
 
 def run(call: Call, script: Script, keys: tuple[bytes, ...], words: tuple[bytes, ...], *, read_only: bool) -> Reply:
+    """Run a script with `keys` as its KEYS and `words` as its ARGV, and return its reply."""
     return call.state.scripts.run(_take_interpreter(call), call, script, keys, words, read_only)
 
 
@@ -117,6 +122,7 @@ def find(call: Call, digest: bytes) -> Script | None:
 
 
 def flush(call: Call) -> None:
+    """Forget all scripts. On a cluster this applies to all gateways."""
     call.state.scripts.clear()
     if call.state.has_peers:
         call.discard(SCRIPTS + _generation(call), LATE_COMMIT_MS)
@@ -124,6 +130,7 @@ def flush(call: Call) -> None:
 
 
 def _remember(call: Call, digest: bytes, source: bytes) -> Script:
+    """Return the script from memory, or compile it and keep it there."""
     scripts = call.state.scripts
     if (script := scripts.get(digest)) is None:
         script, interpreter = Script(digest, source), _take_interpreter(call)
@@ -136,15 +143,18 @@ def _remember(call: Call, digest: bytes, source: bytes) -> Script:
 
 
 def _generation(call: Call) -> bytes:
+    """Return the id that the last SCRIPT FLUSH has stored, or zeros if there was none."""
     return call.step.get(SCRIPT_GENERATION) or bytes(ID_BYTES)
 
 
 def _rows(call: Call, digest: bytes) -> list[bytes]:
     """Return the script's own row, and the one of 4,096 rows in which EVAL stores it."""
     prefix = SCRIPTS + _generation(call)
+    # The tags stand for LOAD and EVAL. The first three hexadecimal digits of the digest choose the shared row.
     return [prefix + b"l" + digest, prefix + b"e" + digest[:3]]
 
 
 def _note_stored(call: Call, script: Script, row: bytes) -> None:
+    """Note that `row` holds the script in the present generation, so that later calls need not read that row."""
     if row not in call.step.writes:  # the step's own write may never be committed
         script.generation = _generation(call)

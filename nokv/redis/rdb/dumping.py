@@ -1,4 +1,8 @@
-"""Reads the keys of all databases as one step sees them, with one page of rows in memory at a time. Pure."""
+"""Reads the keys of all databases as one step sees them, with one page of rows in memory at a time. Pure.
+
+A *step* reads one snapshot of the rows. A key's *head* is the row with its type, size and expiry, and a *space* is the
+set of rows that one database uses.
+"""
 
 from __future__ import annotations
 
@@ -30,13 +34,13 @@ def stored_keys(call: Call) -> Iterator[Key]:
         for entries in _pages(call, space):
             _fetch_small_collections(call, entries)
             for entry in entries:
-                call.step.moved_bytes = 0
+                call.step.moved_bytes = 0  # The limit on the bytes that a command reads starts again for each key.
                 yield stored_key(call, db, entry)
 
 
 def key_count(call: Call) -> int:
     """Return the number of stored keys, which includes those that have just expired."""
-    return sum(call.stored_counts(space)[0] for space in _spaces(call))
+    return sum(keys for keys, _expiring in map(call.stored_counts, _spaces(call)))
 
 
 def _spaces(call: Call) -> Sequence[Space]:
@@ -68,7 +72,7 @@ def _fetch_small_collections(call: Call, entries: list[Entry]) -> None:
         if scans and scans[-1].end == start:
             scans[-1] = scans[-1]._replace(end=end, limit=scans[-1].limit + limit)
         else:
-            scans.append(Scan(start, end, False, limit))
+            scans.append(Scan(start, end, reverse=False, limit=limit))
     if scans:
         source.fetch([], scans)
 
@@ -82,6 +86,7 @@ def stored_key(call: Call, db: int, entry: Entry) -> Key:
 
 
 def has_expiring_fields(call: Call) -> bool:
+    """Return True if any hash has a field with an expiry."""
     if call.version() < layout.EXPIRING_FIELDS_VERSION:
         return False
     for db, space in enumerate(layout.decode_catalog(call.step.get(layout.CATALOG))):
@@ -95,12 +100,14 @@ def has_expiring_fields(call: Call) -> bool:
 
 
 def _fields(call: Call, entry: Entry) -> Iterator[tuple[Any, ...]]:
+    """Yield (field, value) for each field of a hash, with its expiry time as a third item if it has one."""
     for field, value in _rows(call, entry, FIELDS):
         (at_ms,) = expiries(call, entry, [field])
         yield (field, value, at_ms) if at_ms else (field, value)
 
 
 def _items(call: Call, entry: Entry) -> Iterator[Any]:
+    """Return the contents of a key: the pages of a string, or the members of a collection."""
     if entry.kind == STRING:
         return (strings.read(call, entry, at, at + PAGE_BYTES) for at in range(0, entry.size, PAGE_BYTES))
     if entry.kind == HASH:
@@ -126,6 +133,7 @@ def _rows(call: Call, entry: Entry, tag: bytes) -> Iterator[Pair]:
 
 
 def _stream(call: Call, entry: Entry) -> Iterator[Any]:
+    """Yield a stream's messages, then its totals, and then its consumer groups."""
     stream = Stream(call, entry)
     for id_, fields in _rows(call, entry, MESSAGES):
         yield int.from_bytes(id_), layout.unpack(MESSAGE_FIELDS, fields)
