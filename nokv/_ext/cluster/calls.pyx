@@ -3,6 +3,16 @@
 A call gets one attempt in this way. If that has no effect, or its answer is unusual, the result is ALONE and the caller continues
 by itself through `Sender`, which retries. nokv/client/routing/batches.py sends the requests on an event loop, and
 nokv/client/direct.py on a caller's thread.
+
+From small to large, a `Call` is one caller's command, a `Request` has calls of one kind for one store, and a `CallBatch` has the
+requests of one message. Three more words come from the protocol (proto/nokv/pb/kv.proto):
+
+- A *step* is one operation of a transaction's commit in one region, such as locking its keys (nokv/mvcc/requests.py). A store
+  recognises a step that arrives twice, so the caller may repeat one whose result is UNSURE. It may not repeat a plain write.
+- A *group* is a list of commands that travel together. A request is sent as one group, the message `RegionCommands`. If it has
+  several steps, they are first wrapped in a single step of the kind GROUP, which is called a group of steps here.
+- *cluster-v3* is the set of formats that release 0.2.0 cannot read. It includes requests that span several regions of a store.
+  Each response says whether the cluster has switched it on. If not, the store may have misread a request.
 """
 
 cimport cython
@@ -18,7 +28,11 @@ from nokv._ext.cluster.protowire import decode_response, encode_request
 from nokv._ext.cluster.transaction import pack_step
 from nokv.errors import Corruption, Indeterminate, KeyLocked, UsageError
 
-cdef enum:                      # the values of `CallKind`; the code relies on this order: gets, other reads, writes, steps
+# The values of `CallKind`. Their order lets one comparison classify a call, here and in nokv/client/routing/batches.py:
+#   kind <= FOLLOWER_READ   it gets single keys
+#   kind >= WRITE           it changes data
+#   kind > WRITE            it is a step of a transaction
+cdef enum:
     READ, FOLLOWER_READ, SCAN, WRITE, STEP, LONE_STEP
 
 cdef enum:
@@ -48,13 +62,16 @@ class Marker(Enum):
 
 ALONE, UNSURE = Marker
 
-# The commands and results of each kind:
-#   READ           a list of keys -> their newest values, all from one instant
-#   FOLLOWER_READ  the same from a follower
-#   SCAN           (start, end, limit, flags) -> (pairs, more) of the newest data
-#   WRITE          (key, value or None) -> None
-#   STEP           (first key, packed step) -> the packed answer; with `key_regions`, a list of each
-#   LONE_STEP      the same for steps that may wait for a lock, and must not hold up those of other callers
+# The shape of `Call.command`, and of the call's result, depends on its kind:
+#   kind           command                        result
+#   READ           [key, ...]                     [value or None, ...], the newest values, all from one instant
+#   FOLLOWER_READ  as for READ                    as for READ, but from a follower
+#   SCAN           (start, end, limit, flags)     (pairs, more) of the newest data
+#   WRITE          (key, value), None to delete   None
+#   STEP           (first key, packed step)       the packed answer
+#   LONE_STEP      as for STEP                    as for STEP
+# A call of steps that has `key_regions` has a list of such commands instead, and gets a list of answers.
+# A LONE_STEP may wait for a lock, so it shares no request with the steps of other callers, which it would hold up.
 CallKind = IntEnum("CallKind", "READ FOLLOWER_READ SCAN WRITE STEP LONE_STEP", start=READ, module=__name__)
 
 
@@ -62,7 +79,7 @@ CallKind = IntEnum("CallKind", "READ FOLLOWER_READ SCAN WRITE STEP LONE_STEP", s
 cdef class Call:
     """One caller's command for the leader of `route`. `size` is its length in bytes."""
 
-    cdef readonly object kind, route, command
+    cdef readonly object kind, route, command   # the table above `CallKind` has the shapes of `command`
     cdef readonly tuple queue_key   # the store's address, and whether the call writes; reads do not wait for the syncs of writes
     cdef readonly Py_ssize_t size
     cdef public double deadline
@@ -90,6 +107,8 @@ def read_call(kind, find, list keys not None, double deadline):
         size += len(key)
     if not 0 < len(keys) <= TOGETHER_KEYS_MAX or size > WRITE_KEY_MAX:
         return None
+
+    # The first key chooses the store.
     first = find(keys[0])
     address = None if first is None else first.leader_address
     if not address:
@@ -97,6 +116,8 @@ def read_call(kind, find, list keys not None, double deadline):
     cdef Call call = Call.__new__(Call, kind, first, keys, size, deadline)
     if len(keys) == 1:
         return call
+
+    # The other keys may be in other regions that this store leads, but only for a READ.
     for key in keys:
         route = find(key)
         if route is not first:
@@ -149,7 +170,7 @@ cpdef list unpacked(data, Py_ssize_t count, bint partial):
 
 @cython.final
 cdef class Request:
-    """Calls of one kind that travel as one group of commands."""
+    """Calls of one kind that travel as one `RegionCommands`."""
 
     cdef readonly list calls
     cdef readonly object kind, route
@@ -174,6 +195,7 @@ cdef class Request:
 
     cdef bint add(self, Call call, double now) except -1:
         """Add a call of the same kind, and return False if it does not fit."""
+        # The request gets the earliest deadline, which must not cost the call with the latest one too much of its time.
         cdef double latest_deadline = max(self.latest_deadline, call.deadline)
         if latest_deadline - min(self.deadline, call.deadline) > min(REQUEST_SLACK_S, REQUEST_SLACK_FRACTION * (latest_deadline - now)):
             return False
@@ -185,6 +207,7 @@ cdef class Request:
             if key in self.keys:    # watchers must see each write as a version, so a request writes a key only once
                 return False
             self.keys.add(key)
+
         self.calls.append(call)
         self.size += call.size
         self.latest_deadline = latest_deadline
@@ -200,20 +223,24 @@ cdef class Request:
         cdef Call call
         cdef list commands = []
         for call in self.calls:
-            if self.code <= FOLLOWER_READ or call.key_regions:
+            if self.code <= FOLLOWER_READ or call.key_regions:      # the command is a list, of keys or of steps
                 commands += call.command
             else:
                 commands.append(call.command)
+
         if self.code <= FOLLOWER_READ:
             return pack_gets(commands)
         if self.code == WRITE:
             return pack_writes(commands)
         if self.code == SCAN:
             return pack_reads(commands)
+        # A single step for a single region needs no wrapping.
         if len(commands) == 1 and not self.spans_regions:
             _, packed_step = commands[0]
             return packed_step
-        # A group uses only its mutations, which hold the steps. The other fields are placeholders, and start_ts must not be 0.
+        # A group of steps uses only the argument `mutations`, whose (key, value) pairs are the (first key, packed step) of its
+        # members. The others are placeholders: flag=False, start_ts=1, ts=0, reader_ts=0, ttl_ms=0, primary=b"" and expiries={}.
+        # start_ts is 1 only because the encoding does not allow 0.
         return pack_step(STEP_GROUP, False, 1, 0, 0, 0, b"", commands, {})
 
     cpdef tuple key_regions(self):
@@ -223,17 +250,22 @@ cdef class Request:
         cdef Call call
         cdef list regions = []
         for call in self.calls:
+            # A call without `key_regions` is in the region of its route. It has one write or step, or a list of keys to get.
             regions += call.key_regions or [call.route.region.region_id] * (1 if self.write else len(call.command))
         return tuple(regions)
 
     cpdef list results(self, packed, bint partial):
-        """Return the result of each call from a reply. Raise Corruption if the reply is malformed."""
+        """Return the result of each call from a reply. Raise Corruption if the reply is malformed.
+
+        `partial` says that the store has reached the size limit of a reply, and has answered only the first keys."""
         if self.code <= FOLLOWER_READ:
             return self.values(packed, partial)
         if self.code == SCAN:
             return self.pages(packed)
-        if self.code != WRITE:
+        if self.code != WRITE:      # steps, which `commands` has wrapped unless there is only one
             return self.answers(packed) if self.spans_regions or len(self.calls) > 1 else [packed]
+
+        # Plain writes are applied together, and have one result: their number, or the lock that has stopped them all.
         done = unpacked(packed, 1, partial=False)[0]
         if done == len(self.calls):
             return [None] * len(self.calls)
@@ -288,11 +320,15 @@ cdef class Request:
         """Return the packed answer of one step of a group, or the marker for a step that has none."""
         if type(result) is bytes:
             return result
-        # None means that the store has left the step out. Across regions, any other result means that its outcome is unknown.
+        # None means that the store has left the step out, so it had no effect. Within one region, a group of steps is proposed
+        # as a whole: if its outcome is unknown, the whole reply is an error, which `failed` handles. Across regions, each region
+        # proposes its own part, and the others may succeed while one is in doubt. So only such a reply can mark single steps as
+        # unknown, which it does with a result that is neither an answer nor None (nokv/raftstore/kv/spanning_steps.py).
         return ALONE if result is None or not self.spans_regions else UNSURE
 
     def failed(self, error):
         """Return the result of each call after `error`. An exception among them is for the caller to raise."""
+        # Only a request that changes data can be in doubt: if its reply is missing (Indeterminate) or unreadable (Corruption).
         if not self.write or not isinstance(error, (Indeterminate, Corruption)):
             return [ALONE] * len(self.calls)        # one caller's mistake must not fail the others
         if self.code == WRITE:
@@ -313,11 +349,11 @@ cdef class Request:
 
 
 cpdef list requests_of(list calls, double now):
-    """Combine the calls of one queue: one request for each kind and region, or for all regions of a kind that spans."""
+    """Combine the calls of one queue: one request for each kind and region. READ and STEP calls combine across regions."""
     cdef Call call
     cdef Request request
     cdef list candidates, requests = []
-    cdef dict open_requests = {}
+    cdef dict open_requests = {}    # the requests that take more calls, by kind, or by (kind, region id)
     for call in calls:
         key = call.kind if call.code == READ or call.code == STEP else (call.kind, call.route.region.region_id)
         candidates = open_requests.get(key)
@@ -372,8 +408,10 @@ cdef class CallBatch:
             group.key_regions = request.key_regions()
             if self.write:
                 group.write = True
+                # In a read, `read_ts` is the timestamp to read at, and stays 0 here for the newest data. In a write, the same
+                # field is a lower bound: the store commits above it.
                 group.read_ts = after_ts
-                group.ts_reached = after_ts != 0
+                group.ts_reached = after_ts != 0    # the store need not ask a coordinator whether it is in the future
             else:
                 group.answer_bytes_max = answer_bytes_max
             groups.append(group)
@@ -390,11 +428,14 @@ cdef class CallBatch:
         if not (cluster_v3 or self.write):
             return False
         for reply in replies:
+            # 1. Find the request. A long reply comes in pieces, and only the last one goes on from here.
             number = <object>reply.request_id
             packed = self.collect_piece(reply) if reply.more or self.pieces else reply.results
             request = self.waiting.get(number)
             if reply.more or request is None:
                 continue
+
+            # 2. Divide the reply, or its error, among the calls.
             refusal = refusal_of(request, reply) if reply.error else None
             if refusal is not None:
                 results = request.failed(refusal)
@@ -403,9 +444,14 @@ cdef class CallBatch:
                 if self.write:
                     sender.seen_ts = reply.commit_ts
                 try:
+                    # In a reply, `read_ts` has another meaning than in a request. It is 0 unless the reply is partial,
+                    # and then it is the timestamp at which the rest could be read. Here the calls that lack values go
+                    # on ALONE instead.
                     results = request.results(packed, partial=reply.read_ts != 0)
                 except Corruption as error:
                     results = request.failed(error)
+
+            # 3. Wake the callers.
             request.deliver(results)
             del self.waiting[number]
         return True
