@@ -17,7 +17,9 @@ from nokv.errors import NoKVError
 __all__ = ["compact_with_progress"]
 
 POLL_S = 1.0
+"""The time between two readings of the counters."""
 ASK_S = 5.0
+"""The timeout of each request for an estimate or for counters."""
 
 
 def compact_with_progress(target: Target, selection: Selection, bounds: dict[str, bytes]) -> None:
@@ -47,14 +49,17 @@ class _Counters:
     """Compares the bytes that compactions have read with the size of the tables, in a directory or on all stores."""
 
     def __init__(self, target: Target, selection: Selection, bounds: dict[str, bytes]) -> None:
+        # The work to do is the selected data's share of all data, applied to the size of the tables.
         self._store = store = selection.store
         whole = sum(usage.size for usage in estimate(target, store, families_of(store), b"", ASK_S))
         part = estimate_selected(target, selection, bounds, ASK_S).size if bounds or selection.family else whole
+        # The stores to ask, or None for a directory.
         self._addresses = None if target.workdir is not None else _store_addresses(target)
         self._read_before, table_bytes = self._ask()
         self._total = round(table_bytes * part / max(whole, 1))
 
     def follow(self, line: ProgressLine, ended: threading.Event) -> None:
+        """Update the line until `ended` is set, and once more after that. This runs on its own thread."""
         is_last = False
         while not is_last:
             is_last = ended.wait(POLL_S)
@@ -72,6 +77,7 @@ class _Counters:
 
 
 def _store_addresses(target: Target) -> list[str]:
+    """Return the addresses of the stores that host at least one region."""
     from nokv.control_clients.blocking import ask_coordinators
 
     answer = ask_coordinators(target.coordinators, lambda coordinator: coordinator.stores(), current_tls(), ASK_S)

@@ -15,6 +15,7 @@ try:
 
     from nokv.local.topology import CoordinatorSection, StoreSection, Topology, load_scoped
 except ModuleNotFoundError as error:
+    # A missing module of NoKV itself is a bug. Any other means that the extra `server` is not installed.
     if (error.name or "").partition(".")[0] == "nokv":
         raise
     from nokv.cli.missing import exit_without_extra
@@ -69,10 +70,12 @@ def _catalog(topology: Topology) -> list[Row]:
 
 
 def _text(value: Any) -> str:
+    """Format one field for the format `simple`: a list with commas, and an empty string as "-"."""
     return ",".join(value) if isinstance(value, list) else str(value) or "-"
 
 
 def _print(rows: list[Row], form: str, field: str | None) -> None:
+    """Print the rows in the format `form`. With `field`, print only that field of each."""
     if field is not None:
         field = "work_dir" if field == "workdir" else field
         if rows and field not in rows[0]:
@@ -127,6 +130,7 @@ _command("catalog", _catalog, "List the initial replicas: store_id, region_id, p
 
 
 def run(argv: list[str] | None = None) -> int:
+    """Run `nokv-config` with these arguments, or with those of the process, and return its exit code."""
     from nokv.cli.main import run_command
 
     return run_command(config_query, argv, "nokv-config")

@@ -33,6 +33,7 @@ def wants_name(confirm: str) -> bool:
 
 
 def name_of(directory: str) -> str:
+    """Return the name that the user types to confirm a change of this directory: its last component."""
     return os.path.basename(os.path.abspath(directory))
 
 
@@ -59,6 +60,6 @@ def ask_name(name: str, confirm: str, effect: str = "") -> None:
             stop.add_note("nothing was changed")
             raise
         if not at_terminal():
-            note("")
+            note("")  # A piped answer is not echoed, so the line of the prompt is still open.
     if confirm != name:
         raise PreconditionFailed("not confirmed: nothing was changed", hint=f"--confirm {shlex.quote(name)}")

@@ -20,6 +20,7 @@ class Connection(NamedTuple):
 
 
 def connections_path() -> Path:
+    """Return the path of connections.toml, which need not exist."""
     return Path(os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config"), "nokv", "connections.toml")
 
 
@@ -38,7 +39,10 @@ def connection_names() -> list[str]:
 
 def connection_of(target: str) -> Connection:
     """Return the connection `@NAME`. Raise NotFound if there is none, and UsageError for a mistake in the file."""
-    path, name = connections_path(), target[1:]
+    path = connections_path()
+    name = target[1:]  # without the @
+
+    # 1. Find the table of this name.
     try:
         tables = _read_tables(path)
     except FileNotFoundError:
@@ -46,6 +50,8 @@ def connection_of(target: str) -> Connection:
         raise NotFound(f"no connection {target}, because {path} does not exist", hint=hint) from None
     if name not in tables:
         raise NotFound(f"{path} has no connection {name}", hint=f"it has {', '.join(tables) or 'none'}")
+
+    # 2. Check it. It must have `address`, may have `tls_dir`, and each value is a line of text.
     fields = tables[name]
     if not (
         isinstance(fields, dict)
@@ -55,8 +61,10 @@ def connection_of(target: str) -> Connection:
         raise UsageError(f"{path}: the connection {name} is malformed", hint=_EXAMPLE)
 
     def located(folder: str) -> str:
+        """Return the absolute path of a folder. A relative one starts at the folder of connections.toml."""
         return str(path.parent.absolute() / os.path.expanduser(folder))
 
+    # 3. An address that is not a URL is either HOST:PORT or a folder.
     address = fields["address"]
     if "://" not in address:
         address = f"nokv://{address}" if re.fullmatch(r"[^/]+:\d+", address) else located(address)

@@ -47,6 +47,8 @@ def main(data: str | None, directory: str, artifacts: str, keep: bool) -> int:
     base, folder = Path(directory).absolute(), Path(artifacts)
     check_artifacts(folder)
     clear(base)
+
+    # Run the demo. However it ends, stop its cluster unless --keep was given, and write the summary.
     summary = Summary("nokv demo", note)
     job = MigrationRun(base / "data", base / "cluster", summary, MigrationGoal())
     job.is_disposable = True
@@ -60,12 +62,14 @@ def main(data: str | None, directory: str, artifacts: str, keep: bool) -> int:
             write_summary(summary, folder)
         click.echo("\n" + summary_text(summary))
         note(f"\nwritten: {folder}/summary.json and summary.txt")
+
     if keep:
-        command, directory = _command(), quoted(job.directory)
-        click.echo(f"\nattach:  {command} scan --limit 5 --db {directory}")
-        click.echo(f"         {command} cluster status --db {directory}")
+        command = _command()
+        cluster = quoted(job.directory)
+        click.echo(f"\nattach:  {command} scan --limit 5 --db {cluster}")
+        click.echo(f"         {command} cluster status --db {cluster}")
         click.echo(f"         python: nokv.connect({job.running.coordinator_addresses})")
-        click.echo(f"stop:    {command} cluster down --db {directory}")
+        click.echo(f"stop:    {command} cluster down --db {cluster}")
     return 0 if summary.ok else 1
 
 

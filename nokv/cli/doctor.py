@@ -18,6 +18,7 @@ from nokv.local.checkup import OK, PROBLEM, Finding
 __all__ = ["doctor"]
 
 USUAL_ADDRESSES = ("127.0.0.1:2379", "127.0.0.1:2380", "127.0.0.1:20160")
+"""The default addresses of a coordinator, a meta-root and a store."""
 
 
 @click.command()
@@ -47,10 +48,13 @@ def doctor(
 
 
 def _subjects(target: Target, addresses: tuple[str, ...]) -> Iterator[tuple[str, Iterable[Finding]]]:
+    """Yield the name and the findings of each check. `addresses` are those of --addr."""
     local = None if target.directory is None else load_cluster(target.directory)
-    identities = list(filter(None, [current_tls_dir()]))
+    identities = list(filter(None, [current_tls_dir()]))  # the certificate folders to check
     yield "versions", checkup.versions()
     yield "limits", checkup.limits()
+
+    # A local cluster adds the ports that its stopped processes will need, and the certificate of each process.
     if local is not None:
         stopped = [record for record in local.records if not record.is_running]
         addresses += tuple(address for record in stopped for address in (record.address, record.metrics_address))
@@ -59,6 +63,7 @@ def _subjects(target: Target, addresses: tuple[str, ...]) -> Iterator[tuple[str,
         yield "ports", checkup.ports(addresses or USUAL_ADDRESSES, needed=bool(addresses))
     else:
         yield "ports", [Finding(OK, "no server is about to start; --addr checks one")]
+
     yield "clock", checkup.clock()
     if target.coordinators:
         yield "cluster", _health(target)
@@ -70,7 +75,9 @@ def _subjects(target: Target, addresses: tuple[str, ...]) -> Iterator[tuple[str,
 
 
 def _health(target: Target) -> Iterator[Finding]:
+    """Yield the cluster's problems, and compare its clock with this machine's."""
     view = cluster_view(target)
+    # The suggested commands belong to all problems together, so they are attached to the last one.
     for number, problem in enumerate(view["problems"], 1):
         yield Finding(PROBLEM, problem, "\n".join(view["next"]) if number == len(view["problems"]) else "")
     if view["healthy"]:
@@ -88,6 +95,7 @@ def _catching_errors(findings: Iterable[Finding]) -> Iterator[Finding]:
 
 
 def _text(payload: dict[str, Any]) -> str:
+    """Format the checks as a table, followed by each suggested command once."""
     checks = payload["checks"]
     rows = [(c["check"], "PROBLEM" if c["state"] == PROBLEM else c["state"], c["detail"]) for c in checks]
     steps = dict.fromkeys(f"next  {step}" for check in checks for step in check["next"].splitlines())

@@ -1,6 +1,8 @@
 """Converts a value to the text that `nokv edit` shows, and the edited text back to a value of the same shape. Pure.
 
 JSON is laid out token by token. Parsing and dumping it would change numbers and escapes that the user has not touched.
+
+A shape is the kind of data that a value seems to hold, such as text, an int or a JSON object (`shapes.py`).
 """
 
 from __future__ import annotations
@@ -16,38 +18,68 @@ from nokv.literal import parse_literal, quote_bytes
 
 __all__ = ["from_editable", "to_editable"]
 
+# One token of valid JSON, without the white space around it. The alternatives are, in this order: a string with its
+# escapes; an empty object; an empty array; one bracket, comma or colon; and a number, true, false or null. An empty
+# object or array counts as one token so that it stays on one line.
 _JSON_TOKEN = re.compile(rb'"(?:[^"\\]|\\.)*+"|\{\}|\[\]|[][{},:]|[^][{},:\s]+')
+_INDENT = b"  "
 
 
 def to_editable(value: bytes) -> bytes:
+    """Return the text to edit for a value. It always ends with a newline, as editors expect."""
     shape = value_shape(value)
-    if shape != TEXT and shape not in JSON_SHAPES.values():
+    is_json = shape in JSON_SHAPES.values()
+    if shape != TEXT and not is_json:
+        # The value is not readable as it is. Show it as a typed value, such as int(450), or else as quoted bytes.
         return (typed_text(value) or quote_bytes(value)).encode() + b"\n"
-    if shape != TEXT and _is_one_line(value):
+    if is_json and _is_one_line(value):
         return _indented(value) + b"\n"
+    # Text, and JSON that has its own layout, are shown unchanged.
     return value.removesuffix(b"\n") + b"\n"
 
 
 def from_editable(edited: bytes, old: bytes) -> bytes:
     """Return the value for the edited text of `old`. Raise UsageError if it has another shape."""
     shape = value_shape(old)
+
+    # 1. Remove what an editor may add by itself: a byte-order mark, and Windows line endings.
     edited = edited.removeprefix(codecs.BOM_UTF8)
     if b"\r" not in old:
         edited = edited.replace(b"\r\n", b"\n")
-    value = edited if old.endswith(b"\n") else edited.removesuffix(b"\n")
+
+    # 2. Convert the text to a value.
     try:
-        word = edited.decode().strip()
-        if shape in JSON_SHAPES.values():
-            json.loads(edited.decode(), parse_int=str)
-            value = _on_one_line(edited, like=old) if _is_one_line(old) else value
-        elif shape != TEXT:
-            typed = parse_typed(f"int({word})" if shape == INT and re.fullmatch(r"-?[0-9]+", word) else word)
-            value = parse_literal(word) if typed is None else typed
+        value = _parse(edited, old, shape)
     except (ValueError, RecursionError) as error:
         raise UsageError(f"the edited value is not {shape}: {error}") from None
-    if shape not in (TEXT, BYTES, value_shape(value)):
-        raise UsageError(f"the edited value is {value_shape(value)}, not {shape}")
+
+    # 3. Check its shape. Text and binary data have no structure to lose, so they may become anything.
+    may_change_shape = shape in (TEXT, BYTES)
+    new_shape = value_shape(value)
+    if new_shape != shape and not may_change_shape:
+        raise UsageError(f"the edited value is {new_shape}, not {shape}")
     return value
+
+
+def _parse(edited: bytes, old: bytes, shape: str) -> bytes:
+    """Reverse `to_editable`. `shape` is that of `old`. Raise ValueError if the text is not UTF-8, or not valid JSON."""
+    text = edited.decode()
+    if shape in JSON_SHAPES.values():
+        # This only checks the syntax. Integers stay strings, because `int` refuses those with thousands of digits.
+        json.loads(text, parse_int=str)
+        if _is_one_line(old):
+            return _on_one_line(edited, like=old)
+    elif shape != TEXT:
+        return _parse_word(text.strip(), shape)
+    # The text is the value, except for the final newline that `to_editable` may have added.
+    return edited if old.endswith(b"\n") else edited.removesuffix(b"\n")
+
+
+def _parse_word(word: str, shape: str) -> bytes:
+    """Parse a typed value, such as int(450), or quoted bytes. An int may also be written as bare digits."""
+    is_bare_int = shape == INT and re.fullmatch(r"-?[0-9]+", word)
+    typed = parse_typed(f"int({word})" if is_bare_int else word)
+    return parse_literal(word) if typed is None else typed
 
 
 def _is_one_line(document: bytes) -> bool:
@@ -55,20 +87,24 @@ def _is_one_line(document: bytes) -> bool:
 
 
 def _indented(document: bytes) -> bytes:
+    """Lay out valid JSON with each member or element on its own line."""
     parts, depth = [], 0
     for token in _JSON_TOKEN.findall(document):
         if token in (b"}", b"]"):
             depth -= 1
-            parts.append(b"\n" + b"  " * depth)
+            parts.append(b"\n" + _INDENT * depth)
         parts.append(b": " if token == b":" else token)
+        if token in (b"{", b"["):
+            depth += 1
         if token in (b"{", b"[", b","):
-            depth += token != b","
-            parts.append(b"\n" + b"  " * depth)
+            parts.append(b"\n" + _INDENT * depth)
     return b"".join(parts)
 
 
 def _on_one_line(document: bytes, *, like: bytes) -> bytes:
     """Remove the layout of a document. Its separators are followed by a space if `like` has such spaces."""
-    space = b"" if b"".join(_JSON_TOKEN.findall(like)) == like.strip() else b" "
+    is_compact = b"".join(_JSON_TOKEN.findall(like)) == like.strip()  # `like` has nothing between its tokens.
+    space = b"" if is_compact else b" "
     tokens = (token + space if token in (b",", b":") else token for token in _JSON_TOKEN.findall(document))
-    return b"".join(tokens) + like[len(like.rstrip()) :]
+    trailing_space = like[len(like.rstrip()) :]
+    return b"".join(tokens) + trailing_space

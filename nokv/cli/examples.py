@@ -7,6 +7,7 @@ from __future__ import annotations
 
 __all__ = ["epilog_of"]
 
+# The key is "module:attribute" of the command, without the package. Each example leaves out the word `nokv`.
 EXAMPLES = {
     "keys:get": ["get user:1 --db data", "get user:1 user:2 --db c"],
     "keys:exists": ["exists user:1 --db data"],
@@ -135,4 +136,6 @@ def epilog_of(home: str) -> str | None:
     found = EXAMPLES.get(home.rpartition(".")[2])
     if found is None:
         return None
-    return f"\b\nExample{'s' * (len(found) > 1)}:" + "".join(f"\n  nokv {example}" for example in found)
+    heading = "Examples" if len(found) > 1 else "Example"
+    # The character \b keeps click from rewrapping the paragraph.
+    return f"\b\n{heading}:" + "".join(f"\n  nokv {example}" for example in found)

@@ -21,6 +21,7 @@ _LABEL = re.compile(r" *(?:\S.{0,14}?  +|[a-z]+: )?")
 
 
 def columns() -> int:
+    """Return the width of the terminal in cells, but at least 20."""
     return max(shutil.get_terminal_size().columns, 20)
 
 
@@ -29,10 +30,12 @@ def width_of(text: str) -> int:
     text = click.unstyle(text) if "\x1b" in text else text
     if text.isascii():
         return len(text)
-    return sum(0 if unicodedata.combining(c) else 1 + (unicodedata.east_asian_width(c) in "WF") for c in text)
+    # A combining mark takes no cell, and a wide (W) or full-width (F) character takes two.
+    return sum(2 if unicodedata.east_asian_width(c) in "WF" else 1 for c in text if not unicodedata.combining(c))
 
 
 def padded(text: str, width: int) -> str:
+    """Append spaces until `text` occupies `width` cells."""
     return text + " " * (width - width_of(text))
 
 
@@ -54,6 +57,7 @@ def fit_text(text: str, width: int) -> str:
     """Wrap long lines, indented below their label. A line with a command is kept whole, so that it can be copied."""
     lines = []
     for line in text.split("\n"):
+        # A line stays whole if it fits, if it has colour codes, or if it has a `nokv` command with an option.
         if width_of(line) <= width or "\x1b" in line or re.search(r"\bnokv [a-z].* --", line):
             lines.append(line)
         else:
@@ -68,13 +72,16 @@ def fit_table(cells: Sequence[Sequence[str]], width: int) -> str:
     The last column wraps. If the table is still too wide, each row is printed as a record of names and values.
     """
     widths = [max(map(width_of, column)) for column in zip(*cells, strict=True)]
-    before = sum(widths[:-1]) + 2 * len(widths[:-1])
+    before = sum(widths[:-1]) + 2 * len(widths[:-1])  # the cells left of the last column, with gaps of two
     if before + min(widths[-1], LAST_COLUMN_MIN) > width and len(cells) > 1:
-        return "\n".join(line for row in cells[1:] for line in _record(cells[0], row, width))
+        header, *rows = cells
+        return "\n".join(line for row in rows for line in _record(header, row, width))
+
     lines = []
     for row in cells:
         head = "".join(padded(cell, room + 2) for cell, room in zip(row[:-1], widths, strict=False))
-        lines.append((head + ("\n" + " " * before).join(_wrapped(row[-1], max(width - before, 1)))).rstrip())
+        last_cell_lines = _wrapped(row[-1], max(width - before, 1))
+        lines.append((head + ("\n" + " " * before).join(last_cell_lines)).rstrip())
     return "\n".join([paint(lines[0], "faint"), *lines[1:]])
 
 
@@ -84,8 +91,9 @@ def _record(names: Sequence[str], row: Sequence[str], width: int) -> list[str]:
     for name, cell in zip(names[1:], row[1:], strict=True):
         if not cell:
             continue
-        first, *more = _wrapped(f"{name} {cell}", width - 2, 2)
+        first, *more = _wrapped(f"{name} {cell}", width - 2, indent=2)
         field = paint(name, "faint") + first[len(name) :]
+        # A field begins a new line if it is wrapped, or if it does not fit behind the previous one.
         if more or width_of(lines[-1]) + 2 + width_of(field) > width:
             lines += [f"  {line}" for line in (field, *more)]
         else:

@@ -40,6 +40,8 @@ def show_live(
 
     `sample` also returns whether the frame is the last one, and this function returns whether that point was reached.
     On a terminal, q and Ctrl-C also end the view, and the last frame stays on the screen.
+
+    `times` limits the number of frames. `plain` prints them one after another even on a terminal.
     """
     full_screen = not plain and sys.stdout.isatty() and sys.stdin.isatty() and os.environ.get("TERM") != "dumb"
     frame, last = "", False
@@ -56,15 +58,17 @@ def show_live(
                 elif _quits_before(due):
                     break
     except KeyboardInterrupt:
-        if not full_screen:
+        if not full_screen:  # On the full screen, Ctrl-C is an ordinary way to quit.
             raise
-    if full_screen:
+
+    if full_screen:  # Leaving the alternate screen has erased the last frame.
         click.echo(frame)
     return last
 
 
 @contextmanager
 def _whole_screen() -> Iterator[None]:
+    """Take over the terminal, with keys delivered at once. SIGTERM acts like Ctrl-C, so that it is restored."""
     before = termios.tcgetattr(sys.stdin)
     handler = signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
@@ -78,13 +82,17 @@ def _whole_screen() -> Iterator[None]:
 
 
 def _quits_before(due: float) -> bool:
-    while select.select([sys.stdin], [], [], max(due - time.monotonic(), 0))[0]:
+    """Wait until the monotonic time `due`. Return True at once if the user presses q or Ctrl-D, or input ends."""
+    while True:
+        readable, _, _ = select.select([sys.stdin], [], [], max(due - time.monotonic(), 0))
+        if not readable:
+            return False
         if os.read(sys.stdin.fileno(), 1) in (b"q", b"Q", b"\x04", b""):
             return True
-    return False
 
 
 def _screen(title: str, frame: str) -> str:
+    """Return the text that redraws the terminal: a title bar, and as much of the frame as fits."""
     width, height = shutil.get_terminal_size()
     right = f"  {time.strftime('%H:%M:%S')}  q quits"
     room = max(width - len(right), 1)
@@ -92,4 +100,4 @@ def _screen(title: str, frame: str) -> str:
     if len(lines) > height:
         lines[height - 1 :] = [paint(f"{len(lines) - height + 1:,} more lines", "faint")]
     fitted = (line if width_of(line) <= width else cut(click.unstyle(line), width) for line in lines)
-    return "\x1b[H\x1b[J" + "\n".join(fitted)
+    return "\x1b[H\x1b[J" + "\n".join(fitted)  # move the cursor to the top left, and erase the screen

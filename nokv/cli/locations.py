@@ -33,11 +33,15 @@ def resolve_target(text: str) -> Location:
     `@NAME` never yields such a path, so no command can create it. Raise NotFound if it leads nowhere."""
     if is_connection_name(text):
         return _resolve_name(text.rstrip("/"))
+
+    # "file:PATH" is a folder, unless a file really has that whole name.
     if text.startswith("file:") and not os.path.lexists(text):
         from nokv.client.address import directory_of
 
         if (path := directory_of(text)) is not None:
             return _folder(path)
+
+    # A URL always names servers. HOST:PORT does so unless a file has that name.
     if "://" in text or (re.fullmatch(r"[^/]+:\d+", text) and not os.path.exists(text)):
         return Location("coordinator", text)
     return _folder(text)
@@ -54,6 +58,7 @@ def use_target(text: str) -> Location:
 
 
 def _resolve_name(name: str) -> Location:
+    """Return the location of `@NAME`. An existing folder of that name wins over the connection, with a warning."""
     if os.path.isdir(name):
         warning = f"warning  using the folder {name}, not a named connection; write ./{name} if you mean the folder"
         click.echo(printable(warning), err=True)
@@ -67,5 +72,6 @@ def _resolve_name(name: str) -> Location:
 
 
 def _folder(path: str) -> Location:
+    """Return the location of a path, which is a local cluster if it has a cluster.json."""
     path = expand_home(path)
     return Location("directory" if os.path.isfile(os.path.join(path, "cluster.json")) else "workdir", path)

@@ -84,20 +84,22 @@ def man(words: tuple[str, ...], folder: str | None) -> int:
     if folder is not None:
         section = Path(folder, "man1")
         section.mkdir(parents=True, exist_ok=True)
-        for name, page in pages.items():
-            (section / f"{name}.1").write_text(man_page(*page), "ascii")
+        for name, (context, summary) in pages.items():
+            (section / f"{name}.1").write_text(man_page(context, summary), "ascii")
         click.echo(f"wrote {counted(len(pages), 'page')} to {section}")
         return 0
+
     name = "-".join(("nokv", *words))
     if name not in pages:
         raise NotFound(f"no command `{' '.join(words)}`", hint="nokv --help")
+    context, summary = pages[name]
     if not sys.stdout.isatty():
-        click.echo(man_page(*pages[name]), nl=False)
+        click.echo(man_page(context, summary), nl=False)
     elif shutil.which("man") is None:
-        click.echo(pages[name][0].get_help())
+        click.echo(context.get_help())
     else:
         with tempfile.TemporaryDirectory(prefix="nokv-man-") as scratch:
-            Path(scratch, f"{name}.1").write_text(man_page(*pages[name]), "ascii")
+            Path(scratch, f"{name}.1").write_text(man_page(context, summary), "ascii")
             return subprocess.call(["man", f"{scratch}/{name}.1"])
     return 0
 
@@ -120,7 +122,8 @@ def man_page(context: click.Context, summary: str) -> str:
     """Return the roff source of a command's man page."""
     command, name = context.command, context.command_path.replace(" ", "-")
     text = "\n\n".join(inspect.cleandoc(part or "") for part in (command.help, command.epilog))
-    description, *examples = re.split(r"\x08?\n*^Examples?:", text, flags=re.M)  # \x08 is click's \b
+    # Split at each heading "Example:" or "Examples:". \x08 is the \b that keeps click from rewrapping a paragraph.
+    description, *examples = re.split(r"\x08?\n*^Examples?:", text, flags=re.M)
     options = [p.get_help_record(context) for p in command.get_params(context) if isinstance(p, click.Option)]
     sections = {
         "NAME": [f"{_roff(name)} \\- {_roff(summary.rstrip('.'))}"],
@@ -132,6 +135,8 @@ def man_page(context: click.Context, summary: str) -> str:
         "EXIT STATUS": _terms(EXIT_CODES) if context.parent is None else [],
         "SEE ALSO": [".BR nokv\\-shell (1)" if name == "nokv" else ".BR nokv (1)"],
     }
+
+    # .TH is the title and .SH a section. .nh turns hyphenation off, and `.ad l` aligns the text to the left.
     lines = [f'.TH "{_roff(name.upper())}" 1 "" "NoKV {nokv.__version__}" "NoKV"', ".nh", ".ad l"]
     for title, body in sections.items():
         lines += [f".SH {title}", *body] if body else []
@@ -143,11 +148,13 @@ def _paragraphs(text: str) -> list[str]:
     lines = []
     for part in filter(str.strip, text.split("\n\n")):
         body = _roff(part.strip("\b\n"))
+        # .PP begins a paragraph. Lines between .nf and .fi are not refilled.
         lines += [".PP", ".nf", body, ".fi"] if "\b" in part else [".PP", body]
     return lines[1:]  # The section's heading begins the first paragraph.
 
 
 def _terms(terms: dict[str, str]) -> list[str]:
+    """Return the roff lines of a definition list, with each term in bold."""
     return [line for term, text in terms.items() for line in (".TP", f"\\fB{_roff(term)}\\fR", _roff(text))]
 
 
@@ -155,4 +162,5 @@ def _roff(text: str) -> str:
     """Escape the characters that roff would interpret or replace, so that commands can be copied from the page."""
     special = {"\\": "\\e", "-": "\\-", "'": "\\(aq", "`": "\\(ga", "~": "\\(ti", "^": "\\(ha"}
     escaped = "".join(special.get(c) or (c if c.isascii() else f"\\[u{ord(c):04X}]") for c in text)
+    # A line that begins with a dot would be a request. The invisible character \& before it prevents that.
     return re.sub(r"(?m)^\.", r"\\&.", escaped)

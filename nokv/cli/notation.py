@@ -3,6 +3,8 @@
 Scripts rely on literals in the output, and on an argument such as `(1, 2)` being text. Typed keys are therefore printed
 only on a terminal, and such an argument is a `Word` with two readings, between which the stored data decides
 (`selection.py`). `--typed` and `--no-typed` override both rules, and the prefixes `typed:` and `text:` do for one word.
+
+A typed key is a sequence of parts, and the stored form of each part begins with a tag, one byte that gives its type.
 """
 
 from __future__ import annotations
@@ -83,6 +85,7 @@ def key_text(key: bytes, *, limit: int = 0) -> str:
 
 def value_text(value: bytes, limit: int = 0, *, in_pipes: Callable[..., str] = format_literal) -> str:
     """Format a value. A terminal shows an int as `int(450)`, and quotes text that looks like one."""
+    # A stored int has eight bytes.
     if (len(value) == 8 or value.startswith(b"int(")) and sys.stdout.isatty() and typed_choice() is not False:
         return on_screen(value, limit)
     return in_pipes(value, limit=limit)
@@ -100,7 +103,7 @@ class Word(NamedTuple):
 
     plain: bytes
     typed: bytes | None = None
-    is_certain: bool = False  # `typed` holds whatever is stored
+    is_certain: bool = False  # the user means `typed`, so the stored data need not decide
     is_text: bool = False  # `plain` was written as text, not as bytes
 
     @property
@@ -108,6 +111,8 @@ class Word(NamedTuple):
         """True if this text, as a prefix, may begin typed keys by chance: ("amy",) is stored with the tag `s` first.
 
         A prefix such as `user:` or `file_` does not. It is more likely that binary keys under it only look typed."""
+        # Any text may follow the tags of a string (s) and of bytes (b). After the other tags, only a short word can
+        # match.
         tag = self.plain[:1]
         bytes_max = UUID_TEXT_BYTES_MAX if tag == b"u" else NUMBER_TEXT_BYTES_MAX
         if tag not in (b"s", b"b") and len(self.plain) > bytes_max:
@@ -131,7 +136,7 @@ def typed_reading(text: str, family: str | None) -> bytes | None:
     """Return the typed key that this text may stand for, whatever the options say, or None."""
     if is_uuid(text):
         return None if family in (None, PLAIN_NAME) else parse_typed(f"({text},)")
-    return _word(text, "key", None).typed if typed_end(text) == len(text) else None
+    return _word(text, "key", choice=None).typed if typed_end(text) == len(text) else None
 
 
 def value_word(text: str) -> Word:
@@ -145,17 +150,24 @@ def value_word(text: str) -> Word:
 def _word(text: str, what: str, choice: bool | None) -> Word:
     """Parse an argument. `choice` is that of --typed, and overrides the prefix `typed:` unless it is None."""
     body = text.removeprefix("typed:")
+
+    # The whole word is in the notation of typed keys, so it has both readings.
     if typed_end(body) == len(body):
         plain = body.encode("utf-8", "surrogateescape")
-        is_certain = body != text if choice is None else choice
+        has_prefix = body != text
+        is_certain = has_prefix if choice is None else choice
         try:
             return Word(plain, parse_typed(body), is_certain)
         except UsageError:
             if is_certain:
                 raise
-            return Word(plain)
+            return Word(plain)  # It only looks typed, like a date in a thirteenth month.
+
+    # After `typed:`, a quoted string is a literal with escapes.
     if text.startswith('typed:"') and text.endswith('"'):
         plain = parse_literal(body)
         return Word(plain, is_text=is_text(plain))
+
+    # Anything else is text, or bytes in a form such as hex:... or @file.
     plain = parse_bytes(text, what, stdin=what == "value")
     return Word(plain, is_text=plain == text.removeprefix("text:").encode("utf-8", "surrogateescape"))

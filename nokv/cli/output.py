@@ -3,6 +3,8 @@
 Every JSON document has `schema_version` and `kind`. Bytes are formatted by `nokv.literal`: as `{"b64": "...", "text":
 "..."}` in JSON and as literals in tables, so that no control character reaches a terminal. Results go to stdout and
 everything else to stderr. On a terminal, text is coloured (`theme.py`) and fitted to the width (`layout.py`).
+
+A host is a program that runs commands in its own process, such as the shell. It may print results itself (`host.py`).
 """
 
 from __future__ import annotations
@@ -105,7 +107,7 @@ def emit(kind: str, payload: _Row, output: str, human: Callable[[_Row], str]) ->
     if output == "table":
         click.echo(fitted(human(payload), sys.stdout))
         return
-    click.echo(json_text(kind, payload, 2 if output == "json" else None))
+    click.echo(json_text(kind, payload, indent=2 if output == "json" else None))
 
 
 def emit_rows(
@@ -123,6 +125,7 @@ def emit_rows(
     tail = {} if tail is None else tail
     if (host := current_host()) is not None and host.show_rows(kind, rows, output, tail):
         return 0
+
     count = 0
     write = sys.stdout.write
     if output == "table":
@@ -130,12 +133,14 @@ def emit_rows(
             write(harmless(human(row)) + "\n")
             count += 1
         return count
+
     head = {"schema_version": SCHEMA_VERSION, "kind": kind}
     if output == "jsonl":
         for row in rows:
             write(to_json({**head, **row}) + "\n")
             count += 1
         return count
+
     # The document is streamed, so the closing brace of `head` and the opening one of `tail` are cut off.
     write(json.dumps(head)[:-1] + ', "rows": [')
     for row in rows:
@@ -211,10 +216,12 @@ def raw_key_text(raw: bytes, *, limit: int = 0) -> str:
 
 
 def counted(number: int, noun: str) -> str:
+    """Format a number with its noun, such as "1 key" or "1,200 keys"."""
     return f"{number:,} {noun}" + ("" if number == 1 else "s")
 
 
 def size_text(size: float) -> str:
+    """Format a number of bytes in decimal units, such as "1.5 MB"."""
     for unit, factor in (("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
         if size >= factor:
             return f"{size / factor:,.1f} {unit}"
@@ -224,7 +231,7 @@ def size_text(size: float) -> str:
 def duration_text(nanoseconds: float) -> str:
     """Format a duration with three significant digits."""
     for unit, factor in (("µs", 1e3), ("ms", 1e6)):
-        if nanoseconds < 999.5 * factor:
+        if nanoseconds < 999.5 * factor:  # More would be rounded to 1000, which has four digits.
             return f"{nanoseconds / factor:.3g} {unit}"
     return f"{nanoseconds / 1e9:,.2f} s"
 

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 __all__ = ["TargetPath", "complete_connections", "data_directory", "interpret_paths"]
 
 DATA_DIRECTORIES = ("workdir", "directory", "seed")
+"""The names of the parameters that are the directory of a database or a cluster, and so accept `@NAME`."""
 
 
 def complete_connections(_ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[CompletionItem]:
@@ -55,6 +56,7 @@ class _DataDirectory(TargetPath):
     """The directory of a database, a server or a local cluster."""
 
     def convert(self, value: str | os.PathLike[str], param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        # click sets `resilient_parsing` during shell completion, when a name must not be resolved.
         if isinstance(value, str) and ctx is not None and not ctx.resilient_parsing:
             value = data_directory(value)
         return super().convert(local_path(value) if isinstance(value, str) and value else value, param, ctx)
@@ -81,7 +83,7 @@ def interpret_paths(command: click.Command) -> None:
     for param in command.params:
         if type(param.type) is click.Path:
             typed = _DataDirectory() if param.name in DATA_DIRECTORIES else _OtherPath()
-            vars(typed).update(vars(param.type))
+            vars(typed).update(vars(param.type))  # Keep its settings, such as `exists` and `dir_okay`.
             param.type = typed
     for subcommand in getattr(command, "commands", {}).values():
         interpret_paths(subcommand)

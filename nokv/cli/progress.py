@@ -36,9 +36,11 @@ class Stage:
     """Shown after the label, unless it is 0."""
 
     def text(self, now_s: float) -> str:
+        """Return the line to show: a bar if the total is known, the label, the amount, the time and the rate."""
         elapsed_s = now_s - self.began_s
         rate = (self.done - self.first) / max(elapsed_s, 1e-3)
         unit = "" if self.unit == "bytes" else f" {self.unit}"
+
         bar = ""
         parts = []
         if self.total:
@@ -47,6 +49,8 @@ class Stage:
             parts.append(f"{self._amount(self.done)} of {self._amount(total)}{unit}")
         elif self.done:
             parts.append(self._amount(self.done) + unit)
+
+        # The time left can be estimated only while the work advances, and has not exceeded the total.
         if rate > 0 and self.done <= self.total:
             parts.append(f"{seconds_text((self.total - self.done) / rate)} left")
         else:
@@ -79,14 +83,15 @@ class ProgressLine:
             stage.done, stage.total, stage.rows = done, total, rows
             stage.first = min(stage.first, done)  # If the work has started over, the rate must not become negative.
         else:
-            self._stage = Stage(label, unit, time.monotonic(), done, done, total, rows)
+            self._stage = Stage(label, unit, began_s=time.monotonic(), first=done, done=done, total=total, rows=rows)
             self._draw()
 
     def follow(self, label: str, rows: Iterable[Row], total: int) -> Iterator[Row]:
         """Yield the rows as one stage. `total` estimates the bytes of their keys and values."""
         done = 0
         for count, row in enumerate(rows, 1):
-            done += len(row[0]) + len(row[1])
+            key, value, _ = row
+            done += len(key) + len(value)
             self.update(label, done, total, rows=count)
             yield row
 
@@ -124,12 +129,14 @@ class ProgressLine:
                 self._show(cut(harmless(stage.text(time.monotonic())), columns() - 1))
 
     def _show(self, text: str) -> None:
+        """Overwrite the line, and erase what remains of the old one. The caller must hold `_drawing`."""
         if self.shown and self._stage is not None:
             sys.stderr.write(f"\r{text}\x1b[K")
             sys.stderr.flush()
 
 
 def seconds_text(seconds: float) -> str:
+    """Format a duration in seconds, from two minutes on in minutes, and from two hours on in hours."""
     if seconds < 120:
         return f"{seconds:.0f} s"
     return f"{seconds / 60:.0f} min" if seconds < 7200 else f"{seconds / 3600:.1f} h"

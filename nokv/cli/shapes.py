@@ -25,17 +25,22 @@ JSON_SHAPES = {b"{": "a JSON object", b"[": "a JSON array", b'"': "a JSON string
 
 
 def key_shape(key: bytes) -> str:
+    """Return the shape of a key: text, a tuple of certain types, an int, or else binary data."""
     if is_text(key):
         return TEXT
     parts = leading_parts(key)
-    if parts and parts[-1][1] == len(key):  # The last part ends where the key does.
-        return f"of the type ({', '.join(type(part).__name__ for part, _ in parts)})"
-    if is_text(key.translate(None, b"\t\r\n")):
+    if parts:
+        _, last_end = parts[-1]
+        if last_end == len(key):  # The whole key consists of typed parts.
+            return f"of the type ({', '.join(type(part).__name__ for part, _ in parts)})"
+    if is_text(key.translate(None, b"\t\r\n")):  # It is text except for tabs and line breaks.
         return TEXT
+    # An int is stored big-endian in eight bytes, plus 2**63. Only one below -2**56 begins with less than 0x7F.
     return INT if len(key) == 8 and key[0] >= 0x7F else BYTES
 
 
 def value_shape(value: bytes) -> str:
+    """Return the shape of a value: a kind of JSON, a pickle, or one of the shapes of keys."""
     if (shape := JSON_SHAPES.get(value.lstrip()[:1])) and _is_json(value):
         return shape
     shape = key_shape(value)
@@ -46,7 +51,7 @@ def value_shape(value: bytes) -> str:
 
 def _is_json(value: bytes) -> bool:
     try:
-        json.loads(value.decode(), parse_int=str)
+        json.loads(value.decode(), parse_int=str)  # `int` would refuse a number with thousands of digits.
     except (ValueError, RecursionError):
         return False
     return True
@@ -59,14 +64,20 @@ def shared_shape(shapes: Sequence[str]) -> str | None:
 
 def respelled(data: bytes, shape: str) -> str | None:
     """Return the word that gives `data` this shape, such as `int(450)` for `450`, or None if there is none."""
+    # Bytes can only be respelled as the text that shows them.
     if not is_text(data):
         return quote_text(format_key(data)) if shape == TEXT else None
     text = data.decode()
+
+    # For JSON, repair the usual slips: single quotes, and names without quotes as in {name: 1}. Any other text can
+    # still become a JSON string.
     if shape in JSON_SHAPES.values():
         with_quotes = re.sub(r"([{,]\s*)(\w+)(?=\s*:)", r'\1"\2"', text.replace("'", '"'))
         if value_shape(with_quotes.encode()) == shape:
             return with_quotes
         return quote_text(json.dumps(text, ensure_ascii=False)) if shape == JSON_SHAPES[b'"'] else None
+
+    # For a typed shape, try each notation until one gives that shape.
     quoted = quote_text(text)
     for word in (f"int({text})", f"date({quoted})", f"datetime({quoted})", f"({text},)", f"({quoted},)", text):
         try:

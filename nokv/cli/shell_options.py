@@ -28,7 +28,10 @@ EXAMPLES = "\b\nExamples:\n  nokv shell data\n  nokv shell nokv://10.0.0.1:2379 
 
 
 def shell_command(callback: Callable[..., int] | None, kind: type[click.Command] = click.Command) -> click.Command:
-    """Build the shell's command line. `callback` receives the parsed arguments."""
+    """Build the shell's command line. `callback` receives the parsed arguments.
+
+    `kind` is the class of the command.
+    """
     option, file = click.Option, click.Path(exists=True, dir_okay=False)
     formats = click.Choice(["table", "json", "jsonl"])
     parameters = [
@@ -49,7 +52,8 @@ def shell_command(callback: Callable[..., int] | None, kind: type[click.Command]
         ),
     ]
     settings = {"help_option_names": ["-h", "--help"]}
-    return click.version_option(nokv.__version__)(kind("nokv-shell", settings, callback, parameters, HELP, EXAMPLES))
+    command = kind("nokv-shell", settings, callback, params=parameters, help=HELP, epilog=EXAMPLES)
+    return click.version_option(nokv.__version__)(command)
 
 
 class _Launcher(click.Command):
@@ -62,7 +66,8 @@ class _Launcher(click.Command):
     def invoke(self, ctx: click.Context) -> Any:
         if not (ctx.params["target"] or ctx.params["db"]):
             raise click.UsageError("no target was given: name a directory or a coordinator's HOST:PORT", ctx)
+        # -P keeps the current directory out of the import path.
         os.execv(sys.executable, [sys.executable, "-P", "-m", "nokv_shell.main", *ctx.meta["nokv.shell.args"]])
 
 
-shell = shell_command(None, _Launcher)
+shell = shell_command(callback=None, kind=_Launcher)

@@ -54,12 +54,19 @@ def suggested_command(word: str, commands: Collection[str], paths: Iterable[tupl
 
     `paths` are the subcommands, such as ("backup", "restore"). They are read only for a word that no shell has."""
     word = word.lower().rstrip(";")
+
+    # 1. It may be a command of another shell.
     for line, words in FOREIGN_WORDS.items():
         if word in words.split():
-            return line if line.split()[0] in commands else None
+            command, *_ = line.split()
+            return line if command in commands else None
+
+    # 2. It may be a subcommand whose group was left out.
     if found := [" ".join(path) for path in paths if path[-1] == word]:
         return ", or ".join(found)
-    # A misspelling seldom has another first letter. A guessed verb often contains a command that does something else.
+
+    # 3. It may be misspelled. Only commands with the same first letter or about the same length are considered,
+    #    because a longer or shorter one that merely looks similar often does something else.
     return nearest(word, [name for name in commands if name[0] == word[:1] or abs(len(name) - len(word)) < 2])
 
 

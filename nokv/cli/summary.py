@@ -30,7 +30,10 @@ artifacts_option = click.option(
 def check_artifacts(artifacts: Path) -> None:
     """Raise UsageError if `write_summary` would replace a file that is not an earlier summary."""
     data, text = str(artifacts / "summary.json"), str(artifacts / "summary.txt")
-    if f'"kind": "{KIND}"'.encode() not in (read_part(OsFiles(), data, 0, 100) or b""):
+    # A summary names its kind in its first bytes. If summary.json is one, summary.txt is taken to be one too.
+    head = read_part(OsFiles(), data, start=0, size=100) or b""
+    is_summary = f'"kind": "{KIND}"'.encode() in head
+    if not is_summary:
         for path in filter(os.path.lexists, (data, text)):
             raise in_the_way(path)
 
@@ -43,7 +46,8 @@ def write_summary(summary: Summary, artifacts: Path) -> bool:
     if summary.is_repeated and _has_better(summary, artifacts):
         return False
     artifacts.mkdir(parents=True, exist_ok=True)
-    for name, text in (("summary.json", json_text(KIND, summary.as_dict(), 2)), ("summary.txt", summary_text(summary))):
+    texts = {"summary.json": json_text(KIND, summary.as_dict(), indent=2), "summary.txt": summary_text(summary)}
+    for name, text in texts.items():
         replace_file(str(artifacts / name), f"{text}\n".encode(), OsFiles())
     return True
 
@@ -57,6 +61,7 @@ def _has_better(summary: Summary, artifacts: Path) -> bool:
     now = summary.as_dict()
     if not earlier.get("ok") or os.path.realpath(earlier.get("workdir", "")) != os.path.realpath(now["workdir"]):
         return False
+    # The new summary adds nothing if its run has failed, has no digest of the data, or is the recorded run itself.
     return not now["ok"] or "digest_before" not in now or earlier.get("started_at") == now["started_at"]
 
 
@@ -64,12 +69,16 @@ def summary_text(summary: Summary) -> str:
     """Format the outcome, the stages, the digest of each replica, and the membership before and after."""
     outcome = "ok" if summary.ok else f"FAILED: {summary.error}"
     lines = [f"{summary.title}: {outcome} in {summary.as_dict()['duration_s']:.1f} s", ""]
+
+    # One row for each stage, with those of its details that fit into a cell.
     rows = []
     for stage in summary.stages:
         scalars = {name: value for name, value in stage["details"].items() if isinstance(value, str | int | float)}
         details = ", ".join(f"{name.replace('_', ' ')} {value}" for name, value in scalars.items())
         rows.append((stage["name"], "ok" if stage["ok"] else "FAILED", f"{stage['duration_s']:.2f}", details))
     lines.append(table(["stage", "result", "seconds", "details"], rows))
+
+    # The remaining facts exist only if the run has got far enough.
     digests = summary.facts.get("digests", {})
     if digests:
         shown = [

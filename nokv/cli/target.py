@@ -137,6 +137,7 @@ def given_tls_dir() -> str | None:
 
 
 def current_tls() -> Tls | None:
+    """Load the running command's certificate. Return None if it has none."""
     from nokv.rpc.tls import load_tls
 
     return load_tls(current_tls_dir())
@@ -214,12 +215,15 @@ def db_option(
         @functools.wraps(function)
         def resolve(*args: Any, db: str | None, **given: Any) -> Any:
             """Turn `--db` or NOKV_DB into the parameter of its kind, as if that kind's own option had been given."""
+            # 1. At most one option may name the target. NOKV_DB applies only if none does.
             named = [] if db is None else ["--db"]
             named += [_KINDS[kind].flags[0] for kind in kinds if given[kind] not in (None, ())]
             if len(named) > 1:
                 raise UsageError(f"{' and '.join(named)} exclude each other", hint="give one of them")
             if env and not named and not any(given[name] for name in unless):
                 db = os.environ.get("NOKV_DB") or None
+
+            # 2. Detect the kind of the target, and pass it as the parameter of that kind.
             if db is not None:
                 kind, value, _ = use_target(db)
                 if kind == "workdir" and kind not in kinds:
@@ -232,6 +236,7 @@ def db_option(
                 raise UsageError("no target was given", hint=f"name {wanted} with --db")
             return function(*args, **given)
 
+        # Declare the hidden option of each kind, and then `--db`.
         command: Any = resolve
         for kind in kinds:
             settings: dict[str, Any] = {"type": click.Path()}
@@ -282,7 +287,7 @@ def database_options(function: _F) -> _F:
 
     @functools.wraps(function)
     def collect(workdir: str | None, directory: str | None, coordinator: tuple[str, ...], **given: Any) -> Any:
-        return function(target=_target(workdir, directory, coordinator, None), **given)
+        return function(target=_target(workdir, directory, coordinator, family=None), **given)
 
     return cast(_F, db_option("workdir", "directory", "coordinator")(tls_option(collect)))
 
@@ -369,6 +374,7 @@ def open_target(
         except BaseException:
             db.close()
             raise
+
     from nokv.client.hold import HOLD_MS
     from nokv.transfer.cluster import ClusterRows
 
@@ -407,6 +413,7 @@ _UNITS_MS = {"ms": 1, "s": 1000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 
 def parse_duration_ms(text: str, option: str) -> int:
     """Convert a duration such as `500ms`, `90s` or `1h30m` to milliseconds. A number without a unit means seconds."""
+    # A duration is a sequence of terms. Each is a decimal number with a unit.
     number = r"\d{1,12}(?:\.\d{1,12})?"
     term = rf"({number})(ms|[smhd])"
     with_unit = f"{text}s" if re.fullmatch(number, text, re.ASCII) else text

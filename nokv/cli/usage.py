@@ -53,9 +53,14 @@ def estimate(
 ) -> list[FamilyUsage]:
     """Estimate the keys with this prefix, or those in the range `keys`, in each family.
 
-    Raise NotSupported if the target has no estimates."""
+    Raise NotSupported if the target has no estimates.
+
+    `families` maps names to ids. The usage is grouped by the next natural prefix after `prefix`.
+    """
     start, end = keys or (prefix, successor(prefix))
     usages = {name: FamilyUsage(name) for name in families}
+
+    # A directory is sampled here. Each sampled entry stands for `copies` entries of its size.
     if target.workdir is not None:
         from nokv.engine.live_sample import sample_live
 
@@ -63,6 +68,9 @@ def estimate(
         for name, key, value_bytes, copies in sample_live(store, ranges, lambda _, key: next_prefix(key, len(prefix))):
             usages[name].add(next_prefix(key, len(prefix)), copies, copies * (len(key) + value_bytes))
         return list(usages.values())
+
+    # A cluster's stores sample themselves. They report raw keys, in which a named family's id comes before the key, and
+    # `in_area` tells those from plain keys (nokv/keyspace.py).
     if store.mode != "cluster":
         raise NotSupported(f"{store.mode} does not estimate sizes")
     from nokv.maintenance.usage import cluster_usage
@@ -89,6 +97,7 @@ def refine(store: Any, estimates: list[FamilyUsage], prefix: bytes) -> list[Fami
     keys_left, bytes_left = SCANNED_KEYS_MAX, SCANNED_BYTES_MAX
 
     def spend(keys: int, size: int) -> bool:
+        """Take a page from the budget of all scans, and return False if that is exceeded."""
         nonlocal keys_left, bytes_left
         keys_left -= keys
         bytes_left -= size
@@ -97,7 +106,7 @@ def refine(store: Any, estimates: list[FamilyUsage], prefix: bytes) -> list[Fami
     usages = {usage.name: usage for usage in estimates}
     for usage in sorted(estimates, key=lambda usage: usage.size):
         if usage.keys <= keys_left and usage.size <= bytes_left:
-            scanned = scan_usage(store, usage.name, prefix, 0, spend)
+            scanned = scan_usage(store, usage.name, prefix, largest=0, advance=spend)
             # A scan that has run out of budget is only a lower bound, which may still beat the estimate.
             if scanned.exact or scanned.size > usage.size:
                 usages[usage.name] = scanned
@@ -112,15 +121,20 @@ def scan_usage(store: Any, name: str, prefix: bytes, largest: int, advance: Call
     reader = store if name == PLAIN.name else store.family(name)
     page_keys = page_bytes = 0
     for key, value in reader.scan(prefix=prefix):
+        # Count the key under its prefix. At the bound, only the larger half of the prefixes is kept.
         size = len(key) + len(value)
         group = next_prefix(key, len(prefix))
         if len(usage.prefixes) >= PREFIXES_MAX and group not in usage.prefixes:
             usage.prefixes = dict(heapq.nlargest(PREFIXES_MAX // 2, usage.prefixes.items(), key=itemgetter(1)))
         usage.add(group, 1, size)
+
+        # Keep the largest keys, in a heap whose top is the smallest of them.
         if len(usage.largest) < largest:
             heapq.heappush(usage.largest, (size, key))
         else:
             heapq.heappushpop(usage.largest, (size, key))
+
+        # Report each full page.
         page_keys += 1
         page_bytes += size
         if page_keys >= _PAGE_KEYS or page_bytes >= _PAGE_BYTES:
@@ -134,7 +148,8 @@ def scan_usage(store: Any, name: str, prefix: bytes, largest: int, advance: Call
 
 def count_with_progress(target: Target, selection: Selection, bounds: dict[str, bytes], timeout_s: float) -> int:
     """Return the number of keys within `bounds`, which are keywords of `scan`."""
-    done, total = 0, None
+    done = 0
+    total = None  # estimated once, when the count turns out to be long
     with ProgressLine() as line:
         if not line.shown:
             return int(selection.data.count(**bounds))
@@ -144,7 +159,7 @@ def count_with_progress(target: Target, selection: Selection, bounds: dict[str, 
             if done > UNSHOWN_KEYS_MAX:
                 if total is None:
                     total = _expected_keys(target, selection, bounds, timeout_s)
-                line.update("counting", done, total, "keys")
+                line.update("counting", done, total, unit="keys")
     return done
 
 

@@ -45,10 +45,12 @@ def locate(address: AddressLike, *, names_are_paths: bool = False) -> Address | 
         path = _path_in(address, names_are_paths)
     else:
         path = local_path(address) if isinstance(address, os.PathLike | bytes) else None
+
     if path is None:
         return parse_address(address)  # type: ignore[arg-type]
     if not is_local_cluster(path):
         return path
+    # The folder of a local cluster stands for the coordinators that it describes.
     folder = os.path.abspath(path)
     description = read_description(folder)
     return Address("nokv", coordinators_in(description, folder), tls_dir=client_tls_dir(description, folder))
@@ -61,12 +63,14 @@ def _path_in(text: str, names_are_paths: bool) -> str | None:
         return local_path(text if names_are_paths and os.path.isdir(text) else path)
     if ":" in text and re.fullmatch(r"[a-z]+://.+|[^/]+:\d+", text):  # a URL, or HOST:PORT
         return None
+    # It is surely a path if the caller says so, if it begins like one, or if the folder exists.
     if names_are_paths or text.startswith(("/", "./", "../", "~/")) or os.path.isdir(expand_home(text)):
         return local_path(text)
     if ":" in text or "," in text or not text.strip():
         return None  # It was probably meant as a list of servers, so `parse_address` should report what is wrong.
     if "/" in text:
         return local_path(text)
+    # A bare word could be a host without its port as well as a new directory.
     raise UsageError(
         f"{text!r} is not an address, and no folder has this name",
         hint=f"HOST:PORT for a cluster, or file:{text} for a new directory",

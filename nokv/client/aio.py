@@ -6,6 +6,9 @@ these classes.
 
 In a directory, a scan or a snapshot is fixed at its call. Here its timestamp arrives later, so each write first waits
 for the timestamps that are still missing (`fix_read_points`). Otherwise an earlier scan could see that write.
+
+A raw key is a key as the servers store it, which in a named family begins with the family's id (nokv/keyspace.py). A
+hold is a timestamp whose versions the cluster keeps (`hold.py`).
 """
 
 from __future__ import annotations
@@ -127,6 +130,7 @@ class AsyncWrites(AsyncReads):
             if value is None:
                 raise missing_key(key)
             expires_at_ms = (await backend.expiries(raw, raw + b"\0", hold, deadline)).get(raw)
+            # The key was found, so at least a millisecond is left.
             return None if expires_at_ms is None else max(expires_at_ms - hold.time_ms, 1)
 
         return await self._unambiguous(read, timeout_s)
@@ -201,6 +205,7 @@ class AsyncWrites(AsyncReads):
     async def _write_expecting(
         self, raw: bytes, value: bytes | None, expect: int, ttl_ms: int | None, timeout_s: Timeout
     ) -> int:
+        """Put a raw key, or delete it if `value` is None, if it has the version `expect`. Return its new version."""
         backend = self.backend
         expect = check_version(expect)
         try:
@@ -242,6 +247,7 @@ class AsyncWrites(AsyncReads):
             await fix_read_points(backend)
         if len(items) > 1:
             return await backend.put_whole(items, ttl_ms, deadline)
+        # A single pair is atomic on every server.
         await (backend.write(items, deadline) if ttl_ms is None else backend.put_expiring(items, ttl_ms, deadline))
         return True
 
@@ -516,6 +522,7 @@ class AsyncClient(AsyncWrites, AbsentMethods):
         if not isinstance(batch, WriteBatch):
             raise TypeError(f"write takes a WriteBatch, not {type(batch).__name__}")
         async with self.write_batch(timeout_s=timeout_s) as txn:
+            # Decode the batch, and repeat each operation in a transaction. `spaces` caches its families by id.
             spaces: dict[int, Keyspace] = {}
             _, operations = decode_batch(batch.payload(ANY_SEQUENCE)) if len(batch) else (0, [])
             for kind, family_id, key, stored in operations:

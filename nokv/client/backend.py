@@ -2,6 +2,11 @@
 
 It deals in raw keys that have been checked already. Transactions, snapshots, typed views and the blocking client are
 built on it, so they behave alike on every kind of server.
+
+A raw key is a key as the servers store it, which in a named family begins with the family's id (nokv/keyspace.py). A
+`Hold` is a timestamp to read at, whose versions the servers keep. A commit by value has no snapshot: it succeeds if the
+keys that were read still have the same values. A `ReadPoint` is the timestamp of a scan or snapshot, which may still be
+on its way.
 """
 
 from __future__ import annotations
@@ -114,7 +119,7 @@ class Backend(ABC):
         """The increments that wait for a transaction. The first increment creates this object."""
         self.unique_versions = False
         """True if versions are numbers that never come back, instead of counts that begin again after a delete."""
-        self._successors: list[Backend] = []
+        self._successors: list[Backend] = []  # see `successor`; a list, so that threads can add one without a lock
         register(self)
 
     @abstractmethod
@@ -295,6 +300,7 @@ class Backend(ABC):
         check_step_sizes(pairs)
         start = 0
         while start < len(pairs):
+            # A group has at least one pair, and ends at EXPIRING_AT_ONCE pairs or at EXPIRING_BYTES.
             size, end = 0, start
             while end < min(len(pairs), start + EXPIRING_AT_ONCE) and (end == start or size < EXPIRING_BYTES):
                 key, value = pairs[end]

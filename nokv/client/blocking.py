@@ -285,6 +285,7 @@ class BlockingWrites(BlockingReads, StoredMapping):
         return ClusterWatcher(self._live, self._live().run(begin()))
 
     def _atomically(self, step: Callable[[Any, Any], _T], sync: bool | None = None) -> _T:
+        """Run `step(transaction, family)` in a transaction that is repeated after a conflict."""
         return self._run(lambda txn: step(txn, self._inner), ATTEMPTS_MAX, timeout_s=None, isolation=None)
 
     def _begun(self, inner: AsyncClusterTransaction) -> ClusterTransaction:
@@ -293,7 +294,8 @@ class BlockingWrites(BlockingReads, StoredMapping):
         return ClusterTransaction(self._live, inner)
 
     def _run(self, function: Callable[[Any], _T], attempts_max: int, timeout_s: Timeout, isolation: Isolation) -> _T:
-        self._live()
+        """Run `function` in a transaction on the calling thread, and repeat it after a conflict."""
+        self._live()  # This raises Closed, and attaches the child of a fork to its own event loop.
         backend = self._inner.backend
         return Attempts(backend, backend.thread_queues, attempts_max, timeout_s, isolation).run(function, self._begun)
 
@@ -540,6 +542,8 @@ class ClusterClient(BlockingWrites, AbsentMethods):
             return  # Other unpickled copies still use the connections.
         if self._ticket is not None:
             withdraw(self._ticket)
+
+        # Only the caller that takes the thread away goes on to close the connections.
         with _attaching():
             thread, self._thread = self._thread, None
         if thread is None:
@@ -564,6 +568,8 @@ class ClusterClient(BlockingWrites, AbsentMethods):
         thread = self._thread
         if thread is not None and thread.pid == os.getpid():
             return thread
+
+        # The client is closed, or this is the first call after a fork.
         notice_fork()
         with _attaching():
             thread = self._check_open()
@@ -660,6 +666,7 @@ class ClusterTransaction(Wrapper, TransactionMethods):
         return _rows(self._live, start())
 
     def _replace(self, key: bytes, value: bytes, family: FamilyLike) -> None:
+        """Store a new value for `key`, and keep its expiry time."""
         expiry = self._live().run(self._inner._expiry_of(key, family))
         self._inner._replace(key, value, family, expiry)
 
@@ -732,6 +739,7 @@ def _attaching() -> threading.RLock:
 
 
 def _unpickled(ticket: Ticket, url: str, options: dict[str, Any]) -> ClusterClient:
+    """Return the client for a pickle. Copies with the same address and options share one object."""
     return shared_copy((url, *options.values()), ticket, None, lambda: ClusterClient(url, **options))
 
 

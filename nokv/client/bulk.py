@@ -25,8 +25,11 @@ __all__ = ["BulkLoad", "update_pairs"]
 SLICE_PAIRS, SLICE_BYTES = 2048, 256 << 10
 """A slice ends at one of these sizes. A store applies it without a pause, while the calls of other clients wait."""
 SLICES_UNDER_WAY_MAX = 4
-SAMPLED_KEYS, REGIONS_FOR_A_SLICE, JOINED_MAX = 32, 3, 8
-"""Each region gets a request of its own. So where the keys are scattered, up to `JOINED_MAX` slices are joined."""
+# Each region gets a request of its own, so a slice whose keys are scattered makes many small requests. Such slices are
+# joined: one for every REGIONS_FOR_A_SLICE regions that the first SAMPLED_KEYS keys are in, and at most JOINED_MAX.
+SAMPLED_KEYS = 32
+REGIONS_FOR_A_SLICE = 3
+JOINED_MAX = 8
 _IN_MEMORY = (list, tuple, dict)
 
 
@@ -39,7 +42,7 @@ def _slices_of(pairs: Pairs) -> Iterator[list[Pair]]:
 def update_pairs(other: Any, more: Mapping[str, Any]) -> tuple[Iterator[Any], bool]:
     """Return the pairs for these arguments of `update`, and True if they are few enough for one atomic write."""
     batches = update_batches(other, more)
-    first = list(islice(batches, 2))
+    first = list(islice(batches, 2))  # A second batch shows that the pairs do not fit into one.
     return chain.from_iterable(chain(first, batches)), len(first) < 2
 
 
@@ -106,8 +109,10 @@ class BulkLoad:
         joined, self._joined = self._joined, []
         pairs = list(chain.from_iterable(joined))
         values, under_way = dict(pairs), self._under_way
+        under_way_max = SLICES_UNDER_WAY_MAX if len(joined) == 1 else 2  # Joined slices are larger.
+        # Wait for the oldest slice while too many are under way, while it has ended, or while any shares a key.
         while (
-            len(under_way) >= (SLICES_UNDER_WAY_MAX if len(joined) == 1 else 2)
+            len(under_way) >= under_way_max
             or (under_way and under_way[0].written.done())  # so that its error ends the load early
             or not all(earlier.values.keys().isdisjoint(values.keys()) for earlier in under_way)
         ):
@@ -131,11 +136,14 @@ class BulkLoad:
         """End the slices that are under way, and make `error` say how far the load got.
 
         If `error` is a slice's refusal, and the outcome of another slice is unknown, raise that one's error instead."""
+        # 1. Wait for the slices. The outcome of each is None if it was written, and otherwise its error.
         tasks = [pending.written for pending in self._under_way]
         if not isinstance(error, Exception):  # Ctrl-C and cancellation do not wait for the stores.
             for task in tasks:
                 task.cancel()
         outcomes = await asyncio.gather(*tasks, return_exceptions=True)
+
+        # 2. The pairs before the first failed slice are surely stored. Any later one may be.
         for outcome in outcomes:
             if outcome is not None:
                 break
@@ -143,6 +151,8 @@ class BulkLoad:
         text = f"the first {self._stored:,} pairs are stored"
         if uncertain := sum(pending.pairs for pending in self._under_way):
             text += f", and any of the next {uncertain:,} may be"
+
+        # 3. An error from elsewhere, such as the iterable, gets a note. That of a slice gets a longer message.
         if not (isinstance(error, NoKVError) and error in outcomes):
             error.add_note(f"put_many: {text}")
             return

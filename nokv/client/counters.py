@@ -35,7 +35,10 @@ class Counters:
     async def increment(self, counter: Hashable, step: Step, run: Callable[[Step], Awaitable[Any]]) -> Any:
         """Return the result of `step` after its commit. `run` commits a step, and repeats it after a conflict.
 
-        A call that is cancelled before its transaction has begun has no effect. A later one may have."""
+        A call that is cancelled before its transaction has begun has no effect. A later one may have.
+
+        `counter` identifies the increments that may share a transaction.
+        """
         call = _Call(step, asyncio.get_running_loop().create_future())
         if counter not in self._waiting:
             self._waiting[counter] = []
@@ -46,8 +49,10 @@ class Counters:
         return await call.result
 
     async def _serve(self, counter: Hashable, run: Callable[[Step], Awaitable[Any]]) -> None:
+        """Commit the waiting increments of one counter, a transaction at a time, until none is left."""
         calls: list[_Call] = []
         try:
+            # A call whose future is done already has been cancelled by its caller.
             while calls := [call for call in self._waiting[counter] if not call.result.done()]:
                 self._waiting[counter] = []
                 for call, outcome in zip(calls, await _outcomes(calls, run), strict=True):
@@ -72,6 +77,7 @@ async def _outcomes(calls: list[_Call], run: Callable[[Step], Awaitable[Any]]) -
             try:
                 outcomes.append(await call.step(txn))
             except Exception as error:
+                # An error such as a conflict or a timeout concerns the whole transaction.
                 if isinstance(error, NoKVError) and not isinstance(error, UsageError | Corruption):
                     raise
                 outcomes.append(error)  # Its number or its codec is at fault, which does not concern the others.
@@ -80,7 +86,7 @@ async def _outcomes(calls: list[_Call], run: Callable[[Step], Awaitable[Any]]) -
     try:
         outcomes: list[Any] = await run(together)
     except NoKVError as error:
-        return [copy(error) for _ in calls]
+        return [copy(error) for _ in calls]  # Each caller adds its own traceback.
     except Exception as error:  # The callers must not wait forever.
         return [error] * len(calls)
     return outcomes

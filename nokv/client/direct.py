@@ -117,7 +117,11 @@ class DirectCalls:
             self._leave(connection)
 
     def _wait(self, connection: _Connection, call: Call) -> Any:
-        """Queue the call until another thread has sent it, or the connection is free."""
+        """Queue the call until another thread has sent it, or the connection is free.
+
+        Return what `send` returns.
+        """
+        # The batch under way is slow already, so the event loop is the faster way.
         if time.monotonic() - connection.used_s > WAIT_S:
             return NOT_SENT
         inbox: SimpleQueue[Any] = SimpleQueue()
@@ -126,12 +130,15 @@ class DirectCalls:
         try:
             connection.queue.append(call)
             while True:
+                # 1. If the connection is free and the call is still queued, this thread sends the next batch.
                 if connection.lock.acquire(blocking=False):
                     try:
                         if connection.take(call):
                             return self._send_batch(connection, call)
                     finally:
                         self._leave(connection)
+
+                # 2. Otherwise wait for the result, or for the news that the connection is free.
                 try:
                     result = inbox.get(timeout=timeout_s)
                 except Empty:
@@ -141,7 +148,7 @@ class DirectCalls:
                     continue
                 if result is not _CONNECTION_FREE:
                     return result
-        except BaseException:
+        except BaseException:  # After an interrupt, no other thread should send the call.
             connection.take(call)
             raise
 
@@ -194,11 +201,13 @@ class DirectCalls:
             # of the batch must get a result in any case.
             connection.hang_up()
             try:
+                # A store that was silent for this long probably hangs.
                 if isinstance(error, TimeoutError) and time.monotonic() - now >= HANGS_S and not self._closed:
                     self._thread.run(self._avoid(own))
             finally:
                 for number, request in waiting.items():
                     request.deliver(self._unanswered(request, error, number))
+            # A failure of the connection is in the results now. Anything else, such as Ctrl-C, is for the caller.
             if not isinstance(error, (OSError, StreamBroken)):
                 raise
         self.done += batch.done

@@ -14,7 +14,8 @@ __all__ = ["add_family", "read_catalog", "remove_family"]
 
 async def read_catalog(backend: Backend, read_ts: int, deadline: float) -> Catalog:
     """Return the catalog at `read_ts`, or the newest one if that is 0."""
-    return decode_catalog((await backend.read_keys([CATALOG_KEY], read_ts, deadline, False))[0])
+    (encoded,) = await backend.read_keys([CATALOG_KEY], read_ts, deadline, follower=False)
+    return decode_catalog(encoded)
 
 
 async def add_family(backend: Backend, name: str, deadline: float) -> Keyspace:
@@ -42,7 +43,8 @@ async def remove_family(backend: Backend, name: str, deadline: float) -> None:
 
 async def _check_unused(backend: Backend, space: Keyspace, hold: Hold) -> None:
     """Raise PreconditionFailed if a client of release 0.2.0 has written a key that this new family would take over."""
-    async for key, _ in backend.scan(Scan(*space.bounds(b"", b""), limit=1, values=False), hold, None):
+    low, high = space.bounds(b"", b"")  # the whole family
+    async for key, _ in backend.scan(Scan(low, high, limit=1, values=False), hold, timeout_s=None):
         raise PreconditionFailed(
             f"the key {key[:64]!r} begins with the prefix that families reserve",
             hint="with a client of release 0.2.0, get each such key, put it under another name and delete it",
@@ -53,14 +55,20 @@ async def _change(backend: Backend, edit: Callable[[Catalog], Keyspace | None], 
     """Commit an edit of the catalog, and return the result. `edit` returns the family to drop with it, if any."""
 
     async def attempt() -> Catalog:
+        # 1. Read the catalog in a new transaction.
         began_s = backend.deadlines.now()
         hold = await backend.begin(deadline)
         catalog = await read_catalog(backend, hold.timestamp, deadline)
+
+        # 2. Edit it in place. The key range of each new family must be empty.
         known = set(catalog.ids)
         dropped = edit(catalog)
         for name in catalog.ids.keys() - known:
             await _check_unused(backend, catalog.find(name), hold)
-        commit = Commit([(CATALOG_KEY, encode_catalog(catalog))], {}, hold, began_s, has_read=True)
+
+        # 3. Write it back, and delete the keys of a dropped family in the same commit.
+        writes = [(CATALOG_KEY, encode_catalog(catalog))]
+        commit = Commit(writes, expiries={}, hold=hold, began_s=began_s, has_read=True)
         if dropped is not None:
             commit = commit._replace(cleared=[dropped.bounds(b"", b"")], drops=True)
         await backend.commit(commit, deadline)

@@ -44,6 +44,7 @@ _makers: dict[weakref.ref[Inherited], int] = {}  # the process that has made eac
 
 def register(owner: Inherited) -> None:
     """Arrange that the child of a fork calls `owner.left_behind()`, and never frees `owner`."""
+    # The callback removes the entry when `owner` is freed.
     _makers[weakref.ref(owner, _makers.pop)] = os.getpid()
 
 
@@ -55,6 +56,8 @@ def notice_fork() -> None:
     pid = os.getpid()
     if _pid == pid:
         return
+
+    # Keep every object of another process alive forever, with a reference that is never released.
     owners = (reference() for reference, maker in _makers.copy().items() if maker != pid)
     inherited = [owner for owner in owners if owner is not None]
     if inherited:
@@ -67,6 +70,7 @@ def notice_fork() -> None:
 
 
 def _before_fork() -> None:
+    """Finish the lazy imports in the parent, if it has any client. See LAZY_MODULES."""
     if _makers:
         for name in (*LAZY_MODULES, "ctypes"):
             import_module(name)

@@ -1,4 +1,8 @@
-"""Finds the family that a caller means by a handle, a name or an id."""
+"""Finds the family that a caller means by a handle, a name or an id.
+
+A `Keyspace` translates the keys of one family to the raw keys that the cluster stores. The raw keys of all named
+families are in one range, the area, and begin with the family's id (nokv/keyspace.py).
+"""
 
 from __future__ import annotations
 
@@ -48,7 +52,7 @@ class BatchFamily(ForeignFamily):
     space: Keyspace
 
 
-_in_batches: WeakValueDictionary[int, BatchFamily] = WeakValueDictionary()
+_in_batches: WeakValueDictionary[int, BatchFamily] = WeakValueDictionary()  # by their one-byte numbers
 _batch_mutex = interrupt_safe(threading.Lock())
 
 
@@ -58,7 +62,7 @@ def family_of(backend: Backend, family: FamilyLike) -> Family:
         return backend.plain
     if isinstance(family, str):
         check_family_name(family)
-    space = getattr(family, "_space", family)
+    space = getattr(family, "_space", family)  # A handle has its keyspace. A name or an id stays as it is.
     if not isinstance(space, (Keyspace, str, int)):
         raise UsageError(f"{family!r} is not a family of a cluster", hint="pass db.family(name), or the name")
     return space
@@ -74,6 +78,8 @@ async def resolve(backend: Backend, family: Family, deadline: float, read_ts: in
     try:
         space = (await backend.catalog(read_ts, deadline)).find(family)
     except (NotFound, PreconditionFailed) as error:
+        # Give up if this was the newest catalog already. AmbiguousTimestamp is both a Conflict and a
+        # PreconditionFailed, and does not mean that the catalog is gone.
         if not read_ts or isinstance(error, Conflict):
             raise
         return await resolve(backend, family, deadline)
@@ -106,6 +112,8 @@ def batch_family(space: Keyspace) -> BatchFamily:
         for known in _in_batches.values():
             if (known.space.id, known.space.name) == (space.id, space.name):
                 return known
+
+        # Take the highest free number. The plain family has the id 0, and is always number 0.
         free = (number for number in range(255, FIRST_PROMOTED_ID - 1, -1) if number not in _in_batches)
         number = next(free, None) if space.id else 0
         if number is None:

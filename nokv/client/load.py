@@ -41,15 +41,22 @@ class ClientTimer:
     def submitted(self, address: str, request: RegionCommands) -> None:
         """Note when a request leaves, and how many operations it has."""
         commands = request.commands
-        count = check_writes(commands, b"", b"") if request.write else len(unpack_reads(commands, b"", b"")[0])
+        # Both functions also check the keys against a range, and empty bounds allow every key.
+        if request.write:
+            count = check_writes(commands, b"", b"")
+        else:
+            reads, _ = unpack_reads(commands, b"", b"")
+            count = len(reads)
         self._sent[address, request.request_id] = count, now()
 
     def received(self, address: str, replies: list[RegionReply]) -> None:
+        """Add the time since its request for each reply. One that comes in pieces counts at its last piece."""
         arrived = now()
         for reply in replies:
             sent = None if reply.more else self._sent.pop((address, reply.request_id), None)
             if sent is not None:
-                self.away.add(*sent, arrived)
+                operations, submitted = sent
+                self.away.add(operations, submitted, arrived)
 
 
 class ClusterLoad:
@@ -61,6 +68,7 @@ class ClusterLoad:
         self._value = value
 
     async def fill(self) -> None:
+        """Store the value under every key, so that each get finds it."""
         await self._client.put_many(dict.fromkeys(self._keys, self._value), atomic=False)
 
     async def clear(self) -> None:
@@ -78,7 +86,7 @@ class ClusterLoad:
             last = clock()
             while last < end:
                 key = rng.choice(keys)
-                began = now() if timer is not None else (0, 0)
+                began = now() if timer is not None else (0, 0)  # Without a timer, the clocks are not read.
                 if operation == "put":
                     await client.put(key, value)
                 elif await client.get(key) != value:

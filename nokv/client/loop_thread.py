@@ -77,6 +77,7 @@ class LoopThread:
 
         The caller must have checked that this loop belongs to its process."""
         if threading.get_ident() != self.ident:
+            # The coroutine either finishes here, or yields once in `on_loop`, and the event loop then resumes it.
             try:
                 coroutine.send(None)
             except StopIteration as done:
@@ -94,6 +95,7 @@ class LoopThread:
             coroutine.close()
 
     def _problem(self) -> Exception | None:
+        """Return the error for a caller that would wait forever: in a forked child, or on the loop itself."""
         if os.getpid() != self.pid:
             return Forked("the process forked after this connection was made", hint="connect in the child, too")
         if threading.current_thread() is self._thread:

@@ -30,6 +30,7 @@ class RangeRead:
         self._hash.update(value)
 
     def same_pairs(self, other: RangeRead) -> bool:
+        """Return True if both scans have read the same pairs. Only their digests are kept and compared."""
         return self._hash.digest() == other._hash.digest()
 
 
@@ -45,6 +46,7 @@ class ReadSet:
         self.ranges: list[RangeRead] = []
 
     def __bool__(self) -> bool:
+        """Return True if there is anything to check. A scan counts once it has yielded a pair or has ended."""
         return bool(self.values) or any(read.count or read.complete for read in self.ranges)
 
     def without(self, keys: Container[bytes]) -> ReadSet:
@@ -57,7 +59,10 @@ class ReadSet:
         return others
 
     def covers(self, key: bytes) -> bool:
-        """Return True if `key` was read, or is in the range of a scan."""
+        """Return True if `key` was read, or is in the range of a scan.
+
+        `in_area` is true for the keys of named families, which lie in one range between the plain keys.
+        """
         return key in self.values or any(
             read.low <= key and (not read.high or key < read.high) and in_area(key) == in_area(read.low)
             for read in self.ranges  # the bounds of a plain scan may enclose the families, which it does not read

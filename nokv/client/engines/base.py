@@ -1,4 +1,8 @@
-"""The base of the etcd and TiKV backends: it pages scans, groups writes and repeats attempts."""
+"""The base of the etcd and TiKV backends: it pages scans, groups writes and repeats attempts.
+
+An engine is one of those two databases. A lease is etcd's way to expire keys: a key that is attached to one is deleted
+when it ends.
+"""
 
 from __future__ import annotations
 
@@ -67,14 +71,14 @@ class EngineBackend(Backend):
     # -- rows with expiry times, for transfer -------------------------------------------------------------------------
     async def rows(self, low: bytes, high: bytes, timestamp: int) -> AsyncIterator[list[Row]]:
         """Yield pages of (key, value, expires_at_ms). No page is empty."""
-        async for page in self._forwards(Scan(low, high), timestamp, None):
+        async for page in self._forwards(Scan(low, high), timestamp, timeout_s=None):
             ends = await self._lease_ends({lease for _, _, lease in page if lease}, timestamp)
             yield [(key, value, ends.get(lease)) for key, value, lease in page]
 
     async def expiries(self, low: bytes, high: bytes, hold: Hold, deadline: float) -> dict[bytes, int]:
         expiries: dict[bytes, int] = {}
         if self.keeps_ttl:
-            async for page in self._forwards(Scan(low, high, values=False), hold.timestamp, None):
+            async for page in self._forwards(Scan(low, high, values=False), hold.timestamp, timeout_s=None):
                 ends = await self._lease_ends({lease for _, _, lease in page if lease}, hold.timestamp)
                 expiries.update((key, ends[lease]) for key, _, lease in page if lease)
         return expiries
@@ -83,7 +87,7 @@ class EngineBackend(Backend):
         """Return True if a key of [low, high) has a time to live."""
         if self.keeps_ttl:
             timestamp = await self.timestamp(self.deadlines.deadline(None))
-            async for page in self._forwards(Scan(low, high, values=False), timestamp, None):
+            async for page in self._forwards(Scan(low, high, values=False), timestamp, timeout_s=None):
                 if any(lease for _, _, lease in page):
                     return True
         return False
@@ -128,22 +132,27 @@ class EngineBackend(Backend):
 
         The servers limit an answer only by its number of rows, so the size of each page determines the next row count.
         """
+        # The cap lets `_backwards` read a part with one request: a page with a row to spare shows that the range ends.
         count = min(scan.limit or FIRST_PAGE_ROWS, REVERSED_AT_ONCE + 1)
         while not scan.high or scan.low < scan.high:
             try:
                 page = await self._read_range(scan._replace(limit=count), timestamp, self.deadlines.deadline(timeout_s))
-            except AnswerTooLarge:
+            except AnswerTooLarge:  # Ask again for fewer rows, unless a single one is too large.
                 if count == 1:
                     raise
                 count = max(1, count // 8)
                 continue
             if page:
                 yield page
-            if len(page) < count:
+            if len(page) < count:  # A page that is not full is the last one.
                 return
+
+            # Ask next for as many rows as would fill PAGE_BYTES, from just after the last key.
             size = sum(len(key) + len(value) for key, value, _ in page)
-            count = max(1, min(4 * count, PAGE_ROWS_MAX, count * PAGE_BYTES // (size + 1)))
-            scan = scan._replace(low=page[-1][0] + b"\0")
+            fitting = count * PAGE_BYTES // (size + 1)  # The 1 avoids a division by zero.
+            count = max(1, min(4 * count, PAGE_ROWS_MAX, fitting))
+            last_key, _, _ = page[-1]
+            scan = scan._replace(low=last_key + b"\0")
 
     async def _backwards(self, scan: Scan, timestamp: int, timeout_s: Timeout) -> AsyncIterator[list[Entry]]:
         """Yield pages in reverse key order, by cutting the range into parts in one forward pass and reading those.
@@ -178,6 +187,7 @@ class EngineBackend(Backend):
         await self._write_groups(pairs, dict.fromkeys(dict(pairs), expiry_after(now_ms(), ttl_ms)), deadline)
 
     async def _write_groups(self, writes: Sequence[Write], expiries: Mapping[bytes, int], deadline: float) -> None:
+        """Write one group after another. An error says how many writes have happened before it."""
         self._check(writes, expiries)
         done = 0
         try:

@@ -30,6 +30,8 @@ OPEN = b"\0"
 
 
 class EtcdBackend(EngineBackend):
+    """Implements the requests of `EngineBackend` with etcd's API. `Members` chooses the server for each."""
+
     mode = "etcd"
     group_keys = 128  # the default of --max-txn-ops
 
@@ -89,10 +91,11 @@ class EtcdBackend(EngineBackend):
         return [(record.key, record.value, record.lease) for record in answer.kvs]
 
     async def get_versioned(self, key: bytes, deadline: float) -> tuple[bytes | None, int]:
-        records, _ = await self._records([key] if key else [], 0, deadline)
+        records, _ = await self._records([key] if key else [], revision=0, deadline=deadline)
         return (records[0].value, self._version(records[0])) if records else (None, 0)
 
     def _version(self, record: pb.KeyValue) -> int:
+        """Return a key's version: the revision of its last write if versions are unique, or else etcd's count."""
         return record.mod_revision if self.unique_versions else record.version
 
     async def _lease_ends(self, leases: set[int], timestamp: int) -> Mapping[int, int]:
@@ -115,9 +118,12 @@ class EtcdBackend(EngineBackend):
         await self._write_if([], writes, expiries, deadline)
 
     async def commit(self, commit: Commit, deadline: float) -> None:
+        """Commit with one etcd transaction, on the condition that the written keys are as they were in the snapshot."""
         self._check(commit.writes, commit.expiries)
+
+        # 1. Read the revision that each key had in the snapshot, which is 0 for a missing key. "Not changed after the
+        #    snapshot" would also hold for a deleted key. A transaction that has read nothing needs no condition.
         keys = [key for key, _ in commit.writes] if commit.has_read else []
-        # "Not changed after the snapshot" would also hold for a deleted key, so the exact revisions are compared.
         before = dict.fromkeys(keys, 0)
         try:
             for start in range(0, len(keys), self.group_keys):
@@ -126,6 +132,8 @@ class EtcdBackend(EngineBackend):
                 before.update((record.key, record.mod_revision) for record in records)
         except PreconditionFailed:
             raise Conflict("etcd was compacted since this transaction began", hint=RUN_AGAIN) from None
+
+        # 2. Write if every key still has that revision. Otherwise name the first one that has changed.
         unchanged = [pb.Compare(key=key, target=pb.Compare.MOD, mod_revision=mod) for key, mod in before.items()]
         answer = await self._write_if(unchanged, commit.writes, commit.expiries, deadline)
         if not answer.succeeded:
@@ -145,8 +153,9 @@ class EtcdBackend(EngineBackend):
             condition = pb.Compare(key=key, target=pb.Compare.VERSION, version=expected)
         answer = await self._write_if([condition], [(key, value)], expiries, deadline)
         if not answer.succeeded:
-            raise wrong_version(key, next(map(self._version, _records_in(answer)), 0), expected)
-        if value is None:
+            actual = next(map(self._version, _records_in(answer)), 0)  # A missing key has no record, and version 0.
+            raise wrong_version(key, actual, expected)
+        if value is None:  # The key is missing now.
             return 0
         return answer.header.revision if self.unique_versions else expected + 1
 
@@ -170,7 +179,8 @@ class EtcdBackend(EngineBackend):
                 self._granted.clear()
                 raise Again(error) from None
             except NotSupported as error:
-                what = f"keys: {len(writes):,}, bytes: {request.ByteSize():,}, first key: {writes[0][0][:64]!r}"
+                first_key, _ = writes[0]
+                what = f"keys: {len(writes):,}, bytes: {request.ByteSize():,}, first key: {first_key[:64]!r}"
                 raise NotSupported(f"{error} ({what})", hint=error.hint) from None
 
         answer: pb.TxnResponse = await self._repeating(attempt, deadline)

@@ -58,7 +58,9 @@ _REFUSALS: tuple[tuple[str, type[NoKVError], str], ...] = (
 )
 """The etcd errors that a retry cannot fix: a part of etcd's message, our error class, and a hint."""
 _NOT_PROPOSED = ("no leader", "too many requests", "proposal dropped", "not supported for learner")
+"""Parts of the messages which prove that a write has not entered etcd's log, so that it may be repeated."""
 _OLD_TOKEN = ("invalid auth token", "revision of auth store is old", "revision in header is old")
+"""Parts of the messages after which the client must log in again."""
 
 
 class Members:
@@ -88,6 +90,8 @@ class Members:
         member = self._current
         sent = False
         loop = asyncio.get_running_loop()
+        # The time at which the next member is tried. A write that was sent waits until the deadline instead, because
+        # giving up would leave its outcome unknown.
         moves_on = deadline if len(self._hosts) == 1 else min(deadline, loop.time() + self._attempt_timeout_s)
         try:
             async with asyncio.timeout_at(moves_on):
@@ -104,6 +108,7 @@ class Members:
         return answer
 
     async def _metadata(self, member: int) -> list[tuple[str, str]]:
+        """Return the headers of a call. Log in first if there is a user name and no token yet."""
         metadata = [("hasleader", "true")]  # a partitioned member then refuses at once, and we try another
         if self._login.name:
             async with self._logging_in:
@@ -118,6 +123,8 @@ class Members:
         """
         details = error.details()
         message = f"etcd at {self._hosts[member]}: {details.removeprefix('etcdserver: ')}"
+
+        # 1. Failures that would be the same at every member. Only an old token is worth a retry.
         if is_oversize(details) and not wrote:
             return AnswerTooLarge(message)
         for words, kind, hint in _REFUSALS:
@@ -132,10 +139,14 @@ class Members:
             return Again(Unavailable(message))
         if "certificate verify failed" in details and len(self._hosts) == 1:
             return NotTrusted(message, hint="name etcd's CA in ca.crt of --tls-dir, or in SSL_CERT_FILE")
+
+        # 2. This member is at fault. Turn to the next, unless a concurrent call has done so already.
         if self._current == member:
             self._current = (member + 1) % len(self._hosts)
             if error.code() is StatusCode.DEADLINE_EXCEEDED:
                 self._attempt_timeout_s *= 2
+
+        # 3. Repeat the call, unless it is a write that may have happened.
         if any(words in details for words in _NOT_PROPOSED):
             return Again(Busy(message))
         if wrote:
@@ -148,6 +159,7 @@ class Members:
 
 
 def _system_context() -> ssl.SSLContext:
+    """Return the TLS settings for etcds:// without a certificate folder, which trust the system's authorities."""
     context = ssl.create_default_context()
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     context.options |= ssl.OP_NO_RENEGOTIATION

@@ -14,7 +14,8 @@ from nokv.pb import kv_pb2
 
 __all__ = ["Again", "Doubt", "Overtaking", "Round", "error_of", "results_of", "unanswered"]
 
-GROUPS_UNDER_WAY_MAX = 16  # the limit for one call
+GROUPS_UNDER_WAY_MAX = 16
+"""Maximum number of concurrent requests of one call. Each carries a group of commands for one region."""
 
 
 class Again(Exception):
@@ -60,6 +61,7 @@ class Round:
         self._limiter = asyncio.Semaphore(GROUPS_UNDER_WAY_MAX)
 
     async def run(self, act: Callable[[Route, list[int]], Awaitable[None]], route: Route, part: list[int]) -> None:
+        """Call `act` for the items of one region, whose positions are `part`. Record a failure instead of raising."""
         try:
             async with self._limiter:
                 if not self.failures:
@@ -81,7 +83,10 @@ class Overtaking:
         self._first: dict[bytes, int] = {}  # by key: the start_ts of the first lock that the call has met there
 
     def shows_in(self, error: NoKVError) -> bool:
-        """Return True if `error` names a key that an earlier attempt found locked by another transaction."""
+        """Return True if `error` names a key that an earlier attempt found locked by another transaction.
+
+        The first lock that is met on each key is recorded for that comparison.
+        """
         if not isinstance(error, KeyLocked):
             return False
         from nokv.mvcc.locks import decode_lock  # most programs never meet a lock
@@ -89,7 +94,8 @@ class Overtaking:
         assert isinstance(error.lock, tuple)
         key, record = error.lock
         start_ts = decode_lock(record).start_ts
-        return self._first.setdefault(key, start_ts) != start_ts
+        first_ts = self._first.setdefault(key, start_ts)
+        return first_ts != start_ts
 
 
 def error_of(reply: RegionReply) -> kv_pb2.RegionError | None:

@@ -2,6 +2,9 @@
 
 A program may run for longer than any machine of its cluster. The answers therefore name the present coordinators, and
 the client asks for them every REFRESH_S, even while it is idle.
+
+A hold asks the cluster to keep the versions at a timestamp for a while. The folder is the client's certificate folder,
+if `nokv cluster init` has written it. It also lists the coordinators, and the client keeps that list up to date.
 """
 
 from __future__ import annotations
@@ -143,6 +146,7 @@ class Coordinators:
 
     async def _learn(self, cluster_id: str, coordinators: list[str]) -> None:
         """Call these coordinators from now on, instead of those that were learned earlier."""
+        # The first answer that shows a need for refreshes starts them.
         if self._refresh is None and not self._is_closed and (self._tls is not None or len(coordinators) > 1):
             self._plan_refresh()
         if (cluster_id, coordinators) == self._recorded:
@@ -206,6 +210,7 @@ class Coordinators:
             request = copy.copy(request)
             request.relay = True
         try:
+            # Plain requests for new timestamps are frequent, and may use a stream. Everything else is a single call.
             if name == "GetTimestamp" and request.purpose == _FOR_READS and not (request.held or request.relay):
                 return await self._new_timestamps(address, request, timeout_s)
             call = method(self._channels.get(address), coordinator_pb2.DESCRIPTOR, "Coordinator", name)
@@ -224,6 +229,8 @@ class Coordinators:
             # Any other failure sends `Failover` on to the next coordinator, or to the one that this has named.
             reason = f"{address}: {error.code().name.lower().replace('_', ' ')}: {details}"
             return NotLeader(reason, address=trailers(error).get("nokv-leader", ""))
+
+        # An answer that names its cluster counts only if that is the cluster of this client.
         try:
             self._cluster.learn(answer.view.cluster_id if isinstance(answer, _ANSWERS_WITH_VIEW) else "")
         except WrongCluster as other:

@@ -64,7 +64,10 @@ class Deadlines:
 
     @types.coroutine
     def on_loop(self) -> Generator[None, None, None]:
-        """Move the rest of the call to the event loop, unless it runs there already."""
+        """Move the rest of the call to the event loop, unless it runs there already.
+
+        The bare `yield` returns control to `LoopThread.start_here`, which hands the coroutine to the event loop.
+        """
         if self.off_loop():
             yield
 
@@ -80,6 +83,7 @@ class Deadlines:
 
     def deadline(self, timeout_s: Timeout) -> float:
         """Return the deadline of a call that begins now."""
+        # The usual case skips the call of `timeout`.
         if timeout_s is None and self.timeout_s > 0 and not self.closed:
             return self.now() + self.timeout_s
         return self.now() + self.timeout(timeout_s)
@@ -101,6 +105,8 @@ class Deadlines:
         # An attempt that our own deadline has cut short says less than the answer before it.
         if earlier is not None and isinstance(cause, Unavailable) and self.now() >= deadline - TIMER_SLACK_S:
             raise earlier if isinstance(earlier, KeyLocked) else self.too_late(cause, earlier) from cause
+
+        # Pause only if the next attempt then has enough time left.
         pause_s = 0.0 if at_once else backoff.next_s()
         latest = deadline - min(pause_s, RETRY_S_MIN)  # the last time at which the next attempt may begin
         if self.now() + pause_s < latest:
@@ -108,6 +114,8 @@ class Deadlines:
             await asyncio.sleep(pause_s)
             if self.now() < latest:  # a busy event loop may wake the caller late
                 return
+
+        # There is no time for another attempt.
         if isinstance(cause, KeyLocked):  # The lock tells the caller more than a timeout would.
             raise cause
         raise self.too_late(cause) from cause
@@ -131,6 +139,7 @@ class Deadlines:
         return kind(message, hint=(earlier and earlier.hint) or cause.hint or self._hint)
 
     def check_open(self) -> None:
+        """Raise Closed if the client is closed, or Forked if it belongs to the parent process."""
         if self.closed:
             self.check_process()
             raise Closed("the client is closed")

@@ -43,8 +43,12 @@ class FollowerReads:
     def choose(self, route: Route, read_ts: int) -> Replica | None:
         """Return a follower that may be able to answer, or None if only the leader can."""
         region = route.region
+        # A follower may read at a timestamp only after the leader has served it (see `fixed`). A `read_ts` of 0, for
+        # the newest data, always passes.
         if route.leader is None or read_ts > self._fixed.get(region.region_id, 0):
             return None
+
+        # Choose at random among the other voters that have an address and are not in a cooldown.
         now = asyncio.get_running_loop().time()
         candidates = []
         for peer in region.peers:
@@ -63,8 +67,11 @@ class FollowerReads:
         region = route.region
         left = deadline - asyncio.get_running_loop().time()
         request = commands_to(region, store_id, commands, left)
-        request.answer_bytes_max, request.follower = answer_bytes, True
-        request.read_ts, request.ts_reached = read_ts, read_ts != 0  # the leader has already served this timestamp
+        request.answer_bytes_max = answer_bytes
+        request.follower = True
+        request.read_ts = read_ts
+        request.ts_reached = read_ts != 0  # the leader has already served this timestamp
+
         stream = self._pool.stream(address)
         replica_id = region.region_id, store_id
         try:
@@ -85,6 +92,7 @@ class FollowerReads:
     def _start_cooldown(self, replica_id: tuple[int, int]) -> None:
         """Avoid the follower of a (region, store) for LEFT_OUT_S, or for twice as long as the last time."""
         now = asyncio.get_running_loop().time()
+        # The default is half of the first pause, because it is doubled below.
         until, pause_s = self._cooldowns.get(replica_id, (0.0, LEFT_OUT_S / 2))
         if until <= now:  # otherwise this failure belongs to a request from before the pause
             pause_s = min(2 * pause_s, LEFT_OUT_MAX_S)

@@ -35,7 +35,10 @@ class Locator:
     async def partition(
         self, items: Sequence[Write], positions: Iterable[int], deadline: float, backoff: Backoff, before: bytes | None
     ) -> list[tuple[Route, list[int]]]:
-        """Divide the positions by region, into groups that fit into one message. See `Sender.everywhere`."""
+        """Divide the positions by region, into groups that fit into one message. See `Sender.everywhere`.
+
+        With `before`, as in a reverse scan, the item goes to the region just below that key.
+        """
         partition, cache = Partition(items, positions, GROUP_COMMANDS_MAX, GROUP_BYTES_MAX), self._cache
         while (key := partition.next_unrouted()) is not None:
             route = cache.find(key) if before is None else cache.find_before(before)
@@ -90,8 +93,11 @@ class Locator:
         if (known := self._cache.find_before(before)) is not None:
             return known
         self._stats["route_lookups"] += 1
+
+        # List the routes from `low` on, a page at a time, until one reaches `before` or the end of all keys.
         position = low
         while True:
+            # The upper bound keeps one more byte, so that it stays above the lower one when both are cut.
             bounds = position[:LOOKUP_BYTES], before[: LOOKUP_BYTES + 1]
             routes = await self._control.routes(*bounds, self._deadlines.left(deadline))
             for route in routes:

@@ -3,6 +3,8 @@
 A transaction that is refused at its commit has cost the stores its reads, and perhaps locks. So the excess waits before
 its first read instead, and is refused there. Only reads and commits take room. The program's own code between them
 takes none, so transactions that are slow, or that wait for each other, hold nobody up.
+
+Room is a share of a throttle's window, which is the number of bytes that may be under way to a store (`throttle.py`).
 """
 
 from __future__ import annotations
@@ -36,7 +38,7 @@ class Pacing:
     def commit_failed(self, keys: Iterable[bytes]) -> None:
         """Begin to pace the stores of these keys that are overloaded."""
         for address in self._leaders_of(keys):
-            throttle = self._sender.throttles.get((address, True))
+            throttle = self._sender.throttles.get((address, True))  # the throttle for its writes
             if throttle is not None and throttle.has_answered and address not in self.stores:
                 self.stores[address] = PacedStore(address, self._sender.pool.clock)
 
@@ -75,13 +77,15 @@ class PacedStore:
     def __init__(self, address: str, clock: WaitClock) -> None:
         self._clock = clock
         self._throttle = Throttle(address, write=True)
-        self._throttle.answered(0, 0, 0)  # The store is known to be overloaded, and refusals should say so.
+        # The store is known to be overloaded, and refusals say so only after a first answer.
+        self._throttle.answered(SIZE, waited_s=0, delay_s=0)
         self._loop = asyncio.get_running_loop()
         self._held_s = self._loop.time()  # when a transaction last had to wait
         self._commits = 0  # the number that are under way
 
     @property
     def is_needed(self) -> bool:
+        """False once no transaction has had to wait for CALM_S."""
         return self._loop.time() - self._held_s < CALM_S
 
     async def admit(self, deadline: float) -> None:
@@ -94,11 +98,12 @@ class PacedStore:
             raise
 
     def has_read(self) -> None:
+        """Give back the room that `admit` has taken, in the next iteration of the event loop."""
         self._loop.call_soon(self._end_read)  # A commit that follows at once takes the room over.
 
     def _end_read(self) -> None:
         if not self._commits:  # Transactions that only read must widen the window too.
-            self._throttle.answered(SIZE, 0, 0)
+            self._throttle.answered(SIZE, waited_s=0, delay_s=0)
         self._throttle.leave(SIZE)
 
     @contextlib.contextmanager
@@ -111,4 +116,5 @@ class PacedStore:
                 yield
             finally:
                 self._commits -= 1
-                self._throttle.answered(SIZE, max(self._clock.now() - began_s - USUAL_S, 0), 0)
+                waited_s = max(self._clock.now() - began_s - USUAL_S, 0)
+                self._throttle.answered(SIZE, waited_s, delay_s=0)

@@ -72,6 +72,9 @@ class Backoff:
         self._cap_ms = cap_ms
 
     def next_s(self) -> float:
+        """Return the next wait in seconds, and double the limit for the one after it."""
         limit_us = self._limit_ms * 1000
         self._limit_ms = min(self._cap_ms, self._limit_ms * 2)
-        return (limit_us // 2 + self._randrange(limit_us // 2 + 1)) / 1_000_000
+        half_us = limit_us // 2
+        jitter_us = self._randrange(half_us + 1)  # from 0 to `half_us`, inclusive
+        return (half_us + jitter_us) / 1_000_000

@@ -36,6 +36,7 @@ class Route:
         """Return (store id, address) of the voters whose address is known, with the leader first."""
         peers = [peer for peer in self.region.peers if peer.role is PeerRole.VOTER]
         if self.leader is not None:
+            # Move the leader to the front. The cached region may not list it as a voter yet.
             peers.sort(key=lambda peer: peer.store_id != self.leader.store_id)  # type: ignore[union-attr]
             if not peers or peers[0].store_id != self.leader.store_id:
                 peers.insert(0, self.leader)
@@ -74,6 +75,8 @@ class RouteCache(SortedRoutes):
 
         A region's range changes only with its version, and its peers change only with its conf_version."""
         region = route.region
+
+        # 1. Find the routes that overlap the new one, and refuse it if any of them is newer.
         first = max(0, bisect_right(self._starts, region.start_key) - 1)
         last = bisect_left(self._starts, region.end_key) if region.end_key else len(self._starts)
         overlapped = [index for index in range(first, last) if self._routes[index].region.overlaps(region)]
@@ -85,11 +88,15 @@ class RouteCache(SortedRoutes):
                 return False
             if known.region_id != region.region_id and known.epoch.version > region.epoch.version:
                 return False
+
+        # 2. Drop them, and any other route of the same region.
         for index in reversed(overlapped):
             del self._starts[index], self._routes[index]
         if (stale := self.by_id(region.region_id)) is not None:
             self._drop(stale)
         self._aside.pop(region.region_id, None)
+
+        # 3. Insert the route. A full cache starts over.
         if len(self._routes) + len(self._aside) >= ROUTES_MAX:
             self._aside.clear()
             self._starts.clear()
@@ -100,6 +107,7 @@ class RouteCache(SortedRoutes):
         return True
 
     def invalidate(self, region_id: int) -> None:
+        """Forget the route of a region, so that the next call looks it up."""
         if (route := self.by_id(region_id)) is not None:
             self._drop(route)
 
@@ -112,7 +120,8 @@ class RouteCache(SortedRoutes):
     def restore(self) -> None:
         """Use the routes again that were set aside, except where newer ones have arrived."""
         while self._aside:
-            self.insert(self._aside.popitem()[1])
+            _, route = self._aside.popitem()
+            self.insert(route)
 
     def avoid_store(self, store_id: int, *, but: int = 0) -> None:
         """Try another voter first in every region that this store led, except in the region `but`."""
@@ -138,7 +147,10 @@ class RouteCache(SortedRoutes):
         routes = []
         for region in regions:
             if (aside := self._aside.get(region.region_id)) is not None and aside.region.epoch > region.epoch:
-                continue
+                continue  # The store's report is older than the route that was set aside.
+
+            # The report has no addresses and no leader. Take them from the routes that the region replaces: after a
+            # split or a merge, the same store probably leads.
             addresses: dict[int, str] = {}
             leader = None
             for route in chain(self._aside.values(), self._routes):

@@ -138,7 +138,8 @@ class Sender:
             parts = await self._locator.partition(items, remaining, deadline, backoff, before)
             outcomes = Round()
             if len(parts) == 1:
-                await outcomes.run(act, *parts[0])
+                route, part = parts[0]
+                await outcomes.run(act, route, part)
             else:
                 await asyncio.gather(*(outcomes.run(act, route, part) for route, part in parts))
 
@@ -417,6 +418,7 @@ class Sender:
         verdict = judge(error.kind, error.message, write=write)
         if verdict.action is Action.FAIL:
             return verdict.error
+        # The remaining actions all repeat the attempt, and differ in what they learn for the next one.
         if verdict.action is Action.LEADER:
             named = error.not_leader.leader
             if error.HasField("not_leader") and named.peer_id:

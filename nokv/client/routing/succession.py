@@ -4,7 +4,7 @@ Silence alone proves nothing: the store may only be slow, and a write that is gi
 the other voters have another leader, the silent store can no longer commit anything. It belongs to one event loop.
 
 If only this client cannot reach the store, the other voters elect no leader. The client then asks one of them to get
-the leaderships of that store.
+the leaderships of that store. This is called a hand-over.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ ASK_S = 1.0
 PAUSE_S = 0.15
 """The time between two rounds of questions about one region."""
 REACH_S = 0.5
-"""A store is out of reach if a new connection to it takes this much longer than three to another store."""
+"""A store is out of reach if connecting to it takes this long, plus three times as long as to another store."""
 
 
 class Succession:
@@ -68,7 +68,8 @@ class Succession:
         addresses = dict(route.candidates())
         address = addresses.pop(store_id, "")
         if address and addresses:
-            self._hand_overs_begun += 1  # The voters take turns, because some may be out of reach too.
+            # Choose the voter that takes over. The voters take turns, because some may be out of reach too.
+            self._hand_overs_begun += 1
             other = sorted(addresses)[self._hand_overs_begun % len(addresses)]
             request = kv_pb2.HandOverRequest(from_store_id=store_id, to_store_id=other)
             task = asyncio.get_running_loop().create_task(self._hand_over(request, address, addresses[other]))
@@ -96,6 +97,7 @@ class Succession:
         now = asyncio.get_running_loop().time
         began = now()
         reaches = self._pool.reaches
+        # The time that the other store takes shows how fast the network is, and extends the timeout for the silent one.
         if await reaches(other_address, 2 * ASK_S) and not await reaches(address, REACH_S + 3 * (now() - began)):
             with contextlib.suppress(NoKVError):  # The store is down, or the cluster or our role does not allow it.
                 await self._pool.call(other_address, "HandOver", request, ASK_S)
@@ -119,6 +121,7 @@ class Succession:
             reply, _ = await self._pool.stream(address).submit(request, deadline=deadline)
         except (Busy, Silent, StreamBroken):
             return None
+        # A store that answers is the leader itself. One that refuses may name the leader.
         if not reply.error or (error := error_of(reply)) is None:
             return route.region.peer_on(store_id)
         names_leader = error.HasField("not_leader") and error.not_leader.leader.peer_id

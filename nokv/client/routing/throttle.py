@@ -33,10 +33,13 @@ REQUEST_BYTES = 512
 WINDOW_BYTES_MIN = 4096
 """A request that is larger than the window is sent alone."""
 RESERVE_S_MAX = 2.5
+"""The upper limit of the reserve, which is the time that a request must have left in order to be sent."""
 
 
 class _Held(NamedTuple):
-    turn: asyncio.Future[bool]
+    """A request that waits for room in the window."""
+
+    turn: asyncio.Future[bool]  # becomes True when the request may be sent, and False if it is refused
     size: int
     since_s: float
     deadline: float
@@ -56,10 +59,10 @@ class Throttle:
         self._target_s = WRITE_TARGET_S if write else READ_TARGET_S
         self._loop = asyncio.get_running_loop()
         self._window: float = WINDOW_BYTES_MIN
-        self._under_way = 0
+        self._under_way = 0  # in bytes, like the window
         self._held: deque[_Held] = deque()
-        self._delay_s: float | None = None  # of the latest answer
-        self._reserve_s = 0.0
+        self._delay_s: float | None = None  # the delay of the latest answer, or None before the first one
+        self._reserve_s = 0.0  # set by a refusal, and 0 again once no request is held
 
     @property
     def is_needed(self) -> bool:
@@ -84,15 +87,20 @@ class Throttle:
         held = _Held(self._loop.create_future(), size, self._loop.time(), deadline)
         if deadline - held.since_s <= self._reserve_s:
             raise self._refusal()
+
+        # Join the queue. If the window has room, the turn comes at once.
         self._held.append(held)
         self._send_held()
         if held.turn.done() and held.turn.result():
             return False
+
+        # Otherwise wait for the turn, until only the reserve is left.
         timer = self._loop.call_at(deadline - self._reserve_s, self._refuse, held)
         try:
             if not await held.turn:
                 raise self._refusal()
         except asyncio.CancelledError:
+            # The turn may have come just before the cancellation. Its room must then be given back.
             if not held.turn.cancelled() and held.turn.result():
                 self.leave(size)
             raise
@@ -115,11 +123,14 @@ class Throttle:
         `waited_s` is the wait that the store has reported. The answer took `delay_s` longer than its fastest one.
         """
         self._delay_s = max(waited_s, delay_s)
+        # `change` is 1 without any wait, 0 at the target, and at least -0.5. The window grows only while it holds
+        # requests back.
         change = max(1 - (waited_s if self._write else delay_s) / self._target_s, -0.5)
         if change < 0 or self._held:
             self._window = max(WINDOW_BYTES_MIN, self._window + change * (size + REQUEST_BYTES))
 
     def leave(self, size: int) -> None:
+        """Give back the room of a request that has ended, and let held requests use it."""
         self._under_way -= size + REQUEST_BYTES
         self._send_held()
 
@@ -130,6 +141,8 @@ class Throttle:
         now_s, expected_s = self._loop.time(), min(self._delay_s or 0, self._target_s)
         while self._held and self._under_way < self._window:
             held = self._held.popleft()
+            # Refuse a request that has no more time left than the reserve, or than its answer is expected to take. The
+            # expected time counts only as far as the request has waited already.
             if held.deadline - now_s <= max(self._reserve_s, min(expected_s, now_s - held.since_s)):
                 self._refuse(held)
             elif not held.turn.done():
@@ -139,12 +152,14 @@ class Throttle:
             self._reserve_s = 0.0
 
     def _refuse(self, held: _Held) -> None:
+        """End the wait of a request. If the store is overloaded, later ones need half of its time as a reserve."""
         if not held.turn.done():
             if self.has_answered:
                 self._reserve_s = max(self._reserve_s, min((held.deadline - held.since_s) / 2, RESERVE_S_MAX))
             held.turn.set_result(False)
 
     def _refusal(self) -> DeadlineExceeded:
+        """Return the error for a request that is not sent."""
         if not self.has_answered:
             return DeadlineExceeded(f"{self._address} has not answered earlier requests, so this one was not sent")
         return overloaded(self._address)

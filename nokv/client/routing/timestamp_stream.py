@@ -22,7 +22,10 @@ IDLE_S = 1.0
 
 
 class TimestampStream:
-    """A stream to a coordinator that has just handed out a timestamp. The first request opens it."""
+    """A stream to a coordinator that has just handed out a timestamp. The first request opens it.
+
+    It is unopened while `_call` is None, then open with a reader task and an idle timer, and finally `_ended`.
+    """
 
     def __init__(self, channel: Any) -> None:
         self._channel = channel
@@ -36,18 +39,22 @@ class TimestampStream:
 
     @property
     def is_usable(self) -> bool:
+        """True if the stream has not ended, and the coordinator has answered within IDLE_S."""
         return not self._ended and self._loop.time() - self._heard_s < IDLE_S
 
     async def ask(self, request: pb.TsoRequest, timeout_s: float) -> pb.TsoResponse | None:
         """Return the coordinator's answer, or None if the stream cannot get it. Raise RpcError after `timeout_s`."""
         if not self.is_usable:
             return None
+
+        # The first request opens the stream.
         if self._call is None:
             self._call = method(self._channel, pb.DESCRIPTOR, "Coordinator", "Tso")()
             self._reader = self._loop.create_task(self._read())
             self._timer = self._loop.call_later(IDLE_S, self._end_if_idle)
-        if not self._call.write_now(request):
+        if not self._call.write_now(request):  # The stream is not ready yet, or its buffer is full.
             return None
+
         answer: asyncio.Future[pb.TsoResponse | None] = self._loop.create_future()
         self._answers.append(answer)  # It stays if its caller gives up, so that no later request gets its timestamp.
         try:
@@ -62,6 +69,7 @@ class TimestampStream:
             await asyncio.wait([self._reader])
 
     async def _read(self) -> None:
+        """Take the responses until the stream ends. `take_directly` delivers them without waking this task."""
         self._call.take_directly(self._take)
         with contextlib.suppress(RpcError):  # The calls that repeat the requests report the cause.
             async for response in self._call:
@@ -71,11 +79,14 @@ class TimestampStream:
     def _take(self, response: pb.TsoResponse) -> bool:
         """Answer the oldest request. Return True, which tells `take_directly` that the response is consumed."""
         self._heard_s = self._loop.time()
-        if self._answers and not (answer := self._answers.popleft()).done():
-            answer.set_result(response)
+        if self._answers:
+            answer = self._answers.popleft()
+            if not answer.done():  # Otherwise its caller has given up.
+                answer.set_result(response)
         return True
 
     def _end_if_idle(self) -> None:
+        """End the stream if it is no longer usable and no caller waits. Otherwise look again after IDLE_S."""
         if self.is_usable or not all(answer.done() for answer in self._answers):
             self._timer = self._loop.call_later(IDLE_S, self._end_if_idle)
         else:
@@ -89,5 +100,6 @@ class TimestampStream:
             self._reader.cancel()
             self._call.cancel()
         while self._answers:
-            if not (answer := self._answers.popleft()).done():
+            answer = self._answers.popleft()
+            if not answer.done():
                 answer.set_result(None)

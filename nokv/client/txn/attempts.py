@@ -1,4 +1,9 @@
-"""The attempts of `run`. All but the last may be lazy: they read without a timestamp, and commit by value."""
+"""The attempts of `run`. All but the last may be lazy: they read without a timestamp, and commit by value.
+
+A lazy attempt saves the request for a timestamp. Its commit by value succeeds if everything that it has read still has
+the same value. If such an attempt is outdated, the inner loop of retries ends, and the outer one starts it again with
+snapshots.
+"""
 
 from __future__ import annotations
 
@@ -37,8 +42,8 @@ class Attempts:
     ) -> None:
         self._backend = backend
         self._queues = queues
-        self._turn = Turn(queues)
-        self._left = attempts_max
+        self._turn = Turn(queues)  # this call's place in the queue of a key
+        self._left = attempts_max  # the attempts that have not begun
         self._timeout_s = timeout_s
         self._isolation = isolation
         self._lazy = isolation != "snapshot" and backend.commits_by_value
@@ -60,6 +65,8 @@ class Attempts:
             self._turn.leave()
 
     async def run_async(self, function: Callable[[Any], Awaitable[_T]]) -> _T:
+        """Like `run`, for a coroutine function and the transactions of asyncio."""
+
         async def attempt(txn: Any) -> _T:
             with self:
                 return await function(txn)
@@ -81,12 +88,13 @@ class Attempts:
         return self._last
 
     def __enter__(self) -> None:
-        """Begin the caller's function."""
+        """Do nothing. `with self` surrounds the caller's function only for the checks in `__exit__`."""
 
     def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
         """End the caller's function. Neither its result nor its exception counts if the attempt is outdated."""
         last = self._last
         assert last is not None
+        # `outdated` is the Conflict to raise. Ctrl-C and cancellation are no Exception, and pass unchanged.
         if last.outdated is not None and isinstance(error, Exception | None):
             raise last.outdated
         # The attempt must not overtake the calls that queue for one of its keys, unless it is the last one.
@@ -110,6 +118,7 @@ class Attempts:
             await asyncio.sleep(self._pause_s())
 
     def _lost_on(self) -> bytes | None:
+        """Return the key on which the latest attempt has had its conflict, or None if that is not known."""
         return None if self._last is None else self._last.lost_on
 
     def _pause_s(self) -> float:

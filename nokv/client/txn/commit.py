@@ -26,6 +26,8 @@ Locks detect conflicts only on the keys that are written. A serializable transac
 those reads at its commit timestamp, while it holds its locks. A *commit by value* has no snapshot at all: it sends a
 digest of each value that it has read, and the leader compares them.
 
+A *step* is one request of these protocols to one region, and a *prewrite* is the step that locks keys.
+
 Keys are passed around as their positions in the list of writes. docs/internals/transactions.md has the store's side,
 and explains why every reader sees the commit as atomic.
 """
@@ -148,6 +150,7 @@ class Committer:
         if must_repeat_reads or self._ranges is not None:
             await self._with_locks(None, deadline)
             return
+        # `parts` is None if a first attempt was made already, if the keys are too large, or if a route is unknown.
         parts = self._steps.divide(self._written_and_checked()) if first is None else None
         if parts and len(parts) > 1:
             await self._with_locks(parts, deadline)
@@ -628,7 +631,7 @@ class Committer:
             await self._steps.ask(route, RollBack(self._start_ts, self._keys_at(positions)), deadline)
 
         if self._ranges is not None:
-            await self._ranges.resolve(self._start_ts, 0, deadline)
+            await self._ranges.resolve(self._start_ts, 0, deadline)  # A commit timestamp of 0 rolls back.
         await self._sender.everywhere(self._writes, roll_back, deadline)
 
     # -- heartbeats ---------------------------------------------------------------------------------------------------

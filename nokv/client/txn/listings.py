@@ -1,4 +1,7 @@
-"""Asks the leaders of regions for lists that no scan returns: when values expire, and what has changed."""
+"""Asks the leaders of regions for lists that no scan returns: when values expire, and what has changed.
+
+A range is *resolved* up to a timestamp once all its changes up to there are known, and no further one can commit there.
+"""
 
 from __future__ import annotations
 
@@ -23,6 +26,7 @@ WAITS_S = 2.5
 """A store answers a request for changes within this time, even if there are none."""
 
 _Arguments = tuple[bytes, bytes, int, int, int]
+"""The arguments of `ChangeLister.page`: (low, high, after_ts, until_ts, bytes_max)."""
 
 
 async def read_expiries(sender: Sender, low: bytes, high: bytes, read_ts: int, deadline: float) -> dict[bytes, int]:
@@ -60,6 +64,8 @@ async def expiries_of(sender: Sender, keys: Sequence[bytes], read_ts: int, deadl
             ignored.extend(more)
 
     await sender.everywhere([(key, None) for key in keys], ask, deadline, read_ts=read_ts)
+
+    # Ask again, one by one, for the keys that older stores have ignored.
     for start in range(0, len(ignored), SINGLE_REQUESTS_MAX):
         part = ignored[start : start + SINGLE_REQUESTS_MAX]
         reads = (read_expiries(sender, key, key + b"\0", read_ts, deadline) for key in part)
@@ -78,6 +84,7 @@ class _SharedRequest:
         task.add_done_callback(self._ended)
 
     async def page(self) -> ChangePage:
+        """Wait for the page. Each watcher waits on its own future, so that cancelling one leaves the others."""
         answer = self.task.get_loop().create_future()
         self._answers[answer] = None
         try:
@@ -122,13 +129,15 @@ class ChangeLister:
             del self._requests[arguments]
 
     async def _ask(self, low: bytes, high: bytes, after_ts: int, until_ts: int, bytes_max: int) -> ChangePage:
+        """Send one request for `page`, with retries."""
         sender = self._sender
         deadline = sender.deadlines.deadline(None) + WAITS_S
 
         async def ask(route: Route) -> ChangePage:
             end = route.region.end_key
             if end and (not high or end < high):
-                return ChangePage([], end, 0)
+                return ChangePage(changes=[], end=end, resolved_ts=0)  # The range spans regions.
+            # The request has the form of a scan, with `after_ts` in the place of the limit.
             commands = pack_reads([(low, high, after_ts, self._flags)])
             try:
                 _, results = await sender.attempt(
@@ -157,6 +166,7 @@ class ChangeLister:
 
 
 def _goes_on(next_key: bytes, high: bytes) -> bool:
+    """Return True if keys below `high` remain from `next_key` on. An empty `next_key` means the end of all keys."""
     return bool(next_key) and (not high or next_key < high)
 
 
@@ -166,6 +176,7 @@ def _expiries_call(sender: Sender, deadline: float, request: Any) -> Callable[[R
     silence_s = sender.deadlines.left(deadline) / 2  # leaves time to find another leader
 
     async def ask(route: Route) -> Any:
+        # 1. Ask the leader. An error is kept for later, because step 2 may show that the route was at fault.
         request.region_id = route.region.region_id
         failure = None
         try:
@@ -178,8 +189,9 @@ def _expiries_call(sender: Sender, deadline: float, request: Any) -> Callable[[R
             # Admin reports a changed range as a plain NoKVError.
             is_transient = isinstance(error, (RetryError, Unavailable)) or type(error) is NoKVError
             failure = Again(error) if is_transient else error
-        # The request has no epoch. An ordinary read proves that the region is unchanged, or else updates the route. It
-        # also proves that the versions at `read_ts` had not been collected.
+
+        # 2. The request has no epoch. An ordinary read proves that the region is unchanged, or else updates the route.
+        #    It also proves that the versions at `read_ts` had not been collected.
         commands = pack_scan(request.start_key, request.start_key + b"\0", 1, keys_only=True)
         _, packed = await sender.attempt(route, commands, write=False, read_ts=read_ts, deadline=deadline)
         results_of(packed, 1)  # This raises Again if a lock is in the way.

@@ -12,6 +12,7 @@ from nokv.mvcc.locks import SCAN_LOCK_OWNERS, Lock, decode_lock
 __all__ = ["lock_owners", "scan_locks"]
 
 TS_BYTES = 8  # of a timestamp, big-endian
+_NOT_A_PAGE = "a scan of locks was answered with something else"
 
 
 async def scan_locks(sender: Sender, limit: int) -> list[tuple[bytes, Lock]]:
@@ -20,15 +21,20 @@ async def scan_locks(sender: Sender, limit: int) -> list[tuple[bytes, Lock]]:
     low = b""
 
     async def read(route: Route) -> bytes:
+        """Collect a page of locks from `low` on. Return the key to continue at, which is empty at the end."""
         commands = pack_scan(low, b"", limit - len(locks), locks=True)
         _, packed = await sender.attempt(route, commands, write=False, read_ts=0, deadline=deadline)
         (result,) = results_of(packed, 1)
-        # A page that has no pairs although more follow would never advance.
-        if not isinstance(result, tuple) or (result[1] and not result[0]):
-            raise Corruption("a scan of locks was answered with something else")
+        if not isinstance(result, tuple):
+            raise Corruption(_NOT_A_PAGE)
         pairs, more = result
+        if more and not pairs:  # Such a scan would never advance.
+            raise Corruption(_NOT_A_PAGE)
         locks.extend((key, decode_lock(record)) for key, record in pairs)
-        return pairs[-1][0] + b"\0" if more else route.region.end_key
+        if not more:
+            return route.region.end_key
+        last_key, _ = pairs[-1]
+        return last_key + b"\0"  # the next possible key
 
     while True:
         deadline = sender.deadlines.deadline(None)
@@ -46,6 +52,8 @@ async def lock_owners(sender: Sender) -> set[int]:
     low = b""
 
     async def read(route: Route) -> bytes:
+        """Collect the owners in the region of `low`. Return the end of that region."""
+        # A scan (start, end, limit, flags). With this flag, its result is the timestamps, one after another.
         commands = pack_reads([(low, b"", 0, SCAN_LOCK_OWNERS)])
         _, packed = await sender.attempt(route, commands, write=False, read_ts=0, deadline=deadline)
         (result,) = results_of(packed, 1)

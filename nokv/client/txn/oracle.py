@@ -3,6 +3,9 @@
 A read at a new timestamp must see every write that had returned before. Leaders date writes from the newest timestamp
 that they have heard, so a write's timestamp may be slightly above it. A request therefore takes `AHEAD` more timestamps
 than it needs, and uses the last ones (docs/internals/execution.md).
+
+A hold is a timestamp whose versions the cluster keeps. A commit by value has no snapshot, and needs a timestamp only as
+its id.
 """
 
 from __future__ import annotations
@@ -87,12 +90,15 @@ class Oracle:
         It identifies a commit by value. Its versions are kept for some seconds, and for longer after `keep`.
         """
         while True:
+            # Take an id from the stock, unless that is too old or used up. 0 means that there is none.
             stock = self._ids
             ids, requested_s = stock
             fresh = self._deadlines.now() - requested_s < IDS_S
             timestamp = next(ids, 0) if fresh else 0
             if timestamp:
                 return Hold(timestamp), requested_s
+
+            # Otherwise fetch a new range. One caller does that, and the others wait for it and start over.
             await self._deadlines.on_loop()
             try:
                 async with asyncio.timeout(self._deadlines.left(deadline)):
@@ -132,7 +138,7 @@ class Oracle:
                 raise
             except Unavailable as error:
                 if isinstance(error, DeadlineExceeded) and backoff.cause is None:
-                    raise
+                    raise  # No earlier attempt has a cause that would say more.
                 await self._deadlines.pause(backoff, deadline, error)
 
     def keep(self, hold: Hold) -> None:
@@ -163,6 +169,7 @@ class Timestamps:
                 # The shared request ran into another caller's earlier deadline, so try again.
 
     async def _join(self, deadline: float, hold_ms: int) -> int:
+        """Join the request that is sent in the next iteration of the event loop, and wait for a timestamp."""
         loop = asyncio.get_running_loop()
         waiting = self._open.get(hold_ms)
         if waiting is None or len(waiting) >= TOGETHER_MAX:
@@ -187,6 +194,7 @@ class Timestamps:
             _fail_all(waiting, error)
 
     async def _ask(self, hold_ms: int, waiting: _Callers) -> None:
+        """Send one request for all these callers, with the earliest deadline, and give each its own timestamp."""
         timeout_s = min(deadline for _, deadline in waiting) - asyncio.get_running_loop().time()
         try:
             first = await self._control.timestamps(len(waiting) + AHEAD, timeout_s, hold_ms)
@@ -218,12 +226,14 @@ class Holds:
         self._renewing: asyncio.Task[None] | None = None
 
     def keep(self, hold: Hold) -> None:
+        """Renew `hold` from now on, until it is released or no longer referenced."""
         hold.released = False
         self._holds.add(hold)
         if self._renewing is None or self._renewing.done():
             self._renewing = asyncio.get_running_loop().create_task(self._renew())
 
     async def _renew(self) -> None:
+        """Renew the holds periodically, until none is left. Forget those that the coordinator refuses."""
         pause_s = HOLD_MS / 1000 / 3  # so a hold survives a renewal that fails
         while True:
             await asyncio.sleep(pause_s)

@@ -52,6 +52,7 @@ class ChangeOrder:
 
     def add(self, low: bytes, high: bytes, page: ChangePage) -> list[RawChange]:
         """Add the answer for the range [low, high), and return the changes that it releases, in order."""
+        # 1. Keep the new changes, and record how far the keys of the page are resolved.
         segments = self._segments(low, page.end)
         for change in page.changes:
             if change.commit_ts <= page.resolved_ts:  # a later one comes again
@@ -60,12 +61,16 @@ class ChangeOrder:
             self._commit_at(page.resolved_ts)  # so that the rest of the range is asked for next
         for index in segments:
             self._resolved[index] = max(self._resolved[index], page.resolved_ts)
+
+        # 2. Release the commits up to which every segment is resolved now.
         released: list[RawChange] = []
         if (resolved_ts := min(self._resolved)) > self.released_ts:
             self.released_ts = resolved_ts
             self._join_segments()
             while self._timestamps and self._timestamps[0] <= resolved_ts:
                 released += _one_commit(self._commits.pop(heappop(self._timestamps)).changes)
+
+        # 3. Of a commit that is too large to wait here, release the keys that have arrived in order.
         if self.is_within_large_commit:
             self._join_segments()
             released += self._release_first_keys()
@@ -73,15 +78,17 @@ class ChangeOrder:
 
     def _add_if_new(self, change: RawChange, segments: range) -> None:
         """Keep the change, or those parts of a range delete, whose keys are not resolved up to it yet."""
-        if change.end is None:
-            if self._resolved[bisect_right(self._starts, change.key) - 1] < change.commit_ts:
+        if change.end is None:  # a change of one key
+            segment = bisect_right(self._starts, change.key) - 1
+            if self._resolved[segment] < change.commit_ts:
                 self._keep(change)
             return
         for index in segments:
             end = self._starts[index + 1] if index + 1 < len(self._starts) else b""
             common = intersection(self._starts[index], end, change.key, change.end)
             if common and self._resolved[index] < change.commit_ts:
-                self._keep(RawChange(change.commit_ts, common[0], None, common[1]))
+                low, high = common
+                self._keep(RawChange(change.commit_ts, low, value=None, end=high))
 
     def _keep(self, change: RawChange) -> None:
         commit = self._commit_at(change.commit_ts)
@@ -89,6 +96,7 @@ class ChangeOrder:
         commit.size_bytes += CHANGE_BYTES + len(change.key) + len(change.value or b"")
 
     def _commit_at(self, timestamp: int) -> _Commit:
+        """Return the waiting commit with this timestamp, after creating an empty one if there is none."""
         commit = self._commits.get(timestamp)
         if commit is None:
             commit = self._commits[timestamp] = _Commit()
@@ -98,6 +106,7 @@ class ChangeOrder:
     @property
     def is_within_large_commit(self) -> bool:
         """True if the next commit is released in parts. Only the first of the `next_ranges` should be fetched then."""
+        # Its parts can go out only when nothing can come before it, that is, if it has the very next timestamp.
         commit = self._commits.get(self.released_ts + 1)
         return commit is not None and commit.size_bytes > COMMIT_BYTES_MAX
 
@@ -158,11 +167,18 @@ def _one_commit(changes: list[RawChange]) -> Iterator[RawChange]:
     parts = disjoint([(change.key, change.end) for change in changes if change.end is not None])
     ranges: list[KeyRange] = []
     for low, high in parts:
-        if ranges and (ranges[-1][1], low) == (AREA_START, AREA_END):  # the named families lie between plain keys
-            low = ranges.pop()[0]
+        # The named families lie in [AREA_START, AREA_END), between the plain keys. A delete of plain keys leaves them
+        # out, so its two halves are joined again.
+        if ranges and low == AREA_END:
+            earlier_low, earlier_high = ranges[-1]
+            if earlier_high == AREA_START:
+                ranges.pop()
+                low = earlier_low
         ranges.append((low, high))
     for low, high in ranges:
-        yield RawChange(changes[0].commit_ts, low, None, high)
+        yield RawChange(changes[0].commit_ts, low, value=None, end=high)
+
+    # The delete of a single key has no effect of its own if a range delete of the commit covers it.
     for change in changes:
         key = change.key
         is_repeated = change.value is None and any(low <= key and (not high or key < high) for low, high in parts)

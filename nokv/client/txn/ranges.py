@@ -1,6 +1,7 @@
 """The range locks of one transaction: taking them in every region, and resolving them.
 
-See docs/internals/transactions.md.
+A transaction that deletes a range locks it as a whole. Resolving such a lock turns it into a range tombstone, or
+removes it after a rollback. An empty upper bound means no bound. See docs/internals/transactions.md.
 """
 
 from __future__ import annotations
@@ -80,7 +81,8 @@ async def in_each_region(sender: Sender, ranges: Sequence[KeyRange], act: Region
     """Call `act(route, parts)` until it has succeeded for all parts of `ranges`. Regions are visited concurrently."""
     left = list(ranges)
     while left:
-        left = await _visit(sender, await _divided(sender, left, deadline), act, deadline)
+        parts = await _divided(sender, left, deadline)
+        left = await _visit(sender, parts, act, deadline)
 
 
 async def _visit(sender: Sender, parts: list[KeyRange], act: RegionAction, deadline: float) -> list[KeyRange]:
@@ -90,10 +92,12 @@ async def _visit(sender: Sender, parts: list[KeyRange], act: RegionAction, deadl
     async def visit(route: Route, positions: list[int]) -> None:
         end = route.region.end_key
         of_region = [parts[position] for position in positions]
+        # Cut each part at the end of the region. What lies before it is handled now, and the rest in the next round.
         await act(route, [inside for part in of_region if (inside := intersection(*part, b"", end))])
         if end:
             beyond.extend(outside for part in of_region if (outside := intersection(*part, end, b"")))
 
+    # `everywhere` routes each (low, high) by its first item.
     await sender.everywhere(parts, visit, deadline)
     return beyond
 

@@ -71,7 +71,10 @@ def _stopped_by_signals(follower: Follower) -> Iterator[None]:
         signal.signal(signal.SIGINT, signal.default_int_handler)
 
     is_main = threading.current_thread() is threading.main_thread()
-    earlier = {number: signal.signal(number, stop) for number in (signal.SIGTERM, signal.SIGINT) if is_main}
+    earlier = {}
+    if is_main:  # Only the main thread may install signal handlers.
+        for number in (signal.SIGTERM, signal.SIGINT):
+            earlier[number] = signal.signal(number, stop)
     try:
         yield
     finally:
@@ -80,6 +83,7 @@ def _stopped_by_signals(follower: Follower) -> Iterator[None]:
 
 
 def _serve_metrics(follower: Follower, address: str) -> None:
+    """Serve the follower's lag for Prometheus, on a background thread."""
     from prometheus_client import CollectorRegistry, Gauge, start_http_server
 
     from nokv.rpc.tls import split_address

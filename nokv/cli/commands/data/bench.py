@@ -84,6 +84,7 @@ def bench(
     On a cluster the benchmark uses its own keys and deletes them afterwards. It prints throughput, latency and the time
     spent in each stage of a request.
     """
+    # A cluster has its own benchmark.
     if coordinator or directory is not None:
         if durability is not None:
             raise UsageError("--durability is for a directory: a cluster syncs every write")
@@ -98,13 +99,15 @@ def bench(
             output=output,
         )
         return
+
+    # Otherwise, measure the engine in a new directory.
     if callers or seconds is not None:
         raise UsageError("--callers and --seconds are for a cluster", hint="name one with --db")
     keys, durability = keys or KEYS, durability or "interval"
     with _database_path(workdir) as path:
         rows = [
-            {"work": work, "operations": n, "seconds": round(seconds, 4), "per_second": round(n / max(seconds, 1e-9))}
-            for work, n, seconds in _measure(path, keys, value_bytes, durability)
+            {"work": work, "operations": n, "seconds": round(took_s, 4), "per_second": round(n / max(took_s, 1e-9))}
+            for work, n, took_s in _measure(path, keys, value_bytes, durability)
         ]
     payload = {"keys": keys, "value_bytes": value_bytes, "durability": durability, "rows": rows}
     columns = ["work", "operations", "seconds", "per_second"]
@@ -113,6 +116,7 @@ def bench(
 
 @contextmanager
 def _database_path(workdir: str | None) -> Iterator[str]:
+    """Yield the path for a new database: `workdir`, which is kept, or else a temporary one, which is removed."""
     if workdir is not None:
         if os.path.lexists(workdir):
             raise PreconditionFailed(f"{workdir} already exists", hint="name a directory that does not exist yet")
@@ -132,10 +136,12 @@ def _measure(path: str, keys: int, value_bytes: int, durability: Any) -> Iterato
     names = [b"%016d" % n for n in range(keys)]
     shuffled = rng.sample(names, keys)
 
-    def value(n: int) -> bytes:  # half of it compresses
+    def value(n: int) -> bytes:
+        """Return a value that is half random bytes and half padding, so that it compresses to about half."""
         return (half + b"%016d" % n).ljust(value_bytes, b".")[:value_bytes]
 
     def timed(work: str, count: int, act: Callable[[DB], Any]) -> tuple[str, int, float]:
+        """Run `act` on the database that is opened below, and return one result of `_measure`."""
         note(work)
         began = time.perf_counter()
         act(db)

@@ -55,6 +55,7 @@ def bench_cluster(
     tls, tls_dir = current_tls(), current_tls_dir()
 
     async def work() -> dict[str, Any]:
+        """Store the keys, measure, and delete the keys. Only one of the two clients carries a timer."""
         async with (
             AsyncClusterClient(coordinators, timeout_s=TIMEOUT_S, tls_dir=tls_dir) as untimed,
             AsyncClusterClient(coordinators, timeout_s=TIMEOUT_S, tls_dir=tls_dir) as timed,
@@ -73,6 +74,7 @@ def bench_cluster(
                     raise
 
     async def measure(load: ClusterLoad, timed: ClusterLoad, timer: ClientTimer) -> dict[str, Any]:
+        """Run each operation with each number of callers, and return the result to print."""
         clocks = await asyncio.to_thread(StoreClocks, coordinators, tls)
         rows: list[dict[str, Any]] = []
         for operation in OPERATIONS:
@@ -90,6 +92,7 @@ def bench_cluster(
 def _row(
     operation: str, callers: int, seconds: float, latencies_s: list[float], stages: list[StageTime]
 ) -> dict[str, Any]:
+    """Return the result of one measurement. `latencies_s` must be sorted."""
     return {
         "verb": operation,
         "callers": callers,
@@ -195,10 +198,12 @@ def _stage_times(whole: Passed, away: Passed, stages: dict[str, Passed]) -> Iter
     accounts for the difference, and the wire for the part of `away` that no stage of a store explains."""
 
     def mean(passed: Passed) -> tuple[float, float]:
+        """Return the elapsed and the computing time of one operation, in microseconds."""
         per_operation = 1 / max(passed.operations, 1) / NS_PER_US
         return passed.elapsed_ns * per_operation, passed.processor_ns * per_operation
 
     def row(stage: str, elapsed_us: float, computing_us: float) -> StageTime:
+        """Split the elapsed time into computing and waiting. Differences of means may need clamping."""
         computing_us = min(max(computing_us, 0.0), elapsed_us)
         return StageTime(stage, computing_us, elapsed_us - computing_us)
 

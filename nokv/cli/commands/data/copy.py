@@ -104,14 +104,18 @@ def _prefix(text: str, endpoints: tuple[Endpoint, Endpoint], family: str | None,
     """Return the meaning of --prefix for the keys that are copied, and for those that `replace` may delete."""
     from nokv.backup.endpoints import ServerEndpoint
 
+    # A word may be text or a typed key (`notation.py`). If it can only be text, the stored keys need not be read.
     word = key_word(text, family, "prefix")
     if word.typed is None and not word.may_match_a_tag:
         return word.plain
+
+    # Otherwise the stored keys decide: those of FROM, and with `replace` also those of TO.
     between_servers = all(isinstance(endpoint, ServerEndpoint) for endpoint in endpoints)
     selections: list[Selection] = []
     with ExitStack() as opened:
         for endpoint in endpoints if replace else endpoints[:1]:
             if (store := endpoint.open_store()) is not None:
+                # In a copy between a directory and a server, --family names a family of the directory only.
                 uses_plain = family is not None and isinstance(endpoint, ServerEndpoint) and not between_servers
                 selections += every_family(opened.enter_context(store), PLAIN_NAME if uses_plain else family)
         return common_prefix(selections, word, deletes=replace)
@@ -228,5 +232,6 @@ def _permit(changes: Changes, target: Endpoint, options: _Options) -> bool:
 
 
 def _text(payload: dict[str, Any]) -> str:
+    """Format the fields that have a value, one to a line. The first one serves as the header of the table."""
     first, *others = [(name, value) for name, value in payload.items() if value is not None and name != "dry_run"]
     return ("dry run: nothing was changed\n" if "dry_run" in payload else "") + table(first, others)

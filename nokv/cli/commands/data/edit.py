@@ -35,12 +35,14 @@ def edit(key: str, target: Target, any_shape: bool, timeout_s: float) -> None:
     JSON is indented for the editor. If the value has changed in the meantime, or if the result has another shape,
     nothing is written and the edited file is kept. With --any-shape or --no-typed, the file holds the exact bytes.
     """
-    # A directory is opened for writing, so that a lock is reported now, but it is not held during the editing.
+    # 1. Read the value. A directory is opened for writing, so that a lock is reported now, and closed for the editing.
     with select(target, write=True, timeout_s=timeout_s) as selection:
         wanted = selection.written_key(key)
         old = selection.data.get(wanted)
         if old is None:
             raise selection.missing(wanted)
+
+    # 2. Let the user edit it. `typed_choice` is False only after --no-typed.
     is_raw = any_shape or typed_choice() is False
     shown = old if is_raw else to_editable(old)
     with _draft(shown, ".json" if value_shape(old) in JSON_SHAPES.values() else ".txt") as path:
@@ -51,6 +53,7 @@ def edit(key: str, target: Target, any_shape: bool, timeout_s: float) -> None:
             return
         new = edited if is_raw else from_editable(edited, old)
 
+        # 3. Store the result, unless another writer has changed the key. Any error keeps the edited file.
         def replace(data: Data) -> None:
             if data.get(wanted) != old:
                 problem = f"{key_text(wanted, limit=80)} has changed in the meantime: nothing was written"
@@ -80,6 +83,7 @@ def _draft(content: bytes, suffix: str) -> Iterator[Path]:
 
 
 def _run_editor(path: Path) -> None:
+    """Run the user's editor on the file and wait for it. A shell starts it, because EDITOR may have arguments."""
     command = os.environ.get("EDITOR") or os.environ.get("VISUAL") or "vi"
     with subprocess.Popen(["/bin/sh", "-c", f"{command} {shlex.quote(str(path))}"]) as editor:
         try:

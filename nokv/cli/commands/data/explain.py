@@ -16,6 +16,9 @@ from nokv.engine.tools.explain import ExplainedStep, Lookup
 
 __all__ = ["explain", "get"]
 
+KIND_DELETE = 0
+"""The kind of an entry of the engine that records a delete."""
+
 
 @click.group(cls=LazyGroup, lazy={"get": (".data.explain:get", "Read one key, and time each step.")})
 def explain() -> None:
@@ -53,17 +56,24 @@ def get(key: str, target: Target, timeout_s: float, output: str) -> None:
 
 
 def _in_directory(workdir: str, family: str, key: bytes) -> tuple[list[ExplainedStep], int | None]:
+    """Trace a read in a directory. Return its steps, and the size of the value or None if the key is missing."""
     from nokv.transfer.directory import open_directory, require_readable
 
     require_readable(workdir, write=False)
     with open_directory(workdir, write=False) as db:
         data = db if family == "plain" else db.family(family)
+        # Walk the memtables and levels step by step, and then time an ordinary get.
         lookup = Lookup(db)
         entry = lookup.key(family, key)
         began = perf_counter_ns()
         value = data.get(key)
         elapsed_ns = perf_counter_ns() - began
-    hidden = value is None and entry is not None and entry[1] != 0
+
+    # The get finds nothing although the newest entry is a put, if that has expired or a range delete covers it.
+    hidden = False
+    if value is None and entry is not None:
+        _, kind, _ = entry
+        hidden = kind != KIND_DELETE
     detail = "it has expired, or its range was deleted" if hidden else "the get itself, after these steps"
     return [*lookup.steps, ExplainedStep("read", elapsed_ns, detail)], None if value is None else len(value)
 

@@ -76,6 +76,7 @@ def du(prefix: str, target: Target, exact: bool, limit: int, timeout_s: float, o
         filled = sorted((usage for usage in usages if usage.keys), key=lambda usage: -usage.size)
         if not filled and output == "table" and (hint := selection.hint(wanted, "du")):
             note(f"hint: {hint}")
+
     rows = [{**_family_row(usage), "prefixes": _prefix_rows(usage, len(wanted), limit)} for usage in filled]
     payload: Row = {
         "prefix": wanted,
@@ -123,13 +124,17 @@ def _family_row(usage: FamilyUsage) -> Row:
 
 
 def _prefix_rows(usage: FamilyUsage, known: int, limit: int) -> list[Row]:
-    """Return the largest prefixes. Single keys that do not stand out, as in a family keyed by UUID, are left out."""
+    """Return the largest prefixes. Single keys that do not stand out, as in a family keyed by UUID, are left out.
+
+    `known` is the length of the prefix that the user has asked about.
+    """
     rows: list[Row] = []
     joined = [(prefix, size, keys) for prefix, (size, keys) in _joined(usage, known).items()]
     for prefix, size, keys in sorted(joined, key=_largest_first):
         if len(rows) == limit or (not usage.exact and size < SHARE_MIN * usage.size):
             break
         stands_out = size > 2 * usage.size / usage.keys  # It has over twice the size of an average key.
+        # A single key is listed only if there is room for every prefix, or if it stands out.
         if keys > 1 or len(usage.prefixes) <= limit or stands_out:
             rows.append({"prefix": prefix, "keys": round(keys), "bytes": round(size)})
     return rows
@@ -144,11 +149,15 @@ def _joined(usage: FamilyUsage, known: int) -> dict[bytes, tuple[float, float]]:
     """Return the prefixes with `user1:`, `user2:` and so on joined to `user`, unless one of them stands out.
 
     The first `known` bytes are the prefix that the user has asked about, and are not examined."""
+    # 1. Find the stem of each prefix: `user` for `user1:`, and the whole prefix if it has no such number.
     word = re.compile(rb"[A-Za-z][-_.A-Za-z]*+(?=[0-9])")  # a word that is followed by a digit
     stems = {}
     for prefix in usage.prefixes:
         numbered = word.match(prefix, known)
         stems[prefix] = prefix[: numbered.end()] if numbered else prefix
+
+    # 2. Add each prefix to its stem. It stays apart if one with its stem is large, if no other has its stem, or if it
+    #    is a typed key.
     members = Counter(stems.values())
     apart = {stems[prefix] for prefix, (size, _) in usage.prefixes.items() if size >= SHARE_APART * usage.size}
     joined = FamilyUsage(usage.name)
@@ -159,6 +168,7 @@ def _joined(usage: FamilyUsage, known: int) -> dict[bytes, tuple[float, float]]:
 
 
 def _numbers(row: Row, *, exact: bool) -> list[str]:
+    """Return the cells for the keys and the size of a row. Estimates begin with ~."""
     if exact:
         return [f"{row['keys']:,}", size_text(row["bytes"])]
     keys = round(row["keys"], 3 - len(str(row["keys"])))  # three significant digits
@@ -179,6 +189,7 @@ def _families_text(payload: Row) -> str:
 
 
 def _du_text(payload: Row) -> str:
+    """Format the table of families and prefixes, followed by the largest keys if the payload has them."""
     if not payload["families"]:
         return "no keys"
     parts = [(label, row, family["exact"]) for family in payload["families"] for label, row in _parts(family)]
@@ -194,6 +205,7 @@ def _du_text(payload: Row) -> str:
     block = "█" if (sys.stdout.encoding or "utf-8").lower().startswith("utf") else "#"
     barred = [[*row, block * round(share * min(room, BAR_WIDTH))] for row, share in zip(rows, shares, strict=True)]
     text = table([*head, ""], [*barred, [*total, ""]])
+
     if "largest" in payload:
         largest = [(_shown(row["key"]), row["family"], size_text(row["bytes"])) for row in payload["largest"]]
         text += "\n\n" + table(["largest keys", "family", "size"], largest)

@@ -40,6 +40,8 @@ def status(target: Target, backups: str | None, output: str) -> None:
     if target.workdir is not None:
         emit("status", _of_directory(target.workdir) | ages, output, lambda p: _directory_text(p) + ages_text)
         return
+
+    # The text needs only the cluster's view. The JSON formats also describe one coordinator, which takes another call.
     view = cluster_view(target)
     payload: dict[str, object] = {"healthy": view["healthy"], "problems": view["problems"], "next": view["next"]}
     payload |= {"warnings": view["warnings"], "root_leader": view["root_leader"]}
@@ -73,6 +75,7 @@ def _backup_ages(repository: str | None) -> tuple[dict[str, object], str]:
 
 
 def _of_directory(workdir: str) -> dict[str, Any]:
+    """Return the JSON fields that describe a database directory."""
     from nokv.transfer.directory import open_directory
 
     with open_directory(workdir, write=False) as db:
@@ -118,7 +121,10 @@ def _of_coordinator(target: Target) -> dict[str, object]:
 
 
 def health_text(view: ClusterStatus) -> str:
-    """Format the problems, followed by one line for each plane."""
+    """Format the problems, followed by one line for each plane.
+
+    The planes are truth (the meta-roots), control (the coordinators) and execution (the stores).
+    """
     from nokv.maintenance.health import risks
 
     def up(members: Sequence[RootRow | StoreRow], noun: str) -> str:

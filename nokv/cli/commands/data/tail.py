@@ -41,6 +41,9 @@ def tail(prefix: str, target: Target, limit: int, timeout_s: float, output: str)
     """
     with select(target, write=False, timeout_s=timeout_s) as selection:
         wanted = selection.prefix(prefix)
+
+        # 1. Choose how to watch. A directory is followed read-only. A cluster is told that this watcher never
+        #    resumes, so that it does not keep changes for it after the command has ended.
         watch = partial(selection.data.watch, prefix=wanted)
         if target.workdir is not None:
             from nokv.engine.watch import watch_read_only
@@ -50,9 +53,13 @@ def tail(prefix: str, target: Target, limit: int, timeout_s: float, output: str)
             from nokv.client.watch import never_resume
 
             never_resume(selection.store)
+
+        # 2. If no key has the prefix yet, the user may have spelled it differently than it is stored.
         is_empty = not list(selection.data.scan(prefix=wanted, limit=1, values=False))
         if is_empty and (hint := selection.hint(wanted, "tail")):
             note(f"hint: {hint}")
+
+        # 3. Print the changes.
         title = (_shown(wanted) if wanted else "all keys") + (f" in {selection.family}" if selection.family else "")
         with closing(_changes(watch, title)) as changes:
             for change in itertools.islice(changes, limit or None):
@@ -78,6 +85,7 @@ def _shown(key: bytes) -> str:
 
 
 def _line(change: Change) -> str:
+    """Format a put, a delete or a range delete for people, with the time at which it is printed."""
     if change.value is not None:
         limit = VALUE_BYTES_MAX if sys.stdout.isatty() else 0
         text = f"{paint('put', 'good')} {_shown(change.key)} {value_text(change.value, limit, in_pipes=readable)}"
@@ -90,5 +98,6 @@ def _line(change: Change) -> str:
 
 
 def _document(change: Change) -> str:
+    """Format a change as one line of JSON."""
     fields = {"change": change.kind, **key_fields()(change.key), "value": change.value, "end": change.end}
     return json_text("change", {**fields, "sequence": change.sequence})

@@ -79,6 +79,7 @@ SEPARATOR_NAMES = {"comma": ",", "semicolon": ";", "tab": "\t", "\\t": "\t", "pi
 
 # -- import -----------------------------------------------------------------------------------------------------------
 def _encoding(_ctx: click.Context, _param: click.Parameter, value: str | None) -> str | None:
+    """Check --encoding, and return Python's name for it."""
     if value is None:
         return None
     try:
@@ -174,6 +175,8 @@ def _check_source(file: str | None, foreign: dict[str, str], *, ignore_log: bool
         if not ignore_log and (table := enclosing_table(file)) and is_parquet(file):
             _warn(f"{file} is a part of {table}, and may hold rows that were deleted")
         return None
+
+    # The source is a directory. Only one with Parquet files can be imported as FILE.
     kind = foreign_kind(file)
     if kind is not None:
         raise UsageError(f"{file} is a {FOREIGN[kind]} database", hint=f"nokv import --from-{kind} {quoted(file)}")
@@ -532,6 +535,8 @@ def _file_batches(raw: BinaryIO | None, source: _Source, left_out: set[str]) -> 
             return "parquet", read_parquet(raw, file, options)
         assert source.folder is not None
         return "parquet", read_parquet_folder(source.folder, options)
+
+    # Anything else is text, whose name or first characters show the format.
     stream = open_text(raw, file, source.encoding)
     kind = kind or kind_of(file, beginning(stream, layout.skip))
     if (has_csv_options or layout.columns) and kind in ("jsonl", "json"):
@@ -540,6 +545,7 @@ def _file_batches(raw: BinaryIO | None, source: _Source, left_out: set[str]) -> 
 
 
 def _batches(pairs: Iterable[tuple[bytes, bytes]]) -> Iterator[list[Row]]:
+    """Divide the pairs into batches of rows without an expiry time. The last batch may be empty."""
     batch: list[Row] = []
     size = 0
     for key, value in pairs:
@@ -603,12 +609,13 @@ def export(
     A non-empty FILE is refused without --force, and is replaced only once all rows are on disk. A named pipe or a
     device is written to directly. One export covers one column family (see --family).
     """
+    # 1. Turn --prefix, --start and --end into bytes. The stored keys decide whether a word is text or a typed key.
     bounds: dict[str, bytes] = {}
     if (prefix, start, end) != (None, None, None):
         with select(target, write=False, timeout_s=timeout_s) as selection:
             bounds = selection.bounds(prefix, start, end)
 
-    # Choose the format, and refuse a file name that promises one that cannot be written.
+    # 2. Choose the format, and refuse a file name that promises one that cannot be written.
     hint = "name it .parquet, or .jsonl, .json, .csv or .tsv, each also with .gz; - writes to standard output"
     name = file.lower().removesuffix(".gz")
     kind = kind or ("parquet" if promised_format(name) == "Parquet" else kind_of(file))
@@ -619,6 +626,7 @@ def export(
     if kind == "parquet":  # A missing extra is reported before the file is created.
         from nokv.transfer.parquet import text_columns, write_parquet
 
+    # 3. Write the rows.
     encoder = CellEncoder(verbatim=verbatim)
     with open_target(target, write=False, timeout_s=timeout_s) as db:
         private = target.workdir is None or is_private(target.workdir)
@@ -645,6 +653,7 @@ def export(
             rows = sum(1 for _ in written)  # The writers are generators, so this does the writing.
         left_out = db.left_out()
 
+    # 4. Report the result, and the cells that were not written as they are stored.
     note("\n".join([f"{rows} rows exported", *left_out]))
     if encoder.escaped:
         _warn(

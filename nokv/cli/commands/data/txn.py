@@ -1,4 +1,8 @@
-"""`nokv txn`: several reads and writes as one transaction."""
+"""`nokv txn`: several reads and writes as one transaction.
+
+A step is one line of the input, such as `put KEY VALUE`. It is split into words before the database is opened, and
+becomes a `TxnOperation` afterwards, because the stored keys decide whether a word is text or a typed value.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +26,7 @@ from nokv.errors import PreconditionFailed, UsageError
 __all__ = ["txn"]
 
 STEPS = {"get": "KEY", "put": "KEY VALUE", "del": "KEY", "expect": "KEY VALUE", "absent": "KEY"}
+"""The arguments of each action."""
 CHECKED_PUTS_MAX = 50
 """Only the first puts are compared with the stored rows, because each comparison takes two scans."""
 
@@ -47,6 +52,7 @@ def txn(lines: tuple[str, ...], target: Target, any_shape: bool, dry_run: bool, 
     and the exit code is 4 if one does not hold. Without arguments, the steps are read from standard input, one per
     line. After a conflict with another writer, the transaction is retried.
     """
+    # 1. Parse the steps. Blank lines and comments are skipped.
     if not lines and not sys.stdin.isatty():
         lines = tuple(decode_text(sys.stdin.buffer.read(), "standard input").split("\n"))
     parsed = [_step(line) for line in lines if line.strip() and not line.lstrip().startswith("#")]
@@ -54,18 +60,24 @@ def txn(lines: tuple[str, ...], target: Target, any_shape: bool, dry_run: bool, 
         raise UsageError("the transaction has no steps", hint="nokv txn 'expect a 1' 'put a 2'")
 
     def attempt(transaction: Any) -> list[dict[str, Any]]:
+        """Run `steps` once. They and `selection` are set below, when the database is open."""
         reads = _run(steps, selection.within(transaction))
         if dry_run:
             transaction.rollback()
         return reads
 
     with _database(target, timeout_s) as db:
+        # 2. Turn their words into bytes.
         selection = Selection(db, target.family)
         steps = [_operation(selection, *words) for words in parsed]
+
+        # 3. Ask before storing a key or value whose shape, such as int or JSON, differs from that of its neighbours.
         puts = [] if any_shape else [step for step in steps if step.action == "put"]
         doubted = [put for put in puts[:CHECKED_PUTS_MAX] if selection.check_shape(put.key, put.value or b"")]
         if doubted and not dry_run:
             ask_yes("Run the transaction anyway?")
+
+        # 4. Run the transaction, which `run` repeats after a conflict.
         reads = db.run(attempt, sync=True)
     writes = sum(step.action in ("put", "del") for step in steps)
     emit("txn", {"committed": not dry_run, "writes": writes, "reads": reads}, output, _text)
@@ -94,6 +106,7 @@ def _step(line: str) -> list[str]:
 
 
 def _operation(selection: Selection, action: str, key: str, value: str = "") -> TxnOperation:
+    """Convert the words of a step to bytes. Only `put` and `expect` have a value."""
     if action == "put":
         return TxnOperation(action, *selection.row(key, value_word(value)))
     wanted = selection.written_key(key) if action == "del" else selection.key(key)
@@ -101,6 +114,7 @@ def _operation(selection: Selection, action: str, key: str, value: str = "") -> 
 
 
 def _run(steps: list[TxnOperation], data: Data) -> list[dict[str, Any]]:
+    """Carry out the steps, and return the results of the gets. Raise PreconditionFailed if a condition fails."""
     reads = []
     for action, key, value in steps:
         if action == "put":

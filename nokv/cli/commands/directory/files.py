@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 __all__ = ["blob", "manifest", "sst", "wal"]
 
 DETAILS = ("sequence", "operations", "group", "entries", "reason", "expected", "found")
+"""The optional fields of a log record, which its line shows as name=value."""
 KEY_CHARACTERS = 40
 
 workdir_option = db_option("workdir", unless=("directory",))
@@ -138,7 +139,10 @@ def _manifest_text(payload: ManifestReport) -> str:
 
 def _key(key: bytes) -> str:
     """Format an internal key as family:key, using the syntax of `nokv.literal`."""
-    return f"{key[0]}:{format_literal(key[1:], limit=KEY_CHARACTERS)}" if key else "-"
+    if not key:
+        return "-"
+    family_id, user_key = key[0], key[1:]
+    return f"{family_id}:{format_literal(user_key, limit=KEY_CHARACTERS)}"
 
 
 # -- sst show ---------------------------------------------------------------------------------------------------------

@@ -288,6 +288,7 @@ def _rollout_arguments(workdir: str | None, wait_s: float, poll_s: float) -> dic
 
 
 def members_text(members: Iterable[Member]) -> str:
+    """Format the replicas of a region, each as STORE:PEER and its role."""
     return ", ".join(f"{member['store_id']}:{member['peer_id']} {member['role']}" for member in members)
 
 
@@ -330,6 +331,7 @@ def expand(
     from nokv.promotion.parts import PART_BYTES
     from nokv.promotion.rollout import parse_target
 
+    # 1. Build the command line that resumes this one. It leaves out --part-size if that has its default.
     parsed = [parse_target(text) for text in targets]
     command = _rerun(
         "expand",
@@ -342,10 +344,12 @@ def expand(
     )
 
     def resolve(store_id: int) -> str:
+        """Ask the coordinators for the address of a target that was given without one."""
         from nokv.control_clients.blocking import ask_coordinators
 
         return ask_coordinators(coordinators, lambda coordinator: coordinator.store_address(store_id), current_tls())
 
+    # 2. Add the replicas.
     with _resumable(command), ProgressLine() as line:
         result = run_expand(
             addr,
@@ -358,6 +362,8 @@ def expand(
             show=line.update,
             **_rollout_arguments(workdir, wait_s, poll_s) | {"say": line.say},
         )
+
+    # 3. Report the plan, or the membership before and after.
     if dry_run:
         effect = "; ".join(f"{row['store_id']}:{row['peer_id']} {row['outcome']}" for row in result.targets)
         dry = {"dry_run": True, "targets": list(targets), "effect": effect, "command": command}
@@ -412,6 +418,7 @@ def _peer_request(
     target_addr: str,
     coordinators: list[str],
 ) -> PeerRequest:
+    """Collect the options of `transfer-leader` or `remove-peer`, with the command line that repeats it."""
     from nokv.promotion.peer_changes import PeerRequest
 
     options = {"--addr": addr, "--region": region_id, "--peer": peer_id, "--workdir": workdir}

@@ -47,7 +47,8 @@ def rollback(workdir: str, confirm: str, dry_run: bool, output: str) -> None:
     from nokv.promotion.rollback import check_rollback
     from nokv.promotion.rollback import rollback as go_back
 
-    with _stopped(workdir, f"nokv migrate rollback --db {quoted(workdir)}" + " --dry-run" * dry_run):
+    command = f"nokv migrate rollback --db {quoted(workdir)}" + (" --dry-run" if dry_run else "")
+    with _stopped(workdir, command):
         effect = check_rollback(workdir)
     if dry_run:
         payload = {"workdir": workdir, "dry_run": True, "effect": effect}
@@ -88,6 +89,9 @@ def collapse(
     from nokv.backup.collapse import collapse as copy
 
     check_free(workdir, OsFiles())
+
+    # 1. Open the source. The file CURRENT marks a database directory, and so a store. Only a store's copy gets a
+    #    `verdict`, which says whether it may lack writes.
     fields: dict[str, object] = {"workdir": workdir}
     source: ClusterReader | StoreReader
     if directory is not None and os.path.exists(os.path.join(directory, "CURRENT")):
@@ -97,7 +101,10 @@ def collapse(
     else:
         if partial:
             raise UsageError("--partial is for the directory of a store")
-        source, verdict = _open_cluster(coordinators_of(coordinator, directory), timestamp, dry_run=dry_run), []
+        source = _open_cluster(coordinators_of(coordinator, directory), timestamp, dry_run=dry_run)
+        verdict = []
+
+    # 2. Copy it, and say what the copy may lack.
     with closing(source):
         if dry_run:
             effect = f"would copy the cluster as of {source.timestamp} into {workdir}"
@@ -113,6 +120,7 @@ def collapse(
 
 
 def _open_cluster(coordinators: list[str], timestamp: int | None, *, dry_run: bool) -> ClusterReader:
+    """Return a reader of a running cluster at `timestamp`, or at the present if that is None."""
     from nokv.backup.cluster import ClusterReader
 
     if not coordinators:
@@ -128,6 +136,7 @@ def _open_cluster(coordinators: list[str], timestamp: int | None, *, dry_run: bo
 
 
 def _open_store(directory: str, workdir: str, timestamp: int | None, *, partial: bool) -> StoreReader:
+    """Return a reader of the stopped store in `directory`. `workdir` is the destination of the copy."""
     from nokv.backup.stopped_store import StoreReader
 
     if timestamp is not None:

@@ -108,7 +108,7 @@ def guide(
     sigterm_is_interrupt()
     with _summarized(Path(artifacts)) as summary:
         if planned is not None and repository is not None:
-            summary.progress("backup", 0, 0)
+            summary.progress("backup", done=0, total=0)
             summary.say(f"backup   {_save(workdir, repository)} in {repository}")
         job = MigrationRun(Path(workdir).absolute(), Path(directory).absolute(), summary, goal, command=command)
         job.plan = planned
@@ -164,6 +164,7 @@ def _plan(workdir: str, leave_behind: tuple[str, ...]) -> Plan | None:
     with ProgressLine() as line:
         line.update("plan")
         result = plan(workdir, leave_behind=leave_behind)
+    # The first blocker becomes the error, and the others are printed before it.
     for blocker in result.blockers[1:]:
         note(f"blocker  {blocker.detail}")
     if result.blockers:

@@ -77,6 +77,8 @@ def run(ctx: click.Context, /, workdir: str, directory: str | None, dry_run: boo
     again.
     """
     sigterm_is_interrupt()
+
+    # 1. Describe the promotion.
     path = Path(os.path.abspath(workdir))
     folder = Path(options["artifacts"])
     cluster_dir = Path(directory).absolute() if directory else path.with_name(path.name + ".cluster")
@@ -87,6 +89,8 @@ def run(ctx: click.Context, /, workdir: str, directory: str | None, dry_run: boo
     job.failpoints = failpoints()
     if dry_run:
         return _dry_run(job, line, output)
+
+    # 2. Run it. The summary is written and printed however it ends, even after Ctrl-C.
     check_artifacts(folder)
     try:
         with summary.recording_errors():
@@ -101,6 +105,8 @@ def run(ctx: click.Context, /, workdir: str, directory: str | None, dry_run: boo
             written = write_summary(summary, folder)
             emit(KIND, summary.as_dict(), output, lambda _: "\n" + summary_text(summary))
             note(f"\n{'written' if written else 'kept from before'}: {folder}/summary.json and summary.txt")
+
+    # 3. Tell the user what is still running, and what to do next.
     if _is_given(ctx, "keep") and not options["keep"] and job.running_names():
         note("warning: --stop stops only a local cluster that this command has started")
     note(_next_steps(job))
@@ -110,7 +116,7 @@ def run(ctx: click.Context, /, workdir: str, directory: str | None, dry_run: boo
 def _promote(job: MigrationRun, *, keep: bool) -> None:
     """Run the promotion, and stop its cluster afterwards unless `keep` is set or the cluster is in use."""
     if not keep and job.recall_finished():
-        return
+        return  # An earlier run has done everything, so the cluster need not be started only to be stopped.
     # A cluster that was running already is in use, unless an interrupted promotion has left it running.
     earlier = None if job.cluster is None else job.cluster.promotion
     is_in_use = job.was_running and (earlier is None or earlier.finished)
@@ -172,10 +178,11 @@ def _command(ctx: click.Context, workdir: str) -> str:
 def _next_steps(job: MigrationRun) -> str:
     """Return the commands that the user is likely to need after the promotion."""
     cluster, directory = job.running, quoted(job.directory)
-    if cluster.outside is None:
+    if cluster.outside is None:  # The whole cluster is on this machine.
         if any(record.is_running for record in cluster.records):
             return f"\nattach: nokv scan --db {directory}\nstop:   nokv cluster down --db {directory}"
         return f"\nstart:  nokv cluster up --db {directory} --detach"
+    # The directory has joined a cluster on other machines (--to). `records` has this machine's store, unless it left.
     if not cluster.records:
         return f"\nThis machine has left the cluster, which no longer needs {job.workdir} or {job.directory}."
     (store,) = cluster.records
@@ -187,6 +194,7 @@ def _next_steps(job: MigrationRun) -> str:
 
 
 def _dry_run(job: MigrationRun, line: ProgressLine, output: str) -> int:
+    """Print the blockers and the steps of the promotion, and return the exit code."""
     with line:
         line.update("checking")
         steps = _planned_steps(job)
@@ -200,6 +208,7 @@ def _dry_run(job: MigrationRun, line: ProgressLine, output: str) -> int:
 
 
 def _planned_steps(job: MigrationRun) -> list[str]:
+    """Return a phrase for each thing that `job` would do. There are none if an earlier run has finished it."""
     goal = job.goal
     if job.recall_finished():
         return []

@@ -1,4 +1,7 @@
-"""`nokv migrate status | report`: how far a promotion is, according to its directory and to the running cluster."""
+"""`nokv migrate status | report`: how far a promotion is, according to its directory and to the running cluster.
+
+A rollout is a change of the region's replicas, whose progress is recorded in the promoted directory.
+"""
 
 from __future__ import annotations
 
@@ -99,6 +102,8 @@ def _find_status(
     cluster = None if folder is None else load_cluster(folder)  # This also selects its certificate.
     if workdir is None and cluster is not None:
         stores = [store.workdir for store in cluster.role("store")]
+        # A cluster that records no promotion is represented by its first store. The file CURRENT shows that the
+        # directory holds a database.
         workdirs = stores[:1] if cluster.promotion is None else [cluster.promotion.workdir]
         workdir = next((path for path in workdirs if os.path.exists(os.path.join(path, "CURRENT"))), None)
     coordinators = coordinators_of(coordinator) if cluster is None else cluster.coordinator_addresses
@@ -120,6 +125,7 @@ def _find_status(
     try:
         tls = current_tls()
     except (UsageError, OSError) as error:
+        # The certificate is unusable. That is an error only if the user has asked for a particular store.
         if addr is not None:
             raise
         note(f"warning: the cluster was not asked: {error}")
@@ -138,6 +144,7 @@ def _find_status(
 
 
 def _view_text(view: ClusterView | None) -> str:
+    """Format the cluster's view of the region as further lines, each of which begins with a newline."""
     if view is None:
         return ""
     if view.error:

@@ -91,6 +91,7 @@ def dashboard(
     """
     from nokv.dashboard.server import CONNECTIONS_MAX, DashboardConfig
 
+    # 1. Check the options. A drill is a fault that an admin injects, such as killing a process.
     coordinators = coordinators_of(coordinator, directory)
     if not coordinators:
         raise UsageError("no cluster was named", hint="--db HOST:PORT, or --db DIRECTORY of a local cluster")
@@ -100,6 +101,8 @@ def dashboard(
         if https_dir is None and not insecure_listen:
             hint = "--https-dir DIR, or listen on 127.0.0.1, or pass --insecure-listen on a trusted network"
             raise UsageError(f"refusing to listen on {addr} in plain text: others could read the tokens", hint=hint)
+
+    # 2. Describe the dashboard. `tls` is for its calls to the cluster, and `https` is for browsers.
     cluster = None if directory is None else load_cluster(directory)
     config = DashboardConfig(
         address=addr,
@@ -108,13 +111,15 @@ def dashboard(
         cluster=cluster,
         drills=drills,
         workdir=workdir or (seed_of(cluster) if cluster is not None else None),
-        tls=tls_of(None, cert_file, key_file, ca_file) or current_tls(),
+        tls=tls_of(tls_dir=None, cert_file=cert_file, key_file=key_file, ca_file=ca_file) or current_tls(),
         https=None if https_dir is None else _browser_tls(https_dir),
         hosts=hosts,
         backups=backups,
     )
+
+    # 3. Run it.
     options = DaemonOptions.settle(
-        None,
+        addr=None,  # It was checked above.
         metrics_addr=metrics_addr,
         insecure_listen=insecure_listen,
         log_level=log_level,
@@ -133,10 +138,11 @@ def _browser_tls(directory: Path) -> Tls:
             password = getpass.getpass(f"Password of {key}: ")
         except EOFError:
             raise UsageError(f"{key} is encrypted", hint="start on a terminal, or remove its password") from None
-    return Tls(TlsFiles(directory / CERTIFICATE_FILE, key, None, client_certificates=False, password=password))
+    return Tls(TlsFiles(directory / CERTIFICATE_FILE, key, ca=None, client_certificates=False, password=password))
 
 
 async def _serve(config: DashboardConfig, tokens: Path | None, options: DaemonOptions) -> None:
+    """Run the dashboard until a signal arrives. `tokens` is the file of --tokens, or None for temporary tokens."""
     from nokv.dashboard.server import DashboardServer
 
     server = DashboardServer(config)

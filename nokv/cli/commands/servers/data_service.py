@@ -65,16 +65,21 @@ def grpc(
         return
     from nokv.dataservice.server import DataServer
 
+    # 1. Check the target.
     coordinators = [] if workdir else coordinators_of(coordinator, directory)
     if not workdir and not coordinators:
         raise UsageError("nothing to serve", hint="--db DIRECTORY, or --db HOST:PORT of a coordinator")
     if any("://" in address for address in coordinators):
         raise UsageError("nokv grpc serves only NoKV's own databases", hint="--db HOST:PORT of a coordinator")
+
+    # 2. Load two identities: one for the gRPC clients, and one for the calls to the cluster. What then remains in
+    #    `common` are the options that every server has.
     files = [common.pop(name) for name in ("tls_dir", "cert_file", "key_file", "ca_file")]
     cluster_tls = None if workdir else load_tls(current_tls_dir())
     others = {"cluster": cluster_tls}
     options = DaemonOptions.settle(addr, tls=tls_of(*files), other_tls=others, workdir=workdir, **common)
 
+    # 3. Serve until a signal arrives.
     async def serve() -> None:
         store = open_store(workdir, coordinators, cluster_tls)
         try:
@@ -93,7 +98,7 @@ def open_store(workdir: str | None, coordinators: list[str], tls_dir: str | Tls 
         from nokv.client import connect_async
 
         client = connect_async(coordinators, timeout_s=CLUSTER_TIMEOUT_S, tls_dir=tls_dir, versions="unique")
-        client.backend.orders_calls = False
+        client.backend.orders_calls = False  # The calls come from independent clients, so none waits for another.
         return cast("AsyncStore", client)
     from nokv.aio.db import AsyncDB
     from nokv.aio.threads import Host

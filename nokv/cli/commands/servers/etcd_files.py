@@ -54,10 +54,11 @@ def import_(
         raise UsageError("--bump-revision needs --mark-compacted", hint=hint)
     if not os.path.isfile(file):
         raise NotFound(f"there is no ordinary file {file}", hint="etcdctl snapshot save FILE makes one")
+
     with open(file, "rb") as source:
         dump = read_snapshot(source, file, check_hash=not skip_hash_check)
         dump.revision += bump_revision
-        if dump.revision >= 1 << 63:
+        if dump.revision >= 1 << 63:  # etcd's revisions are signed 64-bit integers.
             raise UsageError("--bump-revision is too large for this snapshot")
         if mark_compacted:
             dump.compacted = dump.revision
@@ -91,13 +92,14 @@ def export(file: str, workdir: str, output: str) -> None:
     folder = os.path.dirname(file) or "."
     if not os.path.isdir(folder):
         raise UsageError(f"there is no folder {folder}")
+
     with ExitStack() as stack:
         try:
             dump = stack.enter_context(dump_directory(workdir))
         except Locked as error:
             error.hint = f"stop the member, or ask it: etcdctl snapshot save {shlex.quote(file)}"
             raise
-        with replacing(file, 0o600) as stream:
+        with replacing(file, 0o600) as stream:  # Only the owner may read it, because it has all data and users.
             size = write_snapshot(stream, dump)
     text = f"wrote revision {dump.revision} to {file} ({size:,} bytes)"
     emit("etcd-export", {"file": file, "revision": dump.revision, "bytes": size}, output, lambda _: text)

@@ -32,9 +32,11 @@ async def coordinator_readiness(server: UpgradingCoordinator, tls: Tls | None, q
 
 
 async def _own_problems(server: UpgradingCoordinator, tls: Tls | None) -> list[str]:
+    """Return the reason why this coordinator cannot serve, or an empty list."""
     assert server.node is not None
+    # `truth` is the metadata from the meta-root, and `reach` says how many of the stores reach this coordinator.
     truth, reach = server.node.view.truth, server.node.fitness.reach
-    if server.waits_for:
+    if server.waits_for:  # It is still finishing an upgrade.
         return [server.waits_for]
     if truth.lease is None:
         return ["no coordinator holds the lease"]
@@ -53,6 +55,7 @@ def _reach_problems(address: str, reach: Reach, stores: dict[int, str], tls: Tls
 
 
 def _cluster_problems(address: str, tls: Tls | None) -> list[str]:
+    """Return the problems of the whole cluster, as the coordinator at `address` sees it. This blocks."""
     from nokv.maintenance import views
 
     try:

@@ -153,6 +153,7 @@ def redis(
     from nokv.redis.core.settings import EVICTION_POLICIES, Settings, parse_events, parse_size
     from nokv.redis.server.listener import RedisServer, listening_context
 
+    # 1. Check the options that have the syntax of Redis.
     target = _target(workdir, coordinator, directory, config, scope)
     if (letters := parse_events(events)) is None:
         raise UsageError(f"--notify-keyspace-events {events} has an unknown letter", hint="use those of Ag$lshzxtnKE")
@@ -161,6 +162,7 @@ def redis(
     if maxmemory_policy not in EVICTION_POLICIES:
         raise UsageError(f"--maxmemory-policy {maxmemory_policy} is unknown", hint=", ".join(EVICTION_POLICIES))
 
+    # 2. Load two identities: one for the Redis clients, and one for the calls to the cluster.
     tls_files = [common.pop(name) for name in ("tls_dir", "cert_file", "key_file", "ca_file")]
     identity = tls_of(*tls_files, client_certificates=not no_client_certificates)
     cluster_tls = None if target.workdir else load_tls(current_tls_dir())
@@ -176,7 +178,13 @@ def redis(
         raise UsageError("--no-client-certificates would admit every client", hint="add --requirepass")
     tls = listening_context(options.tls, checks_clients=not no_client_certificates) if options.tls else None
 
-    settings = Settings(os.fsencode(requirepass or ""), appendfsync, letters, options.limits.connections_max)
+    # 3. Collect the settings that clients see with CONFIG GET, and serve until a signal arrives.
+    settings = Settings(
+        password=os.fsencode(requirepass or ""),
+        appendfsync=appendfsync,
+        events=letters,
+        clients_max=options.limits.connections_max,
+    )
     settings.disk_bytes_max = disk_bytes_max
     settings.eviction_policy = maxmemory_policy
     settings.sentinel_name = os.fsencode(sentinel_name)
@@ -187,7 +195,11 @@ def redis(
             database = open_database(target, tls_dir=cluster_tls, cache_mib=cache_mib)
         server = RedisServer(database, addr, settings, tls)
         await run_daemon(
-            server, lambda: f"redis addr={server.address}", options, server.unready_reason, server.shutdown
+            server,
+            lambda: f"redis addr={server.address}",
+            options,
+            waits_for=server.unready_reason,
+            refused=server.shutdown,
         )
 
     run_loop(serve())
@@ -259,14 +271,15 @@ def _disk_bytes(workdir: str) -> int:
 def _target(
     workdir: str | None, coordinators: tuple[str, ...], directory: str | None, config: str | None, scope: str
 ) -> Target:
+    """Return the one directory or cluster that --db or the topology file `config` names."""
     if sum(map(bool, (workdir, coordinators or config, directory))) > 1:
         raise UsageError("--db and --raft-config exclude each other", hint="give one of them")
     if workdir:
-        return Target(workdir, [])
+        return Target(workdir, coordinators=[])
     if config and not coordinators:  # An address on the command line wins over that of the file.
         from nokv.local.topology import load_scoped
 
         coordinators = (load_scoped(config, scope).coordinator.addr,)
     if not (addresses := coordinators_of(coordinators, directory)):
         raise UsageError("nothing to serve", hint="--db DIRECTORY, --db HOST:PORT or --raft-config FILE")
-    return Target(None, addresses)
+    return Target(workdir=None, coordinators=addresses)

@@ -1,4 +1,8 @@
-"""A coordinator that finishes the upgrade of a cluster which an earlier release has left without cluster-v3."""
+"""A coordinator that finishes the upgrade of a cluster which an earlier release has left without cluster-v3.
+
+cluster-v3 is the set of formats that release 0.2.0 cannot read. No store serves until it is switched on. The
+coordinator tries that at its start, and then in the background until it succeeds or meets a process that is too old.
+"""
 
 from __future__ import annotations
 
@@ -29,9 +33,11 @@ class UpgradingCoordinator(CoordinatorServer):
         self.refused = asyncio.Event()
         self.refusal: MemberRefused | None = None
         self.waits_for = ""
+        """Why the upgrade cannot finish yet, for /readyz. It is empty if there is no known obstacle."""
         self._upgrading: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
+        """Start serving, make a first attempt at the upgrade, and leave further attempts to a background task."""
         await super().start()
         assert self.node is not None
         with suppress(TimeoutError, NoKVError):  # `_upgrade` tries again
@@ -62,12 +68,17 @@ class UpgradingCoordinator(CoordinatorServer):
         assert self.node is not None
         if self.node.view.truth.format_v3:
             return
+        # The cached view may be outdated, so read the meta-root's newest state before acting.
         try:
             await self.node.ensure(Freshness.STRONG)
         except NoKVError as error:
             logger.debug("the formats of the cluster are not known yet: %s", error)
             return
-        if not self.node.view.truth.format_v3 and (obstacle := await self._finish()):
+        if self.node.view.truth.format_v3:
+            return
+
+        obstacle = await self._finish()
+        if obstacle:
             waits_for = f"the format {FORMAT_V3} is not on yet, so no store serves: {obstacle}"
             if waits_for != self.waits_for:
                 logger.warning("%s", waits_for)
