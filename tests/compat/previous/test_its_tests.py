@@ -58,6 +58,10 @@ NOT_PUBLIC: dict[str, str] = {
 MOVED: dict[str, str] = {
     "before.stamp, after.stamp": "before.access_time, after.access_time",
     "._member.holder": "._member.maintainer",
+    "expected_stamp": "expected_token",
+    "present_stamp": "present_token",
+    'setattr(rows, "BATCH_CHARACTERS"': 'setattr("nokv.transfer.reading.BATCH_CHARACTERS"',
+    'setattr(rows, "LONG_LINE_CHARACTERS"': 'setattr("nokv.transfer.reading.LONG_LINE_CHARACTERS"',
 }
 
 # The option --deselect would also drop each test whose name merely begins with a listed one.
