@@ -9,6 +9,9 @@ Each record is a line of JSON, which begins with the serializer's type, and then
     (STATE, thread, namespace, checkpoint, "", 0)        the whole checkpoint
     (WRITE, thread, namespace, checkpoint, task, index)  the channel and the task's path; a pending write
 
+The left column is the record's key. The right one has the other fields of the JSON line and, after a semicolon, the
+value. A *thread* is LangGraph's word for one conversation with a graph.
+
 The metadata is separate from the state, so that a filtered listing does not read the states that it leaves out.
 """
 
@@ -38,6 +41,7 @@ from nokv.compat.blobs import Blobs
 __all__ = ["NoKVSaver"]
 
 _HEAD, _STATE, _WRITE = "head", "state", "write"
+_KEY_TYPES = (str, str, str, str, str, int)  # kind, thread, namespace, checkpoint, task, index
 _NO_TASK = ("", 0)  # the task and the index in the key of a head or a state
 
 
@@ -60,17 +64,18 @@ class NoKVSaver(BaseCheckpointSaver[int]):
         super().__init__(serde=serde)
         self.db = db
         # A handle that is read-only refuses `create=True` even if the family exists.
-        self._blobs = Blobs(db.family(family, create=family not in db.families()), str, str, str, str, str, int)
+        self._blobs = Blobs(db.family(family, create=family not in db.families()), *_KEY_TYPES)
 
     # -- reading ------------------------------------------------------------------------------------------------------
     def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
+        """Return the checkpoint that `config` names, or else the newest one of its thread and namespace, or None."""
         thread, namespace = _thread_of(config), config["configurable"].get("checkpoint_ns", "")
         with self.db.snapshot() as snapshot:
             blobs = self._blobs.within(snapshot)
             if checkpoint_id := get_checkpoint_id(config):
-                return self._load(blobs, _Place(thread, namespace, checkpoint_id), {})
+                return self._load(blobs, _Place(thread, namespace, checkpoint_id), wanted={})
             for key, _size in blobs.sizes((_HEAD, thread, namespace), reverse=True, limit=1):
-                return self._load(blobs, _place_of(key), {})
+                return self._load(blobs, _place_of(key), wanted={})
         return None
 
     def list(
@@ -113,6 +118,7 @@ class NoKVSaver(BaseCheckpointSaver[int]):
         metadata, (parent_id,) = self._decode(head)
         if any(metadata.get(name) != value for name, value in wanted.items()):
             return None
+
         state = blobs.read((_STATE, *place, *_NO_TASK))
         assert state is not None, "the head and the state are written together"
         writes = []
@@ -120,7 +126,8 @@ class NoKVSaver(BaseCheckpointSaver[int]):
             value, (channel, _task_path) = self._decode(record)
             writes.append((task_id, channel, value))
         parent = _config_of(place._replace(checkpoint_id=parent_id)) if parent_id else None
-        return CheckpointTuple(_config_of(place), self._decode(state)[0], metadata, parent, writes)
+        checkpoint, _no_fields = self._decode(state)
+        return CheckpointTuple(_config_of(place), checkpoint, metadata, parent, writes)
 
     # -- writing ------------------------------------------------------------------------------------------------------
     def put(
@@ -130,6 +137,7 @@ class NoKVSaver(BaseCheckpointSaver[int]):
         metadata: CheckpointMetadata,
         new_versions: ChannelVersions,
     ) -> RunnableConfig:
+        """Store a checkpoint whose parent is the one in `config`, and return the config that names the new one."""
         place = _Place(_thread_of(config), config["configurable"].get("checkpoint_ns", ""), checkpoint["id"])
         head = self._encode(get_checkpoint_metadata(config, metadata), get_checkpoint_id(config))
         state = self._encode(checkpoint)
@@ -145,6 +153,7 @@ class NoKVSaver(BaseCheckpointSaver[int]):
     def put_writes(
         self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
     ) -> None:
+        """Store a task's results, as (channel, value), with the checkpoint in `config`."""
         settings = config["configurable"]
         place = _Place(_thread_of(config), settings.get("checkpoint_ns", ""), settings["checkpoint_id"])
         records = {
@@ -171,10 +180,12 @@ class NoKVSaver(BaseCheckpointSaver[int]):
         self.db.run(delete)
 
     def _encode(self, value: object, *fields: str | None) -> bytes:
+        """Return a record: a JSON line with the serializer's type and `fields`, and then the serialized value."""
         kind, data = self.serde.dumps_typed(value)
         return json.dumps([kind, *fields]).encode() + b"\n" + data
 
     def _decode(self, record: bytes) -> tuple[Any, Sequence[Any]]:
+        """Return the value and the fields of a record."""
         line, _, data = record.partition(b"\n")
         kind, *fields = json.loads(line)
         return self.serde.loads_typed((kind, data)), fields

@@ -43,7 +43,7 @@ LABELS, VALUES = b"\0", b"\1"  # the first byte of an engine key; the empty key 
 LABEL_BYTES = 16
 NUMBER_BYTES = 8
 SPACE = 1 << (8 * LABEL_BYTES)  # above all labels; as a neighbour's label, it means that there is no greater key
-NO_SMALLER = -1  # likewise, there is no smaller key
+NO_SMALLER = -1  # as a neighbour's label, it means that there is no smaller key
 STRIDE = 1 << 64  # the distance of a new first or last key from its neighbour
 RUN_BITS = 16  # in a sorted run, a key uses 2^-16 of the gap
 FULL_BITS = 4  # a window of 2^(4i) labels holds less than 2^i keys
@@ -76,6 +76,8 @@ class _Latest(NamedTuple):
 
 
 class Entry(NamedTuple):
+    """One of the user's keys, with its label."""
+
     label: int
     number: int  # the number under which its value is stored
     key: bytes
@@ -140,6 +142,7 @@ class _View:
         self._path = path
 
     def here(self) -> Entry:
+        """Return the entry that the iterator is on."""
         return decode_entry(self.iterator.key, self.iterator.value, self._path)
 
     def after(self, label: int) -> Entry | None:
@@ -191,12 +194,15 @@ def _pick(smaller: int, greater: int, run: _Direction) -> int | None:
     """Return a label between those of two adjacent keys, or None if there is none.
 
     `run` is the direction of the sorted run that the new key continues, or ELSEWHERE."""
+    # The very first key takes the middle. A new last or first key keeps its distance, while there is room for that.
     if smaller == NO_SMALLER and greater == SPACE:
         return SPACE // 2
     if greater == SPACE and smaller + STRIDE < SPACE:
         return smaller + STRIDE
     if smaller == NO_SMALLER and greater >= STRIDE:
         return greater - STRIDE
+
+    # Otherwise divide the gap. A run leaves most of it to the keys that are expected next.
     room = greater - smaller
     if room < 2:
         return None
@@ -258,6 +264,7 @@ class _Draft:
         return min((entry for entry in (fresh, stored) if entry is not None), default=None)
 
     def before(self, label: int) -> Entry | None:
+        """Like `_View.before`, and the mirror image of `after`."""
         index = bisect_left(self._labels, label)
         fresh = self._fresh[self._labels[index - 1]] if index else None
         stored = self._view.before(label)
@@ -270,6 +277,7 @@ class _Draft:
         return max((entry for entry in (fresh, stored) if entry is not None), default=None)
 
     def put(self, key: bytes, value: bytes) -> None:
+        # 1. A key that exists keeps its label and its value's number.
         entry, smaller, greater = _find(self, self._compare, key)
         if entry is not None:
             self._values[entry.number] = value
@@ -278,6 +286,7 @@ class _Draft:
                 self._place(Entry(entry.label, entry.number, key))
             return
 
+        # 2. Find out whether the new key continues a sorted run.
         direction = _Direction.ELSEWHERE
         if smaller == self.latest.label:
             direction = _Direction.ASCENDING
@@ -285,6 +294,7 @@ class _Draft:
             direction = _Direction.DESCENDING
         run = direction if direction is self.latest.direction else _Direction.ELSEWHERE
 
+        # 3. Give it a label. If none is free between its neighbours, spread those first.
         label = _pick(smaller, greater, run)
         if label is None:
             moved = self._spread(greater if smaller == NO_SMALLER else smaller)
@@ -300,7 +310,7 @@ class _Draft:
         if entry is None:
             return
         self._remove(entry.label)
-        if entry.number >= self._first_number:
+        if entry.number >= self._first_number:  # this batch has added the key, so no value is stored yet
             del self._values[entry.number]
         else:
             self._values[entry.number] = None
@@ -377,6 +387,7 @@ class Order:
         self._lock = interrupt_safe(threading.Lock())
         self._writer: int | None = None  # the id of the thread that holds the lock
         self._latest = _Latest()
+        # Go on after the highest number of a stored value. The first byte of its engine key is VALUES.
         with self._family.iterator(VALUES) as it:
             self._next_number = int.from_bytes(it.key[1:]) + 1 if it.seek_last() else 0
 
@@ -445,6 +456,7 @@ class Order:
         return _label_key(low), _label_key(high)
 
     def compact(self, start: bytes | None, stop: bytes | None) -> None:
+        """Compact the labels of start <= key < stop. Without bounds, compact the values too."""
         low, high = self.bounds(start, stop)
         if start is None and stop is None:
             self._family.compact()

@@ -22,8 +22,8 @@ __all__ = ["NoKVStore"]
 
 PAGE_KEYS = 1_000
 """A listing reads this many keys at a time."""
-_LAST_CHARACTER = chr(0x10FFFF)  # a prefix with this character is the end of the keys that begin with the prefix
-_AFTER_SLASH = chr(ord("/") + 1)
+_LAST_CHARACTER = chr(0x10FFFF)  # `prefix + _LAST_CHARACTER` sorts after the keys that begin with the prefix
+_AFTER_SLASH = chr(ord("/") + 1)  # `name + _AFTER_SLASH` sorts right after all keys in the folder `name/`
 
 
 class NoKVStore(Store):
@@ -42,6 +42,7 @@ class NoKVStore(Store):
         self.db = db
         self.family = family
         # A handle that is read-only refuses `create=True` even if the family exists.
+        # The key of a blob is a tuple, which here has one string: zarr's key.
         self._blobs = Blobs(db.family(family, create=family not in db.families()), str)
 
     def with_read_only(self, read_only: bool = False) -> NoKVStore:
@@ -61,11 +62,12 @@ class NoKVStore(Store):
     def get_sync(
         self, key: str, *, prototype: BufferPrototype | None = None, byte_range: ByteRequest | None = None
     ) -> Buffer | None:
-        self._is_open = True
+        self._is_open = True  # zarr's flag; there is nothing to open here
         value = self._read((key,), byte_range)
         return None if value is None else (prototype or default_buffer_prototype()).buffer.from_bytes(value)
 
     def _read(self, key: Key, byte_range: ByteRequest | None) -> bytes | None:
+        """Return an object or a part of it, or None if it is missing."""
         match byte_range:
             case None:
                 return self._blobs.read(key)
@@ -73,7 +75,7 @@ class NoKVStore(Store):
                 return self._blobs.read(key, start, end)
             case OffsetByteRequest(offset):
                 return self._blobs.read(key, offset)
-            case SuffixByteRequest(suffix):
+            case SuffixByteRequest(suffix):  # the size and the bytes must be those of one version
                 with self.db.snapshot() as snapshot:
                     blobs = self._blobs.within(snapshot)
                     return blobs.read(key, max(0, (blobs.size(key) or 0) - suffix))
@@ -107,19 +109,20 @@ class NoKVStore(Store):
         while page := await asyncio.to_thread(self._page, start, prefix):
             for name in page:
                 yield name
-            start = page[-1] + "\0"
+            start = page[-1] + "\0"  # the first possible key after this page
 
     def _page(self, start: str, prefix: str) -> builtins.list[str]:
         """Return the first keys from `start` on that begin with `prefix`."""
         return [name for (name,), _ in self._blobs.sizes((start,), (prefix + _LAST_CHARACTER,), limit=PAGE_KEYS)]
 
     async def list_dir(self, prefix: str) -> AsyncIterator[str]:
+        """Yield the names of the objects and folders that are directly in the folder `prefix`, each once."""
         folder = _as_folder(prefix)
         start = folder
         seen: set[str] = set()  # A name can be both an object and a folder, which need not be neighbours.
         while page := await asyncio.to_thread(self._page, start, folder):
             for name in page:
-                child = name.removeprefix(folder).partition("/")[0]
+                child, _slash, _rest = name.removeprefix(folder).partition("/")
                 if child not in seen:
                     seen.add(child)
                     yield child
@@ -161,6 +164,7 @@ class NoKVStore(Store):
 
 
 def _as_folder(prefix: str) -> str:
+    """Return the prefix with exactly one slash at its end, or "" for the root."""
     return prefix.rstrip("/") + "/" if prefix.strip("/") else ""
 
 

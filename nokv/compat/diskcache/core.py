@@ -91,8 +91,13 @@ DEFAULT_SETTINGS: dict[str, Any] = {
 EVICTION_POLICY: dict[str, Any] = {
     name: {} for name in ("none", "least-recently-stored", "least-recently-used", "least-frequently-used")
 }
+# The keywords that the constructor passes on to `nokv.Cache`, besides the engine's options.
 OWN_ARGUMENTS = ("serializer", "namespace", "read_only", "durability", "create", "families", "clock")
-COUNTERS = ("hits", "misses")  # stored in this order
+MEASURES = ("count", "size")  # diskcache reads these like settings; here they are computed on demand
+# The statistics are one row, whose key is the cache's prefix and COUNTERS_ROW. Its value has a little-endian number of
+# COUNTER_BYTES for each of the COUNTERS, in this order. See docs/internals/formats/cache.md.
+COUNTERS = ("hits", "misses")
+COUNTERS_ROW = b"t"
 COUNTER_BYTES = 8
 NOT_RAW = "\0not raw"  # if `Disk.put` returns (key, False), the stored form is (NOT_RAW, key)
 COUNT_S = 1.0  # a process adds its hits and misses to the stored ones this often
@@ -135,8 +140,18 @@ class Cache(FrontCore):
 
     serializer: Any = "json"
     _cache: native.Cache
-    _patient = False  # whether every write acts as with `retry=True`
-    # The arguments for `nokv.Cache`. `_restore` sets them before `__init__` runs, so the class has a default.
+
+    # Three independent choices are fixed when the object is created.
+    _hooked: bool  # the program has passed its own subclass of Disk, which then converts each key and value
+    _pickles: bool  # the program has asked for `serializer="pickle"`, so the Disk may write and load pickles
+    _patient = False  # every write acts as with `retry=True`; only FanoutCache sets this
+
+    # One choice follows a stored setting, and `_follow_settings` updates it. That also sets FrontCore's `_plain_disk`,
+    # which is no further choice: it tells the compiled `get` that both `_hooked` and `_statistics` are false.
+    _statistics: bool  # `get` counts its hits and misses
+
+    # The arguments for `nokv.Cache`, which a pickle of this object and the parts of a FanoutCache use again.
+    # `_restore` sets them before `__init__` runs, so the class has a default.
     _arguments: dict[str, Any] = {}  # noqa: RUF012 - an instance replaces the dict, and never changes this one
 
     def __init__(self, directory: Any = None, timeout: float = 60, disk: type[Disk] = Disk, **settings: Any) -> None:
@@ -146,24 +161,29 @@ class Cache(FrontCore):
             import tempfile
 
             directory = tempfile.mkdtemp(prefix="nokv-cache-")
-        name = str(directory) if isinstance(directory, int) else os.fsdecode(directory)
-        self._directory = os.path.expandvars(os.path.expanduser(name))
+        unexpanded = str(directory) if isinstance(directory, int) else os.fsdecode(directory)
+        self._directory = os.path.expandvars(os.path.expanduser(unexpanded))
         self._timeout = timeout
 
-        # 1. Separate the arguments of `nokv.Cache` from diskcache's settings. A pickle of this object keeps the former.
-        arguments = {name: settings.pop(name) for name in list(settings) if _is_own_argument(name)}
-        self._arguments = {"serializer": self.serializer} | self._arguments | arguments
-        options = dict(self._arguments)
-        self._arguments.pop(FALLBACK, None)
+        # 1. Separate the arguments of `nokv.Cache` from diskcache's settings. The caller's arguments override those of
+        # an unpickled object, and these override the class's serializer.
+        given = {name: value for name, value in settings.items() if _is_own_argument(name)}
+        settings = {name: value for name, value in settings.items() if name not in given}
+        options = {"serializer": self.serializer} | self._arguments | given
+        # An unpickled object has FALLBACK among them: the sender's settings, in case the directory has none. They are
+        # meant for this open only, and must not reach the parts of a FanoutCache, which have their own settings.
+        self._arguments = {name: value for name, value in options.items() if name != FALLBACK}
+
+        # 2. Decide who serializes. `open_cache` takes these two arguments apart from the other options.
         serializer = options.pop("serializer")
         namespace = options.pop("namespace", "cache")
         self._serializer = make_serializer(serializer)
         self._pickles = self._serializer is not None and self._serializer.kind == PICKLE
-        self._hooked = disk is not Disk  # the program's own Disk sees each key and value
+        self._hooked = disk is not Disk
         if self._hooked and self._pickles:  # the Disk decides which pickles are loaded
             serializer = "json"
 
-        # 2. Open the cache.
+        # 3. Open the cache.
         path = os.path.abspath(local_path(self._directory))
         if not options.get("read_only") and options.get("create", True) and not os.path.lexists(path):
             try:
@@ -178,13 +198,15 @@ class Cache(FrontCore):
         self._views = set()  # the views of the open transactions; while there is one, the compiled `get` calls `_get`
         self._record_type = Record  # the compiled `get` passes values of this type to the Disk
 
-        # 3. Create the Disk, whose arguments are the settings that begin with "disk_".
+        # 4. Create the Disk, whose arguments are the settings that begin with "disk_".
         known = DEFAULT_SETTINGS | (self._store.settings if self._hooked else {}) | settings
         disk_settings = {key.removeprefix("disk_"): value for key, value in known.items() if key.startswith("disk_")}
         self._disk = disk(self._directory, **disk_settings)
         self._disk._pickles = self._pickles
+
+        # 5. Prepare the statistics.
         self._unsaved = dict.fromkeys(COUNTERS, 0)  # what this process has counted since it last saved
-        self._save_at = 0.0
+        self._save_at = 0.0  # the monotonic time after which a `get` saves them
         self._follow_settings()
 
     @property
@@ -211,6 +233,7 @@ class Cache(FrontCore):
 
     @property
     def _con(self) -> Connection:
+        """A stand-in for diskcache's private SQLite connection. See sql.py."""
         from nokv.compat.diskcache.sql import Connection
 
         return Connection(lambda: self._current.cache)
@@ -239,6 +262,9 @@ class Cache(FrontCore):
     def set(
         self, key: Any, value: Any, expire: Any = None, read: bool = False, tag: Any = None, retry: bool = False
     ) -> bool:
+        """Store a value, which expires after `expire` seconds. With `read`, `value` is a binary file to read it from.
+
+        With `retry`, this and every other write waits for a `transact` of another thread instead of raising Timeout."""
         if self._hooked or read:
             key, value = self._stored_key(key), self._stored_value(value, read, key)
         while True:  # this is `_write` without its two calls, because `set` is the most frequent write
@@ -251,13 +277,17 @@ class Cache(FrontCore):
     def add(
         self, key: Any, value: Any, expire: Any = None, read: bool = False, tag: Any = None, retry: bool = False
     ) -> bool:
+        """Like `set`, but return False and store nothing if the key exists."""
         key, value = self._stored_key(key), self._stored_value(value, read, key)
         return self._write(retry, lambda cache: cache.add(key, value, expire, tag=tag))
 
     def touch(self, key: Any, expire: Any = None, retry: bool = False) -> bool:
+        """Give an entry a new expiry, or none. Return False if the key is missing."""
         return self._write(retry, lambda cache: cache.touch(self._stored_key(key), expire))
 
     def incr(self, key: Any, delta: float = 1, default: float | None = 0, retry: bool = False) -> Any:
+        """Add `delta` atomically, and return the sum. A missing key counts as `default`; None raises KeyError."""
+
         def add(stored: Any) -> Any:
             if stored is MISSING and default is None:
                 raise KeyError(key)
@@ -273,6 +303,7 @@ class Cache(FrontCore):
     def pop(
         self, key: Any, default: Any = None, expire_time: bool = False, tag: bool = False, retry: bool = False
     ) -> Any:
+        """Remove an entry and return its value. `expire_time` and `tag` add these to the result, as for `get`."""
         stored = self._stored_key(key)
         found = self._atomically(lambda _: self._fetched(self._current_entries.take(stored)), retry)
         return _selected(found, default, expire_time, tag)
@@ -323,7 +354,8 @@ class Cache(FrontCore):
             number = QUEUE_START
             end_key, _ = next(scan_queue(self._current_entries, prefix, side), (None, b""))
             if end_key is not None:
-                number = int(str(end_key)[-QUEUE_DIGITS:]) + (1 if side == "back" else -1)
+                end_number = int(str(end_key)[-QUEUE_DIGITS:])  # a key is the number, or ends with it
+                number = end_number + 1 if side == "back" else end_number - 1
             key = number if prefix is None else f"{prefix}-{number}"
             if not cache.set(key, stored, expire, tag=tag):
                 raise UsageError("the value is larger than a quarter of the size limit", hint="raise size_limit")
@@ -388,9 +420,10 @@ class Cache(FrontCore):
         key, found = self._first(scan_sorted(self._current_entries, reverse=last))
         if found is None:
             raise KeyError("dictionary is empty")
-        return _item(self._key(key), found, None, expire_time, tag)
+        return _item(self._key(key), found, default=None, expire_time=expire_time, tag=tag)
 
     def evict(self, tag: Any, retry: bool = False) -> int:
+        """Remove the entries that have this tag, and return their number."""
         return self._write(retry, lambda cache: cache.evict(tag))
 
     def clear(self, retry: bool = False) -> int:
@@ -409,16 +442,20 @@ class Cache(FrontCore):
             self._current_entries.unlist(names)
 
         def is_due(expires_ms: int, _tag: bytes) -> bool:
-            return 0 < expires_ms < int(now * 1000)
+            return 0 < expires_ms < int(now * 1000)  # 0 means that it never expires
 
-        # Deadlines are rounded up to whole milliseconds. A name whose entry still exists is left out anyway.
-        names = self._current_entries.expired_names(math.ceil(now * 1000) + 1)
+        # 1. Remove the listed names (encoded keys) of the entries that are gone. Times to live are rounded up to whole
+        # milliseconds, so round `now` up too, and add one as a margin. Looking too far is harmless, because the names
+        # of entries that still exist are left out.
+        until_ms = math.ceil(now * 1000) + 1
+        names = self._current_entries.expired_names(until_ms)
         for start in range(0, len(names), ROWS_PER_TRANSACTION):
             self._atomically(functools.partial(unlist, names=names[start : start + ROWS_PER_TRANSACTION]), retry)
+
+        # 2. A time in the future also removes entries that the engine has not dropped yet.
         is_in_future = now * 1e9 > time.time_ns()
         if not is_in_future:
             return len(names)
-        # A time in the future also removes entries that the engine has not dropped yet.
         return len(names) + self._write(retry, lambda _: self._current_entries.remove_where(is_due))
 
     def cull(self, retry: bool = False) -> int:
@@ -433,12 +470,12 @@ class Cache(FrontCore):
     def check(self, fix: bool = False, retry: bool = False) -> list[warnings.WarningMessage]:
         """Read all stored data, and return a warning for each damage. With `fix`, a cache that evicts also heals."""
         problems = self._store.check(heal=fix)
-        return [warnings.WarningMessage(UserWarning(text), UserWarning, self._directory, 0) for text in problems]
+        return [warnings.WarningMessage(UserWarning(text), UserWarning, self._directory, lineno=0) for text in problems]
 
     def import_diskcache(self, directory: Any = None) -> tuple[int, int]:
         """Copy the entries that diskcache has stored in `directory`, by default this cache's own. Return the numbers of
         copied and skipped entries. Nothing is unpickled without `serializer="pickle"`, so pickled keys are skipped."""
-        return self._import(directory, None)
+        return self._import(directory, added=None)
 
     def _import(self, directory: Any, added: Callable[[native.Cache, Any], None] | None) -> tuple[int, int]:
         """Copy the entries whose keys are missing here. `added` is called in the transaction of each."""
@@ -450,8 +487,8 @@ class Cache(FrontCore):
         # diskcache's limits replace the defaults, but not the limits that the program has chosen here.
         theirs, ours = read_settings(path), DEFAULT_SETTINGS | self._store.settings
         for name in ("eviction_policy", "size_limit", "cull_limit"):
-            known = name != "eviction_policy" or theirs.get(name) in EVICTION_POLICY
-            if known and name in theirs and ours[name] == DEFAULT_SETTINGS[name]:
+            is_supported = name != "eviction_policy" or theirs.get(name) in EVICTION_POLICY
+            if is_supported and name in theirs and ours[name] == DEFAULT_SETTINGS[name]:
                 # Not `self.reset`, because a FanoutCache would take the limit for that of one shard.
                 Cache.reset(self, name, theirs[name])
 
@@ -460,7 +497,7 @@ class Cache(FrontCore):
             total += 1
             if row is not None and self._import_row(row, added):
                 copied += 1
-        self.reset("imported", True)
+        self.reset("imported", True)  # memoized functions look for diskcache's keys from now on
         return copied, total - copied
 
     def _import_row(self, row: Row, added: Callable[[native.Cache, Any], None] | None) -> bool:
@@ -471,7 +508,7 @@ class Cache(FrontCore):
             return False
         if not row.raw:  # The key is a pickle.
             try:
-                key = self._stored_key(self._disk.get(key, False))
+                key = self._stored_key(self._disk.get(key, False))  # raw=False
             except Exception:  # loading a pickle may raise anything, for example if its class is gone
                 return False
 
@@ -510,14 +547,26 @@ class Cache(FrontCore):
 
     # -- settings and statistics --------------------------------------------------------------------------------------
     def reset(self, key: str, value: Any = ENOVAL, update: bool = True) -> Any:
-        """Store a setting for all processes, or without `value` read it. Return its value."""
+        """Store a setting for all processes, or without `value` read it. Return its value.
+
+        diskcache keeps its COUNTERS and MEASURES among its settings, so `key` may name one of those too. With
+        `update=False`, a setting is not stored, and only one that begins with "disk_" has an effect."""
+        is_read = value is ENOVAL
+
+        # The counters have a row of their own.
         if key in COUNTERS:
-            counts = self._add_counts({} if value is ENOVAL else {key: value})
-            return counts[key] if value is ENOVAL else value
-        if value is ENOVAL:
-            if key in ("count", "size"):
-                return len(self) if key == "count" else self.volume()
-            self._store.look(self._store.load_settings, None)
+            counts = self._add_counts(replaced={} if is_read else {key: value})
+            return counts[key] if is_read else value
+
+        # The measures are computed.
+        if is_read and key in MEASURES:
+            return len(self) if key == "count" else self.volume()
+
+        # Any other key is a real setting.
+        if is_read:
+            # Reload the settings, because another process may have changed them. `look` passes the database to
+            # `load_settings`. If this cache treats a failed read as a miss, the settings that are known stay in use.
+            self._store.look(self._store.load_settings, default=None)
             value = (DEFAULT_SETTINGS | self._store.settings)[key]
         else:
             if update:
@@ -550,15 +599,16 @@ class Cache(FrontCore):
             _counting.add(self)
 
     def _save_counts(self) -> None:
+        """Add this process's counts to the stored ones, unless that write might have to wait for a transaction."""
         if any(self._unsaved.values()) and not self._store.is_reserved():
             with contextlib.suppress(NoKVError):  # a read does not fail because of its statistics
-                self._add_counts({})
+                self._add_counts(replaced={})
 
     def _add_counts(self, replaced: dict[str, int]) -> dict[str, int]:
         """Add this process's counts to the stored ones, and return the sums. `replaced` is stored in their place."""
         unsaved, self._unsaved = self._unsaved, dict.fromkeys(COUNTERS, 0)
         self._save_at = time.monotonic() + COUNT_S
-        key = self._store.prefix + b"t"  # the row with the COUNTERS
+        key = self._store.prefix + COUNTERS_ROW
         store = self._current_entries.store
         must_write = any(unsaved.values()) or bool(replaced)
 
@@ -569,7 +619,8 @@ class Cache(FrontCore):
                 "misses": int.from_bytes(stored[COUNTER_BYTES:], "little") + unsaved["misses"],
             }
             if must_write:
-                txn.put(key, b"".join(count.to_bytes(COUNTER_BYTES, "little") for count in (sums | replaced).values()))
+                counts = sums | replaced
+                txn.put(key, b"".join(counts[name].to_bytes(COUNTER_BYTES, "little") for name in COUNTERS))
             return sums
 
         return store.write(add) if must_write else store.run(add)
@@ -607,6 +658,7 @@ class Cache(FrontCore):
             self._views.discard(view)
 
     def _outside_transact(self, what: str) -> None:
+        """Raise UsageError if this thread is inside `transact`. `what` names the refused method."""
         if self._is_inside_transact:
             raise UsageError(f"{what} cannot be part of a transaction", hint="call it before or after transact")
 
@@ -620,8 +672,11 @@ class Cache(FrontCore):
     def _key(self, stored: Any) -> Any:
         """Undo `_stored_key`."""
         if type(stored) is tuple and len(stored) == 2 and stored[0] == NOT_RAW:
-            return self._disk.get(stored[1], False)
-        return self._disk.get(stored, True) if self._hooked and not is_queue_key(stored) else stored
+            _marker, pickled = stored
+            return self._disk.get(pickled, False)  # raw=False; not a keyword, because a subclass may rename it
+        if not self._hooked or is_queue_key(stored):
+            return stored
+        return self._disk.get(stored, True)  # raw=True
 
     def _stored_value(self, value: Any, read: bool = False, key: Any = UNKNOWN) -> Any:
         """Return the stored form of a value. With `read`, the value is a file whose contents are stored."""
@@ -635,7 +690,7 @@ class Cache(FrontCore):
     def _load(self, stored: Any, read: bool = False) -> Any:
         """Undo `_stored_value`. With `read`, return a file."""
         mode, value = (stored.mode, stored.value) if type(stored) is Record else (MODE_RAW, stored)
-        return self._disk.fetch(mode, None, value, read)
+        return self._disk.fetch(mode, None, value, read)  # None is the file name
 
     def _fetched(self, found: Unpacked | None, read: bool = False) -> Unpacked | None:
         """Pass the value through the Disk. An OSError there says that it cannot be read, which is a miss."""
@@ -681,7 +736,8 @@ class Cache(FrontCore):
         return _restore, (type(self), arguments | {FALLBACK: self._store.settings}, self.__getstate__())
 
 
-for _name in (*DEFAULT_SETTINGS, *COUNTERS, "count", "size"):
+# As in diskcache, each standard setting, counter and measure is also an attribute, such as `cache.size_limit`.
+for _name in (*DEFAULT_SETTINGS, *COUNTERS, *MEASURES):
     setattr(Cache, _name, _Setting(_name))
 
 
@@ -691,6 +747,7 @@ class _Memo(Memo):
     _imported: tuple[Any, ...] | None = None  # `base`, `typed` and `ignore` for `args_to_key`
 
     def also_imported(self, name: str | None, typed: bool, ignore: Collection[int | str]) -> Self:
+        """Remember the arguments of `memoize` from which diskcache has built this function's keys."""
         self._imported = (full_name(self.function) if name is None else name,), typed, ignore
         return self
 
@@ -706,6 +763,7 @@ class _Memo(Memo):
         return value
 
     def _get_imported(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Return the result that diskcache has stored for this call, or MISSING."""
         if self._imported is None or not self.cache._store.settings.get("imported"):
             return MISSING
         base, typed, ignore = self._imported
@@ -728,6 +786,7 @@ def args_to_key(
     """Return the key that diskcache gives to a call of a memoized function."""
     values, named = kept_arguments(ignore, *args, **kwargs)
     types = [type(value) for value in (*values, *named.values())] if typed else []
+    # None separates the positional arguments from the named ones.
     return (*base, *values, None, *chain.from_iterable(named.items()), *types)
 
 
@@ -764,6 +823,7 @@ def _plain(value: Any) -> Any:
 
 
 def _present(value: Any, key: Any) -> Any:
+    """Return the result of a `get` whose default was ENOVAL, or raise KeyError if it is that default."""
     if value is ENOVAL:
         raise KeyError(key)
     return value
@@ -786,6 +846,7 @@ def _item(key: Any, found: Unpacked | None, default: Any, expire_time: bool, tag
 
 
 def _restore(kind: type[Cache], arguments: dict[str, Any], state: tuple[Any, ...]) -> Cache:
+    """Unpickle a cache. `state` has diskcache's positional arguments, and `arguments` those of `nokv.Cache`."""
     cache = kind.__new__(kind)
     cache._arguments = arguments
     cache.__setstate__(state)

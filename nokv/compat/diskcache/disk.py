@@ -14,7 +14,7 @@ from nokv.errors import NotSupported, UsageError
 __all__ = ["ENOVAL", "UNKNOWN", "Disk", "JSONDisk"]
 
 MODE_NONE, MODE_RAW, MODE_BINARY, MODE_TEXT, MODE_PICKLE = range(5)  # diskcache's numbers for how a value is stored
-NAMED_FILES_MAX = 64
+NAMED_FILES_MAX = 64  # maximum number of temporary files that one cache keeps for `_Reader.name`
 
 
 class Constant:
@@ -35,7 +35,7 @@ UNKNOWN: Any = Constant("UNKNOWN")
 
 
 class _Reader(io.BytesIO):
-    """A value as a binary file."""
+    """A value as a binary file. `kept` is the Disk's bounded queue of temporary files, which keeps them open."""
 
     def __init__(self, value: bytes, kept: deque[Any]) -> None:
         super().__init__(value)
@@ -48,7 +48,7 @@ class _Reader(io.BytesIO):
 
         fill_standard_descriptors()
         file = tempfile.NamedTemporaryFile(prefix="nokv-value-")  # noqa: SIM115
-        self._kept.append(file)  # the file is removed when it drops out of there
+        self._kept.append(file)  # the file is removed when it drops out of this queue
         file.write(self._value)
         file.flush()
         return file.name
@@ -57,7 +57,7 @@ class _Reader(io.BytesIO):
 class Disk:
     """Converts keys and values to their stored forms. It uses pickle only if its cache has `serializer="pickle"`."""
 
-    _pickles = False
+    _pickles = False  # the cache sets this after it has created the Disk
 
     def __init__(self, directory: str, min_file_size: int = 0, pickle_protocol: int = 0) -> None:
         self._directory = directory
@@ -68,13 +68,14 @@ class Disk:
         """Return a hash of `key` that is the same in every process."""
         import zlib
 
-        return zlib.crc32(encode_key(self.put(key)[0]))
+        stored, _raw = self.put(key)
+        return zlib.crc32(encode_key(stored))
 
     def put(self, key: Any) -> tuple[Any, bool]:
         """Return the stored form of a key, and False if that is a pickle."""
         if self._pickles:
             try:
-                encode_key(key)
+                encode_key(key)  # only to find out whether the cache can store this key as it is
             except UsageError:
                 return self._dumps(key), False
         return key, True
@@ -84,7 +85,9 @@ class Disk:
         return key if raw else self._loads(key)
 
     def store(self, value: Any, read: bool, key: Any = UNKNOWN) -> tuple[int, int, str | None, Any]:
-        """Return (size, mode, file name, stored form) for a value, or with `read` for the content of a binary file."""
+        """Return (size, mode, file name, stored form) for a value, or with `read` for the content of a binary file.
+
+        The size and the name describe diskcache's separate file for a value, so here they are always 0 and None."""
         if read:
             return 0, MODE_RAW, None, value.read()
         if self._pickles and type(value) not in (bytes, str, int, float):

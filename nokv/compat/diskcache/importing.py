@@ -23,14 +23,14 @@ class Row(NamedTuple):
     raw: bool  # False if the key is a pickle
     expires_at: float | None
     tag: Any
-    mode: int
+    mode: int  # how the value is stored: a MODE_ constant of disk.py, or a number of the program's own Disk
     value: Any
 
 
 def read_settings(directory: str) -> dict[str, Any]:
     """Return the settings. The size limit is that of all shards together."""
     files = _databases(directory)
-    settings = dict(_query(files[0], "SELECT key, value FROM Settings"))
+    settings = dict(_query(files[0], "SELECT key, value FROM Settings"))  # the first shard stands for all
     if isinstance(settings.get("size_limit"), (int, float)):
         settings["size_limit"] *= len(files)
     return settings
@@ -58,12 +58,15 @@ def _with_file(row: Row, folder: Path, filename: str) -> Row | None:
 def _databases(directory: str) -> list[Path]:
     """Return the SQLite file of a Cache, or those of the shards of a FanoutCache. Raises NotFound."""
     top = Path(directory).absolute()
-    if not (files := [*top.glob(DISKCACHE_FILE), *sorted(top.glob(f"[0-9][0-9][0-9]/{DISKCACHE_FILE}"))]):
+    # The folders of the shards are called 000, 001 and so on.
+    files = [*top.glob(DISKCACHE_FILE), *sorted(top.glob(f"[0-9][0-9][0-9]/{DISKCACHE_FILE}"))]
+    if not files:
         raise NotFound(f"{top} holds no cache of diskcache", hint="check the path")
     return files
 
 
 def _query(file: Path, query: str) -> Iterator[Any]:
+    """Yield the rows of a query on a read-only connection. Raises Corruption."""
     # Without `immutable`, even a reader creates files. With it, SQLite would ignore a log that holds newer rows.
     mode = "mode=ro" if os.path.exists(f"{file}-wal") else "immutable=1"
     try:

@@ -21,22 +21,25 @@ Pairs = Iterator[tuple[Any, bytes]]  # keys with their entries
 
 QUEUE_START = 500_000_000_000_000  # the number of a queue's first item, as in diskcache
 QUEUE_DIGITS = 15
-QUEUE_PLACES = 10**11  # on each side of the start
-QUEUE_LOW, QUEUE_HIGH = b"49990", b"50010"  # the first digits of the two bounds that this gives
+QUEUE_PLACES = 10**11  # a queue can grow by this many numbers on each side of the start
+QUEUE_LOW, QUEUE_HIGH = b"49990", b"50010"  # the first digits of QUEUE_START minus and plus QUEUE_PLACES
 
-# Ranges of encoded keys. In ASCII, "-" comes before the digits and ":" after them, and "ring" is the end of "rinf".
-FINITE, INFINITE = (b"r-", b"r:"), (b"rinf", b"ring")
-QUEUED = b"r" + QUEUE_LOW, b"r" + QUEUE_HIGH
+# Ranges [start, end) of encoded keys. Text begins with "s", bytes with "b", and any other key with "r" and its repr.
+FINITE = (b"r-", b"r:")  # in ASCII, "-" comes before the digits and ":" after them
+INFINITE = (b"rinf", b"ring")  # everything that begins with "rinf"
+QUEUED = b"r" + QUEUE_LOW, b"r" + QUEUE_HIGH  # the numbers that begin with the digits of a queue's keys
 UNQUEUED = (b"r-", b"r" + QUEUE_LOW), (b"r" + QUEUE_HIGH, b"r:"), INFINITE  # all numbers outside QUEUED
 TEXTS, BYTES = (b"s", b"t"), (b"b", b"c")
-OTHERS = (b"c", b"r-"), (b"r:", b"rinf"), (b"ring", b"s")
+OTHERS = (b"c", b"r-"), (b"r:", b"rinf"), (b"ring", b"s")  # the gaps between the ranges above
 
 
 def is_queue_key(key: Any) -> bool:
     """Return True for a key that `push` may have returned: a number near the start, or a prefix, a dash and one."""
     if type(key) is int:
         return QUEUE_START - QUEUE_PLACES <= key < QUEUE_START + QUEUE_PLACES
-    number = key.rpartition("-")[2] if type(key) is str and "-" in key else ""
+    if type(key) is not str or "-" not in key:
+        return False
+    _prefix, _dash, number = key.rpartition("-")
     return len(number) == QUEUE_DIGITS and number.isdecimal() and is_queue_key(int(number))
 
 
@@ -65,6 +68,7 @@ def scan_sorted(entries: Entries, *, reverse: bool) -> Pairs:
 
 
 def _scan_numbers(entries: Entries, *, reverse: bool) -> Pairs:
+    """Yield the numeric keys with their entries. Unless they are those of a queue, they are sorted in memory."""
     if _has_only_queued_numbers(entries):
         yield from entries.scan(*QUEUED, reverse=reverse)
         return
@@ -88,4 +92,4 @@ def sort_key(key: Any) -> tuple[int, Any]:
     for rank, kinds in enumerate([(int, float), (str,), (bytes,)]):
         if type(key) in kinds:
             return rank, key
-    return 3, repr(key)
+    return 3, repr(key)  # all other types come after those three

@@ -41,7 +41,9 @@ def _comparison(compare: Callable[[Any, Any], bool]) -> Callable[[Any, Any], Any
             return NotImplemented
         for ours, theirs in zip(self, that, strict=False):
             if ours != theirs:
-                return compare is operator.ne if compare in (operator.eq, operator.ne) else compare(ours, theirs)
+                if compare in (operator.eq, operator.ne):  # the difference already answers these two
+                    return compare is operator.ne
+                return compare(ours, theirs)
         return compare(len(self), len(that))
 
     return method
@@ -55,6 +57,7 @@ class Deque(Sequence[Any]):
 
     @classmethod
     def fromcache(cls, cache: Cache, iterable: Iterable[Any] = (), maxlen: int | None = None) -> Self:
+        """Return a deque in an existing cache, after appending the items of `iterable`."""
         deque = object.__new__(cls)
         deque._begin(cache, iterable, maxlen)
         return deque
@@ -62,7 +65,8 @@ class Deque(Sequence[Any]):
     def _begin(self, cache: Cache, iterable: Iterable[Any], maxlen: int | None) -> None:
         self._cache = cache
         self._maxlen = float("inf") if maxlen is None else maxlen
-        self._gapless: tuple[int, range] | None = None  # a sequence number at which all of these keys had an item
+        # The last count that found no gap: the database's sequence number then, and the keys that all had an item.
+        self._gapless: tuple[int, range] | None = None
         self.extend(iterable)
 
     @property
@@ -95,12 +99,13 @@ class Deque(Sequence[Any]):
         self._push(value, "front", "back")
 
     def _push(self, value: Any, side: str, other_side: str) -> None:
+        """Add an item at `side`, and remove the items beyond `maxlen` at `other_side`, in one transaction."""
         is_alone = not self._cache._is_inside_transact  # the transaction below then has no earlier writes
 
         def push(view: native.Cache) -> None:
             length = 0 if self._maxlen == float("inf") else self._length_near_maxlen(view if is_alone else None)
             self._cache.push(value, side=side)
-            self._trim(other_side, length + 1)
+            self._trim(other_side, length + 1)  # with the new item
 
         self._cache._atomically(push)
 
@@ -110,13 +115,18 @@ class Deque(Sequence[Any]):
 
         The items have consecutive keys, unless one was removed from the middle. Only counting shows that, so a count is
         reused for as long as the moves of the two ends account for every write to the database."""
+        # 1. The keys from one end to the other are an upper bound. No item has the key 0, so that means empty.
         first, last = next(self._keys("front"), 0), next(self._keys("back"), 0)
         keys = range(first, last + 1) if first else range(0)
         if len(keys) < self._maxlen:
             return len(keys)
+
+        # 2. Without a sequence number, nothing says what has been written since the last count.
         sequence = None if view is None else _sequence_of(view)
         if sequence is None:
             return len(self)
+
+        # 3. Count, unless each write since the last count has moved one end by one key.
         known, self._gapless = self._gapless, None
         is_gapless = False
         if known is not None:
@@ -188,21 +198,32 @@ class Deque(Sequence[Any]):
     def _at(self, index: int) -> tuple[Any, Any]:
         """Return the key and the value at an index."""
         index = operator.index(index)
+        # Take the first pair after the skipped ones. The index -1 skips none from the back.
         for pair in self._pairs("front", index) if index >= 0 else self._pairs("back", -index - 1):
             return pair
         raise IndexError("deque index out of range")
 
     def __getitem__(self, index: Any) -> Any:
-        return self._at(index)[1]
+        _key, value = self._at(index)
+        return value
 
     def __setitem__(self, index: int, value: Any) -> None:
-        self._cache._atomically(lambda _: self._cache.set(self._at(index)[0], value))
+        def replace(_view: native.Cache) -> None:
+            key, _old = self._at(index)
+            self._cache.set(key, value)
+
+        self._cache._atomically(replace)
 
     def __delitem__(self, index: int) -> None:
-        self._cache._atomically(lambda _: self._cache.delete(self._at(index)[0]))
+        def delete(_view: native.Cache) -> None:
+            key, _old = self._at(index)
+            self._cache.delete(key)
+
+        self._cache._atomically(delete)
 
     def remove(self, value: Any) -> None:
         def remove(cache: native.Cache) -> bool:
+            # `any` stops at the first item that it has deleted.
             return any(cache.delete(key) for key, item in self._pairs("front") if item == value)
 
         if not self._cache._atomically(remove):
@@ -222,6 +243,7 @@ class Deque(Sequence[Any]):
         steps = operator.index(steps)
         source, target = ("back", "front") if steps > 0 else ("front", "back")
         with self.transact():
+            # Whole turns change nothing. A single step needs no length, which would count all items.
             count = abs(steps) if abs(steps) <= 1 else abs(steps) % max(len(self), 1)
             moved = list(islice(self._pairs(source), count))
             for key, _ in moved:
@@ -255,9 +277,11 @@ def _sequence_of(view: native.Cache) -> int | None:
 
 
 def _value(pair: tuple[Any, Any] | None, operation: str) -> Any:
+    """Return the value of a queue's (key, value). For None, raise the IndexError of `operation`."""
     if pair is None:
         raise IndexError(f"{operation} from an empty deque")
-    return pair[1]
+    _key, value = pair
+    return value
 
 
 class Index(MutableMapping[Any, Any]):
@@ -275,6 +299,7 @@ class Index(MutableMapping[Any, Any]):
 
     @classmethod
     def fromcache(cls, cache: Cache, *args: Any, **kwargs: Any) -> Self:
+        """Return an index in an existing cache, after an `update` with the other arguments."""
         index = object.__new__(cls)
         index._cache = cache
         index.update(*args, **kwargs)
@@ -308,7 +333,7 @@ class Index(MutableMapping[Any, Any]):
         return key in self._cache
 
     def __setitem__(self, key: Any, value: Any) -> None:
-        stored, value = self._cache._stored_key(key), self._cache._stored_value(value, False, key)
+        stored, value = self._cache._stored_key(key), self._cache._stored_value(value, key=key)
 
         def put(cache: native.Cache) -> None:
             if stored not in cache:
@@ -350,9 +375,10 @@ class Index(MutableMapping[Any, Any]):
 
     def pull(self, prefix: str | None = None, default: Any = (None, None), side: str = "front") -> Any:
         def pull(cache: native.Cache) -> Any:
-            if (pair := self._cache.peek(prefix, None, side)) is None:
+            if (pair := self._cache.peek(prefix, default=None, side=side)) is None:
                 return default
-            _remove(cache, pair[0])
+            key, _ = pair
+            _remove(cache, key)
             return pair
 
         return self._cache._atomically(pull)
@@ -416,7 +442,8 @@ def _place(view: native.Cache, key: Any) -> None:
     position_of, key_at = entries.prefix + POSITION_OF, entries.prefix + KEY_AT
     if old := txn.get(position_of + encoded):
         txn.delete(key_at + old)
-    position = (int.from_bytes(txn.get(position_of) or b"") + 1).to_bytes(POSITION_BYTES)
+    last_position = int.from_bytes(txn.get(position_of) or b"")  # 0 in a new index
+    position = (last_position + 1).to_bytes(POSITION_BYTES)
     txn.put(position_of, position)
     txn.put(position_of + encoded, position)
     txn.put(key_at + position, encoded)
@@ -433,6 +460,7 @@ def _remove(view: native.Cache, key: Any) -> bool:
 
 
 def _position_row(entries: Entries, name: bytes) -> bytes:
+    """Return the database key of an entry's position. `name` is the database key of the entry."""
     return entries.prefix + POSITION_OF + name.removeprefix(entries.name_prefix)
 
 

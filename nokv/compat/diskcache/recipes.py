@@ -20,7 +20,9 @@ from nokv.errors import NoKVError
 
 __all__ = ["Averager", "BoundedSemaphore", "Lock", "RLock", "barrier", "memoize_stampede", "throttle"]
 
-PAUSE_S = 0.001
+NO_VALUES = (0.0, 0)  # the (total, count) of an Averager to which nothing was added
+UNOWNED = (None, 0)  # the (owner, depth) of an RLock that was never acquired
+PAUSE_S = 0.001  # between two attempts to acquire a lock
 
 
 class _Recipe:
@@ -43,20 +45,26 @@ class Averager(_Recipe):
     """A running average. Its state is the total and the count."""
 
     def add(self, value: float) -> None:
-        self._update((0.0, 0), lambda state: (state[0] + value, state[1] + 1))
+        def add(state: tuple[float, int]) -> tuple[float, int]:
+            total, count = state
+            return total + value, count + 1
+
+        self._update(NO_VALUES, add)
 
     def get(self) -> float | None:
         """Return the average, or None if nothing was added."""
-        total, count = self._cache.get(self._key, (0.0, 0))
+        total, count = self._cache.get(self._key, NO_VALUES)
         return total / count if count else None
 
     def pop(self) -> float | None:
         """Return the average, and start again."""
-        total, count = self._cache.pop(self._key, (0.0, 0), retry=True)
+        total, count = self._cache.pop(self._key, NO_VALUES, retry=True)
         return total / count if count else None
 
 
 class _Mutex(_Recipe, ABC):
+    """The base of the locks. `acquire` polls until `_try` succeeds."""
+
     def acquire(self) -> None:
         while not self._try():
             time.sleep(PAUSE_S)
@@ -76,7 +84,7 @@ class _Mutex(_Recipe, ABC):
 
 
 class Lock(_Mutex):
-    """A lock. Without `expire`, it stays locked if its owner dies."""
+    """A lock, which is held while its key exists. Without `expire`, it stays locked if its owner dies."""
 
     def _try(self) -> bool:
         return self._cache.add(self._key, None, self._expire, tag=self._tag, retry=True)
@@ -98,7 +106,7 @@ class RLock(_Mutex):
             owner, depth = state
             return (me, depth + 1) if owner == me or not depth else None
 
-        return self._update((None, 0), acquire)
+        return self._update(UNOWNED, acquire)
 
     def release(self) -> None:
         me = _this_thread()
@@ -107,12 +115,12 @@ class RLock(_Mutex):
             owner, depth = state
             return (me, depth - 1) if owner == me and depth else None
 
-        if not self._update((None, 0), release):
+        if not self._update(UNOWNED, release):
             raise AssertionError("cannot release un-acquired lock")
 
 
 class BoundedSemaphore(_Mutex):
-    """A lock that `value` callers may have at once."""
+    """A lock that `value` callers may have at once. Its state is the number of free places."""
 
     def __init__(self, cache: Cache, key: Any, value: int = 1, expire: float | None = None, tag: Any = None) -> None:
         super().__init__(cache, key, expire, tag)
@@ -204,7 +212,8 @@ def memoize_stampede(
 
     def decorate(function: Callable[..., Any]) -> Any:
         memo = _EarlyMemo(cache, function, name, key, expire, tag)
-        memo.beta, memo.name = beta, f"{memo.name}~"  # its entries differ from those of `memoize`
+        memo.beta = beta
+        memo.name = f"{memo.name}~"  # its entries differ from those of `memoize`
         return memoized(memo)
 
     return decorate
@@ -222,10 +231,12 @@ class _EarlyMemo(Memo):
             return self.function(*args, **kwargs)
         if (found := self.get(entry)) is MISSING:
             return self._compute(entry, args, kwargs)
+
+        # Return the stored result. If a random time ahead reaches its expiry, also compute it again.
         value, took_s, expires_at = found
         head_start_s = -took_s * self.beta * math.log(1 - random.random())  # exponentially distributed
         if time.time() + head_start_s >= expires_at:
-            try:  # Only the caller that adds this key starts a thread.
+            try:  # Only the caller that adds this marker starts a thread. It lasts as long as the last computation.
                 first = self.cache.add(f"{entry}~", None, took_s, retry=True)
             except NoKVError:
                 first = False
@@ -234,6 +245,7 @@ class _EarlyMemo(Memo):
         return value
 
     def _compute(self, entry: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Call the function, and store and return its result."""
         began = time.monotonic()
         value = self.function(*args, **kwargs)
         self.put(entry, (value, time.monotonic() - began, time.time() + (self.expire or math.inf)))

@@ -6,10 +6,16 @@ import os
 from collections.abc import Callable
 from typing import Any, NoReturn
 
-BYTEWISE = b"leveldb.BytewiseComparator"
+BYTEWISE = b"leveldb.BytewiseComparator"  # the name of LevelDB's default order
+INT_END = 1 << 31  # a C `int` is in [-INT_END, INT_END)
+SIZE_T_END = 1 << 64
+# Sizes outside these limits are moved to the nearest one, instead of being refused.
+WRITE_BUFFER_BYTES_MIN = 64 << 10
+BLOCK_BYTES_MIN, BLOCK_BYTES_MAX = 64, 4 << 20
 
 
 def wrong(name: str, expected: str, value: object) -> NoReturn:
+    """Raise plyvel's TypeError for the argument `name`, whose type should have been `expected`."""
     raise TypeError(f"Argument '{name}' has incorrect type (expected {expected}, got {type(value).__name__})")
 
 
@@ -20,6 +26,7 @@ def checked_bytes(value: object, name: str) -> bytes:
 
 
 def flag(value: object, name: str) -> bool:
+    """Return a boolean argument. None counts as False, and any other type is a TypeError."""
     if value is not None and type(value) is not bool:
         wrong(name, "bool", value)
     return bool(value)
@@ -32,6 +39,7 @@ def read_flags(verify_checksums: object, fill_cache: object) -> None:
 
 
 def value_bytes(value: object) -> bytes:
+    """Return the bytes of a value, which may be any contiguous buffer."""
     if type(value) is bytes:
         return value
     view = memoryview(value)  # type: ignore[arg-type]  # anything else is a TypeError, which is right
@@ -52,7 +60,7 @@ def number_of(value: Any, *, signed: bool = False) -> int:
     number = int(value)
     if number < 0 and not signed:
         raise OverflowError("can't convert negative value to size_t")
-    if number >= 1 << (31 if signed else 64) or number < -(1 << 31):
+    if number >= (INT_END if signed else SIZE_T_END) or number < -INT_END:
         raise OverflowError("value too large to convert")
     return number
 
@@ -75,7 +83,8 @@ def checked_comparator(
         return None, BYTEWISE
     if not callable(comparator):
         raise TypeError("custom comparator object must be callable")
-    return comparator, name.partition(b"\0")[0]
+    before_nul, _, _ = name.partition(b"\0")
+    return comparator, before_nul
 
 
 def engine_options(
@@ -92,17 +101,19 @@ def engine_options(
     """Check LevelDB's options and return NoKV's equivalents. Those that have none are only checked."""
     options: dict[str, Any] = {}
     if write_buffer_size is not None:
-        options["write_buffer_bytes"] = max(number_of(write_buffer_size), 64 << 10)
+        options["write_buffer_bytes"] = max(number_of(write_buffer_size), WRITE_BUFFER_BYTES_MIN)
     if max_open_files is not None:
         number_of(max_open_files, signed=True)
     if lru_cache_size is not None:
         options["block_cache_bytes"] = number_of(lru_cache_size)
     if block_size is not None:
-        options["block_bytes"] = min(max(number_of(block_size), 64), 4 << 20)
+        options["block_bytes"] = min(max(number_of(block_size), BLOCK_BYTES_MIN), BLOCK_BYTES_MAX)
     if block_restart_interval is not None:
         number_of(block_restart_interval, signed=True)
     if max_file_size is not None:
         number_of(max_file_size)
+
+    # LevelDB has only snappy, which stands for NoKV's default compression here.
     if compression is None:
         options["compression"] = options["upper_compression"] = "none"
     elif not isinstance(compression, (str, bytes)):

@@ -11,17 +11,23 @@ from nokv.compat.plyvel.arguments import check_not_none, checked_bytes, flag, va
 from nokv.compat.plyvel.errors import database_errors
 from nokv.compat.plyvel.owner import Owner
 
-BATCH_HEAD_BYTES = 12  # in LevelDB; each operation then has one byte for its kind, its key and its value
+# LevelDB's batch has a head, and then for each operation its kind, its key and, for a put, its value.
+BATCH_HEAD_BYTES = 12
+KIND_BYTES = 1
 
 
 class WriteBatch:
+    """Collects writes, which `write` or the end of a `with` block applies atomically.
+
+    `prefix` is put before each key. With `transaction`, a block that raises writes nothing."""
+
     def __init__(self, db: Owner, prefix: bytes | None, transaction: bool, sync: bool) -> None:
         self._db = db
         self._prefix = prefix or b""
         self._transaction = flag(transaction, "transaction")
         self._sync = sync
         self._operations: list[Operation] = []
-        self._size = 0
+        self._size = 0  # the bytes that the operations would have in LevelDB
 
     def put(self, key: bytes, value: Any) -> None:
         checked_bytes(key, "key")
@@ -29,14 +35,14 @@ class WriteBatch:
         self._db._check()
         key, value = self._prefix + key, value_bytes(value)
         self._operations.append((key, value))
-        self._size += 1 + _with_length(key) + _with_length(value)
+        self._size += KIND_BYTES + _with_length(key) + _with_length(value)
 
     def delete(self, key: bytes) -> None:
         checked_bytes(key, "key")
         self._db._check()
         key = self._prefix + key
         self._operations.append((key, None))
-        self._size += 1 + _with_length(key)
+        self._size += KIND_BYTES + _with_length(key)
 
     def clear(self) -> None:
         self._db._check()
@@ -44,9 +50,10 @@ class WriteBatch:
         self._size = 0
 
     def write(self) -> None:
+        """Apply the operations. The batch keeps them, so it can be written again."""
         self._db._check()
         with database_errors:
-            if self._db._order is not None:
+            if self._db._order is not None:  # the database has a comparator
                 self._db._order.write(tuple(self._operations), sync=self._sync)
                 return
             batch = EngineBatch()
@@ -63,6 +70,7 @@ class WriteBatch:
         return BATCH_HEAD_BYTES + self._size
 
     def append(self, source: WriteBatch) -> None:
+        """Add the operations of `source`. Their keys keep the prefix of that batch."""
         if not isinstance(source, WriteBatch):
             wrong("source", "plyvel.WriteBatch", source)
         self._db._check()
@@ -84,5 +92,5 @@ class WriteBatch:
 
 
 def _with_length(data: bytes) -> int:
-    """Return the size of `data` with a varint length in front."""
+    """Return the size of `data` with its length in front, as a varint: 7 bits in each byte, and at least one byte."""
     return len(data) + max((len(data).bit_length() + 6) // 7, 1)

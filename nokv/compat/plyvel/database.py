@@ -104,6 +104,7 @@ class DB(Iterated):
         return compare_bytes(a, b) if self._order is None else self._order.compare(a, b)
 
     def _check(self) -> None:
+        """Raise plyvel's error if the database is closed."""
         if self._db.closed:
             raise RuntimeError(DB_CLOSED)
 
@@ -149,7 +150,7 @@ class DB(Iterated):
     def write_batch(self, *, transaction: bool = False, sync: bool = False) -> WriteBatch:
         transaction, sync = flag(transaction, "transaction"), flag(sync, "sync")
         self._check()
-        return WriteBatch(self, None, transaction, sync)
+        return WriteBatch(self, prefix=None, transaction=transaction, sync=sync)
 
     def __iter__(self) -> Iterator:
         self._check()
@@ -161,7 +162,8 @@ class DB(Iterated):
     def raw_iterator(self, *, verify_checksums: bool = False, fill_cache: bool = True) -> RawIterator:
         read_flags(verify_checksums, fill_cache)
         with iterator_errors:
-            return RawIterator(self, between(self, self._store, None, None, include_low=True, include_high=False))
+            position = between(self, self._store, low=None, high=None, include_low=True, include_high=False)
+            return RawIterator(self, position)
 
     def snapshot(self) -> Snapshot:
         return Snapshot(db=self)
@@ -181,7 +183,8 @@ class DB(Iterated):
                 self._db.compact(start, stop)
 
     def approximate_size(self, start: bytes, stop: bytes) -> int:
-        return self.approximate_sizes((checked_bytes(start, "start"), checked_bytes(stop, "stop")))[0]
+        (size,) = self.approximate_sizes((checked_bytes(start, "start"), checked_bytes(stop, "stop")))
+        return size
 
     def approximate_sizes(self, *ranges: tuple[bytes, bytes]) -> list[int]:
         """Estimate the bytes in table files for each range. A table that only overlaps the range counts half. Data in
@@ -192,14 +195,18 @@ class DB(Iterated):
             return [self._size(levels, start, stop) for start, stop in ranges]
 
     def _size(self, levels: Any, start: bytes, stop: bytes) -> int:
+        """Estimate the bytes of start <= key < stop in the tables of `levels`."""
         if type(start) is not bytes or type(stop) is not bytes:
             raise TypeError("Start and stop of range must be byte strings")
         if self._order is None:  # In a table, a key begins with the id of its family, which is 0 here.
             return table_bytes(levels, b"\0" + start, b"\0" + stop)
+
+        # An `Order` stores each key under a label, a number with the same rank, and the values apart from these. Only
+        # the labels of a range are adjacent, so assume that the range has the same share of the values.
         family = bytes((self._order.family_id,))
-        # Values are stored apart from their keys. Assume that the range has the same share of both.
         low, high = (family + bound for bound in self._order.bounds(start, stop))
-        labels = table_bytes(levels, *(family + bound for bound in self._order.bounds(None, None)))
+        first, last = (family + bound for bound in self._order.bounds(start=None, stop=None))
+        labels = table_bytes(levels, first, last)
         everything = table_bytes(levels, family, family + b"\xff")
         return everything * table_bytes(levels, low, high) // labels if labels else 0
 
@@ -272,6 +279,7 @@ class Snapshot(Iterated):
             self._snapshot: Any = db._store.snapshot()
 
     def _source(self) -> Any:
+        """Return the snapshot of the engine or of the `Order`. Raise plyvel's error after a close."""
         if self._snapshot is None or self._db.closed:
             raise RuntimeError(SNAPSHOT_CLOSED)
         return self._snapshot
@@ -310,7 +318,8 @@ class Snapshot(Iterated):
         read_flags(verify_checksums, fill_cache)
         source = self._source()
         with snapshot_errors:
-            return RawIterator(self._db, between(self._db, source, None, None, include_low=True, include_high=False))
+            position = between(self._db, source, low=None, high=None, include_low=True, include_high=False)
+            return RawIterator(self._db, position)
 
 
 def ordered(db: Engine, function: Callable[[bytes, bytes], Any] | None, name: bytes) -> Order | None:
@@ -327,4 +336,5 @@ def ordered(db: Engine, function: Callable[[bytes, bytes], Any] | None, name: by
 
 
 def compare_bytes(a: bytes, b: bytes) -> int:
+    """Return -1, 0 or 1 as `a` is before, equal to or after `b` in byte order."""
     return (a > b) - (a < b)

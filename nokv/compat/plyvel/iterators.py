@@ -35,7 +35,7 @@ def between(
 ) -> Position:
     """Return a bounded position on `source`, which is a database or a snapshot with either kind of order."""
     position: Position
-    if db._order is not None:
+    if db._order is not None:  # an order by a comparator takes the bounds as they are
         position = source.iterator(low, high, include_low, include_high)
         return position
     # The engine's range includes its start and excludes its end. The key after any key is that key with a zero byte.
@@ -45,7 +45,7 @@ def between(
     if high is not None and include_high:
         high += b"\0"
     if high is not None and low > high:
-        low = high
+        low = high  # reversed bounds are an empty range
     position = source.iterator(low, high)
     return position
 
@@ -73,7 +73,10 @@ class Iterated:
         verify_checksums: bool = False,
         fill_cache: bool = True,
     ) -> Iterator:
-        db, source, head = self._data()
+        """Return an iterator over the keys between `start` and `stop`, or over those with `prefix`."""
+        db, source, head = self._data()  # `head` is the prefix of a PrefixedDB, which the caller's keys leave out
+
+        # 1. Check the arguments. A missing start excludes no key, and a missing stop has none to include.
         for name, bound in (("start", start), ("stop", stop), ("prefix", prefix)):
             if bound is not None:
                 checked_bytes(bound, name)
@@ -85,20 +88,25 @@ class Iterated:
         if db.closed:
             raise RuntimeError(ITERATOR_CLOSED)
 
-        # Turn the prefixes into bounds on the whole keys.
+        # 2. Turn both prefixes into bounds on the whole keys. `successor` is the end of the keys with a prefix.
         if prefix is not None:
             if start is not None or stop is not None:
                 raise TypeError("'prefix' cannot be used together with 'start' or 'stop'")
-            start, include_start, include_stop = prefix, True, False
+            start = prefix
+            include_start = True
+            include_stop = False
         low, high = start, stop
         if head is not None:
             low = head + (start or b"")
             high = successor(head) if stop is None else head + stop
         if prefix is not None:
             high = successor((head or b"") + prefix)
+
+        # 3. Open the position.
         with iterator_errors:
             position = between(db, source, low, high, include_start, include_stop)
-            return Iterator(db, position, head or b"", backward, keys, values, high if include_stop else None)
+            last = high if include_stop else None
+            return Iterator(db, position, head or b"", backward, keys, values, last)
 
 
 class BaseIterator:
@@ -131,7 +139,8 @@ class Iterator(BaseIterator):
     """An iterator that is positioned between entries. The underlying position is on the entry to its right, or invalid
     at the end.
 
-    `last` is an inclusive stop. As in plyvel, a seek beyond it stops before it."""
+    `prefix` is cut off the keys. `keys` and `values` say what an item contains. `last` is the stop key if that is
+    included, and otherwise None. As in plyvel, a seek to a later key ends just before `last`."""
 
     def __init__(
         self,
@@ -150,7 +159,7 @@ class Iterator(BaseIterator):
         self._reverse = reverse
         self._keys = keys
         self._values = values
-        if not reverse:
+        if not reverse:  # a new position is invalid, which is the end, where a reverse iterator begins
             position.seek_first()
 
     def __iter__(self) -> Iterator:
@@ -163,6 +172,7 @@ class Iterator(BaseIterator):
         return self._right() if self._reverse else self._left()
 
     def _right(self) -> Any:
+        """Step over the entry to the right, and return it. Raises StopIteration at the end."""
         it = self._open_position()
         with iterator_errors:
             if it.valid:
@@ -172,6 +182,7 @@ class Iterator(BaseIterator):
         raise StopIteration
 
     def _left(self) -> Any:
+        """Step over the entry to the left, and return it. Raises StopIteration at the start."""
         it = self._open_position()
         with iterator_errors:
             has_moved = it.prev() if it.valid else it.seek_last()
@@ -181,6 +192,7 @@ class Iterator(BaseIterator):
         raise StopIteration
 
     def _item(self, it: Position) -> Any:
+        """Return the entry as (key, value), as one of the two, or as None if neither was asked for."""
         if not self._keys:
             return it.value if self._values else None
         key = it.key[self._head_size :]
@@ -195,7 +207,7 @@ class Iterator(BaseIterator):
         it = self._open_position()
         with iterator_errors:
             if it.seek_last():
-                it.next()
+                it.next()  # the position becomes invalid, which means the end
 
     def seek(self, target: bytes) -> None:
         target = self._head + checked_bytes(target, "target")
