@@ -1,4 +1,8 @@
-"""The client with which a store finishes transactions whose keys may be on other stores."""
+"""The client with which a store finishes transactions whose keys may be on other stores.
+
+A transaction that commits in two phases leaves *locks* on its keys until it is committed or rolled back. A `Step` is
+one request of that protocol to one region. `Steps` (client/txn/steps.py) sends them, and has the details.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +26,7 @@ class Unlocker:
     """Finishes locks for a store, on one event loop.
 
     The client is loaded on first use, as most stores never need it. The caller may add to `coordinators` later.
+    Every call has the client's default timeout, which is what `deadline(None)` means.
     """
 
     def __init__(self, coordinators: Sequence[str], tls: Tls | None) -> None:
@@ -30,22 +35,22 @@ class Unlocker:
         self._client: ClusterBackend | None = None
 
     async def finish(self, key: bytes, lock: Lock, read_ts: int) -> int:
-        """Call `Steps.finish` with the default timeout, and return its result."""
+        """Finish the lock and return 0 if its client is dead. Otherwise return its earliest commit timestamp."""
         client = self._connected()
         return await client.steps.finish(key, lock, client.deadlines.deadline(None), read_ts)
 
     async def send(self, step: Step) -> Answer:
-        """Call `Steps.send` with the default timeout, and return its result."""
+        """Send a step that has one key to that key's region, and return the answer."""
         client = self._connected()
         return await client.steps.send(step, client.deadlines.deadline(None))
 
     async def status(self, lock: Lock, read_ts: int) -> Answer:
-        """Call `Steps.status` with the default timeout, and return its result."""
+        """Return the status of a lock's transaction, after deciding it if its client is dead."""
         client = self._connected()
         return await client.steps.status(lock, client.deadlines.deadline(None), read_ts)
 
     async def parallel_status(self, step: CheckStatus, answer: Answer) -> Answer:
-        """Call `Steps.parallel_status` with the default timeout, and return its result."""
+        """Return the status of a parallel commit, whose pending outcome is in the `answer` to `step`."""
         client = self._connected()
         return await client.steps.parallel_status(step, answer, client.deadlines.deadline(None))
 
@@ -69,9 +74,10 @@ class Unlocker:
     async def catalog(self) -> Catalog:
         """Return the newest catalog of families."""
         client = self._connected()
-        return await client.catalog(0, client.deadlines.deadline(None))
+        return await client.catalog(read_ts=0, deadline=client.deadlines.deadline(None))
 
     def _connected(self) -> ClusterBackend:
+        """Return the client, which is created on the first call, and tell it about any new coordinators."""
         if self._client is None:
             from nokv.client.cluster_backend import ClusterBackend
 

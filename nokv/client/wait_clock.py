@@ -21,14 +21,20 @@ class WaitClock:
     """The time of one event loop, less its pauses.
 
     The timer runs only while `is_waiting()` is true or the clock is being read, so an idle client does not wake up.
+    It is in one of three states:
+
+    - Stopped: `_timer` is None. The next `now` starts it.
+    - Running for a lone call (`_is_sparse`): it had been stopped for more than a tick, and has not fired since. The end
+      of that call stops it at once, with `stop_if_idle`.
+    - Running steadily: each tick starts the next, until one finds that the clock was neither read nor needed.
     """
 
     def __init__(self, is_waiting: Callable[[], bool]) -> None:
         self.paused_s = 0.0
         """The total of the pauses up to the last call of `now`."""
         self._is_waiting = is_waiting
-        self._was_read = False
-        self._loop_time = time.monotonic
+        self._was_read = False  # True if `now` was called since the last tick
+        self._loop_time = time.monotonic  # replaced by the loop's clock when the timer first starts
         self._timer: asyncio.TimerHandle | None = None
         self._runs_until_s = -math.inf  # the time of the loop at which a pause begins, unless the timer fires first
         self._stopped_s = -math.inf  # the time of the loop at which the timer was last stopped
@@ -38,7 +44,7 @@ class WaitClock:
         """Return the time of the loop less all pauses so far, and keep the timer running."""
         self._was_read = True
         now_s = self._loop_time()
-        if now_s > self._runs_until_s:
+        if now_s > self._runs_until_s:  # the timer is stopped or overdue
             now_s = self._restart()
         return now_s - self.paused_s
 
@@ -65,10 +71,13 @@ class WaitClock:
         if self._timer is not None:
             self._timer.cancel()
             self.paused_s += max(now_s - self._runs_until_s, 0)
-        self._timer, self._runs_until_s = None, -math.inf
-        self._stopped_s, self._is_sparse = now_s, False
+        self._timer = None
+        self._runs_until_s = -math.inf
+        self._stopped_s = now_s
+        self._is_sparse = False
 
     def _tick(self) -> None:
+        """Start the next tick if the clock is in use, and otherwise stop."""
         if self._was_read or self._is_waiting():
             self._was_read = False
             self._restart()

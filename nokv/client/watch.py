@@ -19,7 +19,9 @@ __all__ = ["AsyncClusterWatcher", "ClusterWatcher", "never_resume"]
 
 
 def never_resume(client: Any) -> None:
-    """Declare that no watcher of this blocking client will be resumed, so that its hold ends as a snapshot's does."""
+    """Declare that no watcher of this blocking client will be resumed.
+
+    The cluster then keeps the changes after a watcher's position only briefly, and not for the whole retention."""
     if client.mode == "cluster":
         client._inner.backend.sender.control.watchers_resume = False
 
@@ -74,7 +76,9 @@ class AsyncClusterWatcher:
 
 
 class ClusterWatcher:
-    """A blocking iterator of `Change`. One thread reads it, and any thread may close it."""
+    """A blocking iterator of `Change`. One thread reads it, and any thread may close it.
+
+    `live()` returns the thread that runs the client's event loop."""
 
     def __init__(self, live: Callable[[], LoopThread], inner: AsyncClusterWatcher) -> None:
         self._live = live
@@ -89,6 +93,7 @@ class ClusterWatcher:
     def poll(self, timeout_s: Timeout = 0) -> Change | None:
         """Return the next change, or None after `timeout_s` seconds or a `close`. Raises FellBehind, Closed."""
         feed = self._feed
+        # Raise Forked if this process has inherited the watcher from its parent.
         notice_fork()
         feed.deadlines.check_process()
         if not feed.ready and not feed.closed:
@@ -99,7 +104,7 @@ class ClusterWatcher:
         return self
 
     def __next__(self) -> Change:
-        if (change := self.poll(None)) is None:
+        if (change := self.poll(timeout_s=None)) is None:
             raise StopIteration
         return change
 

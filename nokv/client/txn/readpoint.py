@@ -1,4 +1,7 @@
-"""`ReadPoint` is the timestamp that one scan, snapshot or transaction reads at."""
+"""`ReadPoint` is the timestamp that one scan, snapshot or transaction reads at.
+
+A *hold* (client/hold.py) is a timestamp whose versions the cluster keeps. To *fix* a read point is to obtain its hold.
+"""
 
 from __future__ import annotations
 
@@ -23,14 +26,21 @@ class ReadPoint:
 
     In a directory, `db.scan()` fixes what it sees at the call. Here the call cannot wait for the coordinator, so
     `start` requests the timestamp in the background, and this client's later writes wait until it has arrived.
+
+    It goes through these states, in this order:
+
+    1. New. If the constructor gets a `hold`, the read point is fixed from the beginning.
+    2. Started, if `start` is called: `fix` is listed in `backend.unfixed`, which is what writes wait for.
+    3. Requested: a call of `_request` has `_lock`, and awaits `take(deadline)`, by default `backend.hold`.
+    4. Fixed, with the hold in `known`, or failed, with the reason in `_error`. Both are final.
     """
 
     requested_s = 0.0
     """The time of `clock` at which the timestamp was requested."""
     _lock: asyncio.Lock | None = None  # created on demand, because most calls of `run` take no timestamp
-    _task: asyncio.Task[None] | None = None
+    _task: asyncio.Task[None] | None = None  # the request in the background, if `start` has led to one
     _error: NoKVError | None = None
-    _loop: asyncio.AbstractEventLoop | None = None
+    _loop: asyncio.AbstractEventLoop | None = None  # the caller's running loop; without one, `start` does nothing
 
     def __init__(
         self,
@@ -60,6 +70,7 @@ class ReadPoint:
         return self
 
     def _start_task(self) -> None:
+        """Begin the request in the background, unless `hold` or a write has taken care of it since `start`."""
         if self.fix in self._backend.unfixed:
             self._task = asyncio.create_task(self.fix())
 

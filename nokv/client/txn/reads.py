@@ -1,4 +1,8 @@
-"""Reads of several keys or of a range, at one timestamp over all regions."""
+"""Reads of several keys or of a range, at one timestamp over all regions.
+
+A scan gets its pairs in *pages*, each of which is one answer of one region. An empty upper bound means the last key.
+The keys of named families lie in one reserved range, the *area* (nokv/keyspace.py), which other scans jump over.
+"""
 
 from __future__ import annotations
 
@@ -31,6 +35,9 @@ class Tail(NamedTuple):
     pairs: int
 
 
+NO_TAIL = Tail(low=b"", end=b"", pairs=0)  # an empty range, in which no scan begins
+
+
 class _Page(NamedTuple):
     """The pairs of one answer, with the bounds of the range that remains, and whether that is empty."""
 
@@ -46,7 +53,7 @@ class Reader:
     def __init__(self, sender: Sender, oracle: Oracle) -> None:
         self._sender = sender
         self._oracle = oracle
-        self.tail = Tail(b"", b"", 0)
+        self.tail = NO_TAIL
         """Where the last short scan ran over the end of its region."""
 
     async def read_keys(self, keys: list[bytes], read_ts: int, deadline: float, follower: bool) -> list[bytes | None]:
@@ -55,15 +62,18 @@ class Reader:
         return await (read() if read_ts else self._sender.deadlines.repeat(read, AmbiguousTimestamp, deadline))
 
     async def _read_keys(self, keys: list[bytes], read_ts: int, deadline: float, follower: bool) -> list[bytes | None]:
+        """Make one attempt of `read_keys`. Without a `read_ts`, take a timestamp only if one is needed."""
         values: list[bytes | None] = [None] * len(keys)
         needs_ts = False
         overtaking = Overtaking()
 
         async def read(route: Route, positions: list[int]) -> None:
+            """Fill in `values` at these positions, whose keys are in one region, or set `needs_ts`."""
             nonlocal needs_ts, follower
             if not read_ts and len(positions) < len(keys):  # several answers are consistent only at a timestamp
                 needs_ts = True
                 return
+
             ts, done = read_ts, 0
             # All requests use one replica, because only it keeps the versions that the first one has read.
             replica = self._sender.followers.choose(route, ts) if follower else None
@@ -74,11 +84,13 @@ class Reader:
                 try:
                     results = results_of(packed, len(wanted), partial=reply.read_ts != 0)
                 except Again as again:
+                    # A key is locked. The sender tries again, unless new locks keep overtaking this read.
                     follower = False  # only the leader can hurry the clean-up of a commit
                     if read_ts or not overtaking.shows_in(again.cause):
                         raise
                     needs_ts = True  # a read at a timestamp passes the locks of later transactions
                     return
+
                 for position, result in zip(wanted, results, strict=False):
                     if result is not None and not isinstance(result, bytes):
                         raise Corruption(f"a point read was answered with {type(result).__name__}")
@@ -103,7 +115,9 @@ class Reader:
         is_named_family = in_area(low)
         ahead: _Page | None = None  # the second region's page, if that was read together with the first
         boundary = b"" if done else self._boundary_in(scan)
+
         while not done:
+            # 1. Get the next page. A scan that will cross a `boundary` between two regions asks both at once.
             remainder = scan._replace(low=low, high=high, limit=left)
             deadline = self._sender.deadlines.deadline(timeout_s)
             if boundary:
@@ -114,6 +128,7 @@ class Reader:
             else:
                 page = await self._scan_step(remainder, hold.timestamp, deadline)
 
+            # 2. Apply the limit, and narrow the range to what remains.
             pairs, low, high, done = page
             if left is not None:
                 del pairs[left:]
@@ -129,17 +144,21 @@ class Reader:
         return self.pages(scan, Hold(timestamp), self._sender.deadlines.left(deadline))
 
     def _boundary_in(self, scan: Scan) -> bytes:
-        """Return the key at which the scan goes from its first region to its last, if it will read just these two."""
+        """Return the key at which the scan goes from its first region to its last, if it will read just these two.
+
+        Return b"" if it will not, or if the cached routes cannot tell."""
         find = self._sender.cache.find
         first = find(scan.low)
         key = b"" if first is None else first.region.end_key
         leaves_first_region = key and not b"" < scan.high <= key
         if not leaves_first_region or in_area(key) != in_area(scan.low) or (second := find(key)) is None:
             return b""
+
         if self.crosses(scan):
             return key
         if scan.limit is not None and scan.limit < TOGETHER_KEYS_MAX:
             return b""  # The first region probably has enough pairs.
+        # The scan must end within the second region.
         end = second.region.end_key
         return key if scan.high and (not end or scan.high <= end) else b""
 
@@ -152,7 +171,7 @@ class Reader:
         try:
             first = await self._scan_step(scan, read_ts, deadline)
             if len(first.pairs) == scan.limit:
-                self.tail = Tail(b"", b"", 0)  # the region has grown
+                self.tail = NO_TAIL  # the region has grown, and fills the limit alone now
                 return first, None
             is_adjacent = (first.low, first.high) == (beyond.low, beyond.high)
             return first, (await second if is_adjacent else None)
@@ -168,12 +187,15 @@ class Reader:
             """Return the pairs, the last key that was read or None if the region has no more, and the route."""
             nonlocal follower
             region = route.region
+            # Ask for the part of the range that is in this region.
             first = max(low, region.start_key)
             last = min(high, region.end_key) if high and region.end_key else high or region.end_key
             commands = pack_scan(first, last, limit, reverse=reverse, keys_only=not values, families=in_area(low))
             replica = self._sender.followers.choose(route, read_ts) if follower else None
             _, packed = await self._sender.read(replica, route, commands, read_ts=read_ts, deadline=deadline)
             follower = False  # if it has met a lock, only the leader can hurry the clean-up of a commit
+
+            # The result is either the key at which the store has stopped without a pair, or (pairs, more follow).
             (result,) = results_of(packed, 1)
             if isinstance(result, bytes) and first <= result and (not last or result < last):
                 return [], result, route  # All keys up to this one are deleted, expired or newer.
@@ -182,10 +204,15 @@ class Reader:
             pairs, more = result
             if more and not pairs:
                 raise Corruption("a scan stopped early without a pair")
-            return pairs, pairs[-1][0] if more else None, route
+            if not more:
+                return pairs, None, route
+            last_key, _ = pairs[-1]
+            return pairs, last_key, route
 
         before = high if reverse else None
         pairs, stop, route = await self._sender.at(low, read, deadline, before=before, read_ts=read_ts)
+
+        # The remaining range begins behind the last key that was read, or else at the region's border.
         if reverse:
             new_high = route.region.start_key if stop is None else stop
             return _Page(pairs, low, new_high, not new_high or new_high <= low)

@@ -1,4 +1,8 @@
-"""The read methods of a client, of its families and of its snapshots."""
+"""The read methods of a client, of its families and of its snapshots.
+
+A `ReadPoint` is the timestamp that a snapshot or a scan reads at, and a `Hold` makes the cluster keep its versions.
+A *raw* key is one with the prefix of its family, as the stores have it.
+"""
 
 from __future__ import annotations
 
@@ -61,11 +65,13 @@ class AsyncReads:
         point, follower = self._fixed_point(), from_follower(read, self.reads_from_follower)
         wanted = [key if type(key) is bytes else as_bytes(key) for key in keys]
         deadline = self.backend.deadlines.deadline(timeout_s)
-        read_ts = 0 if point is None else (await point.hold()).timestamp
-        space = self._space = await resolve(self.backend, self._space, deadline, read_ts)
+        read_ts = 0 if point is None else (await point.hold()).timestamp  # 0 reads the newest values
+        space = self._space = await resolve(self.backend, self._space, deadline, read_ts)  # a name is looked up once
         raw = space.wrap_keys(wanted)
         if len(raw) <= READ_AT_ONCE:
             return await self.backend.read_keys(raw, read_ts, deadline, follower)
+
+        # Read many keys in slices. Only a timeout that the caller has given bounds all of them together.
         await self.backend.deadlines.on_loop()
         read_all = partial(self._read_slices, raw, point, None if timeout_s is None else deadline, follower)
         return await self._unambiguous(read_all, timeout_s)
@@ -109,7 +115,9 @@ class AsyncReads:
         if after is not None:
             start, end = range_after(start, end, after, reverse)
         wanted = scan_range(start, end, prefix, limit, keys=keys, values=values)
-        options = Scan(b"", b"", bool(reverse), limit, bool(values), from_follower(read, self.reads_from_follower))
+        follower = from_follower(read, self.reads_from_follower)
+        # `Pages` sets the bounds.
+        options = Scan(low=b"", high=b"", reverse=bool(reverse), limit=limit, values=bool(values), follower=follower)
         pages = Pages(self.backend, point, self._space, wanted, options, timeout_s)
         return AsyncClusterScan(pages, selected(pages.pairs(), keys=keys, values=values))
 
@@ -132,6 +140,7 @@ class AsyncReads:
         """Await `read()`, which takes its own timestamp, again whenever a region refuses that as ambiguous."""
         deadlines = self.backend.deadlines
         deadline = deadlines.deadline(timeout_s)
+        # A snapshot cannot take another timestamp, so there a repetition would not help.
         return await (read() if self._fixed_point() else deadlines.repeat(read, AmbiguousTimestamp, deadline))
 
     async def iterator(
@@ -163,7 +172,7 @@ class AsyncClusterSnapshot(AsyncReads):
     """Reads at one timestamp. The cluster keeps its versions until it is closed or garbage collected."""
 
     def __init__(self, backend: Backend, follower: bool, point: ReadPoint) -> None:
-        super().__init__(backend, follower, backend.plain, None)
+        super().__init__(backend, follower, backend.plain, snapshot=None)
         self._point = point
         self.closed = False
 
@@ -182,7 +191,7 @@ class AsyncClusterSnapshot(AsyncReads):
 
     def family(self, name: str | int) -> AsyncReads:
         """Return a view of one family at this snapshot. Its first read raises NotFound if there is no such family."""
-        self._fixed_point()
+        self._fixed_point()  # raises Closed
         return AsyncReads(self.backend, self.reads_from_follower, family_of(self.backend, name), self)
 
     async def open(self) -> Self:

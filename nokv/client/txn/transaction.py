@@ -6,6 +6,9 @@ earlier reads in each later request, so that all values come from one instant. I
 checks that the keys still have those values. A lazy transaction becomes an ordinary one as soon as it needs a
 timestamp, for example for a scan.
 
+A *hold* is a timestamp whose versions the cluster keeps. A *raw* key has the prefix of its family. A commit by value
+needs only a *commit id*: a recent timestamp that no other transaction has, and at which nothing is read.
+
 `commit.py` has the protocol. The methods that are not coroutines touch no connection, so a blocking caller runs them on
 its own thread.
 """
@@ -72,7 +75,7 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
     """
     _reading = False  # a read without a timestamp is under way
     _commit_id: tuple[Hold, float] | None = None  # while lazy: the id, and when it was requested
-    _has_read = False
+    _has_read = False  # a get or a scan has gone to the stores; this is known even if `_reads` is None
 
     def __init__(
         self, backend: Backend, timeout_s: Timeout, isolation: Isolation = None, *, lazy: bool = False
@@ -85,12 +88,13 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
                 raise NotSupported(f"transactions on {backend.mode} have snapshot isolation")
         self.backend = backend
         self._timeout_s = timeout_s
-        self._lazy = lazy
+        self._lazy = lazy  # `_take_snapshot` clears this, and it is never set again
         take = self._take_snapshot if lazy else backend.begin
         self._point: ReadPoint | None = ReadPoint(backend, timeout_s, take=take)  # None once it has ended
         self._created_s = self._point.clock()
+        # The reads that the commit checks, or None under snapshot isolation.
         self._reads = ReadSet() if backend.checks_reads and isolation != "snapshot" else None
-        self._spaces: dict[str, Family] = {PLAIN_NAME: backend.plain}
+        self._spaces: dict[str, Family] = {PLAIN_NAME: backend.plain}  # by name; a string is not looked up yet
         # The writes by family name. A positive expiry is a Unix time in milliseconds. A time to live is stored as the
         # negated milliseconds from `_created_s` to the expiry, because the cluster's time may not be known yet.
         self._writes: dict[str, PendingWrites] = {}
@@ -171,11 +175,15 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         """Return the values of `keys` in their order, with None for a missing key."""
         point = self._check()
         space = self.backend.plain if family is None else await self.keyspace(family)
+
+        # 1. The transaction's own writes answer first.
         missing = wanted = list(map(as_bytes, keys))
         by_key: dict[bytes, bytes | None] = {}
         if (pending := self._writes.get(space.name)) is not None:
             by_key = {key: pending.get(key) for key in wanted}
             missing = [key for key, value in by_key.items() if value is ABSENT]
+
+        # 2. Read the other keys from the stores, and record what was read for the commit.
         if missing:
             raw = space.wrap_keys(missing)
             # While a store is overloaded, a transaction waits before its first read, where waiting wastes no work.
@@ -222,7 +230,8 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         own = self._writes.get(space.name)
         if own is not None and key in own.values:
             return own.expiries.get(key)
-        return (await self._stored_expiries([key], family))[0]
+        (expiry,) = await self._stored_expiries([key], family)
+        return expiry
 
     async def _stored_expiries(self, keys: list[bytes], family: FamilyLike) -> list[int | None]:
         """Return the Unix times in milliseconds at which values that have been read expire. The commit checks them."""
@@ -281,10 +290,12 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
 
     def _walk(self, stored: Iterator[Pair], own: Walk | None, reverse: bool, limit: int | None) -> Iterator[Any]:
         """Yield the stored pairs as this transaction's `own` writes change them, and pass each PAUSE on."""
+        # A pair is (key, value). PAUSE stands for a page that the consumer must fetch before the iteration goes on.
         pairs: Iterator[Any] = stored
         if own is not None:
             kept = (pair for pair in stored if pair is PAUSE or own.erased_around(pair[0]) is None)
             pairs = merge(kept, iter(own), reverse)
+
         count = 0
         self._check()
         for pair in pairs:
@@ -301,7 +312,7 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
     def snapshot_ms(self) -> int:
         """Return the Unix time of the snapshot, by the coordinator's clock. On etcd it is this machine's clock."""
         hold = self._check().known
-        if hold is None and self._commit_id is not None:
+        if hold is None and self._commit_id is not None:  # a lazy transaction counts from its creation
             commit_id, requested_s = self._commit_id
             return commit_id.time_ms + int((self._created_s - requested_s) * 1000)
         if hold is None:
@@ -312,7 +323,7 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         """Return the present time on the cluster's clock. It errs late, so that no value expires early."""
         point = self._check()
         since_s = self._created_s if point.known is None else point.requested_s
-        return self.snapshot_ms() + int((point.clock() - since_s) * 1000) + 1
+        return self.snapshot_ms() + int((point.clock() - since_s) * 1000) + 1  # + 1 rounds up
 
     # -- writes -------------------------------------------------------------------------------------------------------
     def put(
@@ -349,11 +360,11 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
     def delete(self, key: Buffer, family: FamilyLike = None) -> None:
         """Delete `key` at the commit. It need not exist."""
         self._check()
-        self._write([(as_bytes(key), None)], family, None)
+        self._write([(as_bytes(key), None)], family, expiry=None)
 
     def delete_many(self, keys: Iterable[Buffer], family: FamilyLike = None) -> None:
         """Delete these keys at the commit. If one is malformed, raise UsageError and delete none."""
-        self._write([(as_bytes(key), None) for key in several(keys)], family, None)
+        self._write([(as_bytes(key), None) for key in several(keys)], family, expiry=None)
 
     def _latest(self, key: Buffer, value: bytes | None, family: FamilyLike) -> Any:
         """Return the `value` that was read for `key`, or the one that another task has written in the meantime."""
@@ -395,9 +406,11 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         point = self._check()
         if ttl_ms is None:
             return None
+        # The transaction's age is rounded up (+ 1), so that the value does not expire early.
         return -expiry_after(int((point.clock() - self._created_s) * 1000) + 1, ttl_ms)
 
     def _write(self, writes: list[Any], family: FamilyLike, expiry: int | None) -> None:
+        """Buffer (key, value) pairs, in which a value of None is a delete. `expiry` has the form of `_writes`."""
         self._check()
         check_step_sizes(writes)
         pending = self._pending(self._name(family), len(writes))
@@ -417,6 +430,7 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         if family is None:
             return PLAIN_NAME
         space = family_of(self.backend, family)
+        # `space` is an id, a name that has yet to be looked up, or a Keyspace, which has both.
         if isinstance(space, int):
             if space not in self.backend.family_names:
                 raise NotFound(f"this client knows no family with id {space}", hint="pass db.family(name), or the name")
@@ -470,7 +484,7 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
             await fix_read_points(self.backend)
         values = reads.values if self._lazy and reads is not None else None
         hold, began_s = await self._start_of_commit(point, pending, deadline, by_value=values is not None)
-        created_ms = hold.time_ms + int((self._created_s - began_s) * 1000) + 1
+        created_ms = hold.time_ms + int((self._created_s - began_s) * 1000) + 1  # + 1 rounds up
         writes, expiries, cleared = _raw_writes(pending, spaces, created_ms)
 
         # 3. Choose the reads that the commit must check.
@@ -497,10 +511,12 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         """Return the `hold` and `began_s` of the commit: the snapshot, or for a small commit by value only an id."""
         if not by_value:
             return await point.hold(), point.requested_s
+        # Expiries, range deletes and large writes need a real timestamp.
         for own in pending.values():
             if own.expiries or own.erased or not is_small(own.values.items()):
                 began_s = point.clock()
                 return await self.backend.begin(deadline), began_s
+        # Otherwise the id from `begin` will do, while it is recent.
         if self._commit_id is not None:
             _, requested_s = self._commit_id
             if point.clock() - requested_s < IDS_S:
@@ -513,8 +529,10 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         That is a conflict on a key that was not read, or a region's refusal of a start timestamp as too old."""
         backend = self.backend
         backoff = None
+        # Range deletes cover the keys that exist at the commit, so start as late as possible if nothing was read.
         if commit.cleared and not commit.has_read and commit.values is None:
             commit = await self._begun_now(commit, deadline)
+
         for restarts in itertools.count():
             try:
                 sent = await self._with_deletes(commit) if commit.cleared and not backend.deletes_ranges else commit

@@ -1,4 +1,9 @@
-"""Reads that return the version of a key, and writes that expect a version (docs/guide/client.md)."""
+"""Reads that return the version of a key, and writes that expect a version (docs/guide/client.md).
+
+A key's *version* counts its writes, and begins again after a delete. Its *token* identifies the last write, and never
+repeats. With `unique`, callers get and pass the token in place of the version. A *step* is one request of the commit
+protocol to one region, and a *hold* is a timestamp whose versions the cluster keeps.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +52,8 @@ async def get_versioned(
     overtaking = Overtaking()
 
     async def read(read_ts: int, route: Route) -> tuple[bytes | None, int] | None:
-        commands = pack_scan(key, key + b"\0", 1, versions=True)
+        """Scan just this key, at `read_ts` or else now. Return None if only a read at a timestamp can succeed."""
+        commands = pack_scan(key, key + b"\0", 1, versions=True)  # with a limit of 1
         reply, packed = await sender.attempt(route, commands, write=False, read_ts=read_ts, deadline=deadline)
         try:
             (result,) = results_of(packed, 1)
@@ -55,14 +61,18 @@ async def get_versioned(
             if read_ts or not overtaking.shows_in(again.cause):
                 raise
             return None  # a read at a timestamp passes the locks of later transactions
+
+        # A scan's result is (pairs, more follow). Anything else becomes a value that is too short, and is refused.
         values = [value for _, value in result[0]] if isinstance(result, tuple) else [b""]
         if any(len(value) < VERSION_BYTES for value in values):
             raise Corruption("a read of a version was answered with something else")
         if not values:
             return None, 0
-        number = int.from_bytes(values[0][:VERSION_BYTES], "big")
-        return values[0][VERSION_BYTES:], _version(number, reply.commit_ts, unique=unique)
+        stored = values[0]
+        number = int.from_bytes(stored[:VERSION_BYTES], "big")
+        return stored[VERSION_BYTES:], _version(number, reply.commit_ts, unique=unique)
 
+    # Try without a timestamp (0) first, which saves the request to a coordinator.
     versioned = await sender.at(key, partial(read, 0), deadline)
     backoff = sender.deadlines.backoff()
     while versioned is None:
@@ -115,14 +125,20 @@ async def write_expecting(
     repetition.
     """
     check_step_sizes([(key, value)])
+
+    # 1. Bring the expectation into one form: a count, and a token if the caller has one.
     if unique and not isinstance(expected, Version):
         wanted = Version(VERSION_MAX if expected else 0, expected)  # A unique version is a token, and has no count.
     else:
         wanted = expected if isinstance(expected, Version) else Version(expected)
-    # Without a version token, and on release 0.3.0, a step is refused if its key was written since its start_ts.
+
+    # 2. A commit id, which is a recent timestamp from a stock, usually saves the request to a coordinator. But without
+    # a version token, and on release 0.3.0, a step is refused if its key was written since its start_ts.
     hold, began_s = None, 0.0
     if (wanted.stamp or wanted == 0) and steps.ids_are_recent:
         hold, began_s = await oracle.commit_id(deadline)
+
+    # 3. Send the step. If its timestamp is too early for the key, send another with a new timestamp.
     while True:
         has_commit_id = hold is not None
         if hold is None:
@@ -142,9 +158,10 @@ async def write_expecting(
             answer = await _attempt(sender, oracle, steps, step, hold, deadline)
         finally:
             hold.released = True
+
         if answer.outcome is Outcome.CONFLICT:
             raise wrong_version(key, _version(answer.version, answer.ts, unique=unique), expected)
-        if answer.outcome is not Outcome.TOO_EARLY:
+        if answer.outcome is not Outcome.TOO_EARLY:  # it has been committed
             sender.seen_ts = answer.ts
             return 0 if value is None else _version(answer.version, answer.ts, unique=unique)
         if has_commit_id:
@@ -153,6 +170,7 @@ async def write_expecting(
 
 
 def _version(number: int, token: int, *, unique: bool) -> int:
+    """Return a version in the form that the caller gets."""
     return token if unique else Version(number, token)
 
 
@@ -162,16 +180,25 @@ async def _attempt(
     """Send the step until it is answered. Raise Indeterminate if its outcome cannot be learnt."""
     ((key, value),) = step.mutations
     with Doubt() as doubt:
-        parts = steps.divide(step.mutations)
-        answer = await steps.once(parts[0][0], step, deadline, doubt) if parts else None
+        # A small write with a cached route gets one attempt in a request that it shares with other calls.
+        answer = None
+        if parts := steps.divide(step.mutations):
+            cached_route, _positions = parts[0]
+            answer = await steps.once(cached_route, step, deadline, doubt)
+
+        # Otherwise, or if that has brought no answer, look the route up and retry until the deadline.
         if answer is None:
             await sender.deadlines.on_loop()
             oracle.keep(hold)
             answer = await sender.at(key, lambda route: steps.ask(route, step, deadline, doubt), deadline)
+
         # An unanswered attempt may still arrive, and would succeed if the value that is in its way has expired.
+        # The rollback prevents that, or reveals that the attempt has already been committed.
         may_succeed = answer.outcome is Outcome.CONFLICT and doubt.unsure
         if may_succeed and (commit_ts := commit_ts_of(await steps.roll_back(key, step.start_ts, deadline))):
             return Answer(Outcome.COMMITTED, commit_ts, version=0 if value is None else step.expected_version + 1)
+
+    # The store no longer remembers this timestamp, so it cannot say what has become of an unanswered attempt.
     if answer.outcome is Outcome.TOO_OLD:
         if doubt.unsure:
             raise forgotten()
