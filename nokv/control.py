@@ -3,6 +3,9 @@
 A store reports its own state, the regions that it leads, and the outcomes of the operations that the coordinator
 requested. The coordinator answers with operations and with the safe points of garbage collection, and says which
 process owns a store id. The names of the cluster's formats are here too, because all kinds of processes compare them.
+
+An *incarnation* is the number of one start of a store, which the meta-root records. An *era* is one coordinator's
+tenure of the lease. A *move* is a series of operations that takes a region's replicas to other stores.
 """
 
 from __future__ import annotations
@@ -135,7 +138,7 @@ class StoreReport:
     region_count: int = 0
     leader_count: int = 0
     used_bytes: int = 0
-    mode: str = "cluster"
+    mode: str = "cluster"  # the mode of the store's directory
     outcomes: tuple[OperationOutcome, ...] = ()
     incarnation: int = 0
     problems: tuple[ReplicaProblem, ...] = ()
@@ -186,7 +189,7 @@ class StoreOperation:
     kind: str
     region_id: int
     target_peer_id: int
-    deadline_ms: int = 0
+    deadline_ms: int = 0  # a Unix time
     era: int = 0
     target_store: int = 0
     reason: str = ""

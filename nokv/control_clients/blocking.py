@@ -83,6 +83,8 @@ class _GrpcioDispatcher:
         if not isinstance(error, grpc.Call):
             return NoKVError(f"{role} at {address}: {error}")
         status, details = error.code(), error.details() or ""
+
+        # A status that our server has not reported comes from the connection: a certificate, no listener or a timeout.
         if not is_reported(error) and status is grpc.StatusCode.UNAVAILABLE:
             untrusted = refusal(address, self._tls, details)
             if untrusted is not None:
@@ -99,7 +101,7 @@ class _GrpcioDispatcher:
 def run_blocking(coroutine: Coroutine[Any, Any, _T]) -> _T:
     """Return the result of a coroutine that awaits nothing but a `_GrpcioDispatcher`."""
     try:
-        coroutine.send(None)
+        coroutine.send(None)  # it never suspends, so this runs it to its end
     except StopIteration as finished:
         return cast(_T, finished.value)
     coroutine.close()
@@ -173,6 +175,7 @@ class CoordinatorAdmin(_BlockingClient[CoordinatorCalls]):
         return route.region, leader or next(iter(addresses.values()))
 
     def store_address(self, store_id: int) -> str:
+        """Return the address of a store. Raises NoKVError if the coordinator does not know it."""
         for view in self.stores().stores:
             if view.store.store_id == store_id:
                 return str(view.store.address)
@@ -222,6 +225,7 @@ def first_answer(addresses: Iterable[str], ask: Callable[[str], _T]) -> _T:
         except NoKVError as error:
             return error
 
+    # `ask` blocks and has its own timeout, so the servers are asked one at a time, and without a deadline here.
     failover = Failover(list(addresses), hedge_s=math.inf)
     if not failover.addresses:
         raise Unavailable("no address to ask")
@@ -229,6 +233,7 @@ def first_answer(addresses: Iterable[str], ask: Callable[[str], _T]) -> _T:
         return run_blocking(failover.first_answer(attempt, math.inf))
     except NoAnswer as failed:
         refusals = failed.refusals
+
     causes = [error for error in refusals if not (isinstance(error, NotLeader) and error.address)]
     wrong_clusters = [error for error in refusals if isinstance(error, WrongCluster)]
     raise (wrong_clusters or causes or refusals)[-1]

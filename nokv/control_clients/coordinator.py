@@ -3,6 +3,9 @@
 Calls that need the lease are redirected to its holder, and any coordinator answers the others. Every call is safe to
 repeat: events and registrations are idempotent, and lost ids or timestamps only leave gaps. Heartbeats go to all
 coordinators to keep the standbys up to date, and count as delivered if one accepts them.
+
+The *rooted log* is the meta-roots' log of the cluster's metadata, and a *token* is a position in it. A coordinator's
+*view* is its copy of that log together with the heartbeats that it has received.
 """
 
 from __future__ import annotations
@@ -84,21 +87,26 @@ class CoordinatorCalls:
     """
 
     def __init__(self, dispatcher: Dispatcher, timeout_s: float) -> None:
+        # What the coordinators have said about the cluster.
         self.safe_point = 0
         self.range_safe_points = RangeSafePoints()
-        self.timestamp_fence = 0
+        self.timestamp_fence = 0  # the lease holder hands out no timestamp from this one on, until it raises it
         self.addresses: Mapping[int, str] = {}  # of the stores, by id
         self.lost_starts: Mapping[int, int] = {}  # store -> the incarnation with which it was declared lost
         self.format_v4 = self.format_v5 = False
         self.views: dict[str, str] = {}  # coordinator's address -> an id that changes when it has lost its reports
+
+        # What the next heartbeat says or compares.
         self._membership_epoch = 0  # the version of `addresses`
         self._holder_view = ""  # the id of the view of the last lease holder that answered
         self._standbys = 0  # the number of coordinators without the lease that answered the last heartbeat
         self._missed_holder = False  # True if the lease holder did not answer the last heartbeat
+
+        # The connections, and which coordinators they lead to.
         self._timeout_s = timeout_s
         self._coordinators = dispatcher
         self._dating: dict[Any, DatingStream] = {}  # by stub, because two coordinators may be asked at once
-        self._end_lease: Callable[[], None] = lambda: None
+        self._end_lease: Callable[[], None] = lambda: None  # see `on_recall`
         self._reachability = CoordinatorReachability(dispatcher)
         self._learned = LearnedCoordinators(dispatcher.addresses)
 
@@ -176,6 +184,8 @@ class CoordinatorCalls:
         self.range_safe_points = range_safe_points_from_pb(max(answers, key=lambda answer: answer.safe_point).horizon)
         self.format_v4 = any(answer.format_v4 for answer in answers)
         self.format_v5 = any(answer.format_v5 for answer in answers)
+
+        # 4. An answer lists the stores' addresses only if they are newer than the epoch in the request.
         newest = max(answers, key=lambda answer: answer.membership_epoch)
         if newest.stores and newest.membership_epoch > self._membership_epoch:
             self.addresses = {store.store_id: store.address for store in newest.stores}
@@ -280,6 +290,7 @@ class CoordinatorCalls:
         return [transition_from_pb(change) for change in response.transitions], _view_from_pb(response.view)
 
     async def planned_changes(self, region_id: int) -> list[Transition]:
+        """Return the changes of a region that are planned in the rooted log, with strong freshness."""
         planned, _ = await self.transitions(region_id, phase=TransitionPhase.PLANNED.value, freshness=Freshness.STRONG)
         return [change for change, _ in planned]
 
@@ -294,7 +305,10 @@ class CoordinatorCalls:
         address: str | None = None,
         timeout_s: float | None = None,
     ) -> tuple[Route, RoutedView]:
-        """Return the route of `key`. If `address` is given, ask only that coordinator."""
+        """Return the route of `key`. If `address` is given, ask only that coordinator.
+
+        The answering view must have reached `at_least`. With bounded freshness, it may be `max_lag` revisions behind.
+        """
         request = pb.GetRegionByKeyRequest(
             key=key, freshness=_FRESHNESS[freshness], at_least=token_to_pb(at_least), max_lag=max_lag
         )
@@ -310,6 +324,7 @@ class CoordinatorCalls:
         at_least: RootToken = NO_TOKEN,
         max_lag: int = 0,
     ) -> tuple[Route, RoutedView]:
+        """Return the route of a region, with the options of `region_by_key`. Raises NotFound."""
         request = pb.GetRegionByIdRequest(
             region_id=region_id, freshness=_FRESHNESS[freshness], at_least=token_to_pb(at_least), max_lag=max_lag
         )
@@ -326,6 +341,7 @@ class CoordinatorCalls:
         at_least: RootToken = NO_TOKEN,
         max_lag: int = 0,
     ) -> tuple[list[Route], RoutedView]:
+        """Return the routes that overlap [start_key, end_key), in key order. With a `limit` of 0 the server chooses."""
         request = pb.ScanRegionsRequest(
             start_key=start_key,
             end_key=end_key,

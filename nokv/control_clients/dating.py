@@ -2,6 +2,9 @@
 
 A busy store asks before each batch of writes, and a message on an open stream costs a fraction of a call. The stream
 also lets the coordinator recall a write lease (`nokv/coordinator/write_leases.py`).
+
+To *date* a write is to give it its commit timestamp. During a *write lease*, a store may date writes with the timestamp
+that it has, without asking again. A *recall* asks it to end the lease early, which it confirms with a *release*.
 """
 
 from __future__ import annotations
@@ -39,11 +42,11 @@ class DatingStream:
         self._stub = stub
         self._end_lease = end_lease
         self._is_open = False  # False also after a failure, when `_call` still has to be closed
-        self._call: Any = None
-        self._reader: asyncio.Task[None] | None = None
-        self._answer: asyncio.Future[tuple[int, int]] | None = None
+        self._call: Any = None  # the gRPC stream, from the first `ask` until `close`
+        self._reader: asyncio.Task[None] | None = None  # the task that reads `_call`
+        self._answer: asyncio.Future[tuple[int, int]] | None = None  # of the last request: (first timestamp, lease_ms)
         self._request = pb.DateWritesRequest(count=WRITE_TIMESTAMPS)
-        self._last_trip_s = 0.0
+        self._last_trip_s = 0.0  # the round trip of the previous request
 
     async def ask(self, timeout_s: float) -> tuple[int, int]:
         """Return a timestamp and its lease in milliseconds. Raises RpcError."""
@@ -51,9 +54,11 @@ class DatingStream:
         answer: asyncio.Future[tuple[int, int]] = loop.create_future()
 
         # 1. Send the request on the open stream. If that is not possible, open another, whose reader sends it.
-        if not self._is_open or not self._call.write_now(self._request):
+        was_sent = self._is_open and self._call.write_now(self._request)
+        if not was_sent:
             self.close()
-            self._is_open, self._call = True, self._stub.DateWrites()
+            self._call = self._stub.DateWrites()
+            self._is_open = True
             self._reader = loop.create_task(self._read(self._call))
 
         # 2. Wait for the answer.
@@ -78,7 +83,7 @@ class DatingStream:
     async def _read(self, call: Any) -> None:
         """Send the first request, and handle the responses until the stream ends."""
         take = partial(self._take, call)
-        call.take_directly(take)
+        call.take_directly(take)  # While this task waits, a response goes to `take` without waking it.
         try:
             await call.write(self._request)
             async for response in call:
@@ -96,7 +101,8 @@ class DatingStream:
             return True  # That stream has been closed, so no request waits for this response.
         if response.recall:
             self._end_lease()
-            if not call.write_now(_RELEASE):  # The coordinator waits until the lease expires.
+            was_sent = call.write_now(_RELEASE)
+            if not was_sent:  # The coordinator waits until the lease expires.
                 self._fail(StatusCode.UNAVAILABLE, "the stream to the coordinator is blocked")
         elif self._answer is not None and not self._answer.done():
             self._answer.set_result((response.first, response.lease_ms))

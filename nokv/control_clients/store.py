@@ -26,7 +26,7 @@ class Progress:
     match_index: int
     next_index: int
     learner: bool
-    active: bool
+    active: bool  # the leader has heard from it recently
 
 
 @dataclass(slots=True, frozen=True)
@@ -50,7 +50,7 @@ class RegionStatus:
     keys: int = 0
     format_v4: bool = False
     """True if the store knows that the format cluster-v4 is on, so that it can swap voters."""
-    merged_into: int = 0
+    merged_into: int = 0  # the id of the region that has absorbed this one, or 0
 
     @property
     def is_leader(self) -> bool:
@@ -110,6 +110,7 @@ class StoreCalls:
     async def execution_status(
         self, region_id: int = 0, transition_id: str = "", *, brief: bool = False
     ) -> admin_pb2.ExecutionStatusResponse:
+        """Return the store's undecoded report on its regions and on the changes that it carries out."""
         request = admin_pb2.ExecutionStatusRequest(region_id=region_id, transition_id=transition_id, brief=brief)
         return await self._call("ExecutionStatus", request)
 
@@ -171,11 +172,13 @@ class StoreCalls:
         *,
         destination: Sequence[int] = (),
     ) -> Region:
+        """Call `add_peer` for a replica that does not vote yet."""
         return await self.add_peer(
             region_id, Peer(peer_id, store_id, PeerRole.LEARNER), store_address, timeout_s, destination=destination
         )
 
     async def promote(self, region_id: int, peer_id: int, timeout_s: float | None = None) -> Region:
+        """Make a learner a voter, and return the changed region."""
         request = admin_pb2.PromotePeerRequest(region_id=region_id, peer_id=peer_id)
         return await self._change("PromotePeer", request, timeout_s)
 
@@ -209,6 +212,7 @@ class StoreCalls:
     async def transfer_leader(
         self, region_id: int, peer_id: int, timeout_s: float | None = None, *, reason: str = ""
     ) -> Region:
+        """Hand the leadership of a region that this store leads to the voter `peer_id`."""
         request = admin_pb2.TransferLeaderRequest(region_id=region_id, peer_id=peer_id, reason=reason)
         return await self._change("TransferLeader", request, timeout_s)
 

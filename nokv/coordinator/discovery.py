@@ -3,6 +3,8 @@
 The rooted log lists the meta-roots, but no coordinators. Those introduce themselves to the stores (`introductions.py`),
 and each store's heartbeat names the ones that it reaches. A coordinator passes that list on to its clients. If all of
 its own meta-roots are gone, as after a long time without power, it asks the other coordinators for the present ones.
+
+The *rooted log* is the meta-roots' log of the cluster's metadata, and the *truth* is the state that it describes.
 """
 
 from __future__ import annotations
@@ -26,7 +28,9 @@ __all__ = ["Discovery"]
 log = logging.getLogger("nokv.coordinator")
 
 PAUSE_S = 1.0
+"""The pause between two rounds of `run`."""
 TIMEOUT_S = 1.0
+"""The time that another coordinator gets to answer."""
 SILENT_ROUNDS_MAX = 10
 """A coordinator that no store has named for this many rounds is forgotten, unless its host still has a store."""
 COORDINATORS_MAX = 16
@@ -56,6 +60,7 @@ class Discovery:
         self._root_addresses = root_addresses
         self._configured_roots = roots
         self._folder = folder
+        # By address, the rounds since a store last named that coordinator. A configured one starts as long silent.
         self._silent_rounds = dict.fromkeys(coordinators, SILENT_ROUNDS_MAX)
 
     def heard_of(self, addresses: Iterable[str]) -> None:
@@ -63,6 +68,7 @@ class Discovery:
         self._silent_rounds.update((address, 0) for address in addresses if address)
 
     async def run(self) -> None:
+        """In each round, follow the truth if it is current, and otherwise ask the other coordinators for meta-roots."""
         while True:
             if self._node.catch_up() is CatchUp.CURRENT:
                 await self._follow_truth()
@@ -73,7 +79,10 @@ class Discovery:
             await asyncio.sleep(PAUSE_S)
 
     async def _follow_truth(self) -> None:
+        """Update the addresses of the meta-roots and of the coordinators, and record them in the folder."""
         truth = self._node.view.truth
+
+        # 1. The meta-roots. One without an address has left.
         roots = {number: root.address for number, root in truth.roots.items() if root.address}
         if roots and self._root_addresses:
             # A configured address wins, because the advertised one may be meant for another network.
@@ -81,6 +90,7 @@ class Discovery:
             wanted = {**roots, **self._configured_roots}
             self._root_addresses[:] = dict.fromkeys(wanted[number] for number in wanted if number not in left)
 
+        # 2. The coordinators. A machine is retired when all of its stores have been removed.
         gone = {number for number, store in truth.stores.items() if store.state is StoreState.TOMBSTONE}
         hosts = {host_of(store.address) for number, store in truth.stores.items() if number not in gone}
         retired = {host_of(truth.stores[number].address) for number in gone} - hosts
@@ -94,6 +104,7 @@ class Discovery:
         staying = sorted(self._silent_rounds, key=lambda address: (host_of(address) in retired, address))
         self.coordinators = staying[:COORDINATORS_MAX]
 
+        # 3. The site's folder, which also learns whether its own store and meta-root have left the cluster.
         if (folder := self._folder) is not None:
             has_left = folder.number in gone and folder.number not in roots
             try:
@@ -102,6 +113,7 @@ class Discovery:
                 log.warning("%s", error)
 
     async def _ask_for_roots(self, address: str) -> None:
+        """Add the meta-roots that the coordinator at `address` knows, if its view is current."""
         ask = method(self._channels.get(address), pb.DESCRIPTOR, "Coordinator", "Status")
         try:
             status = await ask(pb.CoordinatorStatusRequest(), timeout=TIMEOUT_S)

@@ -8,7 +8,10 @@ the lease moves only to a coordinator that does better, and stays where it is if
 An offer interrupts the timestamps for a moment, so a holder makes one only if a better coordinator may exist. The
 stores tell it how well the other coordinators that they reach are doing. If no store reaches it, it can only try.
 
-All of this only delays steps that `lease.py` allows, so the safety of the lease does not depend on it.
+A *stall* is a pause of the coordinator's process. After several, a holder *cools down*: it stays out of the competition
+for two durations of the lease. A coordinator's *reach* is the number of stores that reach it.
+
+All of this only delays appends that `lease.py` allows, so the safety of the lease does not depend on it.
 """
 
 from __future__ import annotations
@@ -80,11 +83,15 @@ class Fitness:
         self._alone = alone
         self._checked_ns = now_ns
         self._ran_ns = 0  # the time for which the process has run, without its stalls; the times of `_stores` use it
-        self._stalls = 0
+        self._stalls = 0  # the number of consecutive checks that came too late
         self._stores: dict[int, _Store] = {}
         self._members: Collection[int] = ()
         self._has_standby: bool | None = None  # None until a store has reported
         self._cooldown_until_ns = 0
+
+        # An offer has three phases. While there is a reason for one, `_doubt_ns` grows. Once that is long enough,
+        # `_offer_steps` is set, and the renewal is put off. If no other coordinator takes the lease, both return to 0,
+        # and `_declined` counts the offer. All three return to 0 when the reason is gone.
         self._doubt_ns = 0  # how long this holder has had a reason to offer the lease
         self._offer_steps = 0  # not 0 during an offer
         self._declined = 0  # the number of consecutive offers that no coordinator has taken
@@ -95,7 +102,7 @@ class Fitness:
         """Note a heartbeat. The first after a silence counts as good, because the store cannot know better yet."""
         now_ns, store = self._ran_ns, self._stores.get(store_id)
         if store is None or not self._is_recent(store.heard_ns):
-            store = self._stores[store_id] = _Store(contact, now_ns, now_ns, now_ns)
+            store = self._stores[store_id] = _Store(contact, heard_ns=now_ns, answered_ns=now_ns, advertised_ns=now_ns)
         store.contact, store.heard_ns = contact, now_ns
         if contact.answered:
             store.answered_ns = now_ns
@@ -116,7 +123,8 @@ class Fitness:
 
         # A lease holder that keeps stalling lets its lease expire, but only if a standby can take it.
         if holds_lease and self._has_standby and self._stalls >= STALLS_MAX and not self.cools_down(now_ns):
-            self._has_standby, self._cooldown_until_ns = False, now_ns + self._cooldown_ns
+            self._has_standby = False  # until a store reports one again
+            self._cooldown_until_ns = now_ns + self._cooldown_ns
             return "its process keeps stalling"
 
         # An offer interrupts the timestamps, so it begins only when its reason has lasted for a while.
@@ -125,7 +133,7 @@ class Fitness:
             self._doubt_ns = self._offer_steps = self._declined = 0
             return ""
         self._doubt_ns += ran_ns
-        if self._offer_steps:
+        if self._offer_steps:  # the offer has begun already
             self._offer_steps = steps
             return ""
         if self._doubt_ns < self._offer_after_ns():
@@ -141,6 +149,7 @@ class Fitness:
         """Return True if this coordinator has waited long enough for a lease that has been free for `free_ns`."""
         self._count_stores(members)  # A process that has just started has made no check yet.
         steps = self._steps(self.reach.stores)
+        # Even with enough stores, wait a step if too few reach the advertised address, or if a rival does better.
         if not steps and (self._steps(self.reach.advertised) or self._is_outranked()):
             steps = 1
         return not steps or free_ns >= steps * self._step_ns
@@ -149,7 +158,7 @@ class Fitness:
         """Return False during an offer, and end one that is over. `free_ns` is negative until the lease expires."""
         if not self._offer_steps:
             return True
-        if free_ns < (self._offer_steps - 0.5) * self._step_ns:
+        if free_ns < (self._offer_steps - 0.5) * self._step_ns:  # half a step before an equal competitor
             return False
         self._doubt_ns = self._offer_steps = 0
         self._declined += 1
@@ -173,12 +182,14 @@ class Fitness:
         return self._ran_ns - time_ns < CONTACT_NS
 
     def _count_stores(self, members: Collection[int]) -> None:
+        """Forget the stores that have fallen silent, and update `reach`."""
         self._members = members
         self._stores = {store_id: store for store_id, store in self._stores.items() if self._is_recent(store.heard_ns)}
         reaching = self._reaching()
         self.reach = Reach(len(reaching), sum(self._is_recent(store.advertised_ns) for store in reaching))
 
     def _reaching(self) -> list[_Store]:
+        """Return the cluster's stores that have recently received an answer of this coordinator."""
         stores = self._stores.items()
         return [store for store_id, store in stores if store_id in self._members and self._is_recent(store.answered_ns)]
 
@@ -189,6 +200,7 @@ class Fitness:
         return 1 if stores else 2
 
     def _is_outranked(self) -> bool:
+        """Return True if a store has reported another coordinator with a greater reach."""
         return any(store.contact.best_rival > self.reach for store in self._reaching())
 
     def _reason_to_offer(self) -> tuple[str, int]:
@@ -204,7 +216,7 @@ class Fitness:
 
     def _offer_after_ns(self) -> int:
         """Return how long a reason must last before the holder acts on it."""
-        if self._declined > 1 or self._has_standby is False:
+        if self._declined > 1 or self._has_standby is False:  # an offer would probably be declined
             return OFFER_PAUSE_NS
         if self._declined:
             return CONTACT_NS

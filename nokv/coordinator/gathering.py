@@ -28,17 +28,20 @@ class Saturation:
     __slots__ = ("_high_since_ns", "_spread_until_ns")
 
     def __init__(self) -> None:
-        self._high_since_ns: dict[int, int] = {}
+        self._high_since_ns: dict[int, int] = {}  # store -> since when all its reports have been high
         self._spread_until_ns = 0
 
     def report(self, store_id: int, cpu_percent: int, busy_regions: int, now_ns: int) -> None:
         """Note a heartbeat. A store with a single busy region has nothing to share, so it does not start a spread."""
         if cpu_percent < SATURATED_PERCENT or (busy_regions < 2 and not self.spreads(now_ns)):
             self._high_since_ns.pop(store_id, None)
-        elif now_ns - self._high_since_ns.setdefault(store_id, now_ns) >= SATURATED_NS:
+            return
+        high_since_ns = self._high_since_ns.setdefault(store_id, now_ns)
+        if now_ns - high_since_ns >= SATURATED_NS:
             self._spread_until_ns = now_ns + SPREAD_NS
 
     def spreads(self, now_ns: int) -> bool:
+        """Return True while leaders are to be spread, because a store has been saturated within SPREAD_NS."""
         return now_ns < self._spread_until_ns
 
 
@@ -52,8 +55,11 @@ def gather_steps(
     """
     steps: list[Handover] = []
     expected = {store_id: float(percent) for store_id, percent in cpu_percent.items()}
+    # The targets are the stores with more load than the source, the busiest first.
     ranked = sorted(loads, key=lambda store_id: (-loads[store_id], store_id))
     targets = ranked[: ranked.index(source)]
+
+    # Each region, the busiest first, goes to the first target that has a voter of it and can bear its cost.
     for busy in sorted(led, key=lambda busy: (-busy.load, busy.region.region_id)):
         cost = cpu_percent[source] * busy.load / loads[source]
         for target in targets:

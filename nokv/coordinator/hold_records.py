@@ -1,6 +1,8 @@
 """Records which client holds which timestamp, so that an operator can see who holds the safe point back. Pure.
 
-No decision depends on these records. The holds themselves are in safepoint.py.
+A *hold* makes the cluster keep the versions that are visible at a timestamp, for a limited time. The *safe point* is
+the timestamp below which old versions may be removed. The holds themselves are in safepoint.py, and no decision depends
+on these records. As there, holds of nearby timestamps share a *bucket*, and count as the oldest of them.
 """
 
 from __future__ import annotations
@@ -18,6 +20,7 @@ RECORDS_MAX = 8192
 RENEWED_NS = 12_000_000_000
 """A client renews a hold that it still needs at least twice in this time."""
 SWEEP_NS = 5_000_000_000
+"""The records of ended holds are removed this often."""
 
 
 class HoldKind(StrEnum):
@@ -38,23 +41,25 @@ class Held:
     until_ns: int
 
     def is_renewed(self, now_ns: int) -> bool:
+        """Return True if the client has asked for the hold so recently that it probably still needs it."""
         return now_ns - self.asked_ns < RENEWED_NS
 
     def include(self, other: Held) -> None:
+        """Widen this record so that it also stands for `other`."""
         self.timestamp = min(self.timestamp, other.timestamp)
         self.asked_ns = max(self.asked_ns, other.asked_ns)
         self.until_ns = max(self.until_ns, other.until_ns)
 
 
 class HoldRecords:
-    """The holds of one era, by client and by the buckets that `SafePoint` uses."""
+    """The holds of one tenure of the lease, by kind, and then by (client, bucket)."""
 
     def __init__(self) -> None:
         self._records: dict[HoldKind, dict[tuple[str, int], Held]] = {kind: {} for kind in HoldKind}
         self._sweep_at_ns = 0
 
     def hold(self, client: str, timestamp: int, for_ms: int, now_ns: int, *, renewal: bool) -> None:
-        """Record a call of `SafePoint.hold`."""
+        """Record a call of `SafePoint.hold`. Its duration tells the kind; a `for_ms` of 0 asks for the longest."""
         if renewal or for_ms > READ_HOLD_MS_MAX:
             kind = HoldKind.SNAPSHOT
         else:
@@ -65,7 +70,8 @@ class HoldRecords:
     def hold_position(self, client: str, timestamp: int, for_s: int, now_ns: int) -> None:
         """Record that the position of a watcher is held for `for_s` seconds."""
         held = Held(HoldKind.WATCHER, client, timestamp, now_ns, now_ns + for_s * 1_000_000_000)
-        self._add(held, timestamp // (compose(for_s * 1000) // WATCH_BUCKETS))
+        bucket_width = compose(for_s * 1000) // WATCH_BUCKETS  # in timestamps
+        self._add(held, timestamp // bucket_width)
 
     def release(self, client: str, *, watchers: bool) -> None:
         """Record a call of `SafePoint.release`."""
@@ -81,11 +87,12 @@ class HoldRecords:
         found: dict[tuple[str, HoldKind, bool], Held] = {}
         for kind, records in self._records.items():
             for held in records.values():
-                group = (held.client, kind, kind is HoldKind.SNAPSHOT and held.is_renewed(now_ns))
+                is_open_snapshot = kind is HoldKind.SNAPSHOT and held.is_renewed(now_ns)
+                group = (held.client, kind, is_open_snapshot)
                 if group in found:
                     found[group].include(held)
                 else:
-                    found[group] = replace(held)
+                    found[group] = replace(held)  # a copy, because `include` changes it
         return sorted(found.values(), key=lambda held: (held.timestamp, -held.until_ns))
 
     def _add(self, held: Held, bucket: int) -> None:

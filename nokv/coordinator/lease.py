@@ -5,6 +5,9 @@ meta-roots for each request would be too slow, so a coordinator takes a lease in
 limited time it may act alone, and the others stay out until that time has passed. Each tenure is a numbered *era*. Its
 number works as a fencing token, because the rooted log refuses the fences of an era that has ended.
 
+The *rooted log* is the meta-roots' log of the cluster's metadata. A *fence* is a bound in that log, below which an era
+hands out ids or timestamps.
+
 The log orders the competitors, but has no clock and never expires a lease. A competitor ends the old era itself:
 
 1. It *campaigns*: one batch seals the old era at its fences and grants the next era to this process.
@@ -15,7 +18,7 @@ The log orders the competitors, but has no clock and never expires a lease. A co
 `LeaseCompetitor` derives the next step from the log's state each time, so a step whose answer was lost needs no special
 recovery. Its owner, `node.py`, does the IO:
 
-- `observe` takes the current state of the rooted log, from the tail or from the answer to an append.
+- `observe` takes the current state of the rooted log, from the stream of its records or from an append's answer.
 - `decide` returns the next step, if any: campaign (seal the old era and grant ours), confirm, close or renew.
 - `sent` and `acknowledged` bracket the append of a step. Both take the local monotonic time from *before* it was sent.
 
@@ -64,10 +67,12 @@ class LeaseTerms:
 
     @property
     def serve_ns(self) -> int:
+        """How long the holder may serve after it has sent a grant or a renewal."""
         return self.ttl_ms * 1_000_000 * SERVE_PERCENT // 100
 
     @property
     def renew_after_ns(self) -> int:
+        """How long after a grant or a renewal the next renewal is due."""
         margin_ns = max(self.renew_before_ms * 1_000_000, self.serve_ns // 3)
         return self.serve_ns - min(margin_ns, self.serve_ns * 2 // 3)
 
@@ -139,7 +144,7 @@ class LeaseCompetitor:
         self._era = 0  # the era that we campaigned for last
         self._deadline_ns = 0  # we are the only server of `_era` until this time
         self._renew_at_ns = 0
-        self._released = False
+        self._released = False  # True after `release`, which is final
 
     # -- the log's state ----------------------------------------------------------------------------------------------
     def observe(self, view: LeaseView, now_ns: int) -> None:
@@ -169,6 +174,7 @@ class LeaseCompetitor:
         return self._era if now_ns < self._deadline_ns else 0
 
     def serving_for_ns(self, now_ns: int) -> int:
+        """Return how much longer this process may serve without a renewal, or 0 if it does not serve."""
         return max(0, self._deadline_ns - now_ns) if self.serving(now_ns) else 0
 
     # -- the next step ------------------------------------------------------------------------------------------------
@@ -219,9 +225,9 @@ class LeaseCompetitor:
             # Its own era needs no successor even if its time has run out. No competitor has sealed it, so a renewal
             # lets it serve again.
             return lease.released
-        if lease.released:
+        if lease.released:  # its holder has stopped cleanly
             return True
-        if self.take_over_own and lease.holder == self.coordinator_id:
+        if self.take_over_own and lease.holder == self.coordinator_id:  # an earlier process, which is dead
             return True
         return now_ns >= self._seen_at_ns + takeover_ns(lease.lease_ttl_ms)
 

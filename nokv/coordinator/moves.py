@@ -55,8 +55,11 @@ def next_step(
     The result depends only on the arguments, so any caller can continue a move that another has begun. `silent` has
     the stores that are known not to answer.
     """
+    # 1. A swap that has begun must end first.
     if region.former_voters:
-        return ReplicaStep(WAIT, leader_store, 0, f"region {region.region_id} is swapping its voters")
+        return ReplicaStep(WAIT, leader_store, peer_id=0, reason=f"region {region.region_id} is swapping its voters")
+
+    # 2. Remove the learners that are not wanted, and add one on each wanted store that has no replica.
     destination = tuple(sorted(stores))
     learners = [peer for peer in region.peers if peer.role is PeerRole.LEARNER]
     for peer in learners:
@@ -64,8 +67,10 @@ def next_step(
             return _removal(peer)
     for store_id in destination:
         if region.peer_on(store_id) is None:
-            return ReplicaStep(ADD_LEARNER, store_id, 0, f"store {store_id} gets a replica", destination)
+            reason = f"store {store_id} gets a replica"
+            return ReplicaStep(ADD_LEARNER, store_id, peer_id=0, reason=reason, destination=destination)
 
+    # 3. If more than one vote changes, swap them together. The step names the first of these peers.
     leaving = [peer for peer in region.peers if peer.store_id not in stores]
     staying = [peer for peer in region.peers if peer not in learners and peer not in leaving]
     changing = learners + leaving
@@ -73,7 +78,7 @@ def next_step(
         reason = f"the replicas on stores {', '.join(map(str, destination))} become the voters"
         return ReplicaStep(SWAP_VOTERS, changing[0].store_id, changing[0].peer_id, reason, destination)
 
-    # Without a swap, a learner is promoted before the voter that it replaces is removed.
+    # 4. Without a swap, a learner is promoted before the voter that it replaces is removed.
     if learners and (len(learners) >= len(leaving) or not staying):
         first = learners[0]
         return ReplicaStep(
@@ -81,7 +86,8 @@ def next_step(
         )
     if not leaving:
         return None
-    # Silent voters leave first and the leader last. It cannot remove itself, so it hands over before that.
+
+    # 5. Silent voters leave first and the leader last. It cannot remove itself, so it hands over before that.
     removal = _removal(min(leaving, key=lambda peer: (peer.store_id == leader_store, peer.store_id not in silent)))
     if removal.store_id != leader_store:
         return removal

@@ -16,6 +16,9 @@ these invariants:
 - No reader gets a timestamp while a store may still date writes before it. Stores do that under *write leases*, which a
   reader's request recalls, and which a successor waits out (`write_leases.py`).
 
+An *era* is one tenure of the lease, and a *step* is one append that takes, renews or releases it. The *tail* is the
+stream of the log's new records. The *view* has the state that they describe, the *truth*, and the stores' heartbeats.
+
 There are three tasks on the event loop. Everything else is ordinary methods on plain values, and needs no lock.
 
 - `_follow` applies the tail of the rooted log to the view, and shows it to the lease competitor.
@@ -247,6 +250,7 @@ class CoordinatorNode:
         self._write_leases = WriteLeases()
         self._closed_until_ns = 0  # until then only stores get timestamps, even if no write lease is left
         self._reader_wait_ns = 0  # how long the client of the last `try_tso` has to wait at most
+        # When the last timestamp was handed out, which tells whether the next one follows an outage.
         self._last_timestamp_era = 0
         self._last_timestamp_ns = 0
 
@@ -255,8 +259,8 @@ class CoordinatorNode:
         self._write_lease_ended = asyncio.Event()  # set and replaced when a store releases its write lease
         self._kick = asyncio.Event()  # the compete task has something to do
         self._tasks: list[asyncio.Task[None]] = []
-        self._abandoned = False
-        self._stopping = False
+        self._abandoned = False  # True after `abandon`, so that `stop` appends no release
+        self._stopping = False  # True once the tasks are being ended
 
     @property
     def coordinator_id(self) -> str:
@@ -336,7 +340,7 @@ class CoordinatorNode:
         async for update in self._root.tail(revision):
             if self._stopping:
                 return
-            if update.state is not None:
+            if update.state is not None:  # the whole state, instead of the next records
                 self.view.reset(update.state)
             else:
                 self.view.advance(update.records)
@@ -570,6 +574,7 @@ class CoordinatorNode:
         frontier = max(view.tso_fence, compose(founded_ms(self.view.truth.cluster_id)))
         self._tso.begin(frontier, now, self._clock.time_ms(), inherited=self._inherited)
 
+        # Wait out the predecessor's holds. Before cluster-v4, their times are in the logical part of its fence.
         announced = self.view.truth.holds or legacy.decode_holds(logical(view.tso_fence))
         self._safe_point.begin(announced if self._inherited else HoldTimes(), now)
         self._announced = HoldTimes()
@@ -880,7 +885,7 @@ class CoordinatorNode:
         )
         token = appended.records[-1].token if appended.records else appended.state.last
         # The caller's next route read should see its own events. They are durable anyway, so a timeout is no error.
-        await self._until_seen(token.revision, 0.5)
+        await self._until_seen(token.revision, timeout_s=0.5)
         return Published(token, appended.already)
 
     @staticmethod
@@ -1006,7 +1011,7 @@ class CoordinatorNode:
         store = truth.stores.get(store_id)
         return (
             truth.cluster_id,
-            truth.incarnations.get(store_id, Incarnation(0, "")),
+            truth.incarnations.get(store_id, Incarnation(number=0, token="")),
             store.address if store is not None and store.state is not StoreState.TOMBSTONE else "",
             self._silent_ns(store_id, self._clock.monotonic_ns()) // 1_000_000,
         )
@@ -1022,6 +1027,8 @@ class CoordinatorNode:
         now = self._clock.monotonic_ns()
         silent_ns = now - self._heard_ns
         lease = self.view.truth.lease
+
+        # The problems of the meta-roots come first, because without the log nothing is known about the lease.
         if not self.view.known:
             return Degraded.ROOT_UNAVAILABLE
         if silent_ns > ROOT_SILENCE_NS:
@@ -1029,6 +1036,7 @@ class CoordinatorNode:
             return Degraded.VIEW_ONLY if silent_ns > lease_ms * 1_000_000 else Degraded.ROOT_UNAVAILABLE
         if self.view.lag > LAGGING_REVISIONS:
             return Degraded.ROOT_LAGGING
+
         if lease is None or not lease.confirmed or lease.released:
             return Degraded.COORDINATOR_DEGRADED
         if lease.era == self._era and not self.lease.serving(now):
@@ -1052,11 +1060,15 @@ class CoordinatorNode:
     ) -> None:
         """Wait until the view is as fresh as requested, or raise Unavailable. It never settles for less."""
         self.reads_served += 1
+
+        # 1. Find the revision that the view must reach. A strong read asks the meta-root for the newest one.
         needed = at_least.revision
         if freshness is Freshness.STRONG:
             state = await self._root.snapshot(linearizable=True, without_catalog=True, timeout_s=timeout_s)
             self.view.heard_of(state.last)
             needed = max(needed, state.last.revision)
+
+        # 2. Wait for the first state of the log, and then for that revision.
         if not self.view.known:
             seen = await self._until_seen(max(needed, 1), timeout_s)
             # An empty log never reaches revision 1, but its state may have arrived during the wait.
@@ -1064,6 +1076,8 @@ class CoordinatorNode:
                 raise Unavailable("this coordinator has not heard from any meta-root yet")
         if self.view.served.revision < needed and not await self._until_seen(needed, timeout_s):
             raise Unavailable(f"the view is at revision {self.view.served.revision}, asked for {needed}")
+
+        # 3. A bounded read must also know how far the view lags, and waits until that is little enough.
         if freshness is Freshness.BOUNDED:
             if self._clock.monotonic_ns() - self._heard_ns > ROOT_SILENCE_NS:
                 raise Unavailable("the meta-root is out of reach: a bounded read cannot tell how old it would be")

@@ -1,6 +1,9 @@
 """Decides on which stores the replicas of one region should be. `moves.py` gives the steps that lead there. Pure.
 
 Each decision depends only on the current state: the region's members and what is known of their stores.
+
+A region's *weight* is its size in bytes. *Slack* is the smallest difference between two stores' sizes that is worth a
+move. *Crowding* says how much a region's replicas share zones and machines, and lower is better.
 """
 
 from __future__ import annotations
@@ -91,7 +94,9 @@ class Move:
 
 
 def host_of(address: str) -> str:
-    return address.rpartition(":")[0]
+    """Return the host of a host:port."""
+    host, _, _port = address.rpartition(":")
+    return host
 
 
 def needed_move(
@@ -123,7 +128,7 @@ def needed_move(
         if len(voters) < wanted and not abandoned:
             return None  # an operator may be adding or replacing replicas
         if (learners or len(voters) > wanted) and not settled:
-            return None
+            return None  # an operator may be in the middle of a move
 
     # 1. Start from the voters, and from the learners that may become voters, because their data is already there.
     leaving = {voter for voter in voters if candidates[voter].leaves or (automatic and not candidates[voter].stays)}
@@ -144,6 +149,7 @@ def needed_move(
             break
         stores.remove(max(removable, key=lambda store_id: _uselessness(store_id, stores, voters, candidates)))
 
+    # 4. If the members are right in number, they may still be spread better.
     if stores == voters and not learners:
         return spreading_move(region, candidates, weight) if automatic and not leaving else None
     if leaving:
@@ -161,6 +167,7 @@ def obstacle_to(
         has_learner = region.peer_on(store_id) is not None  # Without one, there is nothing worth waiting for.
         if obstacle := _obstacle(candidates[store_id], weight, automatic=automatic and has_learner):
             return obstacle
+    # At least half of the wanted stores are gone.
     if 2 * sum(candidates[store_id].gone for store_id in stores) >= len(stores):
         return "the new voters would have no majority"
     return ""
@@ -176,6 +183,8 @@ def balancing_move(region: Region, weight: int, candidates: Mapping[int, Candida
     crowding = _crowding(candidates, members)
     best: Move | None = None
     best_gap = -1
+
+    # Among all pairs of a target and a member, take the widest gap whose move does not crowd the region more.
     for target in candidates.values():
         if not target.has_room(weight) or target.store_id in members:
             continue
@@ -200,6 +209,7 @@ def following_move(
     The move must bring both stores closer to the `mean` load, so that no data has to move again for the balance.
     """
     members = region.voter_stores()
+    # Exactly one replica must be on a different store.
     if len(members - stores) != 1 or len(stores - members) != 1:
         return None
     (source,) = members - stores

@@ -1,4 +1,9 @@
-"""The positions of watchers, each of which keeps the old versions of its own range of keys. Pure."""
+"""The positions of watchers, each of which keeps the old versions of its own range of keys. Pure.
+
+A watcher's *position* is the timestamp up to which it has read the changes. A *hold* keeps the versions of a timestamp
+for a limited time, and its *owner* is the client that has asked for it. Holds of nearby timestamps share a *bucket*,
+which the caller chooses. A range with an empty upper bound reaches to the last key.
+"""
 
 from __future__ import annotations
 
@@ -28,20 +33,24 @@ class Holds:
 
     def __init__(self) -> None:
         self._buckets: dict[tuple[int, str], tuple[int, int]] = {}  # (bucket, owner) -> (timestamp, end of the hold)
-        self._oldest: tuple[int, int] | None = None  # the value with the lowest timestamp, which may have ended
+        self._oldest: tuple[int, int] | None = None  # the entry with the lowest timestamp, whose hold may have ended
 
     def add(self, bucket: int, timestamp: int, until_ns: int, owner: str) -> None:
+        """Hold `timestamp` at least until `until_ns`."""
         key = (bucket, owner)
         if owner and len(self._buckets) >= OWNED_MAX and key not in self._buckets:
             key = (bucket, "")
         oldest, known_until_ns = self._buckets.get(key, (timestamp, 0))
-        held = self._buckets[key] = (min(oldest, timestamp), max(known_until_ns, until_ns))
-        if self._oldest is None or held[0] <= self._oldest[0]:  # These are the timestamps.
+        bucket_ts = min(oldest, timestamp)
+        held = self._buckets[key] = (bucket_ts, max(known_until_ns, until_ns))
+        oldest_ts, _ = self._oldest or held
+        if bucket_ts <= oldest_ts:
             self._oldest = held
 
     def include(self, other: Holds) -> None:
-        for (bucket, owner), held in other._buckets.items():
-            self.add(bucket, *held, owner)
+        """Add all holds of `other`."""
+        for (bucket, owner), (timestamp, until_ns) in other._buckets.items():
+            self.add(bucket, timestamp, until_ns, owner)
 
     def release(self, owner: str) -> None:
         self._buckets = {(bucket, other): held for (bucket, other), held in self._buckets.items() if other != owner}
@@ -49,9 +58,13 @@ class Holds:
 
     def oldest(self, now_ns: int) -> int | None:
         """Return the oldest timestamp that is still held, or None."""
-        if self._oldest is not None and self._oldest[1] <= now_ns:
-            self.drop_ended(now_ns)
-        return None if self._oldest is None else self._oldest[0]
+        if self._oldest is None:
+            return None
+        timestamp, until_ns = self._oldest
+        if until_ns > now_ns:
+            return timestamp
+        self.drop_ended(now_ns)
+        return self.oldest(now_ns)  # no hold that is left has ended
 
     def drop_ended(self, now_ns: int) -> None:
         self._buckets = {key: (oldest, end_ns) for key, (oldest, end_ns) in self._buckets.items() if end_ns > now_ns}
@@ -65,6 +78,7 @@ class Positions:
         self._ranges: dict[KeyRange, Holds] = {}
 
     def add(self, low: bytes, high: bytes, bucket: int, timestamp: int, until_ns: int, owner: str) -> None:
+        """Hold a position for the keys of [low, high). Long bounds are cut so that the range only grows."""
         if high and high <= low:
             return
         if len(high) > BOUND_BYTES_MAX:
@@ -80,15 +94,16 @@ class Positions:
     def current(self, now_ns: int) -> list[RangeHistory]:
         """Return the oldest position in each range. The ranges may overlap."""
         positions = []
-        for bounds, holds in list(self._ranges.items()):
+        for (low, high), holds in list(self._ranges.items()):
             if (oldest := holds.oldest(now_ns)) is None:
-                del self._ranges[bounds]
+                del self._ranges[low, high]
             else:
-                positions.append(RangeHistory(*bounds, oldest))
+                positions.append(RangeHistory(low, high, after_ts=oldest))
         return positions
 
     def _join_neighbours(self) -> None:
         """Halve the number of ranges. Those whose keys have the shortest common prefix stay apart."""
+        # 1. Cut the sorted ranges into groups, between the neighbours that are least alike.
         ranges = sorted(self._ranges)
         neighbours = sorted(pairwise(ranges), key=lambda pair: _common_bytes(*pair))
         stay_apart = {right for _, right in neighbours[: RANGES_MAX // 2]}
@@ -97,10 +112,15 @@ class Positions:
             if not groups or bounds in stay_apart:
                 groups.append([])
             groups[-1].append(bounds)
+
+        # 2. Replace each group by one range that covers it, and that has all of its holds.
         joined: dict[KeyRange, Holds] = {}
         for group in groups:
             highs = [high for _, high in group]
-            holds = joined.setdefault((group[0][0], max(highs) if all(highs) else b""), self._ranges[group[0]])
+            first = group[0]
+            low, _ = first
+            high = max(highs) if all(highs) else b""
+            holds = joined.setdefault((low, high), self._ranges[first])
             for bounds in group:
                 if self._ranges[bounds] is not holds:
                     holds.include(self._ranges[bounds])

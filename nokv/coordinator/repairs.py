@@ -1,4 +1,8 @@
-"""Decides how many replicas each region should have. The planner, the commands and the status use this. Pure."""
+"""Decides how many replicas each region should have. The planner, the commands and the status use this. Pure.
+
+The *rooted* number is the one that the meta-roots' log has recorded, or 0 if it has none. The *option* is the
+coordinators' `--replicas`, or 0 if it was not given.
+"""
 
 from __future__ import annotations
 
@@ -35,12 +39,12 @@ class RepairRequest:
 class Basis(Enum):
     """The fact from which the wanted number of replicas follows."""
 
-    OPTION = auto()
-    ROOTED = auto()
-    EMPTY_STORES = auto()
-    LEAVING_STORE = auto()
-    REMOVED_STORE = auto()
-    OTHER_REGIONS = auto()
+    OPTION = auto()  # the coordinators were started with it
+    ROOTED = auto()  # the log has recorded it
+    EMPTY_STORES = auto()  # the regions have one replica, although other stores have none
+    LEAVING_STORE = auto()  # the regions have too few replicas, and a store is leaving
+    REMOVED_STORE = auto()  # the regions have too few replicas, and a store has been removed
+    OTHER_REGIONS = auto()  # it is the most that a region has
 
 
 class ReplicaCount:
@@ -66,6 +70,7 @@ class ReplicaCount:
             if request.replicas >= fewest:  # A lower number asks for nothing.
                 self.decided = request.replicas
         elif is_common and healthy and fewest > 1:
+            # All regions agree without a repair command, so a change of their number was made by hand.
             was_raised = fewest > (self.decided or rooted) and not _is_moving(fewest)
             if was_raised or fewest < self._common:
                 self.decided = fewest
@@ -82,22 +87,35 @@ def wanted_replicas(
     `counts` has the numbers of voters that the regions have now. They decide while an operator raises the number by
     hand, in a cluster that has shrunk or never had three replicas, and without cluster-v4.
     """
+    # The most voters that a region has, without the extra one of a move that is under way.
     most = max(counts, default=1)
     if _is_moving(most) and most - 1 in counts:
         most -= 1
-    if not option and max(most, USUAL_REPLICAS) <= rooted <= sum(not store.removed for store in candidates.values()):
+
+    # 1. The recorded number holds if it is at least the usual one, no region has more, and there are enough stores.
+    remaining = sum(not store.removed for store in candidates.values())
+    if not option and max(most, USUAL_REPLICAS) <= rooted <= remaining:
         return rooted, Basis.ROOTED
+
+    # 2. Single replicas beside empty stores are an unfinished migration or recovery, unless one replica is wanted or
+    # the empty stores are there to take over from one that leaves.
     usable = sum(store.takes for store in candidates.values())
     leaving = [store for store in candidates.values() if store.leaves and not store.removed]
     only_copies_move = most == 1 and any(store.replica_count for store in leaving)
     if most == 1 and option != 1 and not only_copies_move and empty_stores(candidates):
-        return option or min(usable, USUAL_REPLICAS), Basis.EMPTY_STORES  # A migration or a recovery is unfinished.
+        return option or min(usable, USUAL_REPLICAS), Basis.EMPTY_STORES
+
+    # 3. Otherwise the option decides.
     if option:
         return option, Basis.OPTION
+
+    # 4. Without one, fewer replicas than usual count as a loss if a store is leaving or has been removed.
     if 1 < most < USUAL_REPLICAS and leaving:
         return USUAL_REPLICAS, Basis.LEAVING_STORE
     if most < USUAL_REPLICAS <= usable and not only_copies_move and any(store.removed for store in candidates.values()):
         return USUAL_REPLICAS, Basis.REMOVED_STORE
+
+    # 5. Nothing suggests a loss, so each region should have as many as the best one.
     return most, Basis.OTHER_REGIONS
 
 
@@ -111,7 +129,7 @@ def voter_counts(regions: Iterable[Region], candidates: Mapping[int, Candidate])
     counts = set()
     for voters in map(Region.voters, regions):
         has_successor = _is_moving(len(voters)) and any(candidates[peer.store_id].leaves for peer in voters)
-        counts.add(len(voters) - has_successor)
+        counts.add(len(voters) - 1 if has_successor else len(voters))
     return counts
 
 

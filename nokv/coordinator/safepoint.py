@@ -1,6 +1,6 @@
 """Computes the GC safe point: the timestamp below which no client reads, so that stores may drop older versions.
 
-Pure; it covers one era of the lease at a time. A timestamp that is handed out for reading is *held* for a while, and a
+Pure; it covers one *era* (a tenure of the lease) at a time. A timestamp for reading is *held* for a while, and a
 client that still reads at it renews the hold. A new lease holder does not know the holds of its predecessor. It only
 knows how long they may last (`hold_times`, which the rooted log has recorded for it), and names no safe point until
 that time has passed.
@@ -73,6 +73,9 @@ class SafePoint:
         self._positions = Positions()
         self._released_readers: dict[str, int] = {}  # client -> the oldest timestamp that it may still hold
         self._released_watchers: dict[str, int] = {}
+
+        # When the last holds of readers and of watchers end, including the predecessor's. Until those of the
+        # predecessor have ended (`_silent_until_ns`), no safe point is named.
         readers_s, watchers_s = inherited
         self._began_ns = now_ns
         self._has_inherited_watchers = watchers_s > 0
@@ -88,12 +91,15 @@ class SafePoint:
         if timestamp < self.range_safe_points.timestamp or timestamp < self._released_readers.get(client, 0):
             return False
         until_ns = now_ns + min(for_ms or HOLD_MS_MAX, HOLD_MS_MAX) * 1_000_000
-        self._holds.add(timestamp >> BUCKET_BITS, timestamp, until_ns, "" if 0 < for_ms <= READ_HOLD_MS_MAX else client)
+        owner = "" if 0 < for_ms <= READ_HOLD_MS_MAX else client  # short holds are anonymous, so they share an entry
+        self._holds.add(timestamp >> BUCKET_BITS, timestamp, until_ns, owner)
         self._readers_until_ns = max(self._readers_until_ns, until_ns)
         return True
 
     def position_hold_s(self, asked_ms: int, *, resumes: bool) -> int:
-        """Return for how long a position is held, if its client asks for at least `asked_ms`."""
+        """Return for how long a position is held, if its client asks for at least `asked_ms`.
+
+        A watcher that `resumes` after an interruption gets at least the retention, and any other at least a second."""
         return max(self._retention_s if resumes else 1, min(asked_ms, HOLD_MS_MAX) // 1000)
 
     def hold_position(
@@ -101,13 +107,14 @@ class SafePoint:
     ) -> int:
         """Keep the changes of these ranges after a watcher's position, and return the timestamp that is held.
 
-        A position below the safe point stops that where it is, because the stores may still have those changes.
-        `newest` is the last timestamp handed out.
+        For a position below the safe point, the safe point itself is held, because the stores may still have those
+        changes. `newest` is the last timestamp handed out.
         """
         if timestamp < self._released_watchers.get(client, 0):
-            timestamp = newest
+            timestamp = newest  # an administrator has released this position
         timestamp = max(timestamp, self.value, newest - compose(LAG_RETENTIONS_MAX * for_s * 1000))
-        bucket = timestamp // (compose(for_s * 1000) // WATCH_BUCKETS)
+        bucket_width = compose(for_s * 1000) // WATCH_BUCKETS  # in timestamps
+        bucket = timestamp // bucket_width
         until_ns = now_ns + for_s * _SECOND_NS
         for low, high in ranges:
             self._positions.add(low, high, bucket, timestamp, until_ns, client)
@@ -117,8 +124,13 @@ class SafePoint:
     def release(self, client: str, newest: int, *, watchers: bool) -> None:
         """End the holds of a client's readers, or of its watchers, and renew none up to the timestamp `newest`."""
         assert client
-        (self._positions if watchers else self._holds).release(client)
-        (self._released_watchers if watchers else self._released_readers)[client] = newest + 1
+        oldest_allowed = newest + 1
+        if watchers:
+            self._positions.release(client)
+            self._released_watchers[client] = oldest_allowed
+        else:
+            self._holds.release(client)
+            self._released_readers[client] = oldest_allowed
 
     def kept_for_watchers_s(self, newest: int, now_ns: int) -> int:
         """Return how many seconds the oldest position that is held for a watcher is before the timestamp `newest`.
@@ -128,13 +140,14 @@ class SafePoint:
         oldest = min((position.after_ts for position in self._positions.current(now_ns)), default=newest)
         known_s = max(0, physical_ms(newest) - physical_ms(oldest)) // 1000
         if self._has_inherited_watchers and now_ns < self._silent_until_ns:
-            return max(known_s, _steps(now_ns - self._began_ns, 1))
+            return max(known_s, _steps(now_ns - self._began_ns, step_s=1))
         return known_s
 
     def hold_times(self, now_ns: int) -> HoldTimes:
         """Return the times within which all present holds end unless they are renewed."""
         readers_s = _steps(self._readers_until_ns - now_ns, HOLD_STEP_S) * HOLD_STEP_S
         watchers_s = _steps(self._watchers_until_ns - now_ns, HOLD_STEP_S) * HOLD_STEP_S
+        # The watchers' time is named only if it is the longer one.
         return HoldTimes(readers_s, watchers_s if watchers_s > readers_s else 0)
 
     def unknown_for_ns(self, now_ns: int) -> int:
@@ -150,6 +163,8 @@ class SafePoint:
         positions = self._positions.current(now_ns)
         if now_ns < self._silent_until_ns:
             return 0
+
+        # The readers' safe point never goes back. A watched range that is behind it keeps its own.
         oldest = self._holds.oldest(now_ns)
         for_readers = max(self.range_safe_points.timestamp, newest if oldest is None else min(newest, oldest))
         self.range_safe_points = RangeSafePoints(
@@ -161,4 +176,4 @@ class SafePoint:
 
 def _steps(duration_ns: int, step_s: int) -> int:
     """Return the number of steps that cover the duration, and at least 1."""
-    return max(1, -(-duration_ns // (step_s * _SECOND_NS)))
+    return max(1, -(-duration_ns // (step_s * _SECOND_NS)))  # the division rounds up

@@ -1,6 +1,7 @@
 """Chooses the operations that stores receive in the answers to their heartbeats.
 
-Pure; times and the view are passed in. Only the lease holder schedules.
+Pure; times and the view are passed in. Only the lease holder schedules, and an *era* is one tenure of the lease. The
+*rooted truth* is the cluster's metadata according to the meta-roots' log.
 
 The leaders of busy regions gather on few stores until one of these is saturated (gathering.py). Then they spread: a
 store that has at least two leaders more than another hands one over, until no two stores that could take each other's
@@ -110,7 +111,7 @@ class Scheduler:
         self.issued = 0
         self.ended: dict[str, int] = {}  # outcome -> the number of operations that have ended with it
         self._planner = ReplicaPlanner(replicas=replicas, grace_ms=grace_ms)
-        self._plan_at_ns = 0
+        self._plan_at_ns = 0  # when the moves of replicas are planned next; 0 is at the next heartbeat
         self._loads_known_at_ns = 0  # from then on, the reported loads reflect the last leader transfer
         self._saturation = Saturation()
         self._trial = SpreadTrial()
@@ -213,6 +214,7 @@ class Scheduler:
             if region is None:
                 self._end(operation, "overtaken", now_ns)
             elif operation.conf_version and region.epoch.conf_version != operation.conf_version:
+                # The members have changed since the step was planned, either by this step or by another change.
                 done = _is_done(operation, region)
                 if done:
                     self._trial = SpreadTrial()  # Its findings were about another placement.
@@ -333,11 +335,14 @@ class Scheduler:
 
     def _follow_trial(self, source: int, counts: dict[int, int], view: ClusterView, now_ns: int, now_ms: int) -> None:
         """Judge the last transfers once their effect is known. If they did harm, send the source's leaders back."""
+        # Totals of different sets of stores cannot be compared, so a new set begins a new trial.
         if counts.keys() != self._trial_stores:
             self._trial = SpreadTrial()
             self._trial_stores = set(counts)
         if self._loads_are_known(now_ns):
             self._trial.judge(self._trial_reports(view), now_ns)
+
+        # After a failed trial, each leader gets one attempt to go back, without waiting for its cooldown.
         returns = self._trial.returns
         led = [region_id for region_id in returns if region_id in view.leaders[source]]
         for region_id in led[: self._room(source)]:
@@ -391,6 +396,7 @@ class Scheduler:
             self._begin(transfer.region, transfer.source, transfer.step, now_ns, now_ms)
 
     def _may_move(self, region: Region, view: ClusterView, now_ns: int) -> bool:
+        """Return True if the region has no pending operation, no cooldown and no change in progress."""
         region_id, truth = region.region_id, view.truth
         if region_id in self._pending or self._leader_cooldowns.get(region_id, 0) > now_ns:
             return False
@@ -434,6 +440,7 @@ def _unfit(store: Store, view: ClusterView) -> str:
 
 
 def _is_heard(store_id: int, view: ClusterView, now_ns: int) -> bool:
+    """Return True if the store has sent a heartbeat recently enough to get leaders."""
     seen = view.stores.get(store_id)
     return seen is not None and now_ns - seen.seen_ns < HEARD_WITHIN_NS
 
@@ -447,4 +454,4 @@ def _is_done(operation: Operation, region: Region) -> bool:
         return peer is None or peer.peer_id != operation.target_peer_id
     if operation.kind == ADD_LEARNER:
         return peer is not None
-    return peer is not None and peer.role is PeerRole.VOTER
+    return peer is not None and peer.role is PeerRole.VOTER  # a promotion

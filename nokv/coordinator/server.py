@@ -1,5 +1,7 @@
 """`CoordinatorServer` assembles and runs the parts of one coordinator process.
 
+The *rooted log* is the cluster's metadata, which the meta-roots replicate with Raft.
+
 With `root_peers` the process is stateless. With `workdir` and no root peers, the rooted log has a single voter inside
 this process (PD-lite). It uses the same files and the same lease, in one directory, and the log's service is on the
 coordinator's port, where `nokv root` can read it. The directory's exclusive lock then proves that an earlier process of
@@ -36,6 +38,9 @@ if TYPE_CHECKING:
 
 __all__ = ["CoordinatorConfig", "CoordinatorServer"]
 
+INNER_ROOT_ID = 1
+"""The node id of the single meta-root that runs inside a coordinator with a `workdir`."""
+
 
 @dataclass(slots=True)
 class CoordinatorConfig:
@@ -50,12 +55,13 @@ class CoordinatorConfig:
     root_peers: Mapping[int, str] | None = None
     workdir: str | None = None
     lease_ttl_s: float = 10.0
-    lease_renew_before_s: float = 3.0
+    lease_renew_before_s: float = 3.0  # see `LeaseTerms`
+    # The lowest id and timestamp to hand out, and how many of each one append to the log reserves.
     id_start: int = 1
     ts_start: int = 1
     id_window: int = 1_000
     tso_window_ms: int = 2_400
-    root_timeout_s: float = 5.0
+    root_timeout_s: float = 5.0  # for one call of the meta-roots
     replicas: int = 0
     """The number of voters that each region should have. If it is 0, replicas move only on an operator's request."""
     store_grace_s: float = 300.0
@@ -78,6 +84,7 @@ class CoordinatorConfig:
     """
 
     def validate(self) -> None:
+        """Raise UsageError if a setting is out of range, or unless exactly one of the two kinds of log is chosen."""
         if not self.coordinator_id:
             raise UsageError("a coordinator needs an id")
         if bool(self.root_peers) == (self.workdir is not None):
@@ -130,7 +137,7 @@ class CoordinatorServer:
             )
         else:
             assert config.workdir is not None
-            inner = RootConfig(1, self.address, config.workdir, **config.root)
+            inner = RootConfig(INNER_ROOT_ID, self.address, config.workdir, **config.root)
             self.root_server = RootServer(inner, ports=ports, listen=False)
             await self.root_server.start()
             assert self.root_server.node is not None and self.root_server.service is not None
@@ -144,7 +151,7 @@ class CoordinatorServer:
             ports.clock,
             coordinator_id=config.coordinator_id,
             address=self.address,
-            incarnation=f"{ports.rng.getrandbits(64):016x}",
+            incarnation=f"{ports.rng.getrandbits(64):016x}",  # tells this process from others with the same id
             terms=LeaseTerms(int(config.lease_ttl_s * 1000), int(config.lease_renew_before_s * 1000)),
             take_over_own=config.workdir is not None,
             id_start=config.id_start,
@@ -159,7 +166,7 @@ class CoordinatorServer:
             cluster=ports.cluster,
             watch_retention_s=config.watch_retention_s,
         )
-        roots = config.root_peers or {1: self.address}
+        roots = config.root_peers or {INNER_ROOT_ID: self.address}
         discovery = None
         if config.introduces_itself:
             addresses = self._root.addresses if isinstance(self._root, RootClient) else []

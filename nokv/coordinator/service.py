@@ -1,4 +1,9 @@
-"""The gRPC service nokv.v1.Coordinator. It converts messages and errors for one CoordinatorNode, which decides."""
+"""The gRPC service nokv.v1.Coordinator. It converts messages and errors for one CoordinatorNode, which decides.
+
+An *era* is one tenure of the coordinators' lease. The lease holder hands out ids and timestamps from a *window*, a
+range that it has reserved in the meta-roots' log. The *truth* is the state of that log. A *hold* keeps the versions of
+a timestamp for a reader or a watcher. node.py explains these.
+"""
 
 from __future__ import annotations
 
@@ -170,6 +175,7 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
         )
 
     async def _ensure(self, request: _RouteRequest) -> None:
+        """Wait until the view is as fresh as the request demands. Raises Unavailable."""
         freshness, at_least = _freshness(request.freshness), token_from_pb(request.at_least)
         await self._node.ensure(freshness, at_least=at_least, max_lag=request.max_lag)
 
@@ -196,12 +202,14 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
 
     # -- heartbeats ---------------------------------------------------------------------------------------------------
     async def StoreHeartbeat(self, request: pb.StoreHeartbeatRequest, context: Context) -> pb.StoreHeartbeatResponse:
+        # 1. Note which coordinators the store reaches, and then process its report.
         if self._discovery is not None:
             self._discovery.heard_of(rival.address for rival in request.reached.answered if rival.at_advertised)
         contact = contact_from_pb(request, self._node.coordinator_id, holder=self._node.is_named_holder())
         self._node.fitness.heard_store(request.store.store_id, contact)
         timestamp, operations = self._node.store_heartbeat(report_from_pb(request))
 
+        # 2. Answer. The list of stores is sent only if the store's copy is out of date.
         truth = self._node.view.truth
         stores_changed = truth.membership_epoch > request.membership_epoch
         safe_point = self._node.safe_point()
@@ -271,6 +279,7 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
         return first, self._node.hold_position(first, ranges, client, request.hold_ms, resumes=resumes)
 
     def _new_timestamps(self, request: pb.TsoRequest, client: str, context: Context) -> Awaitable[tuple[int, int]]:
+        """Allocate and hold timestamps. Those that only identify commits need not wait for the stores' write leases."""
         for_writes = request.purpose == pb.TSO_IDS
         return self._node.read_timestamp(
             request.count or 1, request.hold_ms, client, timeout_s=_timeout_s(context), for_writes=for_writes
@@ -283,6 +292,7 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
         ask = method(self._channels.get(holder), pb.DESCRIPTOR, "Coordinator", "GetTimestamp")
         call = asyncio.ensure_future(ask(request, timeout=_timeout_s(context)))
         try:
+            # Wait for the answer, but give up as soon as the lease has moved.
             while not call.done():
                 lease = self._node.view.truth.lease
                 if lease is None or lease.address != holder:
@@ -292,9 +302,10 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
         except RpcError:
             return None
         finally:
+            # End the call. If it has failed already, take its error, because asyncio would otherwise log it.
             had_ended = not call.cancel()
             if had_ended and not call.cancelled():
-                call.exception()  # mark it as retrieved
+                call.exception()
         answer.relayed = True
         return answer
 
@@ -324,6 +335,7 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
     async def DateWrites(
         self, request_iterator: AsyncIterator[pb.DateWritesRequest], context: Any
     ) -> AsyncIterator[pb.DateWritesResponse]:
+        """Serve a store's stream of requests for write timestamps, on which its write leases are also recalled."""
         node = self._node
         send_recall = partial(context.write_now, pb.DateWritesResponse(recall=True))
         lessee = Lessee(send_recall)
@@ -380,6 +392,7 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
         matching = [
             transition_to_pb(change, source)
             for change, source in self._node.view.transitions()
+            # A region id of 0 and a phase of "" match everything.
             if request.region_id in (0, change.region_id) and request.phase in ("", change.phase.value)
         ]
         return pb.ListTransitionsResponse(transitions=matching, view=self._info(request.freshness))

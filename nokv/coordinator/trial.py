@@ -3,6 +3,9 @@
 Spread leaders use more processors, but they also divide each batch of a client, and every store then syncs and sends
 for itself. The outcome depends on the clients, so it is measured. Spreading has failed if the cluster serves fewer
 operations with at least as much processor time. A load that has merely ended would have lowered both.
+
+A *trial* runs from the first transfer (`moves`) until `judge`. If it has failed, `returns` says where the leaders go
+back to, and spreading pauses.
 """
 
 from __future__ import annotations
@@ -31,12 +34,13 @@ class SpreadTrial:
     def __init__(self) -> None:
         self.returns: dict[int, int] = {}
         """The store to which each leader of a failed trial must go back. The caller removes the entries."""
-        self._origins: dict[int, int] = {}  # region -> the store that led it before the running trial
-        self._before: _Totals | None = None
-        self._pause_ns = PAUSE_NS
+        self._origins: dict[int, int] = {}  # region -> the store that led it before; empty unless a trial runs
+        self._before: _Totals | None = None  # at the start of the last trial; None if a store did not report them
+        self._pause_ns = PAUSE_NS  # the pause that the next failure causes
         self._paused_until_ns = 0
 
     def allows_spreading(self, now_ns: int) -> bool:
+        """Return False during the pause after a failed trial."""
         return now_ns >= self._paused_until_ns
 
     def moves(self, region_id: int, source: int, reports: Iterable[StoreReport]) -> None:
@@ -51,7 +55,8 @@ class SpreadTrial:
         origins, self._origins = self._origins, {}
         before = self._before
         if not origins or before is None or (after := _totals(reports)) is None:
-            return
+            return  # no trial was running, or there is nothing to compare
+
         is_slower = after.operations_per_s < (1 - LOSS_MAX) * before.operations_per_s
         if is_slower and after.cpu_percent >= before.cpu_percent:
             self.returns = origins

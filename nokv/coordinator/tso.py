@@ -1,5 +1,8 @@
 """Allocates timestamps that increase strictly, even across restarts, hand-overs and bad clocks.
 
+An *era* is one coordinator's tenure of the lease. Its *fence* is a bound that it has appended to the meta-roots' log
+(the *rooted log*), and its *window* is the range of timestamps that is left below the fence.
+
 Pure. `nokv.timestamps` has the layout of a timestamp. The caller makes sure that it holds the lease, and
 passes the clocks in. Nothing is handed out at or above the era's fence in the rooted log, and a successor starts at
 that fence, whatever its clock says. Within an era, time advances with the monotonic clock. A wall clock that is set
@@ -33,6 +36,7 @@ class TsoAllocator:
         self.last = 0
         """The newest timestamp that was handed out, or the one before the era's first."""
         self.fence = 0
+        """The end of the window, or 0 until the era's first `extend`."""
         self._base_ms = 0  # the physical part of a timestamp at the monotonic time `_base_ns`
         self._base_ns = 0
         self._opens_ns = 0  # when the time of the predecessor's fence has come
@@ -50,11 +54,13 @@ class TsoAllocator:
         """
         self.last = max(self.last, frontier - 1)
         self.fence = 0
+        # Time goes on from the wall clock, or from the next free timestamp (`last + 1`) if that is ahead of it.
         self._base_ms = max(now_ms, physical_ms(self.last + 1))
         wait_ms = min(self._base_ms - now_ms, self.window_ms) if inherited else 0
         self._base_ns = self._opens_ns = now_ns + wait_ms * 1_000_000
 
     def _physical(self, now_ns: int) -> int:
+        """Return the physical part, in milliseconds, of a timestamp at the monotonic time `now_ns`."""
         return self._base_ms + (now_ns - self._base_ns) // 1_000_000
 
     def begin_last_window(self, now_ns: int) -> None:
@@ -64,17 +70,24 @@ class TsoAllocator:
     def next_fence(self, now_ns: int, now_ms: int, hold_s: int = 0) -> int | None:
         """Return the fence to append now, or None if more than half the window is left or no timestamps are requested.
 
-        The logical part of the fence is `hold_s`. If that has increased, a new fence is due at once.
+        The logical part of the fence is `hold_s`, with which a cluster without cluster-v4 tells a successor how long
+        readers may hold their timestamps. If that has increased, a new fence is due at once.
         """
+        # 1. An idle era needs no further fence, and none may be appended before the predecessor's time has passed.
         urgent = hold_s > logical(self.fence)
         if (self.fence and self._unused and not urgent) or now_ns < self._opens_ns:
             return None
+
+        # 2. Follow a wall clock that is ahead.
         ahead = now_ms - self._physical(now_ns)
         if ahead > 0:
             self._base_ms += min(ahead, FOLLOW_WALL_MS_MAX)
+
+        # 3. The new fence is a window after the next timestamp, or at the end of the last window. It never goes back.
         physical = max(self._physical(now_ns), physical_ms(self.last + 1))
         end_ms = physical + self.window_ms if self._ends_ns is None else self._physical(self._ends_ns)
-        if (self.fence > compose(physical + self.window_ms // 2) or self.fence >= compose(end_ms)) and not urgent:
+        has_half_left = self.fence > compose(physical + self.window_ms // 2)
+        if (has_half_left or self.fence >= compose(end_ms)) and not urgent:
             return None
         return compose(max(end_ms, physical_ms(self.fence)), hold_s)
 

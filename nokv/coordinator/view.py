@@ -2,6 +2,9 @@
 
 Pure; times are passed in. All of it may be lost at any time, because the log can be replayed and heartbeats are
 repeated. A heartbeat never changes the truth, and every answer says whether it is truth or a view.
+
+The *truth* is the cluster's metadata according to the meta-roots' log, and the *tail* is the stream of that log's new
+records. A *token* is a position in the log. An *incarnation* is the number of one start of a store.
 """
 
 from __future__ import annotations
@@ -163,6 +166,7 @@ class ClusterView:
 
     @property
     def lag(self) -> int:
+        """The number of revisions that the log is known to have beyond this view."""
         return self.current.revision - self.served.revision
 
     def reset(self, state: RootState) -> bool:
@@ -206,9 +210,11 @@ class ClusterView:
         return store.state is not StoreState.UP or self.drains(store.store_id)
 
     def heard_of(self, token: RootToken) -> None:
+        """Note that the log has reached `token`, even if its records have not arrived yet."""
         self._current = max(self._current, token)
 
     def _forget(self, region_id: int) -> None:
+        """Drop what heartbeats have said about a region."""
         report = self.regions.pop(region_id, None)
         if report is not None:
             self.leaders[report.leader.store_id].pop(region_id, None)
@@ -285,15 +291,16 @@ class ClusterView:
 
         # 4. Record the report.
         load = RegionLoad(report.reads_per_s, report.writes_per_s)
-        # A seed has no other leader to compete with, and its terms begin again if it is rolled back and promoted again.
+        # A seed is the one region of a directory that has just been promoted to a cluster. It has no other leader to
+        # compete with, and its terms begin again if the promotion is rolled back and repeated.
         is_seed = len(region.peers) == 1 and region.epoch == RegionEpoch()
         term = 0 if is_seed else report.term
         self.regions[region.region_id] = RegionReport(
             leader, region.epoch, term, report.applied_index, now_ns, size, load, since_ns, measured
         )
         busy = self.busy.setdefault(leader.store_id, {})
-        if any(load):
-            busy[region.region_id] = sum(load)
+        if load.reads_per_s or load.writes_per_s:
+            busy[region.region_id] = load.reads_per_s + load.writes_per_s
         else:
             busy.pop(region.region_id, None)
         return True
@@ -308,6 +315,7 @@ class ClusterView:
         )
 
     def liveness(self, store_id: int, now_ns: int) -> str:
+        """Return the name in `Liveness` that the age of the store's last heartbeat gives."""
         report = self.stores.get(store_id)
         if report is None:
             return Liveness.UNKNOWN
@@ -345,6 +353,7 @@ class ClusterView:
 
     # -- routes -------------------------------------------------------------------------------------------------------
     def _route(self, region: Region) -> Route:
+        """Combine a region of the truth with its leader's last report."""
         report = self.regions.get(region.region_id)
         leader = None if report is None else report.leader
         store_ids = [peer.store_id for peer in region.peers]

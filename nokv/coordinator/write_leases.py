@@ -1,5 +1,7 @@
 """Tracks the write leases, during which a store dates its writes with one timestamp. Pure.
 
+To *date* a write is to give it its commit timestamp. A *recall* asks a store to end its lease early.
+
 No client may get a timestamp while a store uses a lease. A client's request therefore recalls all leases, and waits
 until each store has released its lease or the lease has expired. A recall costs about as much as a few timestamps, so a
 store gets a lease only after it has asked several times without any client asking in between.
@@ -64,7 +66,7 @@ class WriteLeases:
         A successor waits only for leases of WRITE_LEASE_MS. A longer one therefore ends within `serving_ns`, the time
         for which this coordinator is sure to have no successor.
         """
-        if lessee.client_requests != self.client_requests:
+        if lessee.client_requests != self.client_requests:  # a client has asked, so the count begins again
             lessee.client_requests, lessee.requests = self.client_requests, 0
         lessee.requests += 1
         has_earned_lease = lessee.requests >= REQUESTS_MIN and not lessee.recalled
