@@ -1,4 +1,8 @@
-"""The progress bar of a migration: the mode of the promoted directory, and the replicas that are being added."""
+"""The progress bar of a migration: the mode of the promoted directory, and the replicas that are being added.
+
+A migration *promotes* an embedded directory to the first store of a cluster, and then adds replicas on other stores.
+A new replica is first "waiting", then "copying" as a learner, and at last it "votes".
+"""
 
 from __future__ import annotations
 
@@ -18,14 +22,14 @@ class Migration:
 
     def __init__(self, workdir: str | None) -> None:
         self._workdir = workdir
-        self._routes: list[Route] = []
-        self._copying: set[tuple[int, int]] = set()  # (region, store)
+        self._routes: list[Route] = []  # those of the previous call
+        self._copying: set[tuple[int, int]] = set()  # (region, store) of each learner
         self._voting: dict[tuple[int, int], int] = {}  # (region, store) -> the time at which it got its vote
         self._running_ms = -LINGER_MS  # the last time at which a migration was seen running
 
     def progress(self, routes: list[Route], now_ms: int) -> Json | None:
         """Return the data for the progress bar, or None if there is nothing to show."""
-        if routes is not self._routes:
+        if routes is not self._routes:  # the list is replaced when new routes arrive
             self._follow(routes, now_ms)
         self._voting = {key: since for key, since in self._voting.items() if now_ms - since < LINGER_MS}
         promotion, waiting = self._promotion()
@@ -33,6 +37,7 @@ class Migration:
         states = dict.fromkeys(waiting, "waiting") | dict.fromkeys(self._voting, "votes")
         states |= dict.fromkeys(self._copying, "copying")
 
+        # The directory has a hint for as long as its promotion is unfinished or cannot be read.
         running = bool(self._copying or promotion.get("hint"))
         if running:
             self._running_ms = now_ms
@@ -48,7 +53,7 @@ class Migration:
         """Record the learners, and the voters that known regions have gained since the previous routes."""
         before = {route.id: route.voters for route in self._routes}
         for route in routes:
-            known = before.get(route.id, route.voters)
+            known = before.get(route.id, route.voters)  # the voters of a new region do not count as gained
             self._voting.update(((route.id, store), now_ms) for store in route.voters if store not in known)
         self._copying = {(route.id, store) for route in routes for store in route.learners}
         self._routes = routes
@@ -61,10 +66,13 @@ class Migration:
             directory = status(self._workdir)
         except (NoKVError, OSError) as error:
             return {"hint": str(error)}, []
+
+        # The rollout is the checkpoint of `nokv migrate expand`: its targets, and how many of them are completed.
         rollout = directory.rollout
         if rollout is None or not rollout["pending"]:
             return {"mode": directory.mode, "hint": "" if directory.mode == "cluster" else directory.resume_hint}, []
         # A target is STORE:PEER@ADDRESS.
-        stores = [int(target.partition(":")[0]) for target in rollout["targets"][rollout["completed"] :]]
+        remaining = rollout["targets"][rollout["completed"] :]
+        stores = [int(store) for store, _, _ in (target.partition(":") for target in remaining)]
         hint = "If the command is interrupted, run it again: it continues where it stopped."
         return {"mode": directory.mode, "hint": hint}, [(rollout["region_id"], store) for store in stores]

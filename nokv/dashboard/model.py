@@ -5,6 +5,9 @@
 Each open page has a `Cursor`, and a frame contains only what is new to that page. A slow page gets fewer frames, so
 nothing queues up for it. The model keeps a snapshot for each recent event, which lets a page go back in time. It is
 used by one thread.
+
+The *planes* are the meta-roots, the coordinators and the stores. The *rooted log* is the meta-roots' log of the
+cluster's metadata. A *drill* is a failure that an operator causes on purpose in a local cluster.
 """
 
 from __future__ import annotations
@@ -29,7 +32,7 @@ __all__ = ["Cursor", "Model"]
 
 EVENTS_MAX = 10_000
 SNAPSHOTS_MAX = 300
-LOG_SHOWN = 3
+LOG_SHOWN = 3  # the number of the rooted log's newest events that the picture lists
 LOADING_MS_MAX = 3_000
 """Maximum time to wait for the first responses before the cluster's health is assessed."""
 
@@ -67,7 +70,7 @@ class Model:
         self._migration = Migration(workdir)
         self._log: deque[Json] = deque(maxlen=LOG_SHOWN)
         self._snapshots: dict[int, Snapshot] = {}  # by event id, oldest first
-        self._now: Snapshot | None = None
+        self._now: Snapshot | None = None  # None while the first responses are awaited
 
     def update(self, now_ms: int, drill: DrillReport | None = None) -> None:
         """Process the responses that arrived since the last call. `drill` is the report of the latest drill."""
@@ -124,7 +127,7 @@ class Model:
             "regions": changes(cursor.rows, self._now.rows),
             "events": added,
             "samples": samples,
-            "first_moment": next(iter(self._snapshots), None),
+            "first_moment": next(iter(self._snapshots), None),  # the oldest event that a page can go back to
         }
         cursor.rows = self._now.rows
         cursor.event = added[-1]["id"] if added else cursor.event
@@ -136,9 +139,10 @@ class Model:
         snapshot = self._snapshots.get(event_id)
         if snapshot is None:
             raise NotFound("the dashboard has no snapshot of the cluster at this event")
-        return {"picture": snapshot.picture, "regions": changes(None, snapshot.rows)}
+        return {"picture": snapshot.picture, "regions": changes(before=None, now=snapshot.rows)}
 
 
 def _after(items: deque[Json], last_id: int) -> list[Json]:
     """Return the items after the one with this id. The search begins at the end, because few of them are new."""
-    return list(takewhile(lambda item: item["id"] > last_id, reversed(items)))[::-1]
+    newest_first = list(takewhile(lambda item: item["id"] > last_id, reversed(items)))
+    return newest_first[::-1]

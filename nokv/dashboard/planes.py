@@ -1,4 +1,7 @@
-"""Builds the page's description of the three planes, and its assessment of the cluster's health. Pure."""
+"""Builds the page's description of the three planes, and its assessment of the cluster's health. Pure.
+
+The planes are *truth* (the meta-roots), *control* (the coordinators) and *execution* (the stores).
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ from nokv.maintenance.health import LAG_ENTRIES, Finding, Severity, cluster_find
 
 __all__ = ["planes"]
 
-PROBLEMS_MAX = 8
+PROBLEMS_MAX = 8  # the page lists no more problems than this, and no more commands
 
 
 def planes(responses: Responses, regions: RegionTable, now_ms: int, target: Target) -> Json:
@@ -34,11 +37,13 @@ def planes(responses: Responses, regions: RegionTable, now_ms: int, target: Targ
 
 
 def _member(process: Process) -> Json:
+    """Return the fields that the page shows for a process of any plane."""
     member = {name: getattr(process, name) for name in ("id", "name", "address", "state", "error", "answered_ms")}
     return member | {"version": "" if process.answer is None else process.answer.release.version}
 
 
 def _truth(responses: Responses) -> Json:
+    """Describe the meta-roots and their leader."""
     members = []
     for root in responses.of("meta-root"):
         member = _member(root)
@@ -51,6 +56,7 @@ def _truth(responses: Responses) -> Json:
 
 
 def _control(responses: Responses) -> Json:
+    """Describe the coordinators and their lease."""
     members, leases = [], []
     for coordinator in responses.of("coordinator"):
         member = _member(coordinator)
@@ -74,6 +80,7 @@ def _control(responses: Responses) -> Json:
 def _store(
     store: Process, facts: StoreFacts, responses: Responses, regions: RegionTable, lags: list[tuple[int, int, int]]
 ) -> Json:
+    """Describe one store, from its own answer and from the coordinator's view of it. An unknown size is None."""
     view = responses.store_views.get(store.id)
     counters = store.answer.figures if store.answer is not None and store.answer.HasField("figures") else None
     has_disk = counters is not None and counters.disk_size_bytes > 0
@@ -101,6 +108,8 @@ def _health(responses: Responses, regions: RegionTable, stores: list[Json], fact
     processes = list(responses.processes.values())
     up = sum(process.state == "up" for process in processes)
     counts = {"up": up, "processes": len(processes)}
+
+    # 1. If no process answers, the cluster is unreachable once a request to each has failed.
     if not up:
         if not all(process.error for process in processes):
             return {"level": "loading", "problems": [], "next": [], **counts}
@@ -108,6 +117,7 @@ def _health(responses: Responses, regions: RegionTable, stores: list[Json], fact
         remedy = Hint("cluster up", needs=Needs.FOLDER) if responses.stopped else Hint("cluster status")
         return {"level": "unreachable", "problems": errors[:PROBLEMS_MAX], "next": [remedy.at(target)], **counts}
 
+    # 2. Collect the findings, the gravest first. That one decides the level.
     details = [Hint("cluster status")]
     grave, slight = regions.problems()
     slight += [f"{store['name']} is {store['lag']:,} entries behind" for store in stores if store["lag"] > LAG_ENTRIES]
@@ -119,7 +129,7 @@ def _health(responses: Responses, regions: RegionTable, stores: list[Json], fact
     if findings:
         level = "down" if findings[0].severity is Severity.STOPS else "weak"
 
-    # Starting a stopped process of a local cluster comes before any other advice.
+    # 3. Starting a stopped process of a local cluster comes before any other advice.
     silent = sorted(process.name for process in processes if process.error)
     starts = [Hint("cluster start {}", name, needs=Needs.FOLDER) for name in silent if name in responses.stopped]
     problems = [finding.text for finding in findings]
@@ -130,6 +140,7 @@ def _health(responses: Responses, regions: RegionTable, stores: list[Json], fact
 def _facts(responses: Responses, regions: RegionTable, now_ms: int) -> Facts:
     """Return the facts that `nokv cluster status` would collect, except for those about single regions."""
     facts = Facts(now_ms, probes=responses.probes, coverage=responses.coverage)
+
     leader = responses.root_leader()
     for process in responses.of("meta-root"):
         root = RootFacts(process.id, process.address, process.error)
@@ -137,7 +148,10 @@ def _facts(responses: Responses, regions: RegionTable, now_ms: int) -> Facts:
             root.update(process.answer)
         root.leads = process is leader  # The responses have different ages, so two may claim to lead.
         facts.meta_roots.append(root)
+
     facts.coordinators = responses.coordinator_facts()
+
+    # A store's facts begin with the coordinator's view, and its own answer adds to them.
     facts.stores = {number: store_facts(view) for number, view in responses.store_views.items()}
     for process in responses.of("store"):
         store = facts.stores.setdefault(process.id, StoreFacts(process.id, process.address))

@@ -1,4 +1,7 @@
-"""The table of regions: a coordinator's routes, combined with the leadership that the stores report. Pure."""
+"""The table of regions: a coordinator's routes, combined with the leadership that the stores report. Pure.
+
+A store *claims* a region when its status says that it leads it.
+"""
 
 from __future__ import annotations
 
@@ -40,6 +43,7 @@ class RegionTable:
 
     def update(self, responses: Responses, now_ms: int) -> None:
         """Recompute the rows. This iterates over the regions only if a route, a leader or a store's state changed."""
+        # 1. Collect the inputs, and stop if they are those of the last time.
         stores = responses.answering("store")
         draining = {number for number, view in responses.store_views.items() if view.drains}
         wants_one = any(coordinator.answer.replicas == 1 for coordinator in responses.answering("coordinator"))
@@ -51,11 +55,11 @@ class RegionTable:
         up = {store.id for store in stores}
         before = {row.route.id: row for row in self.rows}
 
-        # During a leader change two stores may claim a region. The later response is right.
+        # 2. Find the leaders. During a leader change two stores may claim a region. The later response is right.
         by_age = sorted(stores, key=lambda store: store.answered_ms)
         leaders = {number: store.id for store in by_age for number in store.leads}
 
-        # A region that no store has claimed for only a moment keeps its previous leader, or is left out if it is new.
+        # 3. A region that is unclaimed for only a moment keeps its previous leader, or is left out if it is new.
         unclaimed = (route.id for route in responses.routes if route.id not in leaders)
         self._unclaimed = {number: self._unclaimed.get(number, now_ms) for number in unclaimed}
         doubtful = {number for number, since in self._unclaimed.items() if 0 <= now_ms - since < UNCLAIMED_MS}
@@ -63,6 +67,7 @@ class RegionTable:
         leaders |= {number: before[number].leader for number in doubtful & before.keys() if before[number].leader in up}
         unconfirmed = doubtful - before.keys() if before else set()
 
+        # 4. Build the rows and their totals. An unchanged row stays the same object, which `changes` relies on.
         self.replicas = Counter(store for route in responses.routes for store in route.voters + route.learners)
         self.spare = [] if wants_one else sorted(up - self.replicas.keys() - draining)
         routes = (route for route in responses.routes if route.id not in unconfirmed)
@@ -86,14 +91,14 @@ class RegionTable:
 
 def _row(route: Route, leader: int, up: set[int], unseen: set[int], *, has_spare: bool) -> Row:
     """Judge one region. `up` are the stores that answer, and `unseen` those that only send heartbeats."""
-    hidden = len(unseen.intersection(route.voters))
-    there = len(up.intersection(route.voters)) + hidden
+    hidden = len(unseen.intersection(route.voters))  # these voters run, and one of them may lead
+    running = len(up.intersection(route.voters)) + hidden
     # Only a leader reports the load, so the coordinator still has the last one of a region that serves nothing.
-    if 2 * there <= len(route.voters):
-        return Row(route._replace(operations_per_s=0), 0, "lost")
+    if 2 * running <= len(route.voters):
+        return Row(route._replace(operations_per_s=0), leader=0, health="lost")
     if not leader and not hidden:
-        return Row(route._replace(operations_per_s=0), 0, "leaderless")
-    if there < len(route.voters):
+        return Row(route._replace(operations_per_s=0), leader=0, health="leaderless")
+    if running < len(route.voters):
         return Row(route, leader, "weak")
     if hidden:
         return Row(route, leader, "unseen")

@@ -55,6 +55,8 @@ class Route(NamedTuple):
 
 @dataclass(slots=True)
 class Responses:
+    """Everything that the dashboard has last heard from the cluster."""
+
     processes: dict[tuple[str, int | str], Process] = field(default_factory=dict)
     """Keyed by role and id. A coordinator has no id, so its address is used."""
     routes: list[Route] = field(default_factory=list)
@@ -73,10 +75,12 @@ class Responses:
     """The failures of the latest attempt to take a timestamp and to read."""
 
     def of(self, role: str) -> list[Process]:
+        """Return the processes with this role, ordered by id and name."""
         members = (process for process in self.processes.values() if process.role == role)
         return sorted(members, key=lambda process: (process.id, process.name))
 
     def answering(self, role: str) -> list[Process]:
+        """Return the processes with this role whose latest request has succeeded."""
         return [process for process in self.of(role) if process.state == "up"]
 
     def sends_heartbeats(self, store: Process) -> bool:
@@ -85,7 +89,7 @@ class Responses:
         if not store.error or view is None or not view.HasField("silent_ms"):
             return False
         silent_ms: int = view.silent_ms
-        heartbeat_ms = self.routes_ms - silent_ms
+        heartbeat_ms = self.routes_ms - silent_ms  # the view was fetched together with the routes
         return silent_ms < HEARTBEAT_DUE_MS and heartbeat_ms - store.answered_ms > HEARTBEAT_DUE_MS
 
     def coordinator_facts(self) -> list[CoordinatorFacts]:

@@ -1,4 +1,7 @@
-"""The dashboard's server: runs the watcher, the model and the HTTP service on one event loop."""
+"""The dashboard's server: runs the watcher, the model and the HTTP service on one event loop.
+
+The *watcher* polls the cluster's processes, and the *model* turns their responses into the data of the page.
+"""
 
 from __future__ import annotations
 
@@ -30,8 +33,8 @@ if TYPE_CHECKING:
 
 __all__ = ["DashboardConfig", "DashboardServer"]
 
-UPDATE_S = 0.2
-BACKUPS_S = 60.0
+UPDATE_S = 0.2  # the interval at which the model is updated and the pages get the news
+BACKUPS_S = 60.0  # the interval at which the backup repository is read
 CONNECTIONS_MAX = 256
 """Further requests are answered with 503."""
 LOOPBACK_NAMES = ("localhost", "127.0.0.1", "::1")
@@ -46,6 +49,7 @@ class DashboardConfig:
     cluster: LocalCluster | None = None
     """A local cluster. Its processes are polled even while no coordinator answers."""
     drills: bool = False
+    """Let an administrator cause failures in the local cluster from the page."""
     workdir: str | None = None
     """A directory whose promotion is shown."""
     tls: Tls | None = None
@@ -72,11 +76,12 @@ class DashboardServer:
             if config.cluster is None:
                 raise UsageError("drills need a local cluster", hint="give its directory with --db, not an address")
             self._drills = DrillRunner(config.cluster.directory, lambda event: self.model.note(event, _now_ms()))
-        hosts = (*LOOPBACK_NAMES, split_address(config.address)[0], *config.hosts)
+        own_host, _port = split_address(config.address)
+        hosts = (*LOOPBACK_NAMES, own_host, *config.hosts)
         self._service = DashboardService(self.model, config.tokens, hosts, self._drills)
         self._http = _HttpServer(_http_config(self._service, config.https))
-        self._loops: list[asyncio.Task[None]] = []
-        self._serving: list[asyncio.Task[None]] = []
+        self._loops: list[asyncio.Task[None]] = []  # the endless tasks, which `stop` cancels
+        self._serving: list[asyncio.Task[None]] = []  # the HTTP server's task, which ends by itself when asked
 
     async def start(self) -> None:
         address = self._config.address
@@ -85,7 +90,10 @@ class DashboardServer:
         except OSError as error:
             raise Unavailable(f"cannot listen on {address}", hint="choose another port with --addr") from error
         scheme = "https" if self._config.https else "http"
-        self.url = f"{scheme}://{address.rpartition(':')[0]}:{listeners[0].getsockname()[1]}"
+        host, _, _ = address.rpartition(":")  # an IPv6 host keeps its brackets
+        _, port, *_ = listeners[0].getsockname()  # the chosen port, if the address has port 0
+        self.url = f"{scheme}://{host}:{port}"
+
         self._loops = [asyncio.create_task(self._watcher.run()), asyncio.create_task(self._update())]
         if self._config.backups:
             self._loops.append(asyncio.create_task(self._watch_backups(self._config.backups)))
@@ -172,14 +180,15 @@ def _https_context(tls: Tls) -> ssl.SSLContext:
 
 
 def _watcher(config: DashboardConfig, responses: Responses) -> Watcher:
+    """Return a watcher that expects the processes of the local cluster and the configured coordinators."""
     watcher = Watcher(responses, config.tls, _now_ms)
     for record in config.cluster.records if config.cluster is not None else ():
         if record.role in ("meta-root", "store"):
             watcher.expect(record.role, record.id, record.address)
-        elif record.role == "coordinator":
+        elif record.role == "coordinator":  # a coordinator has no id, so it gets 0
             watcher.expect(record.role, 0, record.address, record.name)
     for address in config.coordinators:
-        split_address(address, "--db")
+        split_address(address, "--db")  # raises UsageError unless it is host:port
         watcher.expect("coordinator", 0, address)
     return watcher
 

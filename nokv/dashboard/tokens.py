@@ -19,8 +19,9 @@ from nokv.rpc.roles import Role, parse_role
 __all__ = ["Token", "find_token", "links", "load_tokens", "new_tokens", "parse_tokens"]
 
 FILE_BYTES_MAX = 64 << 10
-_NAME = re.compile(r"[\w.@-]{1,64}")
-_SECRET = re.compile(r"[A-Za-z0-9_-]{20,200}")
+SECRET_BYTES = 24  # of randomness in a new token
+_NAME = re.compile(r"[\w.@-]{1,64}")  # such as a user name or a mail address
+_SECRET = re.compile(r"[A-Za-z0-9_-]{20,200}")  # safe in a URL, and too long to guess
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,8 +32,9 @@ class Token:
 
 
 def new_tokens() -> list[Token]:
+    """Return two random tokens: one for a reader, and one for an administrator."""
     roles = {"viewer": Role.READER, "operator": Role.ADMIN}
-    return [Token(name, role, secrets.token_urlsafe(24)) for name, role in roles.items()]
+    return [Token(name, role, secrets.token_urlsafe(SECRET_BYTES)) for name, role in roles.items()]
 
 
 def find_token(tokens: Iterable[Token], secret: str) -> Token | None:
@@ -54,9 +56,9 @@ def load_tokens(path: Path) -> list[Token]:
             lines = [f"{token.name} {token.role} {token.secret}\n" for token in new_tokens()]
             new.write("# NAME ROLE TOKEN\n" + "".join(lines))
     with open(path, "rb") as file:
-        if os.fstat(file.fileno()).st_mode & 0o077:
+        if os.fstat(file.fileno()).st_mode & 0o077:  # any permission for the group or for others
             raise UsageError(f"other users have access to the tokens in {path}", hint=f"chmod 600 {path}")
-        return parse_tokens(file.read(FILE_BYTES_MAX + 1), str(path))
+        return parse_tokens(file.read(FILE_BYTES_MAX + 1), str(path))  # the extra byte reveals a file that is too long
 
 
 def parse_tokens(data: bytes, path: str) -> list[Token]:
@@ -64,8 +66,9 @@ def parse_tokens(data: bytes, path: str) -> list[Token]:
     if len(data) > FILE_BYTES_MAX:
         raise UsageError(f"{path}: a file of tokens has at most {FILE_BYTES_MAX:,} bytes")
     by_secret: dict[str, Token] = {}
-    for number, line in enumerate(data.decode("utf-8-sig", "replace").splitlines(), 1):
-        match line.partition("#")[0].split():
+    for number, line in enumerate(data.decode("utf-8-sig", "replace").splitlines(), start=1):
+        content, _, _comment = line.partition("#")
+        match content.split():
             case []:
                 continue
             case [name, role, secret] if _NAME.fullmatch(name) and role in list(Role) and _SECRET.fullmatch(secret):

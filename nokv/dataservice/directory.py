@@ -29,9 +29,12 @@ class DirectoryTransactions:
         self._check_size = check_size
 
     async def apply(self, request: pb.TxnRequest, families: Mapping[str, Any]) -> list[int]:
+        """Write if all conditions hold, and return the positions of those that do not. `families` is by name."""
         return await self._store._blocking(lambda db: self._apply(db, request, families))
 
     async def get_with_ttl(self, family: Any, key: bytes, *, with_version: bool) -> pb.GetResult:
+        """Read a value, its time to live and, if asked for, its version, all from one snapshot."""
+
         def read(db: DB) -> pb.GetResult:
             if with_version:
                 _start_versions(db)
@@ -39,6 +42,7 @@ class DirectoryTransactions:
                 view = _view_of(snapshot, family)
                 value, version = get_versioned(db, view, key) if with_version else (view.get(key), None)
                 expiry = _expiry_of(view, key)
+            # 0 means that it never expires, so a value that is about to expire gets 1.
             ttl_ms = 0 if expiry is None else max(expiry - db._now_ms(), 1)
             return pb.GetResult(found=value is not None, value=value, version=version, ttl_ms=ttl_ms)
 
@@ -51,6 +55,7 @@ class DirectoryTransactions:
         """Build the batch from a snapshot, and write it if that state still holds. Otherwise start again."""
 
         def check() -> None:
+            """Raise _Changed unless no condition fails now, and the `expiries` of the loop below are still right."""
             if (request.conditions or expiries) and self._state(db, request, families) != ([], expiries):
                 raise _Changed
 
@@ -60,6 +65,7 @@ class DirectoryTransactions:
             failed, expiries = self._state(db, request, families)  # This waits for the disk, so that `check` need not.
             if failed or not request.writes:
                 return failed
+
             batch = db._new_batch()
             for write in request.writes:
                 family = families[write.family]
@@ -69,6 +75,7 @@ class DirectoryTransactions:
                     batch.put(write.key, write.put, family, expires_at_ms=expiries[write.family, write.key])
                 else:
                     batch.put(write.key, write.put, family, ttl_ms=write.ttl_ms or None)
+
             try:
                 db.write_if(batch, check)
             except _Changed:
@@ -78,7 +85,7 @@ class DirectoryTransactions:
     def _state(self, db: DB, request: pb.TxnRequest, families: Mapping[str, Any]) -> _State:
         """Check the conditions, and read the expiry times to keep, in one snapshot."""
         failed: list[int] = []
-        counted: set[FamilyKey] = set()
+        counted: set[FamilyKey] = set()  # a value counts once towards `size`, even if several conditions name it
         size = 0
         with db.snapshot() as snapshot:
             views = {name: _view_of(snapshot, family) for name, family in families.items()}
@@ -102,9 +109,11 @@ def _start_versions(db: DB) -> None:
 
 
 def _view_of(snapshot: Any, family: Any) -> Any:
+    """Return the snapshot's view of a family. None is the default family."""
     return snapshot if family is None else snapshot.family(family.name)
 
 
 def _expiry_of(view: Any, key: bytes) -> int | None:
+    """Return the Unix time in milliseconds at which a key expires, or None if it does not or is missing."""
     with view.iterator(key, key + b"\0") as entry:
         return entry.expires_at_ms if entry.seek_first() else None

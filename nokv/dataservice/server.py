@@ -99,15 +99,17 @@ class DataServer:
         self._server = Server(message_bytes_max=REQUEST_BYTES_MAX, limits=limits)
         self._clients: WeakKeyDictionary[Connection, _Client] = WeakKeyDictionary()
         self._running: dict[UnaryCall, asyncio.Task[None]] = {}
-        self._streams = 0
+        self._streams = 0  # the number of open scans and watches
         self._watches: set[TaskCall] = set()
         self._scan_slots = asyncio.Semaphore(SERVER_STREAMS_MAX)
         self._large_response_lock = asyncio.Lock()
-        self._failures: Counter[str] = Counter()
+        self._failures: Counter[str] = Counter()  # by the name of the status code
+        # `stop` sets these two in this order, before and after the grace period.
         self._is_draining = False  # New watches are refused.
         self._stopping = False  # All new calls are refused.
 
     async def start(self) -> None:
+        """Register the methods, check the database once, and listen. `address` then has the real port."""
         server, service = self._server, self._service
         for method in (
             _Unary("Get", Role.READER, pb.GetRequest.FromString, service.Get),
@@ -124,6 +126,7 @@ class DataServer:
         ):
             behavior = partial(self._stream, name, serve)
             server.add_method(f"/{SERVICE}/{name}", behavior, response_streaming=True, deserialize=parse)
+
         self._health = Health(self._store, await add_common_services(server, SERVICE), SERVICE)
         await self._health.start()
         self.address = bind(server, self.address, self._tls)
@@ -138,6 +141,8 @@ class DataServer:
         for watch in list(self._watches):  # It would never finish, and can resume on another server.
             watch.abandon(StatusCode.UNAVAILABLE, "the server stops")
         await self._server.drain(STOP_GRACE_S)
+
+        # The grace period is over, so end the calls that are left.
         self._stopping = True
         for call, task in list(self._running.items()):
             # `Server.stop` would answer UNAVAILABLE, which invites the caller to write a second time.
@@ -175,6 +180,7 @@ class DataServer:
 
     # -- unary calls --------------------------------------------------------------------------------------------------
     def _begin(self, method: _Unary, data: bytes, call: UnaryCall) -> None:
+        """Admit a unary call, and start the task that answers it. The task is cancelled if the caller goes away."""
         try:
             client = self._admit(call, method.name, method.role)
             client.add_request(len(data))
@@ -191,6 +197,7 @@ class DataServer:
         call.on_gone = task.cancel
 
     async def _answer(self, method: _Unary, data: bytes, call: UnaryCall) -> None:
+        """Parse and run a request, and send its response or its error."""
         try:
             request = method.parse(data)
         except DecodeError as error:
@@ -200,17 +207,19 @@ class DataServer:
             if method.role is Role.WRITER:
                 call.answer((await self._families.retrying(method.run, request)).SerializeToString())
                 return
+            # A read keeps its slot until the response has been sent, which bounds the memory of unsent responses.
             async with call.connection.read_slots:
                 call.answer((await self._families.retrying(method.run, request)).SerializeToString())
                 await call.sent()
         except NoKVError as error:
             self._fail(call, error)
-        except Exception as error:
+        except Exception as error:  # a bug, after which a write may or may not have happened
             logger.exception("%s failed", method.name)
             self._fail(call, Indeterminate(f"{type(error).__name__}: {error}"))
 
     # -- streams ------------------------------------------------------------------------------------------------------
     async def _stream(self, name: str, serve: Callable[..., Awaitable[None]], request: Any, call: TaskCall) -> None:
+        """Admit a scan or a watch, run it with `serve`, and report its error."""
         self._streams += 1
         try:
             await serve(self._admit(call, name, Role.READER), request, call)
@@ -220,9 +229,10 @@ class DataServer:
             self._streams -= 1
 
     async def _scan(self, client: _Client, request: pb.ScanRequest, call: TaskCall) -> None:
+        """Send the responses of a scan. End it if the caller stops taking them; see SCAN_STALL_S."""
         size = request.ByteSize()
         client.add_request(size)
-        due_s = 0.0
+        due_s = 0.0  # the time of the loop by which the caller must have taken all responses so far
         try:
             async with self._scan_slots, aclosing(self._service.Scan(request)) as responses:
                 async for response in responses:

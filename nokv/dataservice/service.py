@@ -40,6 +40,7 @@ ITEM_BYTES = 64
 PROGRESS_S = 5.0
 """A watch without changes reports its position at this interval."""
 ATTEMPTS_MAX = 100
+"""Maximum number of attempts of the transaction that reads the pages of a large Get."""
 
 _KINDS = {"put": pb.CHANGE_KIND_PUT, "delete": pb.CHANGE_KIND_DELETE, "delete_range": pb.CHANGE_KIND_DELETE_RANGE}
 _Values = dict[FamilyKey, bytes | None]
@@ -67,6 +68,8 @@ class DataService:
         response = pb.GetResponse()
         if len(keys) != 1 and (request.with_version or request.with_ttl):
             raise UsageError(f"with_version and with_ttl need exactly one key, not {len(keys)}")
+
+        # One key with its details.
         if request.with_ttl:
             handle = await self._families.argument(request.family)
             result = await self._transactions.get_with_ttl(handle, keys[0], with_version=request.with_version)
@@ -75,6 +78,8 @@ class DataService:
             value, version = await family.get_versioned(keys[0])
             response.results.add(found=value is not None, value=value, version=version)
             return response
+
+        # Only values.
         if len(keys) == 1:
             values = [await family.get(keys[0])]
         else:
@@ -96,6 +101,7 @@ class DataService:
         return pb.PutResponse()
 
     async def _put_keeping_ttl(self, request: pb.PutRequest) -> pb.PutResponse:
+        """Run the put as a transaction, because it has to read the key's expiry first."""
         txn = pb.TxnRequest()
         txn.writes.add(family=request.family, key=request.key, put=request.value, ttl_ms=request.ttl_ms, keep_ttl=True)
         if request.HasField("expected_version"):
@@ -165,13 +171,14 @@ class DataService:
                 try:
                     await _collect_changes(watcher, responses)
                 except NoKVError:
-                    yield responses[0]  # The changes before the error are still valid.
+                    yield responses[0]  # It is the only one, and has the changes before the error, which are valid.
                     raise
                 for response in responses:
                     yield response
 
     # -- reading several keys -----------------------------------------------------------------------------------------
     async def _get_many(self, name: str, keys: Sequence[bytes]) -> list[bytes | None]:
+        """Return the values of keys of the family `name`, from one snapshot. Raises TooLarge."""
         _check_count("keys", keys, READS_MAX)
         if len(keys) <= FIRST_READ_KEYS:
             family = await self._families.find(name)
@@ -219,7 +226,9 @@ async def _collect_changes(watcher: AsyncWatcher, responses: list[pb.WatchRespon
                 change = _change_to_pb(await anext(watcher))
                 size += ITEM_BYTES + change.ByteSize()
                 if not response.changes:
-                    timeout.reschedule(0)  # The next wait is cancelled, which loses no change.
+                    # After the first change, take only those that are ready: a time in the past cancels the next wait,
+                    # which loses no change.
+                    timeout.reschedule(0)
                 elif size > PAGE_BYTES:
                     responses.append(pb.WatchResponse(changes=[change], position=watcher.sequence))
                     return
