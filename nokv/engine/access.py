@@ -14,6 +14,9 @@ while its thread holds one of these locks, or on a background thread, is *nested
 locks and waits for no background task. It goes into the current memtable, however full that is. Flushes, compactions
 and similar operations cannot be nested, and call `check_not_inside`. The few sections that no write may enter (`alone`,
 and the log's own locks) pause the garbage collector, so that no finalizer runs there.
+
+The compiled store has two flags for writers. While `_ready` is false, each write first asks for room and is checked.
+`_exclusive` is true during `alone`.
 """
 
 from __future__ import annotations
@@ -53,7 +56,7 @@ class Access:
         self.in_child = False  # the process forked after the directory was opened, and this is the child
         self.calls = calls
         self.threads: list[DaemonThread] = []  # the background threads, for which writers may be waiting
-        self.exiting_thread = 0  # once the interpreter exits: the only thread that may still write
+        self.exiting_thread = 0  # 0 until the interpreter exits; then the id of the only thread that may still write
         self.warnings = Repeated(path)
         self._make_locks()
 
@@ -123,6 +126,7 @@ class Access:
         """Raise an error unless a nested write may proceed. `log_is_held` says that this thread holds a lock of the
         log."""
         self.check_writable(store)
+        # The interrupted code of this very thread is in a section that no write may enter.
         if log_is_held or (store._exclusive and is_held(self.write)):
             raise self._reentry_error()
         if store._exclusive:  # another thread is in `alone`, so wait until it has released the write lock
@@ -131,6 +135,7 @@ class Access:
             self.write.release()
 
     def _is_inside(self) -> bool:
+        """Return True if this thread holds the write, flush, view or manifest lock."""
         return is_held(self.write) or is_held(self.flush) or is_held(self.view) or is_held(self.manifest)
 
     # -- changes ------------------------------------------------------------------------------------------------------

@@ -5,6 +5,9 @@ it again while pickles with the same ticket arrive. A new ticket replaces it, be
 again, and may have replaced its content in between. The sender's own process keeps a copy only while the original is
 open, so that closing the original releases the directory. shared/workers.py does the same for other processes.
 
+A *place* is what a handle opens, such as a directory. Its *identity* is a value that changes if something else takes
+the place's name. A *copy* is one result of unpickling; several copies may be the same kept handle.
+
 Any thread may use this module.
 """
 
@@ -34,7 +37,7 @@ KEPT_MAX = 16
 """Maximum number of kept handles. Beyond it, the one that was used least recently is dropped."""
 
 H = TypeVar("H")
-Ticket = tuple[bytes, bytes]  # of the sending process, and of its handle
+Ticket = tuple[bytes, bytes]  # two random ids: that of the sending process, and that of its handle
 
 
 class _Kept(NamedTuple):
@@ -43,7 +46,7 @@ class _Kept(NamedTuple):
     handle: Any
 
 
-_process = os.urandom(8)
+_process = os.urandom(8)  # this process's id in tickets
 _mutex = interrupt_safe(threading.RLock())
 _kept: dict[Hashable, _Kept] = {}  # by place, the least recently used first
 _open_tickets: set[Ticket] = set()  # of this process's handles
@@ -64,14 +67,18 @@ def withdraw(ticket: Ticket) -> None:
     """Stop keeping the handle that was opened for this ticket. Copies that the program still has stay open."""
     with _mutex:
         _open_tickets.discard(ticket)
-        dropped = [_kept.pop(place, None) for place, entry in _kept.copy().items() if entry.ticket == ticket]
+        # A finalizer may call this function in the middle of any loop over `_kept`. So those loops use a copy, and
+        # allow for entries that are gone already.
+        places = [place for place, entry in _kept.copy().items() if entry.ticket == ticket]
+        dropped = [_kept.pop(place, None) for place in places]
     _release(dropped)
 
 
 def forget(handle: weakref.ref[Any]) -> None:
     """Stop keeping this handle. It stays open if the program still has it."""
     with _mutex:
-        dropped = [_kept.pop(place, None) for place, entry in _kept.copy().items() if entry.handle is handle()]
+        places = [place for place, entry in _kept.copy().items() if entry.handle is handle()]
+        dropped = [_kept.pop(place, None) for place in places]
     _release(dropped)
 
 
@@ -94,13 +101,13 @@ def is_foreign(ticket: Ticket) -> bool:
 def kept(place: Hashable, ticket: Ticket, identity: object, open_handle: Callable[[], H]) -> H:
     """Return the kept handle of `place` if it has this ticket and identity, or else open and keep one."""
     with _mutex:
-        entry = _kept.pop(place, None)
+        entry = _kept.pop(place, None)  # putting it back below makes it the most recently used
         if entry is None or (entry.ticket, entry.identity) != (ticket, identity):
             entry = _Kept(ticket, identity, open_handle())
-        if is_foreign(ticket) or ticket in _open_tickets:
+        if is_foreign(ticket) or ticket in _open_tickets:  # not after this process has closed the original
             _kept[place] = entry
         if len(_kept) > KEPT_MAX:
-            del _kept[next(iter(_kept))]
+            del _kept[next(iter(_kept))]  # the least recently used
         handle: H = entry.handle
         return handle
 

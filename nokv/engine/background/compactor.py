@@ -6,8 +6,11 @@ tables of a step, and tree/versions.py runs it. A *step* is one compaction with 
 Only one step runs at a time, under the compaction lock. The background thread takes that lock for each step. A manual
 compaction keeps it throughout, but lets the background thread in between two steps if writers need that.
 
+The *cleaner* proposes steps that remove garbage although no level is too large. A *load* is a bulk load, during which
+level 0 may have more tables than usual (bulk_load.py).
+
 On a full disk a merge has no room for its output. `free_space` then removes garbage in steps that need little or no
-room, and borrows that from the log's reserve.
+room, and borrows that from the *reserve*, disk space that the write-ahead log keeps for this purpose.
 """
 
 from __future__ import annotations
@@ -139,7 +142,7 @@ class Compactor:
             levels = versions.current.files()
             if len(levels[0]) <= files or self._drop_deleted(store):
                 return False
-            merge = merge_into(levels, levels[0], 1, "tables are about to be ingested")
+            merge = merge_into(levels, levels[0], 1, "tables are about to be ingested")  # into level 1
             return versions.maybe_compact(snapshots, expired_ms, cleanup=merge, first=True)
 
         before = None  # the count of compactions, which stays the same if a step can do nothing
@@ -157,6 +160,8 @@ class Compactor:
             if not self.cleaner.begin_last_round(store):
                 return
             flush()
+
+            # Run the cleaner's steps until none is left, or until they would delay the close too much.
             stop_at = self._moved_bytes() + CLOSE_BYTES_MAX
             while self._moved_bytes() < stop_at:
                 step = self.cleaner.pick_in_round(store)
@@ -215,18 +220,20 @@ class Compactor:
         """Run the most urgent step, and return False if there was none. The caller holds the compaction lock."""
         if self._drop_deleted(store):
             return True
+
         versions = self._versions
         began_ns = self._clock.monotonic_ns()
         read_before = versions.compacted_bytes_read
         loaded = self.load.tables_for_compaction
         cleanup = None if self._awaited_l0_files else self._pick_cleanup(store)
-        # The two kinds of steps take turns, so that neither waits forever under heavy writing.
+        # The cleaner's steps and the levels' steps take turns, so that neither waits forever under heavy writing.
         first = cleanup is not None and not self._cleaned_last and loaded is None
         self._cleaned_last = first
         snapshots = LiveSequences(store)
         more = versions.maybe_compact(snapshots, store._expired_ms(), cleanup=cleanup, first=first, loaded=loaded)
         self.show(store)
 
+        # Average the speed of this step into `rate`.
         read_bytes = versions.compacted_bytes_read - read_before
         if read_bytes >= MEASURED_BYTES_MIN:
             took_s = max(self._clock.monotonic_ns() - began_ns, 1) / 1e9
@@ -244,7 +251,7 @@ class Compactor:
             return False
         snapshots = sorted({store.sequence, *store._snapshot_sequences()})
         oldest_reader = snapshots[0]
-        if covered := covered_tables(self._versions.current, (), oldest_reader):
+        if covered := covered_tables(self._versions.current, newer=(), oldest=oldest_reader):
             self._versions.drop_tables(covered)
         elif not self._remove_replaced(store, snapshots):
             return False
@@ -253,6 +260,7 @@ class Compactor:
         return True
 
     def _remove_replaced(self, store: WritableStore, snapshots: list[int]) -> bool:
+        """Remove data that an ingest has replaced from the tables. Return False if there is none, or after damage."""
         from nokv.engine.tree.replaced import remove_replaced
 
         try:

@@ -1,7 +1,9 @@
 """Decides when waste is cleaned up although no level exceeds its bound, and with which step. Pure.
 
-Garbage takes disk space, and dead entries slow down scans, however small they are. `is_due` judges both kinds of waste
-by their amount and their age. Cleaning up costs a rewrite of the live data around the waste,
+There are two kinds of *waste*. *Garbage* is the disk space of deleted, overwritten or expired data. *Dead entries* are
+those that a scan has to step over, which slow it down however small they are. A *step* is one compaction, or a flush.
+
+`is_due` judges both kinds by their amount and their age. Cleaning up costs a rewrite of the live data around the waste,
 so it pays to wait while the waste grows quickly: a later pass removes more for the same cost, and under heavy writing
 the ordinary compactions get there first. So waste is due when it has almost stopped growing, when it is old, or when
 there is very much of it. Whether the store is being written does not matter.
@@ -77,9 +79,13 @@ def tolerated(total: float, percent: int) -> float:
 
 def is_due(waste: Waste, total: float, percent: int) -> bool:
     """Return True if `waste` should be cleaned up now, at the cost of reading `total` bytes."""
-    if percent == 100 or waste.size < WASTE_BYTES_MIN or waste.size <= tolerated(total, percent):
+    if percent == 100:  # this turns cleaning up off
         return False
-    return has_settled(waste) or waste.old > tolerated(total, percent) or waste.lasting * 100 > total * percent
+    if waste.size < WASTE_BYTES_MIN or waste.size <= tolerated(total, percent):
+        return False
+    is_old = waste.old > tolerated(total, percent)
+    is_very_much = waste.lasting * 100 > total * percent
+    return has_settled(waste) or is_old or is_very_much
 
 
 def is_due_at_close(garbage: int, total: int, percent: int) -> bool:
@@ -95,7 +101,8 @@ def read_weight(files: Iterable[FileMeta]) -> int:
 def pick_for_garbage(levels: Levels, hidden: Mapping[tuple[int, bool], int], first_new: int) -> Compaction | None:
     """Return the step that brings the most garbage nearer to its removal, for the bytes that it reads.
 
-    `hidden` has bytes by (table number, in place), as in `Garbage.hidden`. The tables from number `first_new` on were
+    `hidden` has bytes of garbage by (table number, is_own). If `is_own` is true, rewriting that table in place removes
+    them. Otherwise they are in deeper tables, and this one hides them. The tables from number `first_new` on were
     written by this clean-up, and are not rewritten in place again."""
     tables = {f.number: f for level in levels for f in level}
     gains: Counter[Compaction] = Counter()
@@ -143,7 +150,9 @@ def pick_for_seeks(levels: Levels, writes_per_s: float) -> Compaction | None:
     if sum(f.size for f in step.inputs) > 2 * sum(f.size for f in inputs):
         while inputs and inputs[-1].size > 2 * sum(f.size for f in inputs[:-1]):
             inputs.pop()
-        step = Compaction(tuple(inputs), 0, bottom=False, move=False, compress=False, reason=step.reason)
+        step = Compaction(tuple(inputs), output_level=0, bottom=False, move=False, compress=False, reason=step.reason)
+
+    # Level 0 grows by the average weight of its entries with each write. Merge it once that has almost stopped.
     weight = read_weight(inputs)
     if weight < LEVEL0_BYTES_MIN:
         return None

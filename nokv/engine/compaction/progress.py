@@ -2,7 +2,10 @@
 
     file = magic (8) | version (4) | fingerprint (4) | level (1) | flags (1) | counted key | version edit | CRC (4)
 
-It holds no data, and is never synced. If it is damaged or does not fit the directory, only the work is lost. See
+The *fingerprint* is a checksum of the directory's state, the level is that of the output, and the key, which has its
+length in front, is the one at which the merge goes on.
+
+The file holds no data, and is never synced. If it is damaged or does not fit the directory, only the work is lost. See
 docs/internals/formats/compaction.md.
 """
 
@@ -27,10 +30,10 @@ __all__ = ["Progress", "ProgressFile", "Record", "decode_record", "encode_record
 
 MAGIC = PROGRESS_MAGIC
 FORMAT_VERSION = 1
-HEADER = struct.Struct("<8sIIBB")
+HEADER = struct.Struct("<8sIIBB")  # magic, version, fingerprint, level, flags
 CHECKSUM = struct.Struct("<I")
-BOTTOM, COMPRESS = 1, 2
-FILE_BYTES_MAX = 16 << 20
+BOTTOM, COMPRESS = 1, 2  # the bits of the flags, for the fields of `Compaction` with these names
+FILE_BYTES_MAX = 16 << 20  # a larger file is ignored
 
 
 class Progress(NamedTuple):
@@ -61,7 +64,7 @@ class Record(NamedTuple):
 
 
 def encode_record(record: Record) -> bytes:
-    flags = BOTTOM * record.bottom | COMPRESS * record.compress
+    flags = (BOTTOM if record.bottom else 0) | (COMPRESS if record.compress else 0)
     head = HEADER.pack(MAGIC, FORMAT_VERSION, record.fingerprint, record.output_level, flags)
     body = head + counted(record.lower) + encode_edit(record.edit)
     return body + CHECKSUM.pack(crc32c(body))
@@ -75,10 +78,13 @@ def decode_record(data: bytes, path: str) -> Record:
     _, version, fingerprint, level, flags = HEADER.unpack_from(body)
     if version != FORMAT_VERSION:
         raise NotSupported(f"{path}: format version {version}, this program reads {FORMAT_VERSION}")
+
     fields = FieldReader(body, path, 0, HEADER.size)
     lower = fields.counted()
     edit = decode_edit(fields.take(fields.left()), path=path)
-    if flags > BOTTOM | COMPRESS or not lower or not edit.removed:
+    # A compaction always has inputs, and saves its progress only at a key.
+    has_unknown_flags = flags > BOTTOM | COMPRESS
+    if has_unknown_flags or not lower or not edit.removed:
         raise fields.damaged("the progress of a compaction is impossible")
     return Record(fingerprint, level, bool(flags & BOTTOM), bool(flags & COMPRESS), lower, edit)
 
@@ -94,7 +100,7 @@ class ProgressFile:
 
     def begin(self) -> None:
         """Create an empty file, which says that a compaction is running and needs no disk space."""
-        if not file_mode(self._files, self._path):
+        if not file_mode(self._files, self._path):  # the mode is 0 if nothing has this name
             self._files.create(self._path).close()
             self._made = True
 
@@ -113,6 +119,8 @@ class ProgressFile:
             if self._files.size(self._path) > FILE_BYTES_MAX:
                 return None
             record = decode_record(self._files.read_file(self._path), self._path)
+
+            # The inputs must all still be in the manifest, and the directory must be as it was at the save.
             named = {meta.number: meta for level in levels for meta in level}
             if not named.keys() >= set(record.edit.removed):
                 return None
@@ -126,12 +134,14 @@ class ProgressFile:
             return None
 
     def remove(self) -> None:
+        """Remove the file and its temporary copy, but not a user's files with these names."""
         for path in (self._path, self._temporary):
             if self._is_ours(path):
                 self._files.remove(path)
         self._made = False
 
     def _is_ours(self, path: str) -> bool:
+        """Return True if the file exists, and `begin` has created it or its first bytes show that it is ours."""
         if self._made and path == self._path:
             return self._files.exists(path)
         return begins_with(self._files, path, MAGIC)

@@ -33,7 +33,7 @@ def step_bytes(stored: int, table_bytes: int) -> int:
     if stored < RESERVED_FROM_BYTES:
         return 0
     wanted = max(stored // STEP_PART, cleanup.WASTE_BYTES_MIN)
-    return min(1 << (wanted.bit_length() - 1), table_bytes)
+    return min(1 << (wanted.bit_length() - 1), table_bytes)  # rounded down to a power of two
 
 
 def frees_space(mem: MemTable) -> bool:
@@ -47,13 +47,18 @@ def covered_tables(version: Version, newer: Iterable[Ranges], oldest: int | None
     `newer` are the range deletes of the memtables, and `oldest` is the sequence of the oldest snapshot."""
     visible = SEQUENCE_MAX if oldest is None else oldest
     fragments = Ranges.merged([*newer, *version.ranges()], [visible]).fragments()
+    # A fragment is (start, end, sequences of the deletes that cover it). They are sorted, and do not overlap.
     starts = [start for start, _, _ in fragments]
 
     def is_covered(meta: FileMeta) -> bool:
+        """Return True if fragments without a gap lead from the table's smallest key beyond its largest."""
         reached = meta.smallest
-        for start, end, sequences in islice(fragments, max(bisect_right(starts, reached) - 1, 0), None):
-            if not start <= reached < end or not any(meta.max_sequence < each <= visible for each in sequences):
-                return False
+        first = max(bisect_right(starts, reached) - 1, 0)  # the last fragment that starts at or before that key
+        for start, end, sequences in islice(fragments, first, None):
+            if not start <= reached < end:
+                return False  # a gap
+            if not any(meta.max_sequence < each <= visible for each in sequences):
+                return False  # no delete is newer than the whole table, and also seen by every snapshot
             if end > meta.largest:
                 return True
             reached = end
@@ -67,16 +72,19 @@ def hidden_ranges(table: Table, version: Version, mems: Sequence[MemTable], visi
 
     They apply to this table alone, and are never stored. `mems` are the memtables that `version` does not hold yet.
     Only their deletes count, because a put may have bypassed the log, and a crash must then show the older value."""
-    runs: list[tuple[bytes, bytes, int]] = []
-    in_run = False
+    runs: list[tuple[bytes, bytes, int]] = []  # (start, end, sequence) of each range delete
+    in_run = False  # the previous key was hidden, so the last range can be extended
     newest = _newest_entries(table)
     while entries := list(islice(newest, KEYS_AT_ONCE)):
+        # Find the positions in `entries` of the keys that any table hides.
         others = (other for level in version.levels for other in level)
         hidden = {index for other in others for index in hidden_by(other, entries, visible)}
         for index, (key, _) in enumerate(entries):
             is_hidden = index in hidden or deleted_in(mems, key, visible)
             if is_hidden:  # consecutive hidden keys share one range
-                first, *_ = runs.pop() if in_run else (key,)
+                first = key
+                if in_run:
+                    first, _end, _sequence = runs.pop()
                 runs.append((first, key + b"\0", visible))
             in_run = is_hidden
     return Ranges.of(runs)

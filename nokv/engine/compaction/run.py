@@ -4,6 +4,9 @@ The table of a flush is written here too.
 
 A compaction can take longer than its process lives. So one that runs in the background saves its progress after each
 table, and the next process goes on from there. The manifest still changes only once, at the end.
+
+The *filter* (`VersionFilter`) decides which versions of a key are kept. The *sink* writes large values to value files.
+A *move* gives tables another level without rewriting them.
 """
 
 from __future__ import annotations
@@ -120,7 +123,10 @@ class CompactionRunner:
         """Return the edit that replaces the inputs, or None if it was stopped, and the filter, or None for a move.
 
         The new files are synced, but their names are not. `version` must hold the inputs. Call `finish` after applying
-        the edit. `hidden` drops entries as range deletes do, but is not written."""
+        the edit. `hidden` drops entries as range deletes do, but is not written.
+
+        `snapshots` are the sequences that readers use, and values that have expired by `expired_ms` are dropped.
+        `next_file()` gives the number and the path of a new table. Only a `resumable` compaction saves its progress."""
         start = self._start(compaction)
         if compaction.move:
             return start.edit.with_added([f._replace(level=compaction.output_level) for f in compaction.inputs]), None
@@ -130,6 +136,7 @@ class CompactionRunner:
         wanted = set(start.edit.removed)
         inputs = Version([[t for t in tables if t.meta.number in wanted] for tables in version.levels])
         compression = self._options.compression if compaction.compress else self._options.upper_compression
+        # Table formats before 3 have no choice of encodings.
         encoding = merge_encoding(inputs, self._options, compression, table_format) if table_format >= 3 else None
         source = inputs.cursor() if encoding is None else encoding.cursor(inputs, self._options, compression)
         if start.lower is None:
@@ -192,6 +199,8 @@ class CompactionRunner:
             raise
         finally:
             self._running = None
+
+        # 4. A compaction that was stopped leaves its tables to the next process, and has no edit yet.
         self._read_bytes += version_filter.read_bytes
         if not may_continue:
             return None, version_filter
@@ -214,7 +223,7 @@ class CompactionRunner:
             self.unfinished = None
             return left
         self.abandon()
-        return Progress(compaction, None, VersionEdit(removed=[meta.number for meta in compaction.inputs]))
+        return Progress(compaction, lower=None, edit=VersionEdit(removed=[meta.number for meta in compaction.inputs]))
 
     def _begin(self, version_filter: VersionFilter) -> None:
         """Register a resumable compaction, so that `stop` reaches it and the next open knows of it."""

@@ -43,6 +43,7 @@ def value_name(number: int) -> str:
 
 
 def value_number(name: str) -> int | None:
+    """Return the number in the name of a value file, or None if it is not six or more digits and the suffix."""
     stem = name.removesuffix(SUFFIX)
     return int(stem) if stem != name and len(stem) >= 6 and stem.isascii() and stem.isdigit() else None
 
@@ -87,9 +88,10 @@ class ValueFiles:
         self.cache = cache
         self.metas: dict[int, ValueFileMeta] = {}
         self.opened: dict[int, ValueFile] = {}
+        # Statistics since the open.
         self.written_bytes = 0
-        self.rewritten_bytes = 0
-        self.removed = 0
+        self.rewritten_bytes = 0  # of the values that have moved from one file to another
+        self.removed = 0  # files
 
     def _path(self, number: int) -> str:
         return f"{self.path}/{value_name(number)}" if self.path else value_name(number)
@@ -121,6 +123,7 @@ class ValueFiles:
         return self.opened
 
     def _open(self, meta: ValueFileMeta) -> ValueFile:
+        """Return the file that `meta` describes, and open it unless it is open with that size."""
         known = self.opened.get(meta.number)
         if known is not None and known.size == meta.size:
             return known
@@ -132,10 +135,14 @@ class ValueFiles:
         This object does not change until `install` is called."""
         if not self.metas and not edit.values_added:
             return self.opened
+
+        # 1. Complete the edit. It counts garbage only for the files that the manifest already names.
         added = {meta.number: meta for meta in edit.values_added}
         referenced = {number for table in tables for number in table.properties["value_files"]}
         edit.values_removed = sorted(number for number in {**self.metas, **added} if number not in referenced)
         edit.values_dead = {n: dead for n, dead in edit.values_dead.items() if n in self.metas}
+
+        # 2. Keep the old files that stay, and open the new ones.
         gone = set(edit.values_removed)
         opened = {number: file for number, file in self.opened.items() if number not in gone}
         for number, meta in added.items():
@@ -152,13 +159,15 @@ class ValueFiles:
 
     # -- writing ------------------------------------------------------------------------------------------------------
     def _compression(self, table_format: int) -> str:
-        """Releases that cannot read table format 4 cannot read compressed values either."""
+        """Return the codec for new files. Releases before table format 4 cannot read compressed values."""
         return codec_for(self.options.compression, table_format) if table_format >= 4 else "none"
 
     def sink(
         self, new_number: Callable[[], int], table_format: int, *, rewrite: Iterable[int] = ()
     ) -> ValueSink | None:
-        """Return the sink for the large values of a flush or compaction, or None if it needs none."""
+        """Return the sink for the large values of a flush or compaction, or None if it needs none.
+
+        A sink writes values to new files, which `new_number()` numbers. It also moves those of the files `rewrite`."""
         if not self.options.value_file_threshold and not self.metas:
             return None
 
@@ -223,7 +232,7 @@ class ValueFiles:
 
     def dead_bytes(self) -> dict[int, int]:
         """Return the garbage of the files that may be collected, by file."""
-        if self.options.value_garbage_percent == 100:
+        if self.options.value_garbage_percent == 100:  # this turns collection off
             return {}
         return {number: meta.dead_bytes for number, meta in self.metas.items() if meta.dead_bytes}
 
@@ -280,6 +289,7 @@ class ValueFiles:
         return records, size, damaged
 
     def stats(self) -> dict[str, int]:
+        """Return the sizes of the files, and the work on them since the open."""
         metas = self.metas.values()
         return {
             "files": len(metas),

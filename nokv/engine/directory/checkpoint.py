@@ -41,18 +41,19 @@ def write_checkpoint(
 ) -> None:
     """Write a checkpoint of these tables durably. After an error, nothing of it is left.
 
-    The caller must keep the tables from being removed meanwhile. Raises PreconditionFailed if `directory` exists and is
-    not empty."""
+    `source` is the directory that has `tables` and `values`, and `families` maps names to ids. The caller must keep the
+    files from being removed meanwhile. Raises PreconditionFailed if `directory` exists and is not empty."""
     directory = absolute(files, directory)
     existed = files.exists(directory)
     if existed and files.listdir(directory):
         raise PreconditionFailed(f"{directory} is not empty", hint="give a directory that does not exist yet")
+
     try:
         files.makedirs(directory)
         new_log(files, f"{directory}/{WAL_DIRECTORY}")
         names = [table_name(meta.number) for meta in tables] + [value_name(meta.number) for meta in values]
         for name in names:
-            place(files, f"{source}/{name}", f"{directory}/{name}")
+            place(files, f"{source}/{name}", f"{directory}/{name}")  # a hard link, or else a copy
         # The manifest gets the next free file number.
         number = max([0, *(meta.number for meta in tables), *(meta.number for meta in values)]) + 1
         write_manifest(files, directory, number, tables, families, last_sequence, FIRST_LOG_NUMBER, values)
@@ -62,7 +63,10 @@ def write_checkpoint(
             if not existed:
                 files.rmdir(directory)
         raise
-    parent = directory.rpartition("/")[0] or ("/" if directory.startswith("/") else ".")
+
+    # Make the directory's own name durable.
+    head, _, _name = directory.rpartition("/")
+    parent = head or ("/" if directory.startswith("/") else ".")
     files.sync_dir(parent)
 
 
@@ -82,7 +86,10 @@ def write_manifest(
     log_number: int,
     values: Sequence[ValueFileMeta] = (),
 ) -> None:
-    """Durably write a manifest with one edit, and a CURRENT that names it."""
+    """Durably write a manifest with one edit, and a CURRENT that names it.
+
+    `number` is the manifest's file number, which must be above those of all tables and value files. `log_number` is the
+    first segment of the log that an open replays."""
     name = manifest_name(number)
     writer = ManifestWriter(files, f"{directory}/{name}", number)
     try:

@@ -46,6 +46,7 @@ def held_files(path: str, create: bool, read_only: bool, files: Files) -> Files:
 
 
 def _hold(files: Files, path: str) -> Files:
+    """Return the files for `held_files`. Raises FileNotFoundError or NotADirectoryError."""
     held = hold(files, path)
     if not isinstance(held, OsFiles):  # OsFiles.hold has already checked that it is a directory
         held.listdir(path)
@@ -68,11 +69,14 @@ def directory_name(path: str | os.PathLike[str]) -> str:
 def typed_os_errors(name: str, action: str = "opened") -> Iterator[None]:
     """Convert an OSError of an operation on the directory `name` to a NoKV error.
 
-    `action` completes "cannot be ..." in the message, and selects the hint."""
+    `action` completes "cannot be ..." in the message, and selects the hint. The class says who can help: ReadOnly if
+    the directory may not be written, UsageError if the path can never work, and Unavailable for the rest."""
     try:
         yield
     except OSError as error:
         what = f"{error.strerror or error}" + (f": {error.filename}" if error.filename else "")
+
+        # The directory may not be written. A failed read is never reported as that, except on a read-only mount.
         if error.errno == errno.EROFS:
             hint = "mount its file system for writing"
             if action == "opened":
@@ -84,6 +88,8 @@ def typed_os_errors(name: str, action: str = "opened") -> Iterator[None]:
             raise ReadOnly(
                 f"{name} cannot be written: {what}", cause=str(error), hint="check its permissions"
             ) from error
+
+        # The path is wrong.
         if error.errno == errno.ENOTDIR:
             hint = "a database is a directory" if action == "opened" else "give a directory"
             raise UsageError(f"{name}: a part of its path is a file", hint=hint) from error
@@ -91,6 +97,8 @@ def typed_os_errors(name: str, action: str = "opened") -> Iterator[None]:
             raise UsageError(f"{name} cannot be {action}: {what}", hint="give another path") from error
         if error.errno == errno.ENOENT:
             raise Unavailable(f"{name} cannot be {action}: {what}", hint="check the path") from error
+
+        # The disk is full or failing.
         raise Unavailable(f"{name} cannot be {action}: {what}", hint="free some space, or check the disk") from error
 
 
@@ -103,6 +111,7 @@ def check_writable(files: Files, path: str) -> None:
     for folder in (path, f"{path}/{WAL_DIRECTORY}"):
         if files.seems_writable(folder) or not files.exists(folder):
             continue
+        # The permissions suggest a refusal, but only an attempt is certain.
         probe = f"{folder}/{PARTIAL}probe"
         try:
             files.create(probe).close()

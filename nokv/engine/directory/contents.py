@@ -40,10 +40,10 @@ __all__ = [
 
 WAL_DIRECTORY = "wal"
 SHARED_DIRECTORY = "shared"  # exists while processes share the directory, and after they were killed
-SHARED_FILES = ("board", "socket")  # the control page and the maintainer's socket
+SHARED_FILES = ("board", "socket")  # the page that sharing processes map, and the socket of the one that compacts
 SHARED_MAGIC = b"NoKVSHR\0"  # at the start of the control page
 SHARED_MODES = (0o700, 0o770)  # a folder `shared/` with other permissions is not ours
-SHARED_TABLE = r"[0-9a-f]{16}\.sst"  # the name of a temporary table in `shared/`
+SHARED_TABLE = r"[0-9a-f]{16}\.sst"  # a temporary table in `shared/` is named with 16 hexadecimal digits
 CURRENT_MAGIC = b"nokv "
 TABLE_MAGIC = b"NOKVSST\x01"  # at the end of a table
 VALUE_MAGIC = b"NOKVVAL\x01"  # at the start of a value file
@@ -57,7 +57,7 @@ FIXED_NAMES = {
     MODE_FILE: b'{\n  "format": ',
     CACHE_LABEL: CACHE_LABEL_MAGIC,
 }
-SINGLE_FILES = r"(?i).+\.(db|db3|sqlite|sqlite3|bolt|etcd)"  # the names of stores that are one file
+SINGLE_FILES = r"(?i).+\.(db|db3|sqlite|sqlite3|bolt|etcd)"  # the endings of stores that are one file, in any case
 FILES_MAX = 100  # maximum number of such files that are examined
 BOLT_MAGIC = struct.pack("<I", 0xED0CDAED)
 BOLT_MAGIC_OFFSET = 16  # after the header of the first page
@@ -104,10 +104,11 @@ def holds_database(files: Files, path: str) -> bool:
 
 def is_own(files: Files, path: str) -> bool:
     """Return True if `path` has a name that the engine uses in its directory, and its content shows that we made it."""
-    name = path.rpartition("/")[2]
-    if name.startswith(PARTIAL):
+    _, _, name = path.rpartition("/")
+    if name.startswith(PARTIAL):  # only our unfinished files have this prefix, so their content does not matter
         return is_file(files, path)
     if table_number(name) is not None or re.fullmatch(SHARED_TABLE, name):
+        # A table has its magic at the end. An empty file is one that a crash has left before its first write.
         return read_part(files, path, -len(TABLE_MAGIC), len(TABLE_MAGIC)) in (TABLE_MAGIC, b"")
     magic = _magic(name)
     return magic is not None and begins_with(files, path, magic)
@@ -115,7 +116,7 @@ def is_own(files: Files, path: str) -> bool:
 
 def resembles_own(files: Files, path: str) -> bool:
     """Like `is_own`, but tolerate damage to two bytes of the magic. That is enough to set a file aside."""
-    name = path.rpartition("/")[2]
+    _, _, name = path.rpartition("/")
     is_table = table_number(name) is not None
     magic = TABLE_MAGIC if is_table else _magic(name) or b""
     start = -len(magic) if is_table else 0  # a table has its magic at the end
@@ -158,7 +159,8 @@ def remove_copies(files: Files, folder: str, listing: str = "", magic: bytes = b
 
 def foreign_names(files: Files, folder: str, listing: str = "", magic: bytes = b"") -> list[str]:
     """Return the names in a folder of tables that `remove_copies` leaves."""
-    if folder.rpartition("/")[2].startswith(PARTIAL):
+    _, _, folder_name = folder.rpartition("/")
+    if folder_name.startswith(PARTIAL):  # all files in one of our unfinished folders are ours
         return [name for name in files.listdir(folder) if not is_file(files, f"{folder}/{name}")]
 
     def is_ours(name: str) -> bool:
@@ -182,6 +184,7 @@ def own_shared_files(files: Files, directory: str) -> list[str]:
 
 
 def _holds_log(files: Files, directory: str) -> bool:
+    """Return True if the folder has a segment of NoKV's write-ahead log."""
     try:
         names = files.listdir(directory)
     except NotADirectoryError:
@@ -213,6 +216,8 @@ def _part(files: Files, path: str, start: int, size: int) -> bytes:
 def find_other_store(files: Files, path: str) -> OtherStore | None:
     """Return the other program's store in a directory that has no NoKV database, or None."""
     names = files.listdir(path)
+
+    # 1. LevelDB and RocksDB, which can be imported. Their CURRENT has just the name of the manifest.
     tables = any(name.endswith(".ldb") for name in names)
     if tables or (CURRENT in names and _has_bytes(files, f"{path}/{CURRENT}", b"MANIFEST-")):
         rocksdb = "IDENTITY" in names or any(name.startswith("OPTIONS-") for name in names)
@@ -221,10 +226,14 @@ def find_other_store(files: Files, path: str) -> OtherStore | None:
 
         copy = f"nokv import --from-{option} {shlex.quote(path)} --db NEW  # copies what it holds"
         return OtherStore(what, hint=copy)
+
+    # 2. Other stores that take a whole directory.
     for mark, what in MARKS.items():
         is_imported = mark == "member/snap" and MODE_FILE in names  # nokv etcd leaves a restored folder in place
         if files.exists(f"{path}/{mark}") and not is_imported:
             return OtherStore(what)
+
+    # 3. Stores that are one file.
     for name in [name for name in names if re.fullmatch(SINGLE_FILES, name)][:FILES_MAX]:
         what = name_file(files, f"{path}/{name}")
         if what:
@@ -260,6 +269,8 @@ def require_database(files: Files, path: str) -> None:
         raise UsageError(f"{path} is a file{detail}, not a directory", hint="a database is a directory") from None
     if holds_database(files, path):
         return
+
+    # Say what is there instead: another program's store, or a database one level down.
     other = find_other_store(files, path)
     if other is not None:
         raise NotFound(f"{path} holds no database of NoKV, but is {other.what}: nothing was changed", hint=other.hint)

@@ -1,4 +1,8 @@
-"""Finds out which process owns the lock of a directory, so that a refused open can name it or wait for it."""
+"""Finds out which process owns the lock of a directory, so that a refused open can name it or wait for it.
+
+Processes that open a directory with shared=True are its *members*. Each locks a *slot* of the *control page*, a file in
+the directory. They may start a *helper*, a process that does their background work and ends after the last of them.
+"""
 
 from __future__ import annotations
 
@@ -15,9 +19,9 @@ from nokv.errors import Locked
 __all__ = ["DYING_S", "has_shared_lock", "is_shared", "owner_of", "refusal", "wait_for_helper"]
 
 
-HELPER_END_S = 30.0
-DYING_S = 1.0  # the kernel releases the locks of an exiting process one after the other
-PAUSE_S = 0.002
+HELPER_END_S = 30.0  # the longest wait of `wait_for_helper`
+DYING_S = 1.0  # how long an exiting process may keep its last locks, which the kernel releases one after the other
+PAUSE_S = 0.002  # between two looks at the locks
 
 
 def refusal(path: str, *, shared: bool = False) -> Locked:
@@ -56,7 +60,8 @@ def has_shared_lock(path: str) -> bool:
     """Return True if a process has a shared `flock` on `path`: an exclusive one fails, and a shared one succeeds."""
     with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
         fill_standard_descriptors()
-        stack.callback(os.close, fd := os.open(path, os.O_RDONLY))
+        fd = os.open(path, os.O_RDONLY)
+        stack.callback(os.close, fd)
         stack.callback(fcntl.flock, fd, fcntl.LOCK_UN)  # the child of another thread may have a copy of `fd`
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -71,7 +76,8 @@ def wait_for_helper(path: str, members_s: float = 0.0) -> None:
 
     Also wait up to `members_s` for the members' slots. If a member is killed while it starts a helper, its child keeps
     the slot and the directory's lock until its exec."""
-    page = f"{path}/{SHARED_DIRECTORY}/{SHARED_FILES[0]}"
+    page_name, _socket_name = SHARED_FILES
+    page = f"{path}/{SHARED_DIRECTORY}/{page_name}"
     if not os.path.exists(page):
         return
     from nokv._ext.base.disk import Directory
@@ -79,6 +85,8 @@ def wait_for_helper(path: str, members_s: float = 0.0) -> None:
 
     with contextlib.suppress(OSError), contextlib.closing(Descriptor(Directory().fd, page, os.O_RDONLY)) as descriptor:
         dying_s = DYING_S
+        # There are three cases, each with its own budget. Members are waited for during `members_s`, and a helper
+        # without members until the loop ends. If both are gone, a lock that is left gets `dying_s` to go too.
         for _ in range(int(HELPER_END_S / PAUSE_S)):
             if descriptor.sees_members():
                 if members_s <= 0:
@@ -97,10 +105,11 @@ def owner_of(lock_file: str) -> int:
         return 0
     with contextlib.suppress(OSError, ValueError):
         found = os.stat(lock_file)
+        # /proc/locks names a file as MAJOR:MINOR:INODE, with the first two in hexadecimal.
         device = f"{os.major(found.st_dev):02x}:{os.minor(found.st_dev):02x}:{found.st_ino}"
         with open("/proc/locks", encoding="ascii") as locks:
             for line in locks:
                 _number, kind, _enforcement, _access, pid, file, *_ = line.split()
                 if kind == "FLOCK" and file == device:
-                    return max(int(pid), 0)
+                    return max(int(pid), 0)  # the kernel shows 0 or less for a process that it cannot name
     return 0
