@@ -13,7 +13,7 @@ import itertools
 import random
 import zlib
 from collections.abc import Callable, Iterable
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from nokv.errors import NoKVError
 from nokv.multiraft.ports import MessageSink, SnapshotOffer, SnapshotPayload, SnapshotReceiver
@@ -23,7 +23,7 @@ from nokv.testing.clock import FakeClock
 
 __all__ = ["SimEndpoint", "SimHandle", "SimLoop", "SimNetwork"]
 
-_DUE_NS = 0  # the position of the due time in an entry of the loop's queue
+_DUE_NS: Final = 0  # the position of the due time in an entry of the loop's queue
 
 
 class SimHandle:

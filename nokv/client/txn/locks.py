@@ -33,6 +33,7 @@ async def scan_locks(sender: Sender, limit: int) -> list[tuple[bytes, Lock]]:
         locks.extend((key, decode_lock(record)) for key, record in pairs)
         if not more:
             return route.region.end_key
+        last_key: bytes
         last_key, _ = pairs[-1]
         return last_key + b"\0"  # the next possible key
 
