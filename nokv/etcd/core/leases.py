@@ -9,6 +9,9 @@ etcd, an election does not prolong the other leases.
 
 A member's deadlines therefore miss the last leader's renewals until it has applied an entry of a later term.
 `member/expiries.py` decides when it may act on them.
+
+A renewal that has to wait, for the log or for the leader's answer, may fail through no fault of its client. When the
+wait ends, the member therefore *spares* the lease: it proposes no expiry for one TTL, so that the client can try again.
 """
 
 from __future__ import annotations
@@ -31,42 +34,60 @@ RETRY_S = 1.0
 """An expiry that has not been applied after this time is proposed again."""
 UNCONFIRMED_S = 0.5
 """A leader may go on renewing for this long after its term has ended. All members must assume the same number."""
-_KEY = Struct(">cq")  # the letter l and the lease id
+_PREFIX, _PREFIX_END = b"l", b"m"  # The rows of all leases are between these two keys.
+_KEY = Struct(">cq")  # _PREFIX and the lease id
 _ROW = Struct(">qQ")  # the TTL, and the index of the last logged renewal
+_NEVER = -math.inf  # the time of an event that has not happened; `max` prefers every real time to it
 
 
 @dataclass(slots=True)
 class _Term:
     """One Raft term. All leases that were kept alive in it share this object, so ending it prolongs them at once."""
 
-    ended_s: float = -math.inf
+    ended_s: float = _NEVER
 
 
 @dataclass(slots=True)
 class Lease:
+    """One lease, as this member sees it. All times are on the lease clock, `Leases.now_s`.
+
+    A lease is in one of four states. Only one that is kept alive may be renewed in memory.
+
+        state        entered by                     recognized by
+        granted      `grant`                        `kept_in` is None
+        loaded       reading the stored row         `restarted`
+        kept alive   `renew`, from any state        `kept_in` is the current term, and not `restarted`
+        carried over `end_term`, if kept alive      `kept_in` is an earlier term, and not `restarted`
+
+    In any state, `due` marks a lease that has run out as `expiring`. The log then decides: either the expiry deletes
+    the lease, or a renewal comes first and clears the mark.
+    """
+
     ttl_s: int
     renewed_index: int
+    """The Raft index of the grant or of the last logged renewal."""
     renewed_s: float
+    """The time from which the TTL counts."""
     kept_in: _Term | None = None
     """The last term whose leader may have renewed it in memory."""
     restarted: bool = False
     """True if the deadline counts from this member's start, and not from a renewal that it has applied."""
-    spared_s: float = -math.inf
-    """When a renewal last stopped waiting at this member. It delays the expiry, but promises nothing to the client."""
+    spared_s: float = _NEVER
+    """The time of the last `spare`. It is not part of `deadline_s`, because the other members do not know of it."""
     expiring: bool = False
     """True if this member has proposed an expiry that names `renewed_index`."""
 
     @property
     def deadline_s(self) -> float:
         """The time at which the lease runs out, allowing for renewals that a former leader may have made in memory."""
-        unseen_s = -math.inf if self.kept_in is None else self.kept_in.ended_s + UNCONFIRMED_S
+        unseen_s = _NEVER if self.kept_in is None else self.kept_in.ended_s + UNCONFIRMED_S
         return max(self.renewed_s, unseen_s) + self.ttl_s
 
 
 class Leases:
     """The leases of one member. Each is stored in a row, but its deadline exists only in memory.
 
-    An `index` is that of the Raft entry which is being applied."""
+    The parameter `index` is always the index of the Raft entry that is being applied."""
 
     def __init__(self, keyspace: Keyspace) -> None:
         self.now_s = 0.0
@@ -76,7 +97,7 @@ class Leases:
         self._term = _Term()
         self._queue: list[tuple[float, int]] = []  # a heap of (time of the next check, lease id)
         # Load the stored leases. Each gets its full TTL from now, which is 0 on the lease clock.
-        for key, row in keyspace.rows.scan(b"l", b"m"):
+        for key, row in keyspace.rows.scan(_PREFIX, _PREFIX_END):
             ttl_s, renewed_index = _ROW.unpack(row)
             _, lease_id = _KEY.unpack(key)
             self.live[lease_id] = Lease(ttl_s, renewed_index, renewed_s=0.0, kept_in=self._term, restarted=True)
@@ -92,7 +113,7 @@ class Leases:
         if lease_id in self.live:
             raise errors.LEASE_EXISTS()
         lease = self.live[lease_id] = Lease(max(ttl_s, TTL_S_MIN), index, self.now_s)
-        self._keyspace.rows.pending[_KEY.pack(b"l", lease_id)] = _ROW.pack(lease.ttl_s, index)
+        self._keyspace.rows.pending[_KEY.pack(_PREFIX, lease_id)] = _ROW.pack(lease.ttl_s, index)
         heapq.heappush(self._queue, (lease.deadline_s, lease_id))
         return lease.ttl_s
 
@@ -105,7 +126,7 @@ class Leases:
         lease.renewed_index = index
         lease.kept_in = self._term
         lease.restarted = lease.expiring = False
-        self._keyspace.rows.pending[_KEY.pack(b"l", lease_id)] = _ROW.pack(lease.ttl_s, index)
+        self._keyspace.rows.pending[_KEY.pack(_PREFIX, lease_id)] = _ROW.pack(lease.ttl_s, index)
         return lease.ttl_s
 
     def is_kept_alive(self, lease_id: int) -> bool:
@@ -123,7 +144,7 @@ class Leases:
         return lease.ttl_s
 
     def spare(self, lease_id: int) -> None:
-        """Keep `due` from returning a lease for one TTL."""
+        """Keep `due` from returning a lease for one TTL, so that its client can repeat a renewal that has failed."""
         if (lease := self.live.get(lease_id)) is not None:
             lease.spared_s = self.now_s
 
@@ -142,7 +163,7 @@ class Leases:
                 keyspace.delete(keyspace.heads(key, b""))
             yield len(keys)
         del self.live[lease_id]
-        keyspace.rows.pending[_KEY.pack(b"l", lease_id)] = None
+        keyspace.rows.pending[_KEY.pack(_PREFIX, lease_id)] = None
         if len(self._queue) > 2 * len(self.live) + 64:  # Most of the heap is revoked leases.
             self._rebuild_queue()
 

@@ -6,6 +6,17 @@ when its client has taken the queued responses. A slow client therefore uses bou
 
 A current watcher also falls behind if a change is very large, or if a previous value has to come from the disk. That is
 not its client's fault, so it is *excused*: a compaction does not cancel it, and the sweep waits until it has caught up.
+(The *sweep* deletes the history that a compaction has made obsolete.)
+
+A watcher's state is the container that holds it, so that each kind of work finds its watchers without a search:
+
+    state     held in                                      next state
+    current   `Watches.index`                              behind or excused, by `fall_behind`
+    behind    `WatchStream.behind`                         current, by `catch_up`; or canceled by a compaction
+    excused   `WatchStream.behind` and `Watches.excused`   current, by `catch_up`; or behind, if the sweep stops waiting
+
+In the last two states, `catch_up` may stop in the middle of a revision. The events that it has encoded so far then wait
+in the watcher's `unsent`, which is None at all other times. A dict whose values are None serves as an ordered set.
 
 etcd's `watchableStore` calls the two kinds synced and unsynced watchers. Responses are encoded by hand here, so that
 the watchers of one range can share the encoded events.
@@ -183,14 +194,14 @@ class Watches:
         self.history = HistoryIndex()
         self.events_sent = 0
         self.excused: dict[_Watcher, None] = {}
-        """The excused watchers. The owner does not sweep while `needs_compacted`, or clears this to stop waiting."""
+        """The excused watchers. The owner delays the sweep for them, and clears this when it has waited too long."""
 
     def needs_compacted(self) -> bool:
-        """Return True if an excused watcher has yet to read history that is compacted."""
+        """Return True if an excused watcher still needs compacted history, which the sweep would delete."""
         return any(watcher.next_revision <= self.keyspace.compacted for watcher in self.excused)
 
     def compacted_for(self, watcher: _Watcher) -> int:
-        """Return the compacted revision as it applies to this watcher."""
+        """Return the compacted revision, or 0 for an excused watcher, to which no compaction applies."""
         return 0 if watcher in self.excused else self.keyspace.compacted
 
     def publish(self, keyspace: Keyspace | None = None) -> None:
@@ -313,7 +324,9 @@ class WatchStream:
         self.behind: dict[int, _Watcher] = {}  # in the order in which they get to read the history
         self.full = False  # not a property, because it is read for each event of each watcher
         self.missed: Callable[[Keyspace], None] | None = None
-        """If the last `catch_up` met NotInMemory, this reads what it needs from a snapshot of the keyspace."""
+        """The disk read that the last `catch_up` stopped for, or None if it found everything in memory.
+
+        The owner runs it on another thread, with a snapshot of the keyspace, and then calls `catch_up` again."""
         self._watches = watches
         self._wake = wake
         self._push = push
@@ -416,7 +429,9 @@ class WatchStream:
         self._wake()  # This call may leave work for another.
         watches, keyspace = self._watches, self._watches.keyspace
         budget = CATCH_UP_COST
-        while self.behind and budget > 0 and not self.full and self.missed is None:
+        while self.behind and budget > 0:
+            if self.full or self.missed is not None:
+                break  # The client has to take responses first, or the owner has to read from the disk.
             watcher = next(iter(self.behind.values()))
             if watcher.next_revision < watches.compacted_for(watcher):
                 self._remove(watcher)
@@ -441,27 +456,29 @@ class WatchStream:
         bodies = watcher.unsent or _Bodies(watcher.shape.fragments)
         compacted = watches.compacted_for(watcher)
 
-        # 1. Encode events. However this ends, `position` is that of the first change which has not been handled.
-        position = POSITION.pack(watcher.next_revision, watcher.next_change)
+        # 1. Encode events. A position is a revision and the index of a change in it. The watcher will go on at
+        # `resume_at`, the first position that has not been handled, even if the budget or a disk read stops the loops.
+        resume_at = POSITION.pack(watcher.next_revision, watcher.next_change)
         end = POSITION.pack(keyspace.revision + 1, 0)
         cost = 1
         try:
-            while position < end and cost <= budget:
-                positions, following, search_cost = watches.history.find(keyspace, *watcher.span, position)
+            while resume_at < end and cost <= budget:
+                positions, searched_until, search_cost = watches.history.find(keyspace, *watcher.span, resume_at)
                 cost += search_cost
                 encoding_cost = 0
                 for position in positions:
+                    resume_at = position
                     if encoding_cost > budget:
                         break
                     size = watches.encode(keyspace.event_at(position), watcher.shape, compacted, bodies)
                     encoding_cost += 1 + size // BYTES_PER_UNIT
                     watches.events_sent += 1
-                else:
-                    position = following
+                else:  # Every change that the search has found is encoded.
+                    resume_at = searched_until
                 cost += encoding_cost
         except NotInMemory:
-            self.missed = partial(_load_history, watcher, position, compacted)
-        watcher.next_revision, watcher.next_change = POSITION.unpack(position)
+            self.missed = partial(_load_history, watcher, resume_at, compacted)
+        watcher.next_revision, watcher.next_change = POSITION.unpack(resume_at)
 
         # 2. Send the revisions that are complete.
         if watcher.next_revision > bodies.revision:
