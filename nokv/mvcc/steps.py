@@ -102,7 +102,7 @@ _ROLLBACK = 3  # the kind of a rollback record, beside KIND_PUT and KIND_DELETE
 _TIMESTAMP_BYTES = 8  # at the end of a versioned key; inverted, so that the newest version sorts first
 _RESOLVE_BYTES_MAX = 2 << 20  # of keys and values, so that the records fit into a Raft entry
 LOCKS_SEEN_MAX = 16_384
-"""A RESOLVE reads no more records than this. A reader that meets a later lock begins another there."""
+"""Maximum number of records that one RESOLVE reads. A reader that meets a later lock starts a new RESOLVE there."""
 
 
 class Outcome(Enum):
@@ -112,11 +112,7 @@ class Outcome(Enum):
     """
 
     DONE = 1
-    """The step has succeeded.
-
-    `ts` is the earliest commit_ts after a prewrite, the commit_ts after a commit, and the ttl in milliseconds after a
-    heartbeat.
-    """
+    """The step has succeeded. `Answer` lists what `ts` means for each step."""
     CONFLICT = 2
     """Another writer has committed `key` at `ts`, after the transaction began."""
     LOCKED = 3
@@ -135,10 +131,22 @@ class Outcome(Enum):
 
 @dataclass(slots=True)
 class Answer:
-    """The result of a step, with the fields of the wire format. The meaning of `ts` and `key` depends on the `Outcome`.
+    """The result of a step, with the fields of the wire format.
 
-    Two kinds of step use `ts` for something else. RESOLVE answers with the number of locks that it has finished, and
-    with ALIVE if more are left. A CONFLICT of PUT_IF_VERSION has the key's version token there.
+    All steps share that format, so `ts` and `version` carry whichever numbers a step has to return. `Outcome` describes
+    the usual meaning of `ts` and `key`. These answers have their own:
+
+        step                     outcome           ts                             version
+        prewrite, check_keys     DONE              the earliest commit_ts
+        commit, commit_at_once   DONE              the commit_ts
+        put_if_version           DONE, COMMITTED   the commit_ts                  the key's new version
+        put_if_version           CONFLICT          the key's version token        the key's present version
+        put_if_version           TOO_EARLY         the other writer's commit_ts
+        heartbeat                DONE              the ttl in milliseconds
+        resolve                  DONE, ALIVE       the number of finished locks
+        check_status             ALIVE             the earliest commit_ts         1 if a parallel commit has expired
+
+    For `resolve`, ALIVE means that the step has stopped at a limit and must be repeated.
     """
 
     outcome: Outcome
@@ -147,7 +155,6 @@ class Answer:
     lock: bytes = b""
     """The lock that is in the way. CHECK_STATUS: the pending outcome of a parallel commit."""
     version: int = 0
-    """PUT_IF_VERSION: the version that the key has now. CHECK_STATUS: 1 if a parallel commit has outlived its ttl."""
 
 
 class Batch(Protocol):
@@ -191,6 +198,8 @@ def prewrite(
         if refusal is not None:
             if not blind or refusal.outcome is not Outcome.CONFLICT:
                 return refusal
+            # A blind transaction ignores the conflict, unless it may have been rolled back. A reader can do that to any
+            # transaction that takes locks, so this check does not depend on `after_ts`.
             if _blocks_rollback_record(view, key, start_ts):
                 return refusal
             overtaken.add(key)
@@ -240,6 +249,8 @@ def commit_at_once(
         if refusal is not None:
             if not blind or refusal.outcome is not Outcome.CONFLICT:
                 return refusal
+            # Only a commit by value has an `after_ts`. Its client may withdraw it with a rollback, whose record
+            # `_refuse` may not have reached. Unlike in `prewrite`, there is no lock that a reader could roll back.
             if after_ts and _blocks_rollback_record(view, key, start_ts):
                 return refusal
             overtaken.add(key)
@@ -267,8 +278,8 @@ def put_if_version(
 
     If `expected_token` is given, it is compared with `present_token` instead. A CONFLICT answer names the current
     version and token. TOO_EARLY means that the key has the expected version but was written since `start_ts`, so the
-    step must be repeated with a later `start_ts`. A token names one write and never comes back, so it needs no such
-    repetition. The value then stays in its commit record, as for a blind `commit_at_once`.
+    step must be repeated with a later `start_ts`. A token other than 0 names one write and never comes back, so it
+    needs no such repetition. The value then stays in its commit record, as for a blind `commit_at_once`.
     """
     key, value = mutation
     record = view.family(FAMILY_LOCK).get(lock_key(key))
@@ -293,7 +304,9 @@ def put_if_version(
     is_expected = version == expected if expected_token is None else token == expected_token
     if not is_expected:
         return Answer(Outcome.CONFLICT, token, key, version=version)
-    if newest and (not expected_token or _blocks_rollback_record(view, key, start_ts)):
+    # A version can come back after other writes, and so can the token 0, which means that the key has no value.
+    names_one_write = expected_token is not None and expected_token != 0
+    if newest and (not names_one_write or _blocks_rollback_record(view, key, start_ts)):
         return Answer(Outcome.TOO_EARLY, newest, key)
 
     # 3. Commit. A delete makes the versions start again.
@@ -381,7 +394,11 @@ def resolve(
 ) -> tuple[int, bool]:
     """Commit up to `limit` locks that a transaction has left in [start, end), or roll them back if `commit_ts` is 0.
 
-    Fewer are handled if their values are large. Return the number of finished locks, and whether more may be left.
+    Fewer are handled if their values are large. Return the number of finished locks, and True if one of these two
+    limits has stopped the step before a further lock.
+
+    False does not prove that the range has no lock of the transaction left, because only its first `LOCKS_SEEN_MAX`
+    records are read. A later lock stays until a reader meets it and resolves it.
 
     No lock is committed below its `min_commit_ts`, because readers and watchers have been told that nothing changes
     there. This matters only if a faulty client has chosen its `commit_ts` before it had all its locks.
