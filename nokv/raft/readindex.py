@@ -121,7 +121,7 @@ class ReadIndex:
     def _choose(self) -> Iterable[int]:
         """Return the members that the next read round should ask.
 
-        Any quorum confirms a read, so with `reads_ask_quorum` the other members are spared the message. If one of the
+        Any quorum confirms a read, so with `reads_ask_quorum` the other members do not get the message. If one of the
         chosen does not answer, `overdue` has all members asked at the next tick.
         """
         state = self._state

@@ -159,7 +159,7 @@ class ReadRequest(KvRequest):
     passing: Sequence[int] = ()
     """The start_ts of each transaction whose locks do not block this read."""
     behind: Sequence[WriteRequest] = ()
-    """The writes that must be settled before this read runs."""
+    """The writes that must be applied, or certain never to be applied, before this read runs."""
     missed: bool = False
     """True once it has met data that was not in memory. Its next attempt may wait for the disk, so it always ends."""
     go_on_ts: int = 0

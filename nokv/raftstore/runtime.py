@@ -71,6 +71,7 @@ class Runtime:
         self.tracers: list[Tracer] = []
         self._long_work: deque[Callable[[], bool]] = deque()
         # Ids start at a random value, so an entry from before a restart is never mistaken for a new one.
+        # The random part is the upper half of 64 bits, and the lower half counts.
         self._id = self.randrange(1 << 31) << 32
 
     def new_id(self) -> int:

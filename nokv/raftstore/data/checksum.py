@@ -105,5 +105,5 @@ class ChecksumReader:
 
     def _walk(self, family: int, start: bytes | None, end: bytes | None, *, whole: bool = False) -> Walk:
         """Return a walk over an engine family, which stops after PAGE_BYTES unless it must read the `whole` range."""
-        bytes_max = 1 << 62 if whole else PAGE_BYTES
+        bytes_max = 1 << 62 if whole else PAGE_BYTES  # No range is as large as the first number.
         return Walk(self._db, self._sequence, family, start, end, bytes_max=bytes_max, expired_ms=self._expired_ms)

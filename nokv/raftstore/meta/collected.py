@@ -52,7 +52,7 @@ def read_collected(view: Any, region_id: int) -> int:
 
 
 def kept_key(region_id: int) -> bytes:
-    """Return the key, in the family `local`, of the ranges that the region's sweeps have spared for watchers.
+    """Return the key, in the family `local`, of the ranges that the region's sweeps have kept for watchers.
 
     Release 0.5.0 sweeps without updating this record, so the record must not survive a run of that release. The key
     therefore looks like a row of the commit index number 0, which that release deletes when it starts.

@@ -149,8 +149,10 @@ class CatchUps:
     def usable_export(self, region: Region, first_index: int) -> Export | None:
         """Return the region's export, if a member that installs it can continue from the log."""
         copy = self._copies.get(region.region_id)
-        if copy is None or copy.export is None or copy.epoch != region.epoch or copy.applied_index + 1 < first_index:
+        if copy is None or copy.export is None:
             return None
+        if copy.epoch != region.epoch or copy.applied_index + 1 < first_index:
+            return None  # The region has changed since, or the log no longer has the entry that follows the export.
         copy.idle_ticks = 0
         return copy.export
 

@@ -324,6 +324,7 @@ def decode_change(data: bytes) -> MembershipChange:
     version, number, voter, peer_id, store_id, conf_version, name_size, address_size = _HEAD.unpack_from(data)
     text_end = _HEAD.size + name_size + address_size
     stores, extra_bytes = divmod(len(body) - text_end, _STORE_ID.size)
+    # The kind must be known, `voter` must be 0 or 1, and the bytes after the text must be a list of whole store ids.
     if number not in _KINDS or voter > 1 or extra_bytes or not 0 <= stores <= _DESTINATION_MAX:
         raise Corruption("malformed membership change")
     text = data[_HEAD.size : text_end]

@@ -492,7 +492,7 @@ class ReadQueue:
 
 
 def _is_kept(request: ReadRequest, region: Region, collected: RangeSafePoints) -> bool:
-    """Return True if the sweeps have spared, for a watcher, every version that this read at a timestamp needs."""
+    """Return True if the sweeps have kept, for a watcher, every version that this read at a timestamp needs."""
     pieces = divide(region.start_key, region.end_key, collected)
     swept = [piece for piece in pieces if piece.after_ts > request.read_ts]
     ranges = map(_range_of, request.reads)

@@ -202,11 +202,11 @@ def _kill(server: Server, words: list[bytes], sender: Client | None = None) -> i
     """Close the clients of this gateway that fit all filters, and return their number. `sender` gets its reply."""
     given = dict(options(words, dict.fromkeys((b"ID", b"TYPE", b"ADDR", b"LADDR", b"USER", b"SKIPME"), 1)))
     (skip_me,) = given.pop(b"SKIPME", [b"YES"])
-    spared = sender if choice(skip_me, b"NO", b"YES") else None
+    skipped = sender if choice(skip_me, b"NO", b"YES") else None
     clients = [
         other
         for other in server.clients.values()
-        if all(_fits(other, name, value) for name, (value,) in given.items()) and other is not spared
+        if all(_fits(other, name, value) for name, (value,) in given.items()) and other is not skipped
     ]
     for other in clients:
         other.closing = True

@@ -138,7 +138,7 @@ def _cursor_for(call: Call, name: bytes) -> int:
 
 def _cursor_row(call: Call, cursor: int) -> bytes:
     """Return the row in which a release up to 0.5.0 may have stored a cursor. Its number has the whole period."""
-    period = cursor >> 32
+    period = cursor >> 32  # The lower 32 bits are a hash.
     if period < PERIODS:  # no larger one is given out, so it finds no row
         latest = call.now_ms // CURSOR_PERIOD_MS + 1
         period += (latest - period) // PERIODS * PERIODS  # the last period up to `latest` that has this remainder

@@ -129,7 +129,7 @@ def xadd(call: Call, key: bytes, *words: bytes) -> Reply:
 
     # The new message gets the first id from `lowest` to `highest` that is above the stream's last one.
     if wanted == b"*":
-        lowest, highest = call.now_ms << 64, ID_MAX
+        lowest, highest = call.now_ms << 64, ID_MAX  # An id has its milliseconds above 64 bits of sequence.
     elif wanted.endswith(b"-*"):
         lowest = parse_id(wanted[:-1] + b"0")
         highest = lowest | SEQUENCE_MAX

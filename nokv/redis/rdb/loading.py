@@ -91,7 +91,7 @@ def _item_bytes(kind: int, item: Any) -> int:
 
 
 def steps(keys: Iterable[Key], found: Survey, now_ms: int, step_bytes: int = STEP_BYTES) -> Iterator[list[Part]]:
-    """Yield the parts for each call of `store`. `now_ms` is that of the survey."""
+    """Yield the parts for each call of `store`. `now_ms` is the time that the survey used."""
     step: list[Part] = []
     size = 0
     for key in keys:

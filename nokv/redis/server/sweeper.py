@@ -182,13 +182,14 @@ def _overdue(limit: int, call: Call) -> dict[int, list[bytes]]:
 def _trash(start: bytes, call: Call) -> tuple[list[bytes], list[bytes], int]:
     """Return the trash rows that are due, the prefixes to drop, and how long the last of these rows has been due.
 
-    The prefixes are those of the rows, and that of the oldest stale cursors."""
+    Each trash row names one prefix. If there are stale SCAN cursors, the prefix of their oldest period is added."""
     skip = len(TRASH) + TIME_BYTES  # The prefix to drop follows the time at which it is due.
     end = TRASH + u64(call.now_ms + 1)  # an eviction measures its success at once, possibly in the same millisecond
     rows = _first_rows(call, start, end, DROPPED_AT_ONCE_MAX, lambda row: _DISCARDED.match(row, skip))
     lag_ms = call.now_ms - int.from_bytes(rows[-1][len(TRASH) : skip]) if rows else 0
 
     # A cursor's row ends with a hash of four bytes. Without it, the row is the prefix of all cursors of its period.
+    # The cursors of this period and of the previous one are still valid.
     fresh = CURSORS + u64(max(call.now_ms // CURSOR_PERIOD_MS - 1, 0) << 32)
     cursors = _first_rows(call, CURSORS, fresh, count=1, is_ours=lambda row: len(row) == len(fresh))
     return rows, [row[skip:] for row in rows] + [row[:-4] for row in cursors], lag_ms
