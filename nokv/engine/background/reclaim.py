@@ -27,7 +27,7 @@ class Reclaimer:
         self._versions = versions
         self._compactor = compactor
         self._seconds = 1 / BUSY_TICKS  # from the last tick to the next
-        self._sequence = -1  # that of the store at the last tick
+        self._sequence = -1  # the store's sequence number at the last tick
         self._timer = timers.add(TimedAction("nokv-reclaim", self._seconds * TICK_S, self._run))
         self._started = False
         self.enabled = enabled

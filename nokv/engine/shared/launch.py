@@ -146,7 +146,7 @@ def _receive(connection: socket.socket, waiting: Callable[[], object], timeout_s
 def _interpreter() -> str | None:
     """Return the path of a Python interpreter, or None. `sys.executable` is the application itself in a frozen program,
     and the server under uWSGI. With our hook for PyInstaller, the application can run as a helper."""
-    if hasattr(sys, "_nokv_can_be_helper"):
+    if hasattr(sys, "_nokv_can_be_helper"):  # set by the hook, compat/pyinstaller/rthooks/pyi_rth_nokv.py
         return sys.executable
     installed = f"{sys.base_exec_prefix}/bin/python{sys.version_info.major}.{sys.version_info.minor}"
     candidates = () if getattr(sys, "frozen", False) else (sys.executable or "", installed)

@@ -111,7 +111,7 @@ class FlushEncodings:
         self._encoding = Encoding()
         self._flushed_bytes = 0  # the total size of the values of all flushes
         self._train_at_bytes = 0  # a flush trains once `_flushed_bytes` has reached this
-        self._expected: _ValueProfile | None = None  # that of the first flush after the last training
+        self._expected: _ValueProfile | None = None  # the profile of the first flush after the last training
 
     def choose(self, source: OwnedCursor, table_format: int, on_training: Callable[[], None]) -> Encoding:
         """Return the encoding for the entries of `source`. This may move the cursor.

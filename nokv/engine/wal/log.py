@@ -205,7 +205,7 @@ class Wal(WalCore):
         # Retention, and the files for later appends.
         # `_retained` has the oldest segment that each retainer needs, or None if it needs none.
         self._retained: dict[str, int | None] = dict.fromkeys(retainers, ALL_SEGMENTS)
-        self._spare: SegmentWriter | None = None  # the next segment, if it has been prepared
+        self._spare: SegmentWriter | None = None  # the *spare*: the next segment, if it was created in advance
         self._free: list[str] = []  # the paths of the files that wait to be recycled
 
         # Counters. The frequency of syncs decides how the next segment is prepared, and whether a file is recycled.

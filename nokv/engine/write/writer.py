@@ -266,8 +266,8 @@ class Writer(WritePort):
 
     def room_for_tables(self, store: WritableStore, tables: int) -> None:
         """Compact until level 0 can take this many tables, and a few flushes, before writers have to wait."""
-        spare = self._options.l0_files_slow // 4
-        self._compactor.shrink_level0(store, max(self._options.l0_files_slow - spare - tables, spare))
+        headroom = self._options.l0_files_slow // 4  # tables of level 0 that are left for flushes
+        self._compactor.shrink_level0(store, max(self._options.l0_files_slow - headroom - tables, headroom))
 
     def _stall(self, awaited: str) -> None:
         """Count and report that a writer is about to wait for `awaited`."""
