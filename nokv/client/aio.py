@@ -229,7 +229,7 @@ class AsyncWrites(AsyncReads):
 
         With `atomic=False` any number of pairs is written in slices, while they are being read. The client's timeout
         then applies to each slice, and `timeout_s` to the whole call. A server that cannot write the pairs atomically
-        does the same after a RuntimeWarning. Such a load is all that `bulk=True` asks for."""
+        does the same after a RuntimeWarning. `bulk=True` requires `atomic=False`, and has no further effect here."""
         check_bulk(bulk=bulk, atomic=atomic)
         if (ttl_ms := milliseconds(ttl, ttl_ms)) is not None:
             expiry_after(0, ttl_ms)  # raises for an invalid ttl
@@ -254,8 +254,8 @@ class AsyncWrites(AsyncReads):
     async def update(self, other: Any = (), /) -> None:
         """Store the items of a mapping or an iterable of pairs, in batches. Only `put_many` is atomic as a whole."""
         pairs, is_small = update_pairs(other, {})
-        # Only a NoKV cluster deletes ranges. On other servers even a small update is written in slices.
-        await self.put_many(pairs, atomic=is_small and self.backend.deletes_ranges)
+        # etcd and TiKV may need several writes even for a small update, and an atomic `put_many` would then warn.
+        await self.put_many(pairs, atomic=is_small and self.backend.small_updates_are_atomic)
 
     async def delete_range(
         self,

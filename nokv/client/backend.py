@@ -94,6 +94,8 @@ class Backend(ABC):
     """True if `commit` takes `Commit.values`."""
     deletes_ranges: ClassVar[bool] = False
     """True if `commit` takes `Commit.cleared`."""
+    small_updates_are_atomic: ClassVar[bool] = False
+    """True if `update` sends pairs that fit into one batch as an atomic `put_many`, and not in slices."""
     plain: ClassVar[Keyspace] = UNESCAPED
     """Translates the keys of the plain family to raw keys."""
 
@@ -252,7 +254,7 @@ class Backend(ABC):
         raise self._no_watch()
 
     async def founded_ts(self, deadline: float) -> int:
-        """Return a timestamp below all that the cluster has handed out, or 0 if it has not recorded one."""
+        """Return a timestamp below every one that the cluster has handed out, or 0 if it has not recorded one."""
         raise self._no_watch()
 
     def known_parts(self, low: bytes, high: bytes) -> list[KeyRange]:

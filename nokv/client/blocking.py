@@ -85,7 +85,7 @@ class Wrapper:
         except BaseException:
             call.close()
             raise
-        return thread.start_here(call) if self._inner.backend.deadlines.loop_thread else thread.run(call)
+        return thread.start_here(call) if self._inner.backend.deadlines.calls_begin_off_loop else thread.run(call)
 
 
 def blocking(
@@ -128,7 +128,7 @@ def _rows(live: Callable[[], LoopThread], scan: AsyncClusterScan) -> WrappedScan
         deadlines.check_process()
         thread.run(load())
 
-    pages.run = run
+    pages.make_blocking(run)
     return WrappedScan(_unless_forked(scan.items, deadlines), pages)
 
 
@@ -252,7 +252,7 @@ class BlockingWrites(BlockingReads, StoredMapping):
 
         With `atomic=False` any number of pairs is written in slices, while they are being read. The client's timeout
         then applies to each slice, and `timeout_s` to the whole call. A server that cannot write the pairs atomically
-        does the same after a RuntimeWarning. Such a load is all that `bulk=True` asks for."""
+        does the same after a RuntimeWarning. `bulk=True` requires `atomic=False`, and has no further effect here."""
         check_bulk(bulk=bulk, atomic=atomic)
         ttl_ms = milliseconds(ttl, ttl_ms)
         if atomic:
@@ -268,7 +268,8 @@ class BlockingWrites(BlockingReads, StoredMapping):
     def update(self, other: Any = (), /, **more: Any) -> None:
         """Store the items of a mapping or an iterable of pairs, in batches. Only `put_many` is atomic as a whole."""
         pairs, is_small = update_pairs(other, more)
-        self.put_many(pairs, atomic=is_small and self._inner.backend.deletes_ranges)
+        # etcd and TiKV may need several writes even for a small update, and an atomic `put_many` would then warn.
+        self.put_many(pairs, atomic=is_small and self._inner.backend.small_updates_are_atomic)
 
     def watch(self, *, prefix: Buffer = b"", after: int | None = None) -> ClusterWatcher:
         """Return an iterator of the changes to keys with this prefix, in commit order.
@@ -435,9 +436,9 @@ class ClusterClient(BlockingWrites, AbsentMethods):
         thread = LoopThread.shared()
         backend = self._inner.backend
         direct = None
-        if isinstance(backend, ClusterBackend):
+        if isinstance(backend, ClusterBackend):  # only a NoKV cluster can be called from the caller's thread
             direct = DirectCalls(backend, thread)
-            backend.deadlines.loop_thread = cast(int, thread.ident)
+            backend.deadlines.allow_calls_off_loop(loop_thread=cast(int, thread.ident))
             backend.batcher.direct = direct.send
         self._direct = direct
         # A client that is garbage collected without a close gives its connections back.
@@ -476,7 +477,8 @@ class ClusterClient(BlockingWrites, AbsentMethods):
 
     def family(self, name: str, *, create: bool = False, timeout_s: Timeout = None) -> ClusterFamily:
         """Return the family with this name. Raise NotFound if it does not exist, unless `create` is true."""
-        return ClusterFamily(self._live, self._live().run(self._inner.family(name, create=create, timeout_s=timeout_s)))
+        inner = self._live().run(self._inner.family(name, create=create, timeout_s=timeout_s))
+        return ClusterFamily._of_client(self, inner)
 
     def snapshot(self, *, timeout_s: Timeout = None) -> ClusterSnapshot:
         """Return a view of the present state that later writes do not change."""
@@ -592,16 +594,23 @@ class ClusterFamily(BlockingWrites):
     """A named keyspace of a cluster, with the same read and write methods as the client."""
 
     _inner: AsyncClusterFamily
+    _owner: ClusterClient
 
     name: str = _attribute("name", "The name of the family.")
     id: int = _attribute("id", "The number that stands for the family. A cluster never uses it again.")
     _space = _attribute("_space", None)
     _family = _attribute("_family", None)
 
+    @classmethod
+    def _of_client(cls, client: ClusterClient, inner: AsyncClusterFamily) -> Self:
+        """Return the blocking form of `inner`, which is a family of `client`."""
+        family = cls(client._live, inner)
+        family._owner = client
+        return family
+
     def __reduce__(self) -> Any:
         """Pickle the family by its name, together with its client."""
-        # `_live` is a bound method of the client.
-        return methodcaller("family", self.name), (cast(Any, self._live).__self__,)
+        return methodcaller("family", self.name), (self._owner,)
 
     def __repr__(self) -> str:
         return repr(self._inner)

@@ -90,6 +90,7 @@ class ClusterBackend(Backend):
     checks_reads = True
     commits_by_value = True
     deletes_ranges = True
+    small_updates_are_atomic = True
     plain = PLAIN
 
     def __init__(
@@ -261,7 +262,7 @@ class ClusterBackend(Backend):
             sender.seen_ts = await self._committer(commit, locks).commit(deadline, first)
 
     def pace_transactions(self, keys: Iterable[bytes]) -> None:
-        if not self.deadlines.loop_thread:  # The threads of a blocking client pace themselves.
+        if not self.deadlines.calls_begin_off_loop:  # The threads of a blocking client pace themselves.
             self.pacing = self.pacing or Pacing(self.sender)
             self.pacing.commit_failed(keys)
 

@@ -116,7 +116,7 @@ class Batcher:
 
     async def send(self, call: Call) -> Any:
         """Make one attempt, and return the result of the call, ALONE or UNSURE."""
-        if self._deadlines.loop_thread and self._deadlines.off_loop():
+        if self._deadlines.calls_begin_off_loop and self._deadlines.off_loop():
             result = NOT_SENT if call.kind is _FOLLOWER_READ else self.direct(call)
             if isinstance(result, Exception):
                 raise result

@@ -44,15 +44,22 @@ class Deadlines:
         self.timeout_s = seconds(timeout_s, "timeout_s")
         self.randrange = randrange
         self.servers = servers
+        self.calls_begin_off_loop = False
+        """True if calls may begin on their callers' threads, as in a blocking client of a NoKV cluster."""
         self.loop_thread = 0
-        """The id of the event loop's thread if calls may begin on other threads, or else 0."""
+        """The id of the event loop's thread. It is known only if `calls_begin_off_loop`."""
         self._is_monotonic = False  # The event loop's time is known to be `time.monotonic`.
         self._hint = hint
         self.timeout(None)  # raises unless the default is positive
 
+    def allow_calls_off_loop(self, *, loop_thread: int) -> None:
+        """Let calls begin on other threads than the event loop's, whose id is `loop_thread`."""
+        self.loop_thread = loop_thread
+        self.calls_begin_off_loop = True
+
     def now(self) -> float:
         """Return the time of the event loop. The threads of blocking callers may call this too."""
-        if self._is_monotonic or self.loop_thread:
+        if self._is_monotonic or self.calls_begin_off_loop:
             return time.monotonic()
         clock = asyncio.get_running_loop().time  # Finding the loop costs a system call in Python 3.11.
         self._is_monotonic = getattr(clock, "__func__", None) is asyncio.BaseEventLoop.time
@@ -60,7 +67,7 @@ class Deadlines:
 
     def off_loop(self) -> bool:
         """Return True on the thread of a blocking caller."""
-        return self.loop_thread != 0 and self.loop_thread != get_ident()
+        return self.calls_begin_off_loop and self.loop_thread != get_ident()
 
     @types.coroutine
     def on_loop(self) -> Generator[None, None, None]:

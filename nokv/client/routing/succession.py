@@ -40,7 +40,7 @@ REACH_S = 0.5
 class Succession:
     """Asks the other voters of a region whether they have replaced a silent leader.
 
-    `new_request` is that of `Sender`. All requests that wait for one region share one round of questions at a time.
+    `Sender` supplies `new_request`. All requests that wait for one region share one round of questions at a time.
     """
 
     def __init__(self, pool: StorePool, cache: RouteCache, new_request: Callable[..., RegionCommands]) -> None:

@@ -55,7 +55,7 @@ class ReadPoint:
         self._backend = backend
         self._timeout_s = timeout_s
         self._take = take
-        if not backend.deadlines.loop_thread:  # a blocking caller waits for the timestamp at once
+        if not backend.deadlines.calls_begin_off_loop:  # a blocking caller waits for the timestamp at once
             try:
                 self._loop = asyncio.get_running_loop()
             except RuntimeError:

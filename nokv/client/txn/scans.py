@@ -51,7 +51,7 @@ class Pages:
     the last large first page of this family."""
 
     run: Callable[[Callable[[], Coroutine[Any, Any, None]]], None] | None = None
-    """A blocking caller sets this to a function that runs `load` to its end. `pairs` then never pauses."""
+    """The function that `make_blocking` was given. It is None in a scan of the asyncio client."""
 
     def __init__(
         self,
@@ -181,6 +181,10 @@ class Pages:
     def pairs(self) -> Iterator[Pair]:
         """Yield the pairs, and PAUSE whenever `load` must be awaited first."""
         return chain.from_iterable(self._pages())
+
+    def make_blocking(self, run: Callable[[Callable[[], Coroutine[Any, Any, None]]], None]) -> None:
+        """Make `pairs` call `run(load)`, which must wait for the next page, where it would otherwise yield PAUSE."""
+        self.run = run
 
     def _pages(self) -> Iterator[Iterable[Pair]]:
         while self._page is not None or self._point is not None:
