@@ -96,7 +96,7 @@ def _lock(locks: ExitStack, folder: str, workdir: str) -> None:
 
 
 def _claim(locks: ExitStack, stage: str, workdir: str, files: Files) -> None:
-    """Create and lock the staging folder, or take over the one of a killed command."""
+    """Create and lock the staging folder, or take over a folder that a killed command has left."""
     try:
         os.mkdir(stage, 0o700)
     except FileExistsError:

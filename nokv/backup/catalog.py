@@ -2,7 +2,9 @@
 
 A repository has no index and no lock, because it may be a bucket that several machines write to, or a copy that is
 still arriving. Each backup has a folder, and the marker files in that folder give its state. One listing therefore
-shows the state of all backups. A backup's *list* names its files, some of which belong to earlier backups.
+shows the state of all backups. A backup's *list* names its files, some of which belong to earlier backups. A *run*
+holds the rows that differ from an earlier backup, the *parent*, and a *link* is the entry that names the parent's list.
+A *follower* is a process that keeps storing the changes after a backup, as a `Chain`.
 
 A restore must never silently fall back to older data. If a backup that cannot be read might be the newest one, `choose`
 refuses, and the user has to name the backup to restore.
@@ -20,7 +22,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
 from nokv.backup.chain import SILENCE_S_MAX, Chain, Ending, read_chain
-from nokv.backup.listing import BACKUP_FILE, RUN_FILE, SIZE_MAX, Backup, BackupFile, decode_backup, id_ms
+from nokv.backup.listing import BACKUP_FILE, RUN_FILE, RUNS_FORMAT, SIZE_MAX, Backup, BackupFile, decode_backup, id_ms
 from nokv.backup.repository import Repository, open_storage
 from nokv.backup.storage import Archived, Storage, Stored, list_backups
 from nokv.errors import Corruption, NotFound, UsageError
@@ -64,21 +66,28 @@ CHAINS_WATCHED = 3
 class Catalog:
     """The contents of a repository.
 
-    `backups` are complete: every file that they need is there. The one with the oldest data is first.
+    `read_catalog` gives each folder one of five states, and enters it in the field for that state:
 
-    `damaged`, `unfinished` and `archived` map an id to the reason why that backup is not complete. A damaged one was
-    committed, but a file is invalid or missing, even if only because a copy has not received it yet. An unfinished one
-    was not committed, and an archived one has a list that cannot be read now.
+    - complete (`backups`): committed, and every file that it needs is there. The one with the oldest data is first.
+    - `damaged`: committed, but a file is invalid or missing, even if only because a copy has not received it yet.
+    - `unfinished`: not committed.
+    - `archived`: its list cannot be read now.
+    - `pruned`: removed, though other backups may still use its files.
+
+    The other fields cache what was read from the repository, whatever the state.
     """
 
+    # The states. Each dictionary maps an id to the reason why that backup is not complete.
     backups: list[Backup] = field(default_factory=list)
     damaged: dict[str, str] = field(default_factory=dict)
     unfinished: dict[str, str] = field(default_factory=dict)
     archived: dict[str, str] = field(default_factory=dict)
     pruned: set[str] = field(default_factory=set)
-    folders: dict[str, dict[str, Stored]] = field(default_factory=dict)  # the files by backup id and name
-    known: dict[str, Backup] = field(default_factory=dict)  # all whose files are known, even if some are missing
-    lists: dict[str, BackupFile] = field(default_factory=dict)  # the list of each known one
+
+    # The caches, by backup id.
+    folders: dict[str, dict[str, Stored]] = field(default_factory=dict)  # the files in the listing, by name
+    known: dict[str, Backup] = field(default_factory=dict)  # the decoded lists, even if files that they name are lost
+    lists: dict[str, BackupFile] = field(default_factory=dict)  # the path, size and checksum of each decoded list
 
     @property
     def running(self) -> set[str]:
@@ -89,10 +98,13 @@ class Catalog:
         """Return the reason for each backup that is not complete."""
         return self.damaged | self.unfinished | self.archived
 
+    def is_committed(self, backup_id: str) -> bool:
+        """Return True if the backup has committed, is not pruned, and has a valid list. It may lack some files."""
+        return backup_id in self.known and backup_id not in self.unfinished and backup_id not in self.pruned
+
     def committed(self) -> list[Backup]:
-        """Return the backups whose files are known, including those that lack some."""
-        folders = self.folders.keys() - self.unfinished.keys() - self.pruned
-        return [backup for folder, backup in self.known.items() if folder in folders]
+        """Return the committed backups in the current listing, including those that lack some files."""
+        return [backup for folder, backup in self.known.items() if folder in self.folders and self.is_committed(folder)]
 
     def keep_s(self, backup_id: str) -> int | None:
         """Return the time for which the follower of this backup keeps changes, or 0. Return None without a follower."""
@@ -237,7 +249,7 @@ class _Missing(Corruption):
 
 
 def _has_runs(names: Iterable[str]) -> bool:
-    """Return True for the folder of a backup of format 3."""
+    """Return True if a folder has a file of a run, or a marker that only the format with runs (3) writes."""
     return any(name in (STARTED, COMMITTED) or RUN_FILE.fullmatch(name) for name in names)
 
 
@@ -254,30 +266,47 @@ def _add(catalog: Catalog, storage: Storage, folder: str) -> None:
     names = catalog.folders[folder]
     if PRUNED in names or not names:
         catalog.pruned.add(folder)
-        return
-    has_marker_or_list = not names.keys().isdisjoint({*MARKERS, BACKUP_FILE})
-    if not has_marker_or_list and not _has_runs(names) and not _tag_of(folder):
-        catalog.unfinished[folder] = "it was interrupted, or is still running"  # release 0.2.0 wrote no markers
-        return
-    if names.keys() == {COMMITTED, ABANDONED}:
+    elif names.keys() == {COMMITTED, ABANDONED}:  # A prune deleted its files just before it committed.
         catalog.unfinished[folder] = "it was pruned while it was being made"
-        return
-    try:
-        backup = None if _has_runs(names) and COMMITTED not in names else _load(catalog, storage, folder)
-    except Corruption as error:
-        # Formats 1 and 2 have no COMMITTED, so its absence alone does not excuse a bad list. There must be a sign that
-        # the backup was never finished.
-        lacks_parent = isinstance(error, _Missing) and BACKUP_FILE in names  # only a list of format 3 has a parent
-        seems_unfinished = RUNNING in names or lacks_parent or names.keys() == {ABANDONED}
-        if COMMITTED in names or not seems_unfinished:
-            raise
-        backup = None
-    if backup is None or (backup.format > 2 and COMMITTED not in names):
+    elif not _has_committed(catalog, storage, folder):
         catalog.unfinished[folder] = "it was interrupted, or is still running"
-    elif missing := _missing_files(catalog, backup):
-        raise _Missing(f"{missing[0].name} of a backup is missing or cut off", path=f"{storage.name}/{missing[0].path}")
     else:
+        backup = _load(catalog, storage, folder)
+        if missing := _missing_files(catalog, backup):
+            first = missing[0]
+            raise _Missing(f"{first.name} of a backup is missing or cut off", path=f"{storage.name}/{first.path}")
         catalog.backups.append(backup)
+
+
+def _has_committed(catalog: Catalog, storage: Storage, folder: str) -> bool:
+    """Return True if the backup in a folder has committed. Raises Corruption if it may have, but its list is bad.
+
+    Each format commits in its own way:
+
+    - Format 3 writes COMMITTED last.
+    - Format 2 writes RUNNING first, and deletes it after writing its list. A valid list counts even beside RUNNING.
+    - Format 1 has no markers, and no source's tag in its id. Its list is the only sign of a commit.
+    """
+    # 1. The names of the files decide most cases.
+    names = catalog.folders[folder]
+    if COMMITTED in names:
+        return True
+    is_format_3 = _has_runs(names)
+    if is_format_3:
+        return False
+    has_marker_or_list = not names.keys().isdisjoint({*MARKERS, BACKUP_FILE})
+    if not has_marker_or_list and not _tag_of(folder):  # format 1, before it wrote its list
+        return False
+
+    # 2. Otherwise the list shows whether the format is one that needs no COMMITTED.
+    try:
+        return _load(catalog, storage, folder).format < RUNS_FORMAT
+    except Corruption as error:
+        # A bad list is damage, unless there is a sign that the backup never finished.
+        lacks_parent = isinstance(error, _Missing) and BACKUP_FILE in names  # only a list of format 3 has a parent
+        if RUNNING in names or lacks_parent or names.keys() == {ABANDONED}:
+            return False
+        raise
 
 
 def _missing_files(catalog: Catalog, backup: Backup) -> list[BackupFile]:
@@ -294,21 +323,30 @@ def _missing_files(catalog: Catalog, backup: Backup) -> list[BackupFile]:
 def _load(catalog: Catalog, storage: Storage, folder: str, link: BackupFile | None = None) -> Backup:
     """Return a backup with the files of its ancestors. `link` is the entry by which its child names its list."""
     path = f"{storage.name}/{folder}/{BACKUP_FILE}"
+
+    # 1. Read the list, unless it is cached, and add the runs of the parent, of which there is at most one.
     if folder not in catalog.known:
         data = _read_list(storage, folder, path)
         backup = decode_backup(data, path)
         if backup.id != folder or len(backup.links) > 1:
             raise Corruption(f"its list is that of {backup.id}", path=path)
         for parent in backup.links:
-            if link is not None and parent.run != (link.run or 0) - 1:  # this also bounds the recursion
+            # A link carries the number of the newest run of the backup that it names. The numbers must fall by one
+            # from child to parent, which also ends the recursion if the lists form a cycle.
+            if link is not None and parent.run != (link.run or 0) - 1:
                 raise Corruption("the runs of a backup are not consecutive", path=path)
             inherited = _load(catalog, storage, _folder_of(parent.path), parent).files
             backup = replace(backup, files=(*(file for file in inherited if file.run is not None), *backup.files))
         catalog.known[folder] = backup
         catalog.lists[folder] = BackupFile("", f"{folder}/{BACKUP_FILE}", len(data), hashlib.sha256(data).hexdigest())
+
+    # 2. A parent must still be the backup that its child was built on.
     backup = catalog.known[folder]
-    if link is not None and (link.sha256 != catalog.lists[folder].sha256 or backup.runs - 1 != link.run):
-        raise Corruption("the list of an earlier backup has changed", path=path)
+    if link is not None:
+        is_same_list = link.sha256 == catalog.lists[folder].sha256
+        newest_run = backup.runs - 1  # runs are numbered from 0
+        if not is_same_list or link.run != newest_run:
+            raise Corruption("the list of an earlier backup has changed", path=path)
     return backup
 
 
@@ -333,8 +371,12 @@ def _may_be_newer(other: Backup | None, other_id: str, chosen: Backup, at: int |
     """Return True if a backup that is not complete may have newer data. `other` is None if its list is unknown."""
     if other is not None and other.name == chosen.name:
         return other.order > chosen.order and _is_at_most(other, at)
-    # A cluster's backup with --at has older data than the backups that began between that time and its own end.
-    return other_id > chosen.id or chosen.data_ms < id_ms(other_id) <= chosen.created_ms
+
+    # Only the ids can be compared, and an id gives the time at which its backup began.
+    began_later = other_id > chosen.id
+    # A cluster's backup with --at holds data from before it began, so an earlier backup may have newer data.
+    began_after_chosen_data = chosen.data_ms < id_ms(other_id) <= chosen.created_ms
+    return began_later or began_after_chosen_data
 
 
 def choose(catalog: Catalog, place: str, backup_id: str | None, source: str | None, at: int | None) -> Backup:
@@ -345,7 +387,7 @@ def choose(catalog: Catalog, place: str, backup_id: str | None, source: str | No
     """
     listing = f"nokv backup list {shlex.quote(place)}"
     if backup_id is not None:
-        if backup_id in catalog.known.keys() - catalog.pruned - catalog.unfinished.keys():
+        if catalog.is_committed(backup_id):
             return catalog.known[backup_id]  # a restore does not need every file
         if why := catalog.not_whole().get(backup_id):
             raise Corruption(f"backup {backup_id} cannot be restored: {why}", path=f"{place}/{backup_id}")

@@ -21,6 +21,7 @@ __all__ = [
     "BACKUP_FILE",
     "FORMAT",
     "ID",
+    "RUNS_FORMAT",
     "RUN_FILE",
     "SIZE_MAX",
     "Backup",
@@ -34,6 +35,8 @@ __all__ = [
 
 BACKUP_FILE = "BACKUP.json"
 FORMAT = 3
+RUNS_FORMAT = 3
+"""The first format that stores rows in runs, and commits with a marker."""
 SIZE_MAX = 256 << 20
 ID = re.compile(r"[0-9]{8}T[0-9]{9}Z-([0-9a-f]{4})?[0-9a-f]{4}", re.ASCII)
 """An id: the date and the time in UTC to the millisecond, a hash of the source's name, and four random digits.

@@ -232,7 +232,8 @@ class Recording:
             # 2. Cut an object. While the sender is busy, changes gather, so a slow bucket gets fewer and larger ones.
             # No heartbeat is stored while the source is unavailable, because it would cover no further time.
             is_due = began_s - cut_s >= (OBJECT_S if chain.has_news else HEARTBEAT_S) and not self._outbox
-            if (is_due and (chain.pending_bytes or reading is not None)) or chain.pending_bytes >= OBJECT_BYTES:
+            has_changes_or_heartbeat = chain.pending_bytes > 0 or reading is not None
+            if (is_due and has_changes_or_heartbeat) or chain.pending_bytes >= OBJECT_BYTES:
                 self._enqueue(*chain.cut())
                 cut_s = began_s
             elif not chain.has_news and not self._outbox:

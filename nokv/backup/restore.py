@@ -21,7 +21,7 @@ from nokv._ext.sst.valuefile import ValueFile
 from nokv.backup.building import building
 from nokv.backup.bulk import level_for, new_history_sequence
 from nokv.backup.catalog import choose, read_catalog
-from nokv.backup.listing import Backup, BackupFile
+from nokv.backup.listing import RUNS_FORMAT, Backup, BackupFile
 from nokv.backup.replay import Point, check_chain, locate, replay
 from nokv.backup.repository import Repository, open_storage
 from nokv.backup.storage import Archived, Storage, read_checked, write_new
@@ -106,7 +106,7 @@ def check_backup(
 ) -> None:
     """Raise Corruption unless every file of the backup has its checksum, and every block of its tables is intact. One
     file is in memory at a time. Files in `intact` are not read again, and checked ones are added to it."""
-    if backup.format < 3:
+    if backup.format < RUNS_FORMAT:
         _check_database(storage, backup, intact)
     for file in backup.files:
         if file in intact:
@@ -220,7 +220,7 @@ def restore_point(
         os.makedirs(f"{assembled}/{WAL_DIRECTORY}")
         if not any(file.name.startswith(f"{WAL_DIRECTORY}/") for file in backup.files):  # only format 1 has a log
             new_log(files, f"{assembled}/{WAL_DIRECTORY}")
-        if backup.format >= 3:
+        if backup.format >= RUNS_FORMAT:
             _merge_runs(storage, point, assembled, download, stages)
         for file in backup.files:
             if file.run is None:
@@ -231,7 +231,7 @@ def restore_point(
             from nokv.backup.etcd import bump
 
             bump(assembled, target, bump_revision)
-        elif backup.format < 3 and not files.exists(f"{target}/{MODE_FILE}"):
+        elif backup.format < RUNS_FORMAT and not files.exists(f"{target}/{MODE_FILE}"):
             _forget_seed(target)
         write_origin(files, target, time.time_ns() // 1000)
 

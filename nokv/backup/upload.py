@@ -81,13 +81,17 @@ class Upload:
         self._say = say
         self._progress = progress
         self._pending: deque[tuple[Future[BackupFile], int]] = deque()  # the uploads under way, with their sizes
-        self._inherited: list[BackupFile] = []  # the runs of earlier backups, and last the list of the parent
+        self._inherited: list[BackupFile] = []  # the files of the parent's runs, including those of its ancestors
+        self._parent_link: BackupFile | None = None  # the entry that names the parent's list, if there is a parent
         self._files: list[BackupFile] = []  # the files of this backup, stored or shared
-        self._written: list[str] = []  # the names in this backup's folder
+        self._written: list[str] = []  # the names that were written to this backup's folder
+        self._last_listing: set[str] = set()  # the names that `_check_folder` last found in that folder
         self._known: dict[str, BackupFile] = {}  # the files that may be shared, by their SHA-256
         self._catalog = Catalog()
-        self._about: dict[str, Any] = {}  # the fields of the list that `add_rows` has determined
-        self._committing = False  # COMMITTED may have been written, so a failure must not mark the backup as abandoned
+        self._about: dict[str, Any] = {}  # set by `add_rows`: the fields of `Backup` that describe the rows
+        # Set once, just before COMMITTED is written. Other backups may build on this one as soon as that marker
+        # exists, even if the write reported a failure.
+        self._committing = False
 
     def __enter__(self) -> Self:
         owner = {"space": process_space(), "pid": os.getpid(), "repository": self._storage.identity}
@@ -102,7 +106,12 @@ class Upload:
         return self
 
     def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
-        if error is None or self._committing:
+        """After a failure, mark the backup as abandoned, unless other backups may already use its files."""
+        if error is None:
+            return
+        # If a prune has deleted everything else, COMMITTED alone would pass for a damaged backup.
+        only_marker_is_left = self._last_listing == {COMMITTED}
+        if self._committing and not only_marker_is_left:
             return
         wait([future for future, _ in self._pending], CLEANUP_S)
         marking = in_background(partial(self._write, ABANDONED, b""))
@@ -126,6 +135,7 @@ class Upload:
         run = self._add_changes(source, chain, runs, progress) if chain else None
         if run is None:  # There is no usable parent, so all rows are stored.
             self._inherited = []
+            self._parent_link = None
             self._files = []
             run = store_run(source.pages(), self._storage, parent=None, runs=[], store=self.add, progress=progress)
         self._about = {"families": dict(families), "salt": run.salt}
@@ -142,34 +152,46 @@ class Upload:
         self._pending.append((in_background(partial(self._store, name, [data], size)), size))
 
     def commit(self, kind: str, created_ms: int, *, sequence: int = 0, cluster_now: int = 0, **about: Any) -> Created:
-        """Make the backup visible. For a cluster, `cluster_now` is a timestamp that it issued after `__enter__`."""
+        """Make the backup visible.
+
+        `kind` is "directory", "cluster" or "etcd", and `sequence` numbers the source's last write. For a cluster,
+        `cluster_now` is a timestamp that it issued after `__enter__`. `about` holds further fields of `Backup`: the
+        number of `keys`, and for a cluster the `timestamp` and the `digest` of its data.
+        """
         self._finish_all()
 
-        # 1. Store the list. Of the inherited files, it names only the last, which is the list of the parent.
+        # 1. Store the list. It names the parent's list instead of the inherited files.
         epoch = self._epoch(kind, cluster_now)
-        about |= {**self._about, "name": self._name, "epoch": epoch, "sequence": sequence, "private": self._private}
-        listed = Backup(self.id, created_ms, kind, (*self._inherited[-1:], *self._files), **about)
+        links = () if self._parent_link is None else (self._parent_link,)
+        fields = about | self._about
+        fields |= {"name": self._name, "epoch": epoch, "sequence": sequence, "private": self._private}
+        listed = Backup(self.id, created_ms, kind, (*links, *self._files), **fields)
         data = encode_backup(listed)
         self._store(BACKUP_FILE, [data], len(data))
 
         # 2. Commit. A prune may take the backup for dead at any time, so that is checked before and after.
         self._check_folder()
-        self._committing = True  # from here on, other backups may use these files
+        self._committing = True
         self._write(COMMITTED, b"")
         self._check_folder()
-        backup = replace(listed, files=(*self._inherited, *self._files))
+        backup = replace(listed, files=(*self._inherited, *links, *self._files))
         return Created(backup, sum(file.path.startswith(self.id) for file in backup.files), backup.new_bytes)
 
     def _epoch(self, kind: str, cluster_now: int) -> int:
-        """Return the number that places this backup after those that its source had when it began.
-
-        The backups of one cluster share an epoch and are ordered by their timestamps, because each may be of any time.
-        A cluster that has not reached the previous backup's timestamp has replaced the one of that backup."""
+        """Return the backup's *epoch*. The backups of a source are sorted by epoch first, and then by timestamp."""
         earlier = self._catalog.sources(self._catalog.committed()).get(self._name)
-        if kind != "cluster":  # the id also ranks it after backups that cannot be read now
+
+        # A directory or etcd is backed up as it is now, so each backup gets a higher epoch than the one before. The
+        # time in the id is the minimum, because it also exceeds the times of backups whose lists cannot be read now.
+        if kind != "cluster":
             return max(self._id_ms, earlier[-1].epoch + 1 if earlier else 0)
+
+        # A cluster can be backed up as of a past time, so its backups share an epoch and their timestamps order them.
         if not earlier:
             return 0
+
+        # A cluster's timestamps never fall. If the previous backup is ahead of this cluster, or is of another kind, a
+        # new cluster has taken over the source's name. Its timestamps are not comparable, so a new epoch begins.
         previous = earlier[-1]
         is_replaced = previous.source != kind or previous.timestamp > cluster_now
         return previous.epoch + 1 if is_replaced else previous.epoch
@@ -218,11 +240,12 @@ class Upload:
     ) -> Run | None:
         """Store the changes since the last backup of `chain`. Return None if its files turn out to be damaged."""
         parent = chain[-1]
-        link = replace(self._catalog.lists[parent.id], name=run_file(len(chain) - 1, "json"))
-        self._inherited = [*(file for file in parent.files if file.run is not None), link]
+        parent_run = len(chain) - 1  # runs are numbered from 0
+        self._parent_link = replace(self._catalog.lists[parent.id], name=run_file(parent_run, "json"))
+        self._inherited = [file for file in parent.files if file.run is not None]
         try:
             return store_run(source.pages(), self._storage, parent, runs, self.add, progress)
-        except (Corruption, Archived) as error:  # if it is the source that is damaged, the base fails as well
+        except (Corruption, Archived) as error:  # if the source is damaged, storing all rows fails as well
             self._say(f"the changes could not be found, so all rows are stored again: {error}")
         self._finish_all()
         return None
@@ -232,8 +255,7 @@ class Upload:
         """Raise PreconditionFailed if a prune has taken this backup for dead."""
         written = set(self._written)
         names = {stored.path.removeprefix(f"{self.id}/") for stored in self._storage.list(self.id)}
-        if names == {COMMITTED}:  # a prune has deleted all else, and this alone would pass for a damaged backup
-            self._committing = False
+        self._last_listing = names
         if names & {ABANDONED, PRUNED} or not names >= written:
             raise PreconditionFailed(f"backup {self.id} was pruned while it was being made", hint="make another one")
 

@@ -62,7 +62,7 @@ def from_editable(edited: bytes, old: bytes) -> bytes:
 
 
 def _parse(edited: bytes, old: bytes, shape: str) -> bytes:
-    """Reverse `to_editable`. `shape` is that of `old`. Raise ValueError if the text is not UTF-8, or not valid JSON."""
+    """Reverse `to_editable`. `shape` describes `old`. Raise ValueError if the text is not UTF-8, or not valid JSON."""
     text = edited.decode()
     if shape in JSON_SHAPES.values():
         # This only checks the syntax. Integers stay strings, because `int` refuses those with thousands of digits.

@@ -148,7 +148,7 @@ def value_word(text: str) -> Word:
 
 
 def _word(text: str, what: str, choice: bool | None) -> Word:
-    """Parse an argument. `choice` is that of --typed, and overrides the prefix `typed:` unless it is None."""
+    """Parse an argument. `choice` is the value of --typed, and overrides the prefix `typed:` unless it is None."""
     body = text.removeprefix("typed:")
 
     # The whole word is in the notation of typed keys, so it has both readings.

@@ -241,7 +241,7 @@ class Selection:
 
         Only the prompt compares shapes. --no-typed turns that off, but a text key among typed ones still gets a
         warning, in scripts too."""
-        is_directory = hasattr(self.store, "path")
+        is_directory = hasattr(self.store, "path")  # A client of a server has no path, and its reads need a timeout.
         options = {} if is_directory else {"timeout_s": CHECK_TIMEOUT_S}
         doubts: list[str] = []
         try:

@@ -245,7 +245,7 @@ def readable(value: bytes, limit: int = 0, *, lines: bool = False) -> str:
 
 
 def on_screen(value: bytes, limit: int = 0, *, lines: bool = False) -> str:
-    """Format a value for a terminal. One that looks like that of `typed(value=int)` is shown as that number."""
+    """Format a value for a terminal. If `typed(value=int)` seems to have stored it, show the number."""
     if value.startswith(b"int(") or (len(value) == 8 and format_key(value).startswith("int(")):
         return format_key(value, limit=limit)
     return readable(value, limit, lines=lines)

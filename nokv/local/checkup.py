@@ -141,8 +141,9 @@ def disk(directory: str) -> Iterator[Finding]:
 
     free, kind = shutil.disk_usage(path).free, _file_system(path)
     state = OK
-    if free < 1 << 30:
-        state = PROBLEM if free < 128 << 20 else WARNING
+    warning_bytes, problem_bytes = 1 << 30, 128 << 20  # 1 GiB and 128 MiB
+    if free < warning_bytes:
+        state = PROBLEM if free < problem_bytes else WARNING
     yield Finding(state, f"{free / 1e9:,.1f} GB free in {path}", "" if state == OK else "free some space")
     if kind in UNSAFE_FILE_SYSTEMS:
         yield Finding(WARNING, f"it is {kind}: {UNSAFE_FILE_SYSTEMS[kind]}", "keep data on a local disk")

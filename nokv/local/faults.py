@@ -30,7 +30,7 @@ ANSWER_S = 10.0
 def inflict(directory: str | Path, fault: str, name: str) -> AbstractContextManager[None]:
     """Return a context manager that injects `fault` into the process `name`, and undoes it however the block ends.
 
-    `directory` is that of a local cluster, and `fault` is "kill", "pause" or "partition".
+    `directory` holds a local cluster, and `fault` is "kill", "pause" or "partition".
     """
     cluster = LocalCluster.load(directory)
     record = check_fault(cluster, fault, name)

@@ -276,7 +276,8 @@ def _members(directory: Path, before: Site, site: Site, earlier: Path | None) ->
         standing = present[name].standing
         is_new = not any((directory / name / file).exists() for file in (MEMBERS_FILE, CERTIFICATE_FILE))
         # Machine 1 may always found, in case the first call was interrupted. The others take part in its founding.
-        if number > 1 and (number in successors or (is_new and before.nodes)):
+        is_added_later = is_new and bool(before.nodes)
+        if number > 1 and (number in successors or is_added_later):
             standing = Standing.JOINS
         members[name] = Members(cluster_id, coordinators, meta_roots, standing)
     return members

@@ -364,7 +364,7 @@ def _answering_stores(region: Region, facts: Facts) -> list[StoreFacts]:
 
 
 def _note_leader(facts: Facts, status: RegionStatus | None) -> None:
-    """Record `status` if it is that of its region's leader, unless a leader of a later term is known."""
+    """Record `status` if it comes from its region's leader, unless a leader of a later term is known."""
     if status is not None and status.is_leader and status.region is not None:
         before = facts.leaders.get(status.region.region_id)
         if before is None or status.term >= before.term:

@@ -61,7 +61,7 @@ def _leader_status(root: RootAdmin) -> root_pb2.RootStatusResponse:
 
 
 def _start_command(status: root_pb2.RootStatusResponse, node_id: int, address: str) -> str:
-    """Return the command that starts a new member. Without `address`, that of the rooted log is used."""
+    """Return the command that starts a new member. Without `address`, the address in the rooted log is used."""
     known = {member.node_id: member.address for member in status.members if member.node_id != node_id}
     address = address or next((root.address for root in status.roots if root.node_id == node_id), "HOST:PORT")
     known[node_id] = address

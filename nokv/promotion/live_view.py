@@ -50,7 +50,7 @@ def view_at(address: str, region_id: int, stage: str, cluster: str, tls: Tls | N
     """Ask the store for its state. If it does not answer, the error is part of the result.
 
     For a region that was merged away, the view describes the region that has its keys now.
-    `stage` is that of the last rollout, and `cluster` the value of --db in commands.
+    `stage` is the last rollout's stage, and `cluster` is the value of --db in commands.
     """
     from nokv.control_clients.blocking import AdminClient
 

@@ -2,7 +2,7 @@
 
 A header names the columns `key` and `value` in any order. In a *keyed* table the user has named the columns that make
 the key instead, and each whole row is stored as a JSON object. Where the header is missing or doubtful, the error
-suggests the options with which the file can be read.
+suggests the options with which the file can be read. Errors begin with the parameter `name`, the file's name.
 """
 
 from __future__ import annotations
@@ -48,14 +48,20 @@ HEADER_LINES_MAX = 200
 """Maximum number of lines of a header whose quoted names have line breaks."""
 SEPARATOR_NAMES = {"\t": "tab", ",": "comma", ";": "semicolon", "|": "pipe"}
 _SEPARATOR_LINE = re.compile(r'"?sep=(.)"?\s*', re.IGNORECASE)  # a spreadsheet's own first line
-# A quoted cell, which may be unclosed: at the start of a line or after any separator, an optional blank and then one
-# or more quoted pieces. A doubled quote ends one piece and begins the next.
-_QUOTED_CELL = re.compile(rf'(?<![^{SEPARATORS}\r\n]) ?(?:"[^"]*"?)+')
+# The text of a quoted cell: one or more quoted pieces, of which the last may be unclosed. A doubled quote ends one
+# piece and begins the next. A quote has this meaning only at the start of a cell, so each use says where cells start.
+_QUOTED_PIECES = r'(?:"[^"]*"?)+'
+# A quoted cell if the separator is unknown. It starts a line or follows any separator, and may begin with a blank.
+_QUOTED_CELL = re.compile(rf"(?:^|(?<=[{SEPARATORS}\r\n])) ?{_QUOTED_PIECES}")
+_CELL_TEXT = "x"  # in an outline, stands for the text of a quoted cell
+_CELL_LINE_BREAK = "\0"  # in an outline, stands for a line break inside a quoted cell
 _LINE_END = re.compile(r"\r\n?|\n")
 
 
 def _column_names(line: str, separator: str, *, fold: bool = True) -> list[str]:
-    """Return the column names in a header, without the trailing empty columns that a spreadsheet leaves."""
+    """Return the column names in the text of a header line, in lower case if `fold` is set.
+
+    The trailing empty columns that a spreadsheet leaves are dropped."""
     try:
         cells = next(csv.reader([line], delimiter=separator), [])
     except csv.Error:
@@ -89,7 +95,7 @@ class TableShape:
 
 
 def read_table_header(lines: Iterator[str], kind: str, name: str, layout: Layout) -> TableShape:
-    """Read the header and any lines above it."""
+    """Read the header and any lines above it. `kind` is "csv" or "tsv", and `name` is the file's name."""
     # 1. Pass over the lines that the user skips, and over a line with which a spreadsheet names its separator.
     lines_before = sum(1 for _ in islice(lines, layout.skip))
     separators = layout.separator or SEPARATORS
@@ -127,7 +133,9 @@ def read_table_header(lines: Iterator[str], kind: str, name: str, layout: Layout
 
 
 def _check_key_value_columns(names: list[str], separator: str, name: str, line: int) -> None:
-    """Raise UsageError if the header on `line` has a column that is unknown or repeated."""
+    """Raise UsageError if one of the column `names` is unknown or repeated.
+
+    The header is on line number `line` of the file `name`."""
     wanted = [column if column in COLUMNS and names.index(column) == at else SKIPPED for at, column in enumerate(names)]
     options = f"--skip-lines {line} --columns {','.join(wanted)}{_separator_option(separator)}"
     for column in names:
@@ -162,7 +170,8 @@ def _whole_header(first: str, lines: Iterator[str], separators: str, keys: KeyCo
 def _ends_inside_quotes(header: str, separators: str, keys: KeyColumns) -> bool:
     """Return True if a cell of the header begins with a quote that is not closed."""
     separator = re.escape(_separator_of(header, separators, keys))
-    quoted_cells = re.findall(rf'(?<![^{separator}])(?:"[^"]*"?)+', header)  # at the start, or after a separator
+    # Unlike in _QUOTED_CELL, the separator is known here, so a cell starts only after it or at the header's start.
+    quoted_cells = re.findall(rf"(?:^|(?<={separator})){_QUOTED_PIECES}", header)
     return any(cell.count('"') % 2 for cell in quoted_cells)
 
 
@@ -178,15 +187,17 @@ def _separator_of(header: str, separators: str, keys: KeyColumns) -> str:
 
 
 def _keyed_table(header: str, line: int, separators: str, name: str, keys: KeyColumns) -> TableShape:
-    """Read the header, which ends on `line`, of a table whose rows become JSON objects. The names keep their case."""
+    """Read the header of a keyed table. It ends on line number `line` of the file `name`. Columns keep their case."""
     separator = _separator_of(header, separators, keys)
     names = _column_names(header, separator, fold=False)
     otherwise = "; if the header is further down: --skip-lines N; if there is none: --columns NAMES"
     _find_key_columns(keys, names, f"{name}:{line}", otherwise)
     if len(set(names)) != len(names):
-        hint = f"to rename them: --skip-lines {line} {columns_option(names)}{_separator_option(separator)}{otherwise}"
+        options = f"--skip-lines {line} {columns_option(names)}{_separator_option(separator)}"
+        hint = f"to rename them: {options}{otherwise}"
         raise UsageError(f"{name}:{line}: two columns have the same name", hint=hint)
-    return TableShape([], line, separator, names, spaced=_is_spaced(header, separator), quoted='"' in header, keys=keys)
+    spaced = _is_spaced(header, separator)
+    return TableShape([], line, separator, names, spaced=spaced, quoted='"' in header, keys=keys)
 
 
 def _find_key_columns(keys: KeyColumns, names: list[str], where: str, otherwise: str = "") -> None:
@@ -201,11 +212,18 @@ def _find_key_columns(keys: KeyColumns, names: list[str], where: str, otherwise:
 
 
 def _outlines(lines: list[str]) -> dict[int, str]:
-    """Return the first rows that are not empty, by the index of their first line, without the text of quoted cells."""
+    """Return the *outlines* of the first rows that are not empty, by the index of their first line.
+
+    An outline is a row in which each quoted cell is replaced with a placeholder. A quoted cell may contain separators
+    and line breaks, and a CSV parser can skip those only if it knows the separator. An outline has none of them, so
+    it is a single line whose columns can be counted with each possible separator.
+    """
 
     def placeholder(cell: re.Match[str]) -> str:
-        """Return "x" for a quoted cell with text, and a NUL for each of its line breaks."""
-        return "x" + "\0" * len(_LINE_END.findall(cell[0])) if cell[0].strip(' "') else ""
+        """Keep only whether the cell is empty, and how many lines it spans, which the line numbers need."""
+        if not cell[0].strip(' "'):
+            return ""
+        return _CELL_TEXT + _CELL_LINE_BREAK * len(_LINE_END.findall(cell[0]))
 
     text = _QUOTED_CELL.sub(placeholder, "".join(line[: reading.BATCH_CHARACTERS] for line in lines))
     rows = {}
@@ -213,7 +231,7 @@ def _outlines(lines: list[str]) -> dict[int, str]:
     for row in _LINE_END.split(text, TITLE_LINES_MAX)[:TITLE_LINES_MAX]:
         if row.strip(" " + SEPARATORS):
             rows[at] = row
-        at += 1 + row.count("\0")  # each stands for a line break inside a cell
+        at += 1 + row.count(_CELL_LINE_BREAK)
     return rows
 
 
@@ -224,7 +242,10 @@ def may_be_header(line: str, keys: KeyColumns) -> bool:
 
 
 def refuse_title(table: TableShape, below: list[str], name: str) -> None:
-    """Raise UsageError if the header of a table may be a title, because it lacks the separator of the rows below."""
+    """Raise UsageError if the line that was taken for the header may be a title, such as "Sales in 2024".
+
+    The sign of a title is that the lines `below` it form a table with a separator that the line itself does not use.
+    """
     rows = _outlines(below)
 
     # 1. Find the separator that splits the most rows, and give up unless it splits half of them.
@@ -236,20 +257,27 @@ def refuse_title(table: TableShape, below: list[str], name: str) -> None:
     if not widths or 2 * len(widths) < len(rows):
         return
 
-    # 2. Compare the header with the first row of the usual width.
-    counts = Counter(widths.values())
-    usual = max(counts, key=lambda width: counts[width])
-    at = next(at for at, width in widths.items() if width == usual)
-    if len(table.columns) == 1 or table.separator not in rows[at]:
-        # If the header is right after all, its separator must be one that does not split the rows.
-        absent_separator = "," if "\t" in rows[at] else "\t"
-        own = table.separator if len(table.columns) > 1 else absent_separator
-        skipped = table.lines_before + at
-        raise UsageError(
-            f"{name}:{table.lines_before}: {shown(table.columns[0])} may be a title, because line {skipped + 1} has "
-            f"{usual} columns",
-            hint=f"if it is: --skip-lines {skipped}; if it is the header: --separator {SEPARATOR_NAMES.get(own, own)}",
-        )
+    # 2. Find the first row with the most common number of columns. If there is a title, this is the real header.
+    rows_by_width = Counter(widths.values())
+    usual_width = max(rows_by_width, key=lambda width: rows_by_width[width])
+    candidate_at = next(at for at, width in widths.items() if width == usual_width)
+    candidate = rows[candidate_at]
+
+    # 3. Accept a header that has several columns, and whose separator that row uses too.
+    has_one_column = len(table.columns) == 1
+    if not has_one_column and table.separator in candidate:
+        return
+
+    # 4. Offer both readings. To keep a header of one column, the user must name a separator that the rows lack.
+    absent_separator = "," if "\t" in candidate else "\t"
+    separator = absent_separator if has_one_column else table.separator
+    skipped = table.lines_before + candidate_at
+    raise UsageError(
+        f"{name}:{table.lines_before}: {shown(table.columns[0])} may be a title, because line {skipped + 1} has "
+        f"{usual_width} columns",
+        hint=f"if it is: --skip-lines {skipped}; "
+        f"if it is the header: --separator {SEPARATOR_NAMES.get(separator, separator)}",
+    )
 
 
 def top_lines(stream: TextIO, name: str, layout: Layout) -> Iterator[str]:

@@ -250,7 +250,7 @@ def _meaning_of_quotes(table: TableShape, layout: Layout) -> _Quotes:
 def _reads_both_ways(source: list[str], cells: list[str], table: TableShape) -> bool:
     """Return True if the lines of a tab-separated row are also valid, and different, with quotes taken as text.
 
-    Doubled quotes inside a cell on one line settle it: only a writer that quotes cells produces them.
+    Doubled quotes inside a cell on one line are proof: only a writer that quotes cells produces them.
     """
     if '"' not in source[0]:
         return False

@@ -105,7 +105,7 @@ def read_parquet(raw: BinaryIO, name: str, options: ReadOptions) -> Iterator[lis
 def read_parquet_folder(folder: Folder, options: ReadOptions) -> Iterator[list[Row]]:
     """Yield the rows of all files as those of one table. A column that a file lacks is null in its rows."""
     # 1. Read the schemas of all files, and collect the columns of the whole table.
-    all_names: dict[str, None] = {}
+    all_names: dict[str, None] = {}  # an ordered set: the columns in the order of their first appearance
     index_names: set[str] = set()
     recorded: dict[str, str] = {}  # the types that pandas has recorded
     partitions: dict[str, set[str]] = {}  # the texts of each column that only the paths hold

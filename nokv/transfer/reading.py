@@ -107,7 +107,7 @@ def is_cut(text: str) -> bool:
 
 
 def located_error(name: str, line: int, kind: str, error: BaseException, text: str = "") -> UsageError:
-    """Return the error for the user, with the file, the line and a hint. `text` is that of the line, if it is known."""
+    """Return the error for the user, with the file, the line and a hint. `text` is the line's text, if it is known."""
     hint = getattr(error, "hint", "")
     what = str(error)
     if isinstance(error, RecursionError):
@@ -137,7 +137,7 @@ def check_sizes(key: bytes, value: bytes) -> None:
 
 def columns_option(names: list[str]) -> str:
     """Return the option --columns for a hint, with a number added to each name that is empty or repeated."""
-    distinct: dict[str, None] = {}
+    distinct: dict[str, None] = {}  # an ordered set
     for number, name in enumerate(names, 1):
         name = " ".join(name.replace(",", " ").split())
         while name in ("", SKIPPED) or name in distinct:

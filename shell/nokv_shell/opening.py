@@ -14,7 +14,7 @@ __all__ = ["open_target"]
 def open_target(text: str, tls_dir: str | None = None) -> Target:
     """Open the target that `text` names, in any form that `--db` takes.
 
-    The certificate is that of `tls_dir`, or else the named connection's, or else that of NOKV_TLS_DIR.
+    The certificate comes from `tls_dir`, or else from the named connection, or else from NOKV_TLS_DIR.
     """
     kind, address, named_tls_dir = resolve_target(text)
     target: Target

@@ -349,7 +349,7 @@ class MigrationRun:
                 raise error
 
     def _describe(self, source: Source | None) -> LocalCluster:
-        """Write cluster.json, unless that of an earlier run still holds, and return the cluster."""
+        """Write cluster.json, unless an earlier run's file is still valid, and return the cluster."""
         if source is not None:
             if self.cluster is not None:  # It describes a store that has never served, or was rolled back.
                 with _alone_in(self.cluster):

@@ -162,7 +162,7 @@ def _choose_id(
 
 
 def _stopped_seed(state: ClusterState, destination: Destination) -> int | None:
-    """Return the store's id if all that the cluster has is an unchanged seed on a store that does not answer."""
+    """Return the store's id if the cluster consists only of an unchanged seed on a store that does not answer."""
     if len(state.routes) != 1:
         return None
     region = state.routes[0].region
