@@ -1,4 +1,6 @@
-/* The thread of prefault.pyx and what it shares with the writer. No function here takes the GIL. */
+/* The thread of prefault.pyx and what it shares with the writer. No function here takes the GIL.
+ *
+ * The thread populates the pages of the mapped log ahead of the writer, so that the writer's stores cause no page faults. */
 #ifndef NOKV_AHEAD_H
 #define NOKV_AHEAD_H
 #include <pthread.h>
@@ -11,8 +13,8 @@ typedef struct nokv_ahead_map {
     unsigned char* base;                /* NULL if there is no mapping */
     uint64_t capacity;
     uint64_t ready;                     /* the pages before this offset are populated */
-    const uint64_t* end;                /* stored by the writer and loaded by the thread */
-    uint64_t* due;                      /* stored by both */
+    const uint64_t* end;                /* the offset up to which the writer has written; only the writer stores it */
+    uint64_t* due;                      /* the writer wakes the thread when it passes this offset; both store it */
 } nokv_ahead_map;
 
 typedef struct nokv_ahead {
@@ -25,7 +27,7 @@ typedef struct nokv_ahead {
     pthread_mutex_t post;
     /* The writer leaves its next mapping here, because it must not wait until a piece of work is done. */
     nokv_ahead_map next;
-    int posted;
+    int posted;                         /* `next` holds a mapping that has not yet become `map` */
     uint64_t before;                    /* bytes written to the earlier mappings */
 
     pthread_t thread;
@@ -40,6 +42,7 @@ typedef struct nokv_ahead {
 #define nokv_set(place, value) __atomic_store_n(place, value, __ATOMIC_RELEASE)
 #define nokv_add(place, value) ((void)__atomic_add_fetch(place, value, __ATOMIC_ACQ_REL))
 
+/* Return 1 if the thread exists in this process. */
 static inline int nokv_ahead_lives(const nokv_ahead* a) { return a->pid != 0 && a->pid == getpid(); }
 
 /* Start the thread. Return 0 if that fails. */
@@ -63,6 +66,7 @@ static inline int nokv_ahead_start(nokv_ahead* a, void* (*run)(void*)) {
     return 1;
 }
 
+/* Sleep until nokv_ahead_wake is called. The loop retries after a signal. */
 static inline void nokv_ahead_wait(nokv_ahead* a) { while (sem_wait(&a->wakes) != 0) {} }
 static inline void nokv_ahead_wake(nokv_ahead* a) { (void)sem_post(&a->wakes); }
 
@@ -74,6 +78,7 @@ static inline void nokv_ahead_enter(nokv_ahead* a) {
     nokv_add(&a->entering, -1);
 }
 static inline int nokv_ahead_try(nokv_ahead* a) { return pthread_mutex_trylock(&a->lock) == 0; }
+/* Take `lock` on the prefault thread, after letting the waiting threads go first. */
 static inline void nokv_ahead_reenter(nokv_ahead* a) {
     while (nokv_get(&a->entering)) sched_yield();
     pthread_mutex_lock(&a->lock);
@@ -116,6 +121,7 @@ static inline uint64_t nokv_ahead_written(nokv_ahead* a) {
 static inline void nokv_ahead_drop(nokv_ahead* a, const unsigned char* base) {
     int in_use;
     pthread_mutex_lock(&a->post);
+    /* A mapping that is only posted can be withdrawn without waiting. */
     if (a->posted && a->next.base == base) {
         a->before += nokv_get(a->next.end);
         nokv_set(&a->posted, 0);

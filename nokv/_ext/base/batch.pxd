@@ -74,10 +74,13 @@ cdef class WriteBatch:
     cdef int grow(self, size_t capacity) except -1
     cdef int add(self, int kind, int family, bytes key, bytes value) except -1
 
+# Return the smallest key above all keys with this prefix, or None if there is none.
 cdef bytes successor(bytes prefix)
 cdef tuple prefix_bounds(object start, object end, object prefix)
+# Return the family || user key at which a range ends. An `end` of None stands for the end of the family.
 cdef bytes range_end(int family, object end)
 cdef bytes as_bytes(object value, str what)
 cdef int check_sizes(bytes key, Py_ssize_t value_size) except -1
+# Return the Unix millisecond at which a value expires that is put at `now_ms` and lives for `ttl` milliseconds.
 cdef uint64_t expiry_of(object ttl, object now_ms) except 0
 cdef bytes with_expiry(uint64_t expiry, bytes value)

@@ -6,7 +6,9 @@
  * thread may call these functions.
  *
  * nokv_crc32c(0, a) is the checksum of a, and nokv_crc32c(nokv_crc32c(0, a), b) is that of a followed by b.
- * nokv_crc32c_copy also copies the bytes. It reads each of them once, so the checksum is that of the copy. */
+ * nokv_crc32c_copy also copies the bytes. It reads each of them once, so the checksum is that of the copy.
+ *
+ * The "register" is the running state of the computation, which is the complement of the checksum so far. */
 #ifndef NOKV_CRC32C_H
 #define NOKV_CRC32C_H
 
@@ -15,6 +17,7 @@
 #include <string.h>
 #include "platform.h"
 
+/* tables[k][b] is the register after the byte b and then k zero bytes, starting from 0. */
 static uint32_t nokv_crc32c_tables[8][256];
 
 static uint64_t nokv_crc32c_load64(const uint8_t *p) { /* little-endian, any alignment */
@@ -68,17 +71,23 @@ NOKV_CRC32C_TARGET static inline __m128i nokv_crc32c_advance(uint64_t crc, size_
 NOKV_CRC32C_TARGET static inline uint64_t nokv_crc32c_joined(uint64_t a, const uint8_t *p, size_t n) {
     size_t words = n / 24, stream_size = 8 * words, extra = n % 24, bits = 8 * (extra % 8);
     uint64_t b = 0, c = 0, word;
+    /* 1. Take the first 0 to 7 bytes, by shifting them to the top of a word. The shift has two parts, because its
+     * total is 64 bits if there are none. The part of the register that these bytes do not reach is only shifted
+     * down. */
     memcpy(&word, p, 8);
     a = _mm_crc32_u64(0, (a ^ word) << 1 << (63 - bits)) ^ a >> bits; /* leading zeros leave a register of 0 as it is */
     p += extra % 8;
+    /* 2. Take up to two whole words. Each mask is all ones if its word is needed, and otherwise leaves `a` as it is. */
     a ^= (a ^ nokv_crc32c_8(a, p)) & (0 - (uint64_t)(extra >= 8));
     a ^= (a ^ nokv_crc32c_8(a, p + 8)) & (0 - (uint64_t)(extra >= 16));
     p += extra / 8 * 8;
     for (const uint8_t *end = p + stream_size; p < end; p += 8) {
+        /* 3. Run the three streams side by side. */
         a = nokv_crc32c_8(a, p);
         b = nokv_crc32c_8(b, p + stream_size);
         c = nokv_crc32c_8(c, p + 2 * stream_size);
     }
+    /* 4. Advance `a` over two streams and `b` over one, and add all three. */
     word = (uint64_t)_mm_cvtsi128_si64(_mm_xor_si128(nokv_crc32c_advance(a, 2 * words), nokv_crc32c_advance(b, words)));
     return _mm_crc32_u64(0, word) ^ c;
 }
@@ -149,10 +158,12 @@ static int nokv_crc32c_cpu_has_it(void) {
 enum { NOKV_CRC32C_LONG = 1344, NOKV_CRC32C_SHORT = 256 };
 static uint32_t nokv_crc32c_over_long[4][256], nokv_crc32c_over_short[4][256];
 
+/* Return the register `crc` after as many zero bytes as the table `t` was built for. */
 static inline uint32_t nokv_crc32c_over(const uint32_t (*t)[256], uint32_t crc) {
     return t[0][crc & 255] ^ t[1][(crc >> 8) & 255] ^ t[2][(crc >> 16) & 255] ^ t[3][crc >> 24];
 }
 
+/* Build that table for `stream_size` bytes. Only single bits are computed; every other entry is a sum of those. */
 NOKV_CRC32C_TARGET static void nokv_crc32c_streams(uint32_t (*t)[256], size_t stream_size) {
     static const uint8_t zeros[8];
     for (int bit = 0; bit < 32; bit++) {
@@ -163,6 +174,7 @@ NOKV_CRC32C_TARGET static void nokv_crc32c_streams(uint32_t (*t)[256], size_t st
     }
 }
 
+/* Return the register after three consecutive streams. `t` is the table for their size. */
 NOKV_CRC32C_TARGET static inline uint64_t nokv_crc32c_three(uint64_t crc, const uint8_t *p, size_t stream_size, const uint32_t (*t)[256]) {
     uint64_t b = 0, c = 0;
     for (const uint8_t *end = p + stream_size; p < end; p += 8) {
@@ -173,6 +185,8 @@ NOKV_CRC32C_TARGET static inline uint64_t nokv_crc32c_three(uint64_t crc, const 
     return nokv_crc32c_over(t, nokv_crc32c_over(t, (uint32_t)crc) ^ (uint32_t)b) ^ c;
 }
 
+/* Return the checksum, using the CPU's instructions. Each method takes what it can, and leaves the rest to the next:
+ * folding, long streams, short streams, streams joined by multiplication, and finally single words and bytes. */
 NOKV_CRC32C_TARGET static uint32_t nokv_crc32c_cpu(uint32_t crc, const uint8_t *p, size_t n) {
     uint64_t c = (uint32_t)~crc;
 #if defined(NOKV_CRC32C_WORDS_MAX)
@@ -209,6 +223,7 @@ static uint32_t nokv_crc32c_copy(uint32_t crc, uint8_t *out, const uint8_t *p, s
     return nokv_crc32c(crc, memcpy(out, p, n), n);
 }
 
+/* Build the tables, and choose the fastest method that this CPU has. */
 __attribute__((constructor)) static void nokv_crc32c_start(void) {
     for (uint32_t i = 0; i < 256; i++) {
         uint32_t crc = i;

@@ -3,6 +3,9 @@
 It is a blocked Bloom filter, as in RocksDB: each key sets six bits in one line of 64 bytes, so a test costs one cache miss. The
 high half of the hash chooses the line. A multiplication mixes the hash again, and its top 54 bits give six positions of nine
 bits each. The hash and these rules are part of the table format, so their constants never change.
+
+`(hash >> 32) * lines >> 32` scales the high half to a number below `lines` without a division. The long hexadecimal constants
+are odd multipliers that spread each bit over the higher ones, and the right shifts after them fold the high bits back down.
 """
 
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
@@ -34,6 +37,7 @@ cdef inline uint64_t key_hash(uint8_t family, const uint8_t* key, size_t n) noex
     if n < 8:
         for at in range(n):
             word |= <uint64_t>key[at] << (8 * at + 8)
+        # Seven bytes and the family make a full word, which is followed by an empty last one.
         return _finish(_mix(h, word), 0) if n == 7 else _finish(h, word)
     h = _mix(h, word | get_fixed64(key) << 8)
     at = 7                              # the family took the first byte of that word
@@ -55,6 +59,7 @@ cdef inline uint64_t filter_lines(size_t keys, int bits) noexcept nogil:
 
 cdef inline uint32_t _probe(uint64_t mixed, int i) noexcept nogil:
     """Return the position of a key's i-th bit among the 512 of its line."""
+    # Skip the low 10 bits, which are the least well mixed, and take the i-th field of 9 bits.
     return <uint32_t>(mixed >> (10 + 9 * i)) & 511
 
 cdef inline void filter_enter(uint8_t* filter, uint64_t lines, const uint64_t* hashes, size_t n) noexcept nogil:

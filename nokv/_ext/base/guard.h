@@ -1,4 +1,7 @@
-/* The SIGBUS handler, and the record of mapped pages that the disk could not read or write. See guard.pyx. */
+/* The SIGBUS handler, and the record of mapped pages that the disk could not read or write. See guard.pyx.
+ *
+ * Touching such a page would end the process. The handler maps a page of zeros in its place and records the page as "lost".
+ * Code that has used a mapping asks afterwards whether its bytes were lost, and raises an ordinary error if so. */
 #ifndef NOKV_GUARD_H
 #define NOKV_GUARD_H
 #include <errno.h>
@@ -54,6 +57,7 @@ static void nokv_note_lost(nokv_guarded* map, uintptr_t start, uintptr_t end) {
     int i, best = -1;
     for (i = 0; i < map->lost_count; i++) {
         range = &map->lost[i];
+        /* The gap between the two ranges, or 0 if they touch or overlap. */
         distance = start > range->end ? start - range->end : range->start > end ? range->start - end : 0;
         if (distance < nearest) {
             nearest = distance;
@@ -104,10 +108,11 @@ static int nokv_replace_page(uintptr_t address) {
     return fresh != MAP_FAILED;
 }
 
-/* Each level has its own handler function. A foreign handler that chains to its predecessor therefore reaches exactly
- * the level that it replaced, and no handler is called twice. */
-static struct sigaction nokv_before[NOKV_LEVELS];
-static int nokv_levels;
+/* A "level" is one installation of our handler, in front of one earlier action. Each level has its own handler function.
+ * A foreign handler that chains to its predecessor therefore reaches exactly the level that it replaced, and no handler is
+ * called twice. */
+static struct sigaction nokv_before[NOKV_LEVELS];   /* by level: the action that our handler replaced */
+static int nokv_levels;                             /* the number of levels in use */
 
 /* Handle a fault in a guarded mapping, and pass any other SIGBUS on as if we were not installed. `sent` means that a
  * process has sent the signal. Unlike a fault, such a signal does not repeat when the handler returns. */
@@ -118,6 +123,8 @@ static void nokv_on_bus(int level, int number, siginfo_t* info, void* context) {
         errno = saved;
         return;
     }
+    /* Call the earlier handler if there is one. Otherwise end the process, unless a sent signal was being ignored. A
+     * fault cannot be ignored. */
     if (before->sa_flags & SA_SIGINFO) before->sa_sigaction(number, info, context);
     else if (before->sa_handler != SIG_DFL && before->sa_handler != SIG_IGN) before->sa_handler(number);
     else if (!sent || before->sa_handler == SIG_DFL) {
@@ -147,11 +154,14 @@ static void nokv_guard_install(void) {
     struct sigaction now, ours;
     int i, level = nokv_levels;
     if (sigaction(SIGBUS, NULL, &now) != 0) return;
+
+    /* Do nothing if one of ours is in front. Otherwise reuse the level that replaced the same action before, or take
+     * a new one. */
     for (i = 0; i < nokv_levels; i++) {
         if (now.sa_flags & SA_SIGINFO && now.sa_sigaction == nokv_handlers[i]) return;
         if (level == nokv_levels && nokv_same_handler(&now, &nokv_before[i])) level = i;
     }
-    if (level == NOKV_LEVELS) return;
+    if (level == NOKV_LEVELS) return;   /* all levels are taken, so the foreign handler stays in front */
     nokv_before[level] = now;
     if (level == nokv_levels) nokv_levels++;
     memset(&ours, 0, sizeof ours);

@@ -81,10 +81,13 @@ static inline uint8_t *nokv_lz4_put_sequence(uint8_t *out, const uint8_t *limit,
 /* Compress `source` into `target` and return the size. Return 0 if the input is empty or the result exceeds `room`. */
 static size_t nokv_lz4_compress(const uint8_t *source, size_t size, uint8_t *target, size_t room) {
     uint16_t table[1 << NOKV_LZ4_HASH_BITS];        /* by hash: the low 16 bits of the position where it was last seen */
+    /* `at` is the position being tried. The bytes from `done` to `at` have found no match, and will become literals. */
     const uint8_t *at = source, *done = source, *end = source + size;
     uint8_t *out = target;
     const uint8_t *limit = target + room;
-    int ignored = size < NOKV_LZ4_LONG_INPUT ? 24 : 8, bits = 10;       /* a match has at least 5 or 7 bytes */
+    /* Hashes and comparisons load 8 bytes and shift out `ignored` bits, so 24 means matches of at least 5 bytes, and
+     * 8 of at least 7. A short input uses only 2 ** bits entries of the table, which leaves less to clear. */
+    int ignored = size < NOKV_LZ4_LONG_INPUT ? 24 : 8, bits = 10;
     if (size == 0) return 0;
     while (bits < NOKV_LZ4_HASH_BITS && (size_t)1 << bits < size) bits++;
     memset(table, 0, sizeof *table << bits);
@@ -93,12 +96,14 @@ static size_t nokv_lz4_compress(const uint8_t *source, size_t size, uint8_t *tar
         size_t misses = 0;
         at++;
         while (at <= last_start) {
+            /* The candidate `from` is the last position that had the same hash. */
             uint16_t *seen = &table[nokv_lz4_hash(at, ignored, bits)];
             size_t distance = (uint16_t)(at - source - *seen), length;
             const uint8_t *from = at - distance;
             *seen = (uint16_t)(at - source);
+            /* Reject it if it is this position itself, or differs within the minimum match length. */
             if (distance == 0 || (nokv_lz4_load(from) ^ nokv_lz4_load(at)) << ignored) {
-                size_t step = 1 + (misses++ >> 6);      /* move faster through bytes that do not compress */
+                size_t step = 1 + (misses++ >> 6);      /* one byte longer per 64 misses in a row, in data that does not compress */
                 if (step > (size_t)(last_start - at)) break;
                 at += step;
                 continue;
@@ -164,7 +169,10 @@ static int nokv_lz4_decompress(const uint8_t *source, size_t size, uint8_t *targ
         size_t count = token >> 4, length = token & 15, distance;
         if (__builtin_expect(count < NOKV_LZ4_MORE && end - at >= 18 && limit - out >= 16 + NOKV_LZ4_STRIDE, 1)) {
             /* The fast path has few literals and is far from both ends. `more` is the match's first further length
-             * byte, or 0 if it has none. If the whole match fits into one stride, the sequence is finished here. */
+             * byte, or 0 if it has none. If the whole match fits into one stride, the sequence is finished here.
+             *
+             * It reads at most 14 literals, 2 bytes of distance and that length byte, which 18 bytes of input cover. It
+             * writes at most 14 literals, as one move of 16, and then one stride. */
             size_t goes_on = length == NOKV_LZ4_MORE, more = at[count + 2] & -goes_on;
             memcpy(out, at, 16);
             at += count;
@@ -178,13 +186,15 @@ static int nokv_lz4_decompress(const uint8_t *source, size_t size, uint8_t *targ
                 continue;
             }
         } else {
+            /* Many literals, or near an end: check each length. A copy of 32 bytes is used where both buffers have
+             * room. */
             if (count == NOKV_LZ4_MORE && !nokv_lz4_more_length(&at, end, raw_size, &count)) return 0;
             if (count > (size_t)(end - at) || count > (size_t)(limit - out)) return 0;
             if (count <= 32 && end - at >= 32 && limit - out >= 32) memcpy(out, at, 32);
             else memcpy(out, at, count);
             at += count;
             out += count;
-            if (at == end) return out == limit;
+            if (at == end) return out == limit;         /* the last sequence has no match */
             if (end - at < 2) return 0;
             distance = at[0] | (size_t)at[1] << 8;
         }
@@ -196,6 +206,6 @@ static int nokv_lz4_decompress(const uint8_t *source, size_t size, uint8_t *targ
         if (length > (size_t)(limit - out)) return 0;
         out = nokv_lz4_copy_match(out, limit, distance, length);
     }
-    return 0;
+    return 0;                           /* the block is empty, or ends with a match */
 }
 #endif

@@ -5,6 +5,9 @@ whose time is `now_ms` or later. A put into the run cuts it, and deletes leave i
 entry is removed because of one. Code that must see deletes (flushes, compactions and a commit's conflict check) walks
 the entries as they are.
 
+A *passage* is one stretch of entries without a value that a reader crosses. It may become a run when it ends. A *watch* notes
+the puts that happen meanwhile, so that no run is recorded over a key that has just got a value.
+
 The GIL guards everything here, including the work that puts do.
 """
 
@@ -28,7 +31,7 @@ cdef struct TombstoneRun:           # the keys `first` and `end` follow this str
     uint32_t end_size
 
 cdef struct Watch:                  # records the puts that happen while a reader is finding runs
-    Watch* following
+    Watch* following                # the next one in SkipCache.watches
     const uint8_t* lower            # puts below this key are ignored
     size_t lower_size
     bint broken                     # there was no memory for `key`
@@ -38,7 +41,7 @@ cdef struct Watch:                  # records the puts that happen while a reade
 cdef struct SkipCache:
     int references                  # memtables, views and watches share a cache
     bint eager                      # there are runs or watches, so puts must check them
-    int count
+    int count                       # the number of runs
     int credit                      # how many more runs puts may cut in two; readers earn credit by walking entries
     uint64_t age                    # the priority of the run that was evicted last
     TombstoneRun** runs             # disjoint, in key order

@@ -7,6 +7,8 @@
  *     0xC0-0xFE, distance     a copy of first - 0xC0 + 5 bytes of the output, `distance` (2 bytes) back
  *     0xFF, distance, length  the same with a length of 2 bytes
  *
+ * A buffer "needs slack" if NOKV_SLACK bytes after its end must be accessible, because moves have a fixed size.
+ *
  * Decoding a symbol is one 16-byte move, and the loads of consecutive symbols do not depend on each other. That makes
  * it several times faster than LZ4 or zstd with a dictionary. The idea of a static symbol table comes from FSST (Boncz,
  * Neumann and Leis, 2020). No function here needs the GIL. */
@@ -302,10 +304,13 @@ static int nokv_find_frequent(const uint8_t* sample, size_t size, uint8_t* longe
         size_t kept = 0;
         memset(counters, 0, (size_t)1 << bits);
         for (size_t i = 0; i < count; i++) {
+            /* Count the strings of this length. A counter stops at NOKV_FREQUENT, so it cannot overflow. */
             uint8_t* counter = &counters[nokv_string_hash(sample + active[i], length) >> (64 - bits)];
             *counter += *counter < NOKV_FREQUENT;
         }
         for (size_t i = 0; i < count; i++) {
+            /* If the string is rare, the previous length is final. A position stays active only if its string can still
+             * grow. */
             uint32_t at = active[i];
             int frequent = counters[nokv_string_hash(sample + at, length) >> (64 - bits)] == NOKV_FREQUENT;
             longest[at] = frequent ? longest[at] : (uint8_t)(length == NOKV_SYMBOL_MIN ? 0 : length - 1);
@@ -421,6 +426,7 @@ static void nokv_select(nokv_candidates* all, nokv_symbols* symbols, uint16_t* b
  * The sample has at most 16 MiB and needs slack. ends[i] is where its i-th value ends. */
 static nokv_symbols* nokv_train(const uint8_t* sample, const uint32_t* ends, size_t values) {
     size_t size = values ? ends[values - 1] : 0;
+    /* 1. Allocate. The hash table has at least 2 ** 4 slots, and is never more than four fifths full. */
     nokv_candidates all = {NULL, NULL, 0, (uint32_t)(size / NOKV_SYMBOL_MIN + 1), 4};
     while ((size_t)1 << all.bits < all.count_max + all.count_max / 4 + 1) all.bits++;
     all.items = (nokv_candidate*)malloc(all.count_max * sizeof *all.items);
@@ -429,9 +435,14 @@ static nokv_symbols* nokv_train(const uint8_t* sample, const uint32_t* ends, siz
     nokv_packer* packer = (nokv_packer*)malloc(sizeof *packer);
     nokv_symbols* symbols = (nokv_symbols*)malloc(sizeof *symbols + NOKV_SYMBOLS_MAX * sizeof(nokv_symbol));
     int ok = all.items != NULL && all.slots != NULL && longest != NULL && packer != NULL && symbols != NULL;
+
+    /* 2. Limit the string at each position to the end of its value. */
     for (size_t value = 0, at = 0; ok && value < values; value++)
         for (; at < ends[value]; at++)
             longest[at] = (uint8_t)(ends[value] - at < NOKV_SYMBOL_MAX ? ends[value] - at : NOKV_SYMBOL_MAX);
+
+    /* 3. Find the frequent strings and run the rounds. A candidate needs three uses in the first round, and two
+     * later. The packer's `first` serves as scratch space, because each round rebuilds it. */
     if (ok && nokv_find_frequent(sample, size, longest)) {
         symbols->count = 0;
         for (int round = 0; round < NOKV_TRAINING_ROUNDS; round++) {

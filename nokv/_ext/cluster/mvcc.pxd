@@ -1,4 +1,8 @@
-"""Keys, write records and lock records of the MVCC families (docs/internals/formats/mvcc.md)."""
+"""Keys, write records and lock records of the MVCC families (docs/internals/formats/mvcc.md).
+
+A key is encoded in groups of KEY_GROUP bytes, so that a timestamp can follow it without changing the order of keys. A write
+record says what one transaction did to a key. Check its bytes with `is_write_record` before reading its fields.
+"""
 
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
 
@@ -7,14 +11,14 @@ cdef enum:
     TIMESTAMP_BYTES = 8
     LOGICAL_BITS = 18                   # as in nokv/timestamps.py
     RECORD_VERSION = 1
-    WRITE_PUT = 1
+    WRITE_PUT = 1                       # the kinds of a write record
     WRITE_DELETE = 2
     WRITE_ROLLBACK = 3
     WRITE_LOCK = 4
     # flags of a write record
-    WRITE_INLINE = 1
-    WRITE_EXPIRES = 2
-    WRITE_COUNTED = 4
+    WRITE_INLINE = 1                    # the record holds the value itself
+    WRITE_EXPIRES = 2                   # it has an expiry time (8 bytes)
+    WRITE_COUNTED = 4                   # it has the key's version (8 bytes)
     WRITE_FLAGS_KNOWN = 7
     # A write record begins with a byte for the version and the kind, a byte of flags, and the start_ts. The expiry time,
     # the key's version and the value follow if their flags are set.
@@ -22,9 +26,11 @@ cdef enum:
     SHORT_VALUE_BYTES_MAX = 1024
 
 cdef inline size_t encoded_size(size_t size) noexcept nogil:
+    """Return the size of an encoded key. The last group is never full, so a multiple of KEY_GROUP gets an empty one."""
     return (size // KEY_GROUP + 1) * (KEY_GROUP + 1)
 
 cdef inline int write_kind(const uint8_t* record) noexcept nogil:
+    """Return the kind, which is the low four bits of the first byte. The high four are RECORD_VERSION."""
     return record[0] & 15
 
 cdef inline bint write_is_inline(const uint8_t* record) noexcept nogil:
@@ -38,6 +44,7 @@ cdef inline size_t write_header_size(const uint8_t* record) noexcept nogil:
     return WRITE_HEADER_BYTES + (8 if flags & WRITE_EXPIRES else 0) + (8 if flags & WRITE_COUNTED else 0)
 
 cdef inline bint is_write_record(const uint8_t* record, size_t size) noexcept nogil:
+    """Return True if the version, the flags and the kind are known, and only an inline value follows the header."""
     cdef size_t header
     if size < WRITE_HEADER_BYTES or (record[0] >> 4) != RECORD_VERSION or record[1] > WRITE_FLAGS_KNOWN:
         return False

@@ -7,6 +7,13 @@ A node is one allocation in the arena. A Node* points into its middle, so the st
 Each further version of the key is an allocation of its own:
 
     pointer to the next older entry | Entry | value
+
+A new key is either *linked* into the skiplist at once, or stays *pending*: it is then only in the hash index and in the list
+`Table.pending`. To *settle* a table is to sort its pending keys and link them, which is done when a reader needs the key order.
+
+The word "head" has two meanings. `Table.head` is the sentinel node at which the skiplist begins. The *head of a key*
+(`Order.heads`, `SortItem.head`) is a number: eight bytes of the key, taken after the prefix that the keys being compared share,
+and read as big-endian. Heads sort like their keys, so most comparisons need not load a node.
 """
 
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
@@ -37,7 +44,7 @@ cdef extern from *:
 cdef enum:
     HEIGHT_MAX = 12                 # each level has a quarter of the nodes of the one below, so this suits 4 ** 12 keys
     RECENT = 1024                   # the number of recent writes whose nodes are remembered; a power of two
-    PIECES_MAX = 64                 # never reached, because each piece is at least twice as large as the next
+    PIECES_MAX = 64                 # the room in Table.pieces; their sizes at least double, so it is never used up
     KEY_BITS = 17                   # fields of Entry.shape: the size of the key before the value (0 without a key),
     HEIGHT_BITS = 4                 # the node's height (0 for later entries),
     SLACK_MAX = 2047                # and the unused room after the value, in units of 8 bytes, up to this maximum
@@ -57,23 +64,26 @@ cdef enum:
     ORDER_LEVEL = 2                 # one node in sixteen reaches this level
     ORDER_PREFIX = 64               # maximum size of the common prefix that an Order leaves out of its heads
 
-cdef struct Order:                  # a sorted sample of the linked nodes, where searches begin; `count` heads, then their nodes
-    Order* older                    # kept as long as the table, because readers use it without a lock
+# An Order is a shortcut into the skiplist: a sorted array of the nodes that reached ORDER_LEVEL when it was built. A search
+# bisects the array instead of walking the upper levels. Nodes that were linked later are missing from it, which makes a search
+# longer but not wrong. One allocation holds the struct, `heads` and `nodes`.
+cdef struct Order:
+    Order* older                    # the Order that this one replaced, kept because readers use it without a lock
     uint64_t size                   # total size in bytes
-    uint64_t made                   # the number of linked nodes when it was built
-    uint64_t count
-    uint64_t* heads                 # the eight bytes of each key after the common prefix, as a big-endian number
-    Node** nodes
-    size_t common
-    uint8_t[ORDER_PREFIX] prefix    # the common prefix
+    uint64_t made                   # how many nodes were linked when it was built; half as many more cause a rebuild
+    uint64_t count                  # the length of both arrays
+    uint64_t* heads                 # heads[i] is the head of the key of nodes[i]
+    Node** nodes                    # in key order
+    size_t common                   # the length of `prefix`
+    uint8_t[ORDER_PREFIX] prefix    # the bytes with which the keys of all of `nodes` begin
 
 cdef struct Table:                  # everything a cursor needs, without a Python object
-    Node* head                      # a sentinel with all levels and an empty key
+    Node* head                      # the sentinel before the first node; it has all levels and an empty key
     Node* tails[HEIGHT_MAX]         # last node of each level: ascending keys are appended without a search
     int height                      # the number of levels in use
-    Order* order                    # or NULL
+    Order* order                    # the newest Order, or NULL if none has been built
     uint64_t rng                    # the state of the generator of heights
-    uint64_t* slots                 # open addressing: 16 bits of hash, 48 bits of Node*
+    uint64_t* slots                 # the hash index, with open addressing: 16 bits of hash, 48 bits of Node*
     uint64_t slot_count             # a power of two
     uint64_t nodes                  # the number of keys, linked or pending
     uint64_t entries                # the number of versions that are still in a chain
@@ -89,17 +99,30 @@ cdef struct Table:                  # everything a cursor needs, without a Pytho
     uint64_t largest_sequence
     Node* pending                   # keys that are in the hash index but not yet in the skiplist, newest first
     uint64_t pending_count
-    RangeList* pieces[PIECES_MAX]   # range deletes; each list is at least twice as long as the one after it
+
+    # The range deletes. A RangeList cannot be changed, and rebuilding a single one for each new range would take
+    # quadratic time. So they are kept in several lists, the pieces, each at least twice as long as the next. A new
+    # range is merged only with the shortest ones, and a lookup searches them all.
+    RangeList* pieces[PIECES_MAX]
     int piece_count
     uint64_t range_deletes          # the number ever added
     Node** recent                   # the node that sequence s wrote, at s % RECENT; NULL for none or a range delete
-    SkipCache* runs                 # the tombstone skip cache, which puts invalidate; NULL before the first reader
-    SnapshotList* held              # the snapshot list, or NULL if it is unknown
-    bint settling                   # a thread is linking keys into the skiplist
-    pthread_mutex_t settled         # held by that thread
 
-cdef struct SortItem:
-    uint64_t head                   # eight bytes of the key, from where the keys begin to differ, as a big-endian number
+    # The tombstone skip cache. It remembers runs, which are key ranges in which a reader found no value, so that later readers
+    # can jump over them. A put must cut the run that contains its key. NULL before the first reader.
+    SkipCache* runs
+    # The sequences that snapshots and other readers hold. A write may drop an overwritten version only if none of them sees
+    # it. NULL if they are unknown, and a write then assumes that one does.
+    SnapshotList* held
+
+    # `settling` is set while a thread sorts or links the pending keys without the GIL. The writer then leaves every new key
+    # pending, so only that thread changes links. The thread also holds the mutex `settled`, which guards no data: other
+    # threads lock and unlock it only to sleep until the work is done.
+    bint settling
+    pthread_mutex_t settled
+
+cdef struct SortItem:               # a pending node while it is being sorted
+    uint64_t head                   # the head of its key, after the prefix that all keys of this sort share
     Node* node
 
 # -- nodes ------------------------------------------------------------------------------------------------------------
@@ -167,8 +190,12 @@ cdef inline void link_node(Table* t, Node* node, Node** before) noexcept nogil:
 # Build a new Order for `linked` nodes if one is due and there is memory. Only the linking thread may call this.
 cdef void renew_order(Table* t, uint64_t linked) noexcept nogil
 
-# skiplist.pyx documents these four.
+# These two sort the `count` pending nodes from `latest` on, in `items`, which has room for twice as many. settle_nodes then
+# links them, and sort_nodes returns them.
 cdef void settle_nodes(Table* t, Node* latest, uint64_t count, SortItem* items) noexcept nogil
 cdef SortItem* sort_nodes(Node* latest, uint64_t count, SortItem* items) noexcept nogil
+
+# These return NULL if memory runs out. The first cursor follows the links. The second walks `nodes`, a sorted array of
+# all nodes, and takes ownership of it.
 cdef Cursor* new_cursor(Table* t) noexcept nogil
 cdef Cursor* new_flush_cursor(Table* t, Node** nodes, uint64_t count) noexcept nogil

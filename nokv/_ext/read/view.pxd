@@ -25,7 +25,7 @@ cdef class View:
     cdef readonly MemTable mem
     cdef readonly tuple immutables      # of MemTable, newest first
     cdef readonly Version version
-    cdef SkipCache* runs                # the tombstone skip cache
+    cdef SkipCache* runs                # the tombstone skip cache: key ranges in which readers found no value
     cdef bint frozen                    # all of its readers read at one sequence, and no write goes through it
     cdef Walker* idle                   # left by a finished scan, so that most scans create no cursors; may be NULL
     cdef void give_back(self, Walker* walker) noexcept
@@ -54,15 +54,20 @@ cdef class Store:
     cdef list read_many(self, uint8_t family, object keys, uint64_t sequence, uint64_t now_ms)
     cdef uint64_t now_ms(self) except? 0
     cdef uint64_t now_ms_at(self, uint64_t sequence) except? 0
+    # Return the time at which a new view judges expiry, or 0 if no value can expire.
     cdef uint64_t view_time(self) except? 0
     cdef object user_value(self, View view, int kind, const Slice* value)
+    # Keep the versions that a reader at `sequence` sees, until `let_go` is called with the same sequence.
     cdef int hold(self, uint64_t sequence) except -1
     cdef void let_go(self, uint64_t sequence) noexcept
     cdef int pin_read_time(self, uint64_t now_ms) except -1
     cdef void unpin_read_time(self, uint64_t now_ms) noexcept
     # Return a walker for a reader at `sequence`. The caller returns it with View.give_back.
     cdef Walker* take_walker(self, View view, uint64_t sequence) except NULL
+    # A raw cursor merges all entries of the view. `hide` wraps it in a cursor that applies the range deletes, and
+    # `open_cursor` does both.
     cdef Cursor* open_cursor(self, View view, uint64_t sequence, bint cached=*) except NULL
     cdef Cursor* hide(self, View view, Cursor* inner, uint64_t sequence) except NULL
     cdef Cursor* open_raw_cursor(self, View view, bint cached=*) except NULL
+    # Return True if a range delete after the sequence `after` overlaps lower <= key < upper. `upper` may be NULL.
     cdef bint range_written(self, View view, Slice lower, const Slice* upper, uint64_t after) except *

@@ -154,9 +154,9 @@ static void msgpack_read(PackedInput* in, int depth) {
     int tag = (int)take_number(in, 1);
     if (depth > UNPACK_DEPTH_MAX) luaL_error(L, "Input is nested too deeply.");
     luaL_checkstack(L, 4, "too many return values at once; use unpack_one or unpack_limit instead.");
-    if (tag < FIXMAP || tag >= NEGATIVE_FIXINT) {
+    if (tag < FIXMAP || tag >= NEGATIVE_FIXINT) {       /* a small integer, which is the tag itself */
         lua_pushnumber(L, (int8_t)tag);
-    } else if (tag < FIXSTR || tag >= ARRAY16) {
+    } else if (tag < FIXSTR || tag >= ARRAY16) {        /* a map or an array */
         int is_map = tag < FIXARRAY || tag >= MAP16, is_long = tag == ARRAY32 || tag == MAP32;
         uint64_t count = tag < FIXSTR ? (uint64_t)(tag & FIX_ITEMS_MAX) : take_number(in, is_long ? 4 : 2);
         lua_createtable(L, 0, 0);
@@ -166,9 +166,9 @@ static void msgpack_read(PackedInput* in, int depth) {
             msgpack_read(in, depth + 1);
             lua_rawset(L, -3);
         }
-    } else if (tag < PACKED_NIL) {
+    } else if (tag < PACKED_NIL) {                      /* a short string, with its length in the tag */
         push_bytes(in, tag - FIXSTR);
-    } else if (tag >= STR8) {
+    } else if (tag >= STR8) {                           /* a string after a length of 1, 2 or 4 bytes */
         push_bytes(in, take_number(in, (size_t)1 << (tag - STR8)));
     } else if (tag >= BIN8 && tag <= BIN32) {
         push_bytes(in, take_number(in, (size_t)1 << (tag - BIN8)));
@@ -262,6 +262,7 @@ static int next_field(Format* f, size_t offset) {
 
     /* 3. Align a number to its own size, but to no more than the format's alignment. */
     size_t unit = f->size < f->alignment ? f->size : f->alignment;
+    /* `unit` is normally a power of two, and this is then the distance from `offset` up to its next multiple. */
     f->padding = f->code == 'c' || !unit ? 0 : (unit - (offset & (unit - 1))) & (unit - 1);
     return 1;
 }
@@ -284,6 +285,7 @@ static int struct_pack(lua_State* L) {
     Sandbox* s = begin_text(L);
     int argument = 2;
     for (Format f = format_of(L); next_field(&f, s->size - s->floor);) {
+        /* Write the zeros of the padding, and one more for the field `x`. */
         add_number(s, 0, f.padding + (f.code == 'x'), 0);
         if (f.code == 'c' || f.code == 's') {
             size_t size;

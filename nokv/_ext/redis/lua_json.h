@@ -18,6 +18,7 @@ static void json_string(Sandbox* s, const char* text, size_t size) {
     add_byte(s, '"');
     for (size_t at = 0; at < size; at++) {
         unsigned char byte = text[at];
+        /* As in cjson, control characters, DEL, the quote and both slashes are escaped. */
         if (byte >= 32 && byte != 127 && byte != '"' && byte != '\\' && byte != '/') continue;
         const char* known = memchr(ESCAPED_BYTES, byte, sizeof ESCAPED_BYTES - 1);
         char code[8];
@@ -34,6 +35,7 @@ static void json_string(Sandbox* s, const char* text, size_t size) {
 static void json_number(Sandbox* s, double number) {
     char digits[NUMBER_TEXT_BYTES], *end = digits + sizeof digits, *at = end;
     if (!isfinite(number)) luaL_error(s->L, "Cannot serialise number: must not be NaN or Inf");
+    /* Below 1e14, the format %.14g prints a whole number as its plain digits. */
     if (number >= 1 && number < 1e14 && number == floor(number)) { /* the usual case needs no `snprintf` */
         for (int64_t left = (int64_t)number; left; left /= 10) *--at = '0' + left % 10;
         add_text(s, at, end - at);
@@ -203,6 +205,7 @@ static void json_read_string(JsonInput* in, const char* expected) {
 static void json_read_value(JsonInput* in, int depth) {
     lua_State* L = in->s->L;
     int is_object = json_accept(in, '{');
+    /* An object or an array. Both become a table, and differ only in whether each element has a key before it. */
     if (is_object || json_accept(in, '[')) {
         if (depth > JSON_DEPTH_MAX || !lua_checkstack(L, 4))
             luaL_error(L, "Found too many nested data structures (%d) at character %d", depth, (int)(in->at - in->start));

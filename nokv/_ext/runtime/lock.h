@@ -31,17 +31,20 @@ typedef int nokv_reading;
 #include <pthread.h>
 #include <sched.h>
 
+/* There are NOKV_READERS slots. A thread checks a busy one NOKV_SPINS times before it yields the processor. */
 enum { NOKV_SIDE_BY_SIDE = 1, NOKV_READERS = 32, NOKV_SPINS = 20000 };
 
+/* One call's hold on the lock, on that call's stack. `section` is in use only if `locked` is set. */
 typedef struct nokv_entry {
     int locked;
     PyCriticalSection section;
 } nokv_entry;
 
+/* The place of one reader, chosen by its thread's id. The alignment keeps two readers off the same cache line. */
 typedef struct nokv_slot {
     PyThreadState* owner;               /* the reader, or NULL */
     nokv_entry* entry;                  /* with which the reader takes the lock if it has to wait for the disk */
-    void* buffer;
+    void* buffer;                       /* the reader's substitute for a shared buffer; see nokv_own_buffer */
     uint64_t *counter, count;           /* reads that are added to `counter` when a thread enters the lock */
 } __attribute__((aligned(128))) nokv_slot;
 
@@ -61,12 +64,14 @@ typedef struct nokv_engine_lock {
 static nokv_engine_lock* nokv_lock;
 
 /* -- the lock ------------------------------------------------------------------------------------------------------ */
+/* Add the reads that a slot has collected to their shared counter. */
 static inline void nokv_add_count(nokv_slot* slot) {
     if (slot->counter != NULL) (void)__atomic_add_fetch(slot->counter, slot->count, __ATOMIC_RELAXED);
     slot->counter = NULL;
     slot->count = 0;
 }
 
+/* Wait until each slot has been seen free. The loop visits the set bits of `used`, and clears the lowest each time. */
 static void nokv_wait_for_readers(void) {
     for (uint32_t used = __atomic_load_n(&nokv_lock->used, __ATOMIC_SEQ_CST); used != 0; used &= used - 1) {
         nokv_slot* slot = &nokv_lock->slots[__builtin_ctz(used)];
@@ -82,6 +87,8 @@ static void nokv_wait_for_readers(void) {
     nokv_lock->alone = 1;
 }
 
+/* These two count a call into and out of `inside`, which keeps new readers out while it is not 0. The caller holds
+ * the mutex. */
 static inline void nokv_count_in(void) {
     __atomic_store_n(&nokv_lock->inside, nokv_lock->inside + 1, __ATOMIC_SEQ_CST);
     if (!nokv_lock->alone) nokv_wait_for_readers();
@@ -105,6 +112,8 @@ static __attribute__((noinline)) void nokv_exit(nokv_entry* entry) {
 
 static inline void nokv_leave(nokv_entry* entry) { if (entry->locked) nokv_exit(entry); }
 
+/* NOKV_LOCKED holds the lock until the function returns. NOKV_LOCKED_LATER only prepares for that, in a function
+ * that may call nokv_lock_now further on. The `cleanup` attribute releases the lock on every way out. */
 #define NOKV_LOCKED_LATER nokv_entry nokv_own_entry __attribute__((cleanup(nokv_leave))); nokv_own_entry.locked = 0;
 #define nokv_lock_now() nokv_enter(&nokv_own_entry)
 #define NOKV_LOCKED NOKV_LOCKED_LATER nokv_lock_now();
@@ -112,6 +121,8 @@ static inline void nokv_leave(nokv_entry* entry) { if (entry->locked) nokv_exit(
 /* -- readers ------------------------------------------------------------------------------------------------------- */
 static inline int nokv_reader_number(void) { return (int)(PyThreadState_GetUnchecked()->id % NOKV_READERS); }
 
+/* Claim this thread's slot and return 1. Return 0 if the caller must take the lock instead: another reader has the
+ * slot, or a thread is still inside the lock after one wait. */
 static inline int nokv_begin_reading(nokv_reading* reading) {
     PyThreadState* thread = PyThreadState_GetUnchecked();
     const uint32_t bit = (uint32_t)1 << thread->id % NOKV_READERS;
@@ -133,11 +144,13 @@ static inline int nokv_begin_reading(nokv_reading* reading) {
     return 1;
 }
 
+/* Release the slot, or the lock if the reader has exchanged its slot for it (see nokv_save_thread). */
 static inline void nokv_end_reading(nokv_reading* reading) {
     if (reading->entry.locked) nokv_exit(&reading->entry);
     else __atomic_store_n(&reading->slot->owner, NULL, __ATOMIC_RELEASE);
 }
 
+/* Count a read in the slot, so that readers do not compete for the cache line of `counter`. */
 static inline void nokv_count_read(nokv_reading* reading, uint64_t* counter) {
     if (reading->slot->counter != counter) {
         nokv_add_count(reading->slot);
@@ -155,12 +168,15 @@ static inline nokv_slot* nokv_own_slot(void) {
 
 static inline int nokv_is_reading(void) { return nokv_own_slot() != NULL; }
 
+/* Return the place of the buffer that this thread may use: its slot's while it is reading, and otherwise `shared`. */
 static inline void** nokv_own_buffer(void** shared) {
     nokv_slot* slot = nokv_own_slot();
     return slot == NULL ? shared : &slot->buffer;
 }
 
 /* -- `with nogil` and `with gil` ----------------------------------------------------------------------------------- */
+/* The macros below make Cython's code call these four wrappers, which keep `inside` correct. A reader that is about
+ * to wait first exchanges its slot for the lock, so that no thread spins on the slot meanwhile. */
 static PyThreadState* nokv_save_thread(void) {
     nokv_slot* slot = nokv_own_slot();
     if (slot != NULL) {
@@ -201,6 +217,7 @@ static void nokv_lock_in_child(void) {
     uintptr_t link = thread == NULL ? 0 : thread->critical_section;
     for (int i = 0; i < NOKV_READERS; i++) nokv_lock->slots[i].owner = NULL;
     if (thread != NULL && link == 0) nokv_lock->inside = nokv_lock->alone = 0;
+    /* Keep the mutex if this thread holds it in one of its active sections. The two low bits of a link are flags. */
     for (; link != 0 && !(link & 1); link = ((PyCriticalSection*)(link & ~(uintptr_t)3))->_cs_prev)
         if (((PyCriticalSection*)(link & ~(uintptr_t)3))->_cs_mutex == &nokv_lock->mutex) return;
     nokv_lock->mutex = (PyMutex){0};
@@ -210,6 +227,8 @@ static void nokv_lock_in_child(void) {
 static int nokv_find_lock(void) {
     static nokv_engine_lock own;
     PyObject *package = PyImport_ImportModule("nokv._ext.runtime"), *name = NULL, *ours = NULL, *found = NULL;
+    /* Offer this module's lock as the package's `_lock`, and use whichever is there afterwards. Each call runs only
+     * if the one before it has succeeded. */
     if (package != NULL && (name = PyUnicode_FromString("_lock")) != NULL && (ours = PyCapsule_New(&own, NULL, NULL)) != NULL &&
             PyDict_SetDefaultRef(PyModule_GetDict(package), name, ours, &found) >= 0)
         nokv_lock = PyCapsule_GetPointer(found, NULL);

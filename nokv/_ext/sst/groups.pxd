@@ -155,6 +155,7 @@ cdef inline bint read_record(Reader* r, Record* record) noexcept nogil:
     cdef uint64_t shared = r.pos[0], unshared = r.pos[1], stored = r.pos[2]
     if left(r) >= 3 and (shared | unshared | stored) < 128:
         r.pos += 3
+    # Otherwise all three varints must be complete, and each must fit into 32 bits.
     elif not (read_varint(r, &shared) and read_varint(r, &unshared) and read_varint(r, &stored)) or (shared | unshared | stored) >> 32:
         return False
     if left(r) == 0:
@@ -193,6 +194,7 @@ cdef inline bint has_more(const Group* g) noexcept nogil:
 cdef inline bint read_next(Group* g, Record* record) noexcept nogil:
     """Parse the record or delta after the last one. Return False if it is malformed."""
     if g.deltas_left == 0:
+        # In a group with deltas, any bytes after the last delta are damage.
         return not g.flags & GROUP_DELTAS and read_record(&g.rest, record)
     cdef uint64_t fields = fields_at(g, g.bit)
     g.bit += g.width
@@ -236,6 +238,7 @@ cdef inline int unpacked_size(TableData* t, const Group* g, const Record* record
     return CURSOR_OK
 
 cdef inline bint is_lz77(bint has_format_4, size_t user_bytes) noexcept nogil:
+    """Return True if a packed value of this size uses lz77.h. Any other uses the table's dictionary of symbols."""
     return has_format_4 and user_bytes >= LZ77_SIZE_MIN
 
 cdef inline int unpack_value(TableData* t, const Group* g, const Record* record, uint8_t* out, size_t size) noexcept nogil:

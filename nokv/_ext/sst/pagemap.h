@@ -1,7 +1,10 @@
 /* Two ways to ask Linux which pages of a mapping can be read without the disk.
  *
  * mincore reports the page cache, but a system call filter may forbid it. /proc/self/pagemap reports only the pages that
- * this process has touched, and every filter allows reading it. The process keeps one descriptor for that file. */
+ * this process has touched, and every filter allows reading it. The process keeps one descriptor for that file.
+ *
+ * The file has an entry of 8 bytes for each page of the address space, whose bit 63 is set if the page is present. Results
+ * here are in units of 4 KiB (2 ** 12 bytes) whatever the page size, and a page has 2 ** `shift` units. */
 #ifndef NOKV_PAGEMAP_H
 #define NOKV_PAGEMAP_H
 #include <fcntl.h>
@@ -15,7 +18,8 @@
 static int nokv_pagemap = -1;
 static struct stat nokv_pagemap_identity;
 
-/* A daemon may have closed all its descriptors, and given the number to another file. */
+/* Return 1 if the descriptor still refers to the file that was opened.
+ * A daemon may have closed all its descriptors, and given the number to another file. */
 static int nokv_pagemap_is_ours(void) {
     struct stat now;
     return fstat(nokv_pagemap, &now) == 0 && now.st_dev == nokv_pagemap_identity.st_dev && now.st_ino == nokv_pagemap_identity.st_ino;
@@ -33,6 +37,7 @@ static void nokv_pagemap_open(uint64_t page_bytes) {
         close(fd);
         fd = moved;
     }
+    /* Remember which file this is, and read the entry of the page that holds `entry` itself, which must be present. */
     if (fd >= 0 && (fstat(fd, &nokv_pagemap_identity) != 0 ||
                     pread(fd, &entry, 8, (off_t)((uintptr_t)&entry / page_bytes * 8)) != 8 || !(entry >> 63))) {
         close(fd);
@@ -69,7 +74,8 @@ static int nokv_page_cache_read(const uint8_t* start, uint32_t units, uint64_t p
 #endif
 }
 
-/* An emulator may report every page as cached, so ask about one that has never been touched. */
+/* Return 1 if mincore can be trusted.
+ * An emulator may report every page as cached, so ask about one that has never been touched. */
 static int nokv_page_cache_is_visible(uint64_t page_bytes) {
     uint64_t present = 1;
     void* page = mmap(NULL, page_bytes, PROT_READ, MAP_PRIVATE | MAP_ANON, -1, 0);

@@ -18,14 +18,14 @@ cdef enum:
     REFERENCE_SIZE = 25
     REFERENCE_ROOM = 40                 # room for an expiry and a reference
 
-cdef struct Reference:
+cdef struct Reference:                  # a parsed reference; `number` names the value file
     uint64_t number
     uint64_t offset
     uint32_t size
     uint32_t crc
     uint8_t form
 
-cdef struct Tally:
+cdef struct Tally:                      # a count of bytes in one value file
     uint64_t number
     uint64_t bytes
 
@@ -35,6 +35,7 @@ cdef struct Tallies:                    # a few counters by file number
     size_t room
     size_t last                         # the index of the counter that was found last
 
+# Add `bytes` to the counter of the file `number`.
 cdef int tally(Tallies* t, uint64_t number, uint64_t bytes) noexcept nogil     # CURSOR_OK or CURSOR_NO_MEMORY
 cdef bint read_reference(const Slice* stored, Reference* out) noexcept nogil    # returns False if it is malformed
 
@@ -52,7 +53,7 @@ cdef class ValueFile:
     cdef readonly str path
     cdef readonly object mapping        # the FileMap, or None
     cdef uint8_t form                   # of the values in it that are not plain
-    cdef PageRun* runs                  # NULL if it is not mapped
+    cdef PageRun* runs                  # which of its pages are in memory; NULL if it is not mapped
     cdef BlockCache cache               # or None
     cdef DecodedFrames decoded          # its values that are in the cache
     cdef object __weakref__
@@ -65,6 +66,8 @@ cdef struct Source:                     # a value file that a sink's input may r
     uint8_t form
     bint rewrite                        # its values move to a new file
 
+# A sink writes the value files of a flush or a compaction. It replaces large values by references, and counts the bytes
+# of older value files that are no longer referred to.
 cdef class ValueSink:
     cdef readonly uint64_t threshold
     cdef bint inlines                   # external tables: references become the values themselves
