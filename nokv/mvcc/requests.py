@@ -423,9 +423,11 @@ def check_step(step: Step) -> int:
     newest_ts = primaries_bytes = 0
     for part in step.parts:
         count = len(part.mutations)
-        newest_ts = max(newest_ts, part.start_ts)
+        if part.start_ts > newest_ts:  # Every commit passes here, and a comparison costs far less than `max`.
+            newest_ts = part.start_ts
         if isinstance(part, WriteStep):
-            newest_ts = max(newest_ts, part.after_ts)
+            if part.after_ts > newest_ts:
+                newest_ts = part.after_ts
         elif isinstance(part, (CommitLocks, Resolve)):
             newest_ts = max(newest_ts, part.commit_ts)
         elif isinstance(part, CheckStatus):

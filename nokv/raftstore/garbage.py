@@ -224,7 +224,8 @@ class GarbageCollector:
 
         writes = commands + size // WRITE_BYTES
         self._writes += writes
-        self._largest_batch = max(self._largest_batch, commands)
+        if commands > self._largest_batch:
+            self._largest_batch = commands
         self._budget.earn(writes)
         tracked = self._regions.get(peer) or self._track(peer)
         tracked.plan.written(writes, sample)
