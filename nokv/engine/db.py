@@ -952,7 +952,7 @@ def _alias(name: str) -> object:
     return property(attrgetter(name), lambda db, value: setattr(db, name, value))
 
 
-# Earlier releases had these attributes without an underscore, so `db.wal` must keep working as `db._wal`. Type checkers
+# Earlier releases had these attributes without an underscore, so those names must keep working. Type checkers
 # do not see the aliases, so our own code cannot use them.
 for _name in INTERNALS:
     _private_name = "_call_after_flush" if _name == "on_flush" else f"_{_name}"

@@ -41,7 +41,7 @@ def obstacles(name: str) -> list[str]:
         return [f"it is a copy from {origins[0]}"]
     if module not in _sources():  # a wheel may lack the source of a compiled module
         return []
-    if compiled and not re.search(rf"\ncdef (Py_ssize_t|size_t|u?int64_t) {constant} = ", _sources()[module][1]):
+    if compiled and not re.search(rf"\ncdef (Py_ssize_t|size_t|u?int64_t) {constant}( = |\n)", _declarations(module)):
         return ["it is not a C variable of 64 bits"]
 
     holders = [module, *importers(module, constant)]
@@ -64,6 +64,13 @@ def _sources() -> dict[str, tuple[str, str]]:
             module = ".".join(("nokv", *path.relative_to(root).with_suffix("").parts)).removesuffix(".__init__")
             sources[module] = (path.suffix, path.read_text("utf-8"))
     return sources
+
+
+def _declarations(module: str) -> str:
+    """Return the source of a compiled module, after its .pxd file, which declares the variables that it shares."""
+    _, source = _sources()[module]
+    shared = Path(nokv.__path__[0]).joinpath(*module.split(".")[1:]).with_suffix(".pxd")
+    return (shared.read_text("utf-8") if shared.exists() else "") + source
 
 
 @cache
