@@ -48,7 +48,8 @@ class Reads:
         self, start: Buffer | None = None, end: Buffer | None = None, *, prefix: Buffer | None = None
     ) -> AsyncIterator:
         """Return a cursor over start <= key < end that can seek and step in both directions."""
-        return AsyncIterator(self._host, await self._host.call(self._target.iterator, start, end, prefix=prefix))
+        inner = await self._host.call(self._target.iterator, copied(start), copied(end), prefix=copied(prefix))
+        return AsyncIterator(self._host, inner)
 
     typed = async_typed
 

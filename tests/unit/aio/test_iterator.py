@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
+import threading
 from pathlib import Path
 
 import pytest
@@ -85,3 +87,23 @@ async def test_a_refused_seek_skips_no_entries(tmp_path, seek):
             with pytest.raises(nokv.UsageError):
                 await getattr(iterator, seek)("text")
             assert await iterator.next() and iterator.key == bytes([5])
+
+
+@pytest.mark.parametrize(("bound", "expected"), [("start", [b"b", b"c"]), ("end", [b"a"]), ("prefix", [b"b"])])
+async def test_a_bound_may_be_reused_while_the_call_waits_for_a_thread(tmp_path, bound, expected):
+    async with nokv.aio.open(tmp_path, threads=1) as db:
+        await db.put_many({b"a": b"", b"b": b"", b"c": b""})
+        released = threading.Event()
+        db._host.submit(released.wait)
+        buffer = bytearray(b"b")
+        opening = asyncio.create_task(db.iterator(**{bound: buffer}))
+        await asyncio.sleep(0)  # the task runs up to its wait for the thread
+        buffer[:] = b"c"
+        released.set()
+        async with await opening as iterator:
+            keys = []
+            await iterator.seek_first()
+            while iterator.valid:
+                keys.append(iterator.key)
+                await iterator.next()
+        assert keys == expected
