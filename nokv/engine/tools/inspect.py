@@ -157,6 +157,7 @@ def manifest_values(files: Files, directory: str) -> ManifestReport:
     dead: dict[int, int] = {}  # the dead bytes of each value file
     numbers: dict[str, int] = {"log_number": 0, "last_sequence": 0, "next_file_number": 0}
     for edit in edits:
+        families = {name: family for name, family in families.items() if family not in edit.families_dropped}
         families.update(edit.families)
         for number in edit.removed:
             tables.pop(number, None)

@@ -35,6 +35,17 @@ def test_every_file_of_a_directory_as_plain_values(tmp_path: Path) -> None:
     assert count_records(records)["records"] == len(records)
 
 
+def test_the_manifest_lists_no_dropped_family(tmp_path: Path) -> None:
+    with nokv.open(tmp_path) as db:
+        for name in ("replaced", "dropped", "kept"):
+            db.family(name, create=True)
+        db.drop_family("replaced")
+        db.drop_family("dropped")
+        db.family("successor", create=True)
+        families = db.families()
+    assert manifest_values(OsFiles(), str(tmp_path))["families"] == families
+
+
 def test_a_missing_file_is_refused_before_the_first_row(tmp_path: Path) -> None:
     for look in (table_entries, value_records, log_records):
         with pytest.raises(NotFound):
