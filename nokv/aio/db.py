@@ -21,6 +21,7 @@ from nokv.engine.db import DB
 from nokv.engine.sst.external import ExportedFile
 from nokv.env.contention import Turn
 from nokv.env.ports import Buffer
+from nokv.errors import Conflict
 
 __all__ = ["AsyncDB"]
 
@@ -73,13 +74,18 @@ class AsyncDB(Reads, Writes):
     ) -> T:
         """Await `function(transaction)`, commit, and return its result. After a Conflict the function runs again."""
         turn = Turn(self._host.queues())
+        latest: AsyncTransaction
+
+        def begin() -> AsyncTransaction:
+            nonlocal latest
+            latest = self.transaction(sync=sync, isolation=isolation)
+            return latest
+
+        async def wait_for_turn(_conflict: Conflict) -> None:
+            await turn.wait_async(latest._inner._lost_on)
+
         try:
-            return await run_async_transaction(
-                lambda: self.transaction(sync=sync, isolation=isolation),
-                function,
-                attempts_max,
-                lambda conflict: turn.wait_async(conflict.first),
-            )
+            return await run_async_transaction(begin, function, attempts_max, wait_for_turn)
         finally:
             turn.leave()
 

@@ -76,6 +76,11 @@ class Database(Protocol):
 class Transaction(TransactionMethods):
     """A transaction from `db.transaction()`. A `with` block commits it, or rolls it back if the block raises."""
 
+    _lost_on: bytes | None = None
+    """The family byte and start of the range on which the commit has conflicted, if the transaction writes there too.
+
+    Only such transactions conflict with each other when they are repeated, so only they gain by taking turns."""
+
     def __init__(self, db: Database, sync: bool | None) -> None:
         self._db = db
         self._sync = sync
@@ -324,8 +329,16 @@ class Transaction(TransactionMethods):
         conflict = self._changed(self._db, sequence, reads, in_tables)
         if conflict is not None:
             lower, upper = conflict
+            if self._writes_within(conflict):
+                self._lost_on = lower
             message = "something that this transaction read was written meanwhile"
             raise Conflict(message, first=lower[1:], end=None if upper is None else upper[1:], hint=_RUN_AGAIN)
+
+    def _writes_within(self, stored: Range) -> bool:
+        """Return True if this transaction puts or deletes a key of the range."""
+        family, first, end = split_range(stored)
+        pending = self._writes.get(family)
+        return pending is not None and any(first <= key and (end is None or key < end) for key in pending.values)
 
     def _changed(self, store: Any, sequence: int, ranges: list[Range], tables: bool) -> Range | None:
         """Return the first of the ranges that was written after `sequence`, or None.

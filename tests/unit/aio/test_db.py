@@ -8,6 +8,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import AsyncIterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,7 @@ import pytest
 
 import nokv
 import nokv.aio
+from nokv.env import contention
 from nokv.env.files import OsFiles
 from nokv.errors import Conflict
 from tests.support.waiting import async_until
@@ -164,6 +166,54 @@ async def test_transactions(db: nokv.aio.AsyncDB) -> None:
 
     with pytest.raises(Conflict):
         await db.run(always, attempts_max=3)
+
+
+@pytest.mark.parametrize("shared", [False, True])
+@pytest.mark.parametrize("kind", ["readers of one key", "one key in many families"])
+async def test_runs_that_do_not_conflict_with_each_other_are_repeated_together(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, shared: bool, kind: str
+) -> None:
+    monkeypatch.setattr(contention, "STALL_S", 3600)
+    names = ["a", "b", "c"]
+    have_read = asyncio.Barrier(len(names) + 1)
+    was_changed = asyncio.Event()
+    async with nokv.aio.open(tmp_path, shared=shared) as db:
+        for name in names:
+            await db.family(name, create=True)
+
+        async def work(txn: nokv.aio.AsyncTransaction, name: str) -> None:
+            await txn.get(b"setting", family=None if kind == "readers of one key" else name)
+            await have_read.wait()
+            await was_changed.wait()
+            txn.put(b"setting", b"mine", family=name)
+
+        async with asyncio.timeout(10), asyncio.TaskGroup() as tasks:
+            for name in names:
+                tasks.create_task(db.run(partial(work, name=name)))
+            await have_read.wait()
+            async with db.transaction() as change:
+                for family in (None, *names):
+                    change.put(b"setting", b"new", family=family)
+            was_changed.set()
+            await have_read.wait()  # all second attempts are running at once
+
+
+@pytest.mark.parametrize("shared", [False, True])
+async def test_runs_that_take_the_first_job_of_a_range_take_turns(tmp_path: Path, shared: bool) -> None:
+    attempts = 0
+
+    async def take(txn: nokv.aio.AsyncTransaction) -> bytes:
+        nonlocal attempts
+        attempts += 1
+        ((key, _),) = await txn.scan(prefix=b"job", limit=1).fetch(1)
+        txn.delete(key)
+        return key
+
+    jobs = [b"job%02d" % number for number in range(50)]
+    async with nokv.aio.open(tmp_path, shared=shared) as db:
+        await db.put_many(dict.fromkeys(jobs, b""))
+        assert sorted(await asyncio.gather(*(db.run(take) for _ in jobs))) == jobs
+    assert attempts < 5 * len(jobs)
 
 
 async def test_the_loop_turns_while_a_sync_waits_for_the_disk(tmp_path: Path) -> None:
