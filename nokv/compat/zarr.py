@@ -105,8 +105,10 @@ class NoKVStore(Store):
         return self.list_prefix("")
 
     async def list_prefix(self, prefix: str) -> AsyncIterator[str]:
-        start = prefix
-        while page := await asyncio.to_thread(self._page, start, prefix):
+        """Yield all keys below the folder `prefix`, as zarr's LocalStore does. zarr passes paths without a slash."""
+        folder = _as_folder(prefix)
+        start = folder
+        while page := await asyncio.to_thread(self._page, start, folder):
             for name in page:
                 yield name
             start = page[-1] + "\0"  # the first possible key after this page

@@ -88,3 +88,12 @@ async def test_the_listing_of_a_folder_jumps_over_the_contents_of_its_children(n
     monkeypatch.setattr(store, "_page", lambda *bounds: pages.append(bounds) or page(*bounds))
     assert [name async for name in store.list_dir("g")] == ["a", "a.b", "a0", "zarr.json"]
     assert len(pages) <= 4
+
+
+def test_an_array_does_not_count_a_neighbour_whose_name_begins_with_its_own(nokv_db):
+    store = NoKVStore(nokv_db)
+    rain = zarr.create_array(store, name="rain", data=numpy.arange(1, 5), chunks=(2,))
+    stored_bytes = rain.nbytes_stored()
+    zarr.create_array(store, name="rain_max", data=numpy.arange(1, 5), chunks=(2,))
+    assert rain.nbytes_stored() == stored_bytes
+    assert rain.nchunks_initialized == 2
