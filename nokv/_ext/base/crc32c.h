@@ -96,19 +96,48 @@ NOKV_CRC32C_TARGET static inline uint64_t nokv_crc32c_joined(uint64_t a, const u
  * polynomials using PCLMULQDQ instruction", 2009). Each step advances 128 bytes of state over the next 128 bytes, and adds
  * those. Unlike streams, this reads in order, so it keeps up with a plain copy from main memory, and can be that copy. */
 enum { NOKV_CRC32C_FOLD = 128, NOKV_CRC32C_AHEAD = 3072 };
+enum { NOKV_CRC32C_WIDE = 2048 }; /* A shorter buffer gains too little from AVX-512, which lowers the clock rate of some CPUs. */
 static size_t nokv_crc32c_folded_min = SIZE_MAX; /* stays so on other CPUs */
+static size_t nokv_crc32c_wide_min = SIZE_MAX;   /* stays so without AVX-512 */
+
+/* Ask for the bytes of a later step. The CPU's own prefetcher stops at the end of each page. */
+__attribute__((always_inline)) static inline void nokv_crc32c_prefetch(const uint8_t *p, size_t at, size_t n) {
+    if (at + NOKV_CRC32C_AHEAD < n) {
+        __builtin_prefetch(p + at + NOKV_CRC32C_AHEAD);
+        __builtin_prefetch(p + at + NOKV_CRC32C_AHEAD + 64);
+    }
+}
+
+/* Do what nokv_crc32c_folded does, with the state in two registers instead of four. Where memory delivers more than about
+ * 20 GB/s, the number of multiplications limits that function, and this one needs half as many. */
+__attribute__((target("avx512f,pclmul,vpclmulqdq")))
+static uint64_t nokv_crc32c_folded_wide(uint64_t crc, uint8_t *out, const uint8_t *p, size_t n) {
+    const uint32_t *power = nokv_crc32c_powers + NOKV_CRC32C_FOLD / 8;
+    const __m512i factors = _mm512_broadcast_i32x4(_mm_set_epi64x(power[0], power[1]));
+    __m512i state[2] = {{(long long)crc}}, sums[2];
+    for (size_t at = 0; at < n; at += NOKV_CRC32C_FOLD) {
+        nokv_crc32c_prefetch(p, at, n);
+#pragma GCC unroll 2
+        for (int i = 0; i < 2; i++) {
+            const __m512i bytes = _mm512_loadu_si512(p + at + 64 * i);
+            if (out != NULL) _mm512_storeu_si512(out + at + 64 * i, bytes);
+            sums[i] = state[i] ^ bytes;
+            state[i] = _mm512_clmulepi64_epi128(sums[i], factors, 0x00) ^ _mm512_clmulepi64_epi128(sums[i], factors, 0x11);
+        }
+    }
+    const __m512i last[2] = {sums[0], sums[1]};
+    return nokv_crc32c_joined(0, (const uint8_t *)last, NOKV_CRC32C_FOLD);
+}
 
 /* Return the register after `n` bytes, which are a positive multiple of NOKV_CRC32C_FOLD. Copy them unless `out` is NULL. */
 __attribute__((target("avx2,pclmul,vpclmulqdq")))
 static uint64_t nokv_crc32c_folded(uint64_t crc, uint8_t *out, const uint8_t *p, size_t n) {
+    if (n >= nokv_crc32c_wide_min) return nokv_crc32c_folded_wide(crc, out, p, n);
     const uint32_t *power = nokv_crc32c_powers + NOKV_CRC32C_FOLD / 8;
     const __m256i factors = _mm256_setr_epi64x(power[1], power[0], power[1], power[0]);
     __m256i state[4] = {{(long long)crc}}, sums[4];
     for (size_t at = 0; at < n; at += NOKV_CRC32C_FOLD) {
-        if (at + NOKV_CRC32C_AHEAD < n) {
-            __builtin_prefetch(p + at + NOKV_CRC32C_AHEAD);
-            __builtin_prefetch(p + at + NOKV_CRC32C_AHEAD + 64);
-        }
+        nokv_crc32c_prefetch(p, at, n);
 #pragma GCC unroll 4
         for (int i = 0; i < 4; i++) {
             const __m256i bytes = _mm256_loadu_si256((const __m256i *)(p + at + 32 * i));
@@ -245,6 +274,7 @@ __attribute__((constructor)) static void nokv_crc32c_start(void) {
 #if defined(NOKV_CRC32C_WORDS_MAX)
         nokv_crc32c_start_joining();
         if (__builtin_cpu_supports("avx2") && __builtin_cpu_supports("vpclmulqdq")) nokv_crc32c_folded_min = 3 * NOKV_CRC32C_SHORT;
+        if (__builtin_cpu_supports("avx512f")) nokv_crc32c_wide_min = NOKV_CRC32C_WIDE;
 #endif
         nokv_crc32c = nokv_crc32c_cpu;
     }

@@ -39,7 +39,30 @@ def test_every_short_size() -> None:
         assert crc32c(data[:size], 0x89ABCDEF) == google_crc32c.extend(0x89ABCDEF, data[:size])
 
 
-LANES = (0, 1, 7, 8, 255, 256, 767, 768, 769, 1535, 1536, 4031, 4032, 4033, 4096, 4105, 8064, 8840, 70_000)
+LANES = (
+    0,
+    1,
+    7,
+    8,
+    255,
+    256,
+    767,
+    768,
+    769,
+    1535,
+    1536,
+    2047,
+    2048,
+    2049,
+    4031,
+    4032,
+    4033,
+    4096,
+    4105,
+    8064,
+    8840,
+    70_000,
+)
 
 
 @pytest.mark.parametrize("size", LANES)
