@@ -44,7 +44,7 @@ CHUNK_BYTES = 60 << 10
 UNFRAMED_SEND_BYTES = 16 << 20
 UNFRAMED_WRITE_BYTES = 1 << 20
 """A sync of the log waits for the write that the disk has begun, so larger writes make it slower."""
-DISK_COOLDOWN = 1.5
+DISK_COOLDOWN = 2.0
 """Beside a log that is in use, a write is followed by a pause of this many times its length. A longer pause leaves the
 clients more of their rate, but the region stays longer without its replica."""
 DISK_COOLDOWN_MAX_S = 0.1
