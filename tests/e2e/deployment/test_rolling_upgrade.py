@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import os
+import random
 import re
 import shlex
 import shutil
@@ -14,7 +15,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from itertools import takewhile
 from pathlib import Path
@@ -23,6 +24,7 @@ from string import Template
 import pytest
 
 import nokv
+from nokv._platform import LINUX
 from nokv.control_clients.blocking import CoordinatorAdmin
 from nokv.keyspace import RESERVED
 from nokv.local.cluster import LocalCluster, free_ports
@@ -456,6 +458,63 @@ def test_a_local_cluster(old: Path) -> None:
         assert call("upgrade", "prepare", "store-1", "--dir", "c", "--wait", 1).returncode == 5
     finally:
         ok("cluster", "down", "--dir", "c")
+
+
+class SiteMachines:
+    """The machines of a site, each on a loopback address and under the command that its unit runs."""
+
+    def __init__(self) -> None:
+        self.net = f"127.{random.randrange(16, 250)}.{random.randrange(250)}"
+        self._running: dict[int, subprocess.Popen[bytes]] = {}
+
+    def restart(self, node: int, python: Path | str, *options: str) -> None:
+        """Restart a machine's unit with this Python. Like systemd, do not wait until the servers are ready."""
+        if (before := self._running.pop(node, None)) is not None:
+            before.terminate()
+            assert before.wait(90) == 0
+        words = [python, "-P", "-m", "nokv.cli", "cluster", "up", f"--db=node-{node}", *options]
+        with open(f"node-{node}.log", "ab") as log:
+            self._running[node] = subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+
+    def close(self) -> None:
+        for unit in self._running.values():
+            unit.terminate()
+        assert [unit.wait(90) for unit in self._running.values()] == [0] * len(self._running)
+
+
+@pytest.mark.long(ci=False)
+@pytest.mark.skipif(not LINUX, reason="only Linux has several loopback addresses")
+@pytest.mark.parametrize("old", [PREVIOUS], indirect=True)
+def test_transactions_go_on_through_the_upgrade_of_a_site_and_the_way_back(old: Path) -> None:
+    """A site's unit restarts the store, the coordinator and the meta-root of its machine together."""
+
+    def previous(*words: str) -> None:
+        subprocess.run([old / "bin/nokv", *words], check=True)
+
+    def roll(python: Path | str, *options: str) -> set[str]:
+        for node in NODES:
+            ok("upgrade", "prepare", f"store-{node}", "--db=site/admin")
+            site.restart(node, python, *options)
+        upgrade.wait_healthy(Waiter(120))
+        status = until(partial(complete_status, upgrade), "every process answers")
+        return {one["release"] for one in status["processes"]}
+
+    with closing(SiteMachines()) as site:
+        previous("cluster", "init", "site", *(f"--host={site.net}.{node}" for node in NODES), f"--source={site.net}.9")
+        for node in NODES:
+            shutil.copytree(f"site/node-{node}", f"node-{node}")
+            site.restart(node, old / "bin/python")
+        until(lambda: "3 of 3 stores up" in call("status", "--db=site/admin").stdout, "the machines have started")
+        subprocess.run([old / "bin/python", "-c", "import nokv; nokv.open('data').close()"], check=True)
+        previous("migrate", "run", "--db=data", "--to=site/source", "--leave")
+        previous("region", "split", "--key=o", "--db=site/admin")
+
+        coordinators = LocalCluster.load("site/app").coordinator_addresses
+        upgrade = Upgrade(coordinators, load_tls("site/admin"))
+        with load(old, coordinators, "site/app", "transactions"):
+            assert roll(sys.executable, "--machine") == {nokv.__version__}
+            assert roll(old / "bin/python") == {f"{PREVIOUS}.dev0"}
+        until(lambda: call("region", "check", "--db=site/admin").returncode == 0, "the replicas are equal")
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd")
