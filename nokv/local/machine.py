@@ -19,6 +19,7 @@ from typing import Any
 
 from nokv.env.paths import local_path
 from nokv.errors import PreconditionFailed, UsageError
+from nokv.hints import Hint, Needs
 from nokv.local.cluster import LocalCluster, Machine, Outside, ProcessRecord, ProcessSpec, free_ports
 from nokv.local.leftovers import undo_mistaken_start
 from nokv.local.plan import REPLICAS, is_same_workdir, with_flag, with_server_options
@@ -143,10 +144,16 @@ def isolation_warning(cluster: LocalCluster) -> str:
     others = [address for address in cluster.coordinator_addresses if _host_in(address) != cluster.machine.host]
     if not others or not all(connect_error(address, CONTACT_S) for address in others[:CONTACTS_MAX]):
         return ""
-    return (
+    warning = (
         f"none of the other machines that this folder knows answers: {', '.join(others)}. This one waits for its "
         "cluster. If they have been replaced and it does not join, copy the folder from the site again"
     )
+    if known.cluster_id:
+        return warning
+    # A mistyped address may have been replaced before the first start, and then there is no cluster to wait for.
+    condition = "only if the cluster has never run; then start this machine again"
+    reset = Hint("cluster reset --db {}", cluster.directory, needs=Needs.NOTHING, condition=condition)
+    return f"{warning}. To let it found the cluster: {reset}"
 
 
 def join_address(host: str, port: int) -> str:

@@ -139,6 +139,17 @@ def test_a_local_cluster_in_the_place_of_a_folder_is_set_aside(site: LoopbackSit
 
 
 @pytest.mark.long(ci=True)
+def test_a_machine_whose_address_was_corrected_before_the_first_start_is_told_how_to_found(site: LoopbackSite) -> None:
+    site.init(1)
+    ok("cluster", "init", "site", *site.hosts(2), f"--replace={site.net}.1")
+    assert "only if the cluster has never run" in site.up(2).stderr
+    ok("cluster", "reset", "--db=node-2", "--confirm=node-2")
+    ok("cluster", "up", "--db=node-2", "--detach")
+    site.fill(b"value", 1)
+    assert ok("get", "key", "--db=site/app").strip() == "value"
+
+
+@pytest.mark.long(ci=True)
 def test_a_supervisor_follows_other_commands_and_passes_a_reload_on(site: LoopbackSite) -> None:
     def store_pid() -> int:
         store = LocalCluster.load("site/node-1").get("store-1")
