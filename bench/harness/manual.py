@@ -6,6 +6,9 @@
 Every figure is stored once, in the appendix docs/reference/benchmarks.md, between `<!-- bench: NAME -->` and `<!--
 /bench -->`. The tables and charts of README.md and the other PAGES are derived from it, between `<!-- excerpt: NAME
 -->` and `<!-- /excerpt -->`. `tests/project/test_docs.py` checks that they are up to date.
+
+A table's caption says how much processor time the host took from the machine during the run. A table is not published
+if that was more than STOLEN_PERCENT_MAX.
 """
 
 from __future__ import annotations
@@ -22,11 +25,16 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import nokv
+from bench.harness.stolen import read_ticks, stolen_percent
 
 ROOT = Path(__file__).resolve().parents[2]
 APPENDIX = "docs/reference/benchmarks.md"
 PAGES = ("README.md", "docs/reference/performance.md", "docs/guide/sizing.md")
 RULE = re.compile(r"(\|\s*:?-+:?\s*)+\|")
+STOLEN = re.compile(r"The host took ([\d.]+) % of the processor time")
+STOLEN_PERCENT_MAX = 5
+
+_TICKS_AT_START = read_ticks()  # Each benchmark imports this module before it measures anything.
 
 Rows = list[list[str]]
 """A table, beginning with its header."""
@@ -104,16 +112,19 @@ def markdown(header: list[str], rows: Iterable[list[str]]) -> str:
 
 
 def machine() -> str:
-    """Return the line below a table that says when and where it was measured."""
+    """Return the line below a table that says when and where it was measured. Call this at the end of the run."""
     # bench.compare also imports this module beside earlier releases, which lack this function.
     from nokv.env.processor import usable_processors
 
     info = Path("/proc/cpuinfo")
     model = re.search(r"(?m)^model name\s*: (.+)", info.read_text()) if info.exists() else None
-    return (
+    line = (
         f"Measured with NoKV {nokv.__version__} on {datetime.date.today()}: "
         f"{model[1] if model else platform.machine()}, {usable_processors()} cores, Python {platform.python_version()}."
     )
+    if _TICKS_AT_START is None or (ticks := read_ticks()) is None:
+        return line
+    return f"{line} The host took {stolen_percent(_TICKS_AT_START, ticks):.1f} % of the processor time."
 
 
 def tables_in(text: str) -> list[Rows]:
@@ -214,13 +225,21 @@ def derived(appendix: str, root: Path = ROOT) -> dict[str, str]:
 
 
 def publish(name: str | None = None, text: str = "", root: Path = ROOT) -> None:
-    """Replace the part `name` of the appendix, and derive the excerpts. Nothing is written if a table is malformed."""
+    """Replace the part `name` of the appendix, and derive the excerpts.
+
+    Raise ValueError and write nothing if a table is malformed, or if its caption reports too much stolen time.
+    """
     appendix = (root / APPENDIX).read_text("utf-8")
     if name is not None:
         if not _block("bench", name).search(appendix):
             raise ValueError(f"{APPENDIX} has no comment <!-- bench: {name} -->")
         if not tables_in(text):
             raise ValueError(f"the text for {name!r} has no table")
+        if (stolen := max(map(float, STOLEN.findall(text)), default=0)) > STOLEN_PERCENT_MAX:
+            raise ValueError(
+                f"{name!r} is not published, because the host took {stolen} % of the processor time, and the limit is "
+                f"{STOLEN_PERCENT_MAX} %. Measure again when the host is less busy."
+            )
         appendix = _replaced(appendix, "bench", name, text.strip())
     for path, content in (derived(appendix, root) | {APPENDIX: appendix}).items():
         (root / path).write_text(content, "utf-8")
@@ -230,8 +249,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("part", nargs="?", help="the part of the appendix that standard input replaces")
     part = parser.parse_args().part
+    text = sys.stdin.read() if part else ""
+    print(text, end="")  # The figures of a long run should not be lost if they are refused.
     try:
-        publish(part, sys.stdin.read() if part else "")
+        publish(part, text)
     except ValueError as error:
         raise SystemExit(str(error)) from None
 

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import io
 import re
 import shutil
+import sys
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from bench.cluster import throughput
-from bench.harness import manual
+from bench.harness import manual, stolen
 from tests.test_layers import ROWS
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -142,11 +145,15 @@ def test_the_cluster_benchmark_divides_the_rates_that_it_prints() -> None:
     assert (ratio, cells[:2]) == (2.0, ["400 / 200", "2.00"])
 
 
-def test_publishing_replaces_one_part_and_refuses_tables_that_run_into_each_other(tmp_path: Path) -> None:
+def _copy_manual(root: Path) -> None:
     for folder in ("images", "guide", "reference"):
-        (tmp_path / "docs" / folder).mkdir(parents=True)
+        (root / "docs" / folder).mkdir(parents=True)
     for name in (*manual.PAGES, manual.APPENDIX):
-        shutil.copy(ROOT / name, tmp_path / name)
+        shutil.copy(ROOT / name, root / name)
+
+
+def test_publishing_replaces_one_part_and_refuses_tables_that_run_into_each_other(tmp_path: Path) -> None:
+    _copy_manual(tmp_path)
     table = "| keys per second | NoKV |\n|---|--:|\n| get | 12345 |"
     for wrong in (f"{table}\n{table}", f"{table}\n| a | b | c |", "Traceback"):
         with pytest.raises(ValueError, match=r"one header|3 cells|no table"):
@@ -155,3 +162,32 @@ def test_publishing_replaces_one_part_and_refuses_tables_that_run_into_each_othe
     for _ in range(2):
         manual.publish("cold", table, tmp_path)
     assert [(tmp_path / name).read_text().count(table) for name in (*manual.PAGES, manual.APPENDIX)] == [0, 1, 0, 1]
+
+
+def test_stolen_time_is_a_share_of_the_time_that_was_not_idle(tmp_path: Path) -> None:
+    stat = tmp_path / "stat"
+    assert stolen.read_ticks(stat) is None
+    stat.write_text("cpu  100 0 50 1000 10 0 0 7 0 0\ncpu0 1 1 1 1 1 1 1 1 0 0\n")
+    first = stolen.read_ticks(stat)
+    stat.write_text("cpu  150 5 70 9000 99 2 3 27 0 0\ncpu0 1 1 1 1 1 1 1 1 0 0\n")
+    assert stolen.stolen_percent(first, stolen.read_ticks(stat)) == 20
+    assert stolen.stolen_percent(first, first) == 0
+
+
+def test_a_piped_table_is_refused_if_the_host_took_more_than_five_percent(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def pipe(stolen_ticks: int) -> None:
+        monkeypatch.setattr(manual, "read_ticks", lambda: stolen.Ticks(1000 - stolen_ticks, stolen_ticks))
+        monkeypatch.setattr(sys, "stdin", io.StringIO(f"| a | b |\n|---|--:|\n| get | 1 |\n\n{manual.machine()}\n"))
+        manual.main()
+
+    _copy_manual(tmp_path)
+    monkeypatch.setattr(manual, "_TICKS_AT_START", stolen.Ticks(0, 0))
+    monkeypatch.setattr(manual, "publish", partial(manual.publish, root=tmp_path))
+    monkeypatch.setattr(sys, "argv", ["manual", "cold"])
+    with pytest.raises(SystemExit, match=r"not published, because the host took 5\.1 %"):
+        pipe(51)
+    assert (tmp_path / manual.APPENDIX).read_text() == (ROOT / manual.APPENDIX).read_text()
+    pipe(50)
+    assert "The host took 5.0 % of the processor time." in (tmp_path / "docs/reference/performance.md").read_text()
