@@ -3,6 +3,9 @@
     python -m bench.engine.real_data
     python -m bench.engine.real_data --publish     # also rewrites the tables in the manual
 
+Two comparisons are like for like: NoKV's defaults beside RocksDB, since both compress, and NoKV without compression
+beside LMDB, which has none.
+
 The data comes from this machine. The two sets of JSON need Debian's package list, and are left out without it. The
 stores take turns, and each figure is the median of the rounds. Times are processor times of all threads, so
 other work on the machine changes them little. Reads find a warm page cache.
@@ -184,6 +187,7 @@ STORES: dict[str, Callable[[str, Rows], contextlib.AbstractContextManager[Store]
     "NoKV": open_nokv,
     "RocksDB": open_rocksdb,
     "RocksDB, 128 MiB": functools.partial(open_rocksdb, cache_bytes=LARGE_CACHE_BYTES),
+    "NoKV, uncompressed": functools.partial(open_nokv, compression="none", upper_compression="none"),
     "LMDB": open_lmdb,
     "NoKV, zstd": functools.partial(open_nokv, compression="zstd"),
     "RocksDB, zstd": functools.partial(open_rocksdb, zstd=True),
@@ -241,12 +245,19 @@ RATIOS = {
     "size / RocksDB": ("MB", "NoKV", "RocksDB"),
     "gets / RocksDB": ("get", "NoKV", "RocksDB"),
     "gets / RocksDB, 128 MiB": ("get", "NoKV", "RocksDB, 128 MiB"),
+    "size / LMDB": ("MB", "NoKV", "LMDB"),
     "gets / LMDB": ("get", "NoKV", "LMDB"),
     "scans / LMDB": ("scan", "NoKV", "LMDB"),
     "load / RocksDB": ("load", "NoKV", "RocksDB"),
     "load / LMDB": ("load", "NoKV", "LMDB"),
     "both with zstd: size / RocksDB": ("MB", "NoKV, zstd", "RocksDB, zstd"),
     "both with zstd: gets / RocksDB": ("get", "NoKV, zstd", "RocksDB, zstd"),
+}
+UNCOMPRESSED_RATIOS = {
+    "size / LMDB": ("MB", "NoKV, uncompressed", "LMDB"),
+    "gets / LMDB": ("get", "NoKV, uncompressed", "LMDB"),
+    "scans / LMDB": ("scan", "NoKV, uncompressed", "LMDB"),
+    "load / LMDB": ("load", "NoKV, uncompressed", "LMDB"),
 }
 TITLES = {
     "MB": "size (MB)",
@@ -256,12 +267,13 @@ TITLES = {
 }
 
 
-def ratio_table(found: dict[str, Figures]) -> str:
+def ratio_table(found: dict[str, Figures], title: str, columns: dict[str, tuple[str, str, str]]) -> str:
+    """Return a table of ratios. Each column is given as a measure, NoKV's store and the peer's store."""
     ratios = {
-        name: [f[what][ours] / f[what][peer] for what, ours, peer in RATIOS.values()] for name, f in found.items()
+        name: [f[what][ours] / f[what][peer] for what, ours, peer in columns.values()] for name, f in found.items()
     }
     ratios["geometric mean"] = [statistics.geometric_mean(column) for column in zip(*ratios.values(), strict=True)]
-    return markdown(["data", *RATIOS], ([name, *(f"{x:.2f}" for x in row)] for name, row in ratios.items()))
+    return markdown([title, *columns], ([name, *(f"{x:.2f}" for x in row)] for name, row in ratios.items()))
 
 
 def figure_table(found: dict[str, Figures], what: str) -> str:
@@ -278,6 +290,22 @@ def decoder_table(found: dict[str, Figures]) -> str:
     return markdown(["scans with zstd", "NoKV / LMDB", "the decoder alone / LMDB", "NoKV / the decoder alone"], rows)
 
 
+def label_of(name: str, rows: Rows) -> str:
+    """Return the name of a set with the number of its pairs, their mean size and their total size."""
+    size = sum(len(key) + len(value) for key, value in rows)
+    return f"{name}, {len(rows):,} of {size // len(rows):,} B, {size / 1e6:.0f} MB"
+
+
+def report(found: dict[str, Figures]) -> str:
+    tables = [
+        ratio_table(found, "data", RATIOS),
+        ratio_table(found, "without compression", UNCOMPRESSED_RATIOS),
+        *(figure_table(found, what) for what in TITLES),
+        decoder_table(found),
+    ]
+    return "\n\n".join([*tables, machine()])
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", choices=DATA, action="append", help="measure only this set; may be repeated")
@@ -288,12 +316,10 @@ def main() -> None:
     for name in arguments.only or DATA:
         if rows := [row for row in DATA[name]().items() if len(row[0]) <= KEY_BYTES_MAX]:
             random.Random(1).shuffle(rows)
-            label = f"{name}, {len(rows):,} of {sum(len(key) + len(value) for key, value in rows) // len(rows):,} B"
-            found[label] = measure(rows, arguments.rounds)
+            found[label_of(name, rows)] = measure(rows, arguments.rounds)
     if not found or (arguments.publish and len(found) < len(DATA)):
         raise SystemExit("data sets are missing; the JSON needs Debian's package list (apt-get update)")
-    tables = [ratio_table(found), *(figure_table(found, what) for what in TITLES), decoder_table(found)]
-    text = "\n\n".join([*tables, machine()])
+    text = report(found)
     print(text)
     if arguments.publish:
         publish("real", text)

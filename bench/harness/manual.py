@@ -42,12 +42,20 @@ Rows = list[list[str]]
 
 @dataclass(frozen=True)
 class Excerpt:
-    """Some rows and columns of one table of a part. Both are given as patterns."""
+    """Some rows and columns of one table of a part. All three are given as patterns."""
 
     part: str
     rows: str = ""  # matched against the start of the row, with " | " between its cells
     columns: str = ".*"  # the first column is always kept
-    table: int = 0
+    table: str = ""  # matched against the start of the header; the first table that matches is taken
+
+
+@dataclass(frozen=True)
+class Headlines:
+    """A table of the README. Each of its cells is the last cell of an excerpt with one row."""
+
+    header: list[str]
+    rows: dict[str, list[Excerpt]]
 
 
 @dataclass(frozen=True)
@@ -59,8 +67,13 @@ class Chart:
     excerpt: Excerpt
 
 
+def _means(table: str, *columns: str) -> list[Excerpt]:
+    return [Excerpt("real", "geometric mean", column, table) for column in columns]
+
+
 EXCERPTS = {
     "real": Excerpt("real", columns=r"(?!both).*"),
+    "real-uncompressed": Excerpt("real", table="without compression"),
     "steady": Excerpt("steady", r"put p99|longest put|scans of|values of"),
     "cold": Excerpt("cold"),
     "shared": Excerpt("shared", r"(get|put|read and write.*) \| 16 ", r"(?!processes).*"),
@@ -76,20 +89,34 @@ EXCERPTS = {
     "redis": Excerpt("redis", r"(SET|GET|ZADD|EVAL of 3 calls) \| ", r"pipeline|NoKV.*|of Redis|of Valkey"),
     "redis-settings": Excerpt("redis-settings", r".* \| (GET|SET) \| 1 ", r"command|NoKV, 1000/s|ratio"),
 }
-HEADLINES = {
-    "the library's gets, beside RocksDB with all data in its cache": Excerpt("real", "geo", "gets / RocksDB, 128 MiB"),
-    "the library's gets, beside LMDB": Excerpt("real", "geo", "gets / LMDB"),
-    "the library's loads, beside RocksDB": Excerpt("real", "geo", "load / RocksDB"),
-    "the library's loads, beside LMDB": Excerpt("real", "geo", "load / LMDB"),
-    "a cluster beside etcd: the mean of all shapes": Excerpt("cluster", "geo", table=1),
-    "a cluster beside etcd: the worst shape": Excerpt("cluster", "worst", table=1),
-    "after a promotion: puts from 32 tasks, beside etcd": Excerpt("cluster", r"promoted \| put", "nokv / etcd"),
-    "after a promotion: transactions of two keys, beside etcd": Excerpt("cluster", r"promoted \| txn2", "nokv / etcd"),
-}
-"""The rows of the excerpt `headlines`, by their labels. Each selects one ratio."""
+HEADLINES = [
+    Headlines(
+        ["the library", "gets", "loads", "size on disk"],
+        {
+            "default options, beside RocksDB with all data in its cache": _means(
+                "data", "gets / RocksDB, 128 MiB", "load / RocksDB", "size / RocksDB"
+            ),
+            "default options, beside LMDB": _means("data", "gets / LMDB", "load / LMDB", "size / LMDB"),
+            "without compression, beside LMDB": _means("without", "gets / LMDB", "load / LMDB", "size / LMDB"),
+        },
+    ),
+    Headlines(
+        ["a cluster beside etcd", "rate"],
+        {
+            "the mean of all shapes": [Excerpt("cluster", "geometric mean", table="of the")],
+            "the worst shape": [Excerpt("cluster", "worst", table="of the")],
+            "after the promotion of 28 MB: puts from 32 tasks": [
+                Excerpt("cluster", r"promoted.* \| put", "nokv / etcd")
+            ],
+            "after the promotion of 28 MB: transactions of two keys": [
+                Excerpt("cluster", r"promoted.* \| txn2", "nokv / etcd")
+            ],
+        },
+    ),
+]
 CHARTS = {
     "docs/images/gets-beside-lmdb.svg": Chart(
-        "Random gets per second on real data, as a multiple of LMDB's",
+        "Random gets per second with default options, as a multiple of LMDB's",
         "{0}",
         Excerpt("real", r"(?!geometric)", r"gets / LMDB"),
     ),
@@ -152,11 +179,12 @@ def _replaced(page: str, kind: str, name: str, text: str) -> str:
 
 
 def select(appendix: str, excerpt: Excerpt) -> Rows:
-    """Return the rows of an excerpt, or none if its part has not been measured."""
+    """Return the rows of an excerpt, or none if its table has not been measured."""
     part = _block("bench", excerpt.part).search(appendix)
-    if not (tables := tables_in(part[2] if part else "")):
+    tables = [table for table in tables_in(part[2] if part else "") if re.match(excerpt.table, table[0][0])]
+    if not tables:
         return []
-    header, *rows = tables[excerpt.table]
+    header, *rows = tables[0]
     kept = [0, *(n for n in range(1, len(header)) if re.fullmatch(excerpt.columns, header[n]))]
     rows = [row for row in rows if re.match(excerpt.rows, " | ".join(row))]
     if not rows:
@@ -176,12 +204,17 @@ def quote(appendix: str, excerpt: Excerpt) -> str:
     return "\n\n".join([markdown(rows[0], rows[1:]), *_captions(appendix, excerpt)]) if rows else ""
 
 
-def headlines(appendix: str) -> str:
-    """Return the table of HEADLINES, followed by the machines on which they were measured."""
-    rows = [[label, row[-1]] for label, excerpt in HEADLINES.items() for row in select(appendix, excerpt)[1:]]
-    captions = dict.fromkeys(line for excerpt in HEADLINES.values() for line in _captions(appendix, excerpt))
-    distinct = [line for line in captions if not any(other.startswith(line + " ") for other in captions)]
-    return "\n\n".join([markdown(["work", "ratio"], rows), *distinct])
+def headlines(appendix: str, table: Headlines) -> str:
+    """Return a table of the README, followed by its captions. A row is left out if none of its cells was measured."""
+
+    def cell(excerpt: Excerpt) -> str:
+        rows = select(appendix, excerpt)
+        return rows[1][-1] if rows and len(rows[1]) > 1 else "-"
+
+    cells = {label: list(map(cell, excerpts)) for label, excerpts in table.rows.items()}
+    rows = [[label, *row] for label, row in cells.items() if set(row) != {"-"}]
+    captions = dict.fromkeys(line for row in table.rows.values() for one in row for line in _captions(appendix, one))
+    return "\n\n".join([markdown(table.header, rows), *captions])
 
 
 def draw(chart: Chart, rows: Rows) -> str:
@@ -214,7 +247,8 @@ def draw(chart: Chart, rows: Rows) -> str:
 def derived(appendix: str, root: Path = ROOT) -> dict[str, str]:
     """Return the content that the pages and charts must have for this appendix, by their paths."""
     files = {name: (root / name).read_text("utf-8") for name in PAGES}
-    texts = {name: quote(appendix, excerpt) for name, excerpt in EXCERPTS.items()} | {"headlines": headlines(appendix)}
+    texts = {name: quote(appendix, excerpt) for name, excerpt in EXCERPTS.items()}
+    texts["headlines"] = "\n\n".join(headlines(appendix, table) for table in HEADLINES)
     for name, text in texts.items():
         for page in PAGES:
             files[page] = _replaced(files[page], "excerpt", name, text)
