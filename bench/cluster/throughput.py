@@ -1,9 +1,10 @@
 """Compare a cluster with etcd on typical workloads, with three members each: `python -m bench.cluster.throughput`.
 
-Everything runs on this machine, both systems sync every write, and values have 256 bytes. Each row alternates between
-NoKV and etcd several times, and shows the medians. NoKV's keys are split into more and more regions, while etcd is
-unchanged. Every response is checked, and so is the sum of the numbers after transactions. shapes.py describes the
-workloads. The callers are:
+Everything runs on this machine, both systems sync every write, and values have 256 bytes. Each row is one shape: a
+workload, a kind of callers and a number of regions. It alternates between NoKV and etcd several times, and shows the
+medians. Each round of all rows takes a little over three minutes. NoKV's keys are split into more and more regions,
+while etcd is unchanged. Every response is checked, and so is the sum of the numbers after transactions. shapes.py
+describes the workloads. The callers are:
 
 1 caller       one blocking client
 32 tasks       tasks of one event loop on one client
@@ -74,6 +75,15 @@ class Result:
     cpu_us: float
     """The processor time of one operation in all processes, including the clients."""
     p99_ms: float
+
+
+@dataclass(frozen=True, slots=True)
+class Shape:
+    """A row that has been measured. `ratio` is NoKV's rate divided by etcd's."""
+
+    work: str
+    callers: str
+    ratio: float
 
 
 def serve_orders(pipe: Connection, caller: int) -> None:
@@ -192,8 +202,8 @@ def divide(cluster: LocalCluster, have: int, regions: int) -> None:
 
 def compare(
     systems: Sequence[System], label: str, regions: int, work: str, callers: str, options: argparse.Namespace
-) -> float:
-    """Measure and print one row, and return its ratio."""
+) -> Shape:
+    """Measure and print one row."""
     if work not in BULK:
         for system in systems:
             system.measure(work, callers, WARM_UP_S, regions)
@@ -201,7 +211,7 @@ def compare(
     runs = [[system.measure(work, callers, options.seconds, regions) for system in systems] for _ in range(rounds)]
     ratio, figures = summarize(runs)
     print("| " + " | ".join((label, work, callers, *figures)) + " |", flush=True)
-    return ratio
+    return Shape(work, callers, ratio)
 
 
 def summarize(runs: Sequence[Sequence[Result]]) -> tuple[float, list[str]]:
@@ -219,6 +229,18 @@ def summarize(runs: Sequence[Sequence[Result]]) -> tuple[float, list[str]]:
     our_rate, etcd_rate = medians("per_s")
     ratio = our_rate / etcd_rate
     return ratio, [cell("per_s", ",.0f"), f"{ratio:.2f}", cell("cpu_us", ",.0f"), cell("p99_ms", ",.1f")]
+
+
+def summary_table(shapes: Sequence[Shape]) -> str:
+    """Return the means of the ratios, and the worst one.
+
+    Loads and their scans do not count as single callers, because each of their calls carries thousands of pairs.
+    """
+    ratios = [shape.ratio for shape in shapes]
+    single = [shape.ratio for shape in shapes if shape.callers == ONE and shape.work not in BULK]
+    means = {"geometric mean of all shapes": ratios, "geometric mean of single callers": single}
+    rows = [[name, f"{statistics.geometric_mean(each):.2f}"] for name, each in means.items() if each]
+    return markdown(["of the rows with default options", "nokv / etcd"], [*rows, ["worst shape", f"{min(ratios):.2f}"]])
 
 
 def start_nokv(stack: ExitStack, directory: Path, workers: Workers, *flags: str) -> tuple[LocalCluster, System]:
@@ -262,17 +284,19 @@ def compare_spread(directory: Path, workers: Workers, etcd: System, options: arg
         compare((ours, etcd), "8, spread", 8, "put", TASKS, options)
 
 
-def compare_promoted(directory: Path, workers: Workers, etcd: System, options: argparse.Namespace) -> list[float]:
-    """Print the rows of a directory that was copied in about 32 parts and then written to. Return their ratios."""
+def compare_promoted(directory: Path, workers: Workers, etcd: System, options: argparse.Namespace) -> list[Shape]:
+    """Print and return the rows of a directory that was copied in about 32 parts and then written to."""
+    pairs = [(b"s/%02d/p/%07d" % (n % SLOTS, n), random.randbytes(len(VALUE))) for n in range(BULK_PAIRS)]
+    label = f"promoted, {sum(len(key) + len(value) for key, value in pairs) / 1e6:.0f} MB"
     with nokv.open(directory / "seed") as db:
-        db.put_many((b"s/%02d/p/%07d" % (n % SLOTS, n), random.randbytes(len(VALUE))) for n in range(BULK_PAIRS))
+        db.put_many(pairs)
         db.compact()
     with ExitStack() as stack:
         cluster = stack.enter_context(promoted_cluster(directory / "promoted", directory / "seed", part_mib=1))
         ours = connect_nokv(stack, cluster, workers)
         ours.client.run("put", 0, options.settle)
         works = [work for work in PROMOTED_WORKS if not options.only or work in options.only]
-        return [compare((ours, etcd), "promoted", 1, work, TASKS, options) for work in works]
+        return [compare((ours, etcd), label, 1, work, TASKS, options) for work in works]
 
 
 def run(options: argparse.Namespace, directory: Path) -> None:
@@ -289,7 +313,7 @@ def run(options: argparse.Namespace, directory: Path) -> None:
         print("|--:|---|---|--:|--:|--:|--:|")
         if (8, "put", TASKS) in plan and not options.no_spread:
             compare_spread(directory / "spread", workers, etcd, options)
-        ratios = compare_promoted(directory, workers, etcd, options) if options.settle else []
+        shapes = compare_promoted(directory, workers, etcd, options) if options.settle else []
         cluster, ours = start_nokv(stack, directory / "nokv", workers)
         have = 0
         # The loads come last, because they would slow etcd's reads down.
@@ -298,12 +322,12 @@ def run(options: argparse.Namespace, directory: Path) -> None:
                 divide(cluster, have or 1, regions)
                 have = regions
                 ours.learn_routes()
-            ratios.append(compare((ours, etcd), str(regions), regions, work, callers, options))
-        summary = [["geometric mean", f"{statistics.geometric_mean(ratios):.2f}"], ["worst", f"{min(ratios):.2f}"]]
-        print("\n" + markdown(["of the rows with default options", "nokv / etcd"], summary))
+            shapes.append(compare((ours, etcd), str(regions), regions, work, callers, options))
+        print(f"\n{summary_table(shapes)}")
         led = leaders(cluster)
         print(f"\nAt the end, one store led {max(led.values())} of the {led.total()} regions.")
-        print(f"\n{machine()} The peer was etcd {EtcdCluster.version()}.")
+        runs = f"the median of {options.rounds} runs" if options.rounds > 1 else "from one run"
+        print(f"\n{machine()} The peer was etcd {EtcdCluster.version()}. Each rate is {runs} of {options.seconds:g} s.")
 
 
 def main() -> int:
@@ -311,7 +335,7 @@ def main() -> int:
     parser.add_argument("--regions", type=int, nargs="+", choices=sorted(ROWS), default=sorted(ROWS))
     parser.add_argument("--only", nargs="+", metavar="WORK", help="measure only these workloads")
     parser.add_argument("--rounds", type=int, default=3, help="the number of pairs of runs in a row")
-    parser.add_argument("--seconds", type=float, default=0.6, help="the length of one run")
+    parser.add_argument("--seconds", type=float, default=3.0, help="the length of one run")
     parser.add_argument("--settle", type=float, default=60, help="seconds of puts after the promotion; 0 omits it")
     parser.add_argument("--no-spread", action="store_true", help="leave out the row with --spread-leaders")
     parser.add_argument("--dir", type=Path, help="where both keep their data, which decides what a sync costs")

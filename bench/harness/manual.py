@@ -31,6 +31,7 @@ ROOT = Path(__file__).resolve().parents[2]
 APPENDIX = "docs/reference/benchmarks.md"
 PAGES = ("README.md", "docs/reference/performance.md", "docs/guide/sizing.md")
 RULE = re.compile(r"(\|\s*:?-+:?\s*)+\|")
+CAPTION = re.compile(r"(?m)^Measured .*")
 STOLEN = re.compile(r"The host took ([\d.]+) % of the processor time")
 STOLEN_PERCENT_MAX = 5
 
@@ -103,7 +104,8 @@ HEADLINES = [
     Headlines(
         ["a cluster beside etcd", "rate"],
         {
-            "the mean of all shapes": [Excerpt("cluster", "geometric mean", table="of the")],
+            "the mean of all shapes": [Excerpt("cluster", "geometric mean of all", table="of the")],
+            "the mean of the shapes with a single caller": [Excerpt("cluster", ".* of single", table="of the")],
             "the worst shape": [Excerpt("cluster", "worst", table="of the")],
             "after the promotion of 28 MB: puts from 32 tasks": [
                 Excerpt("cluster", r"promoted.* \| put", "nokv / etcd")
@@ -195,7 +197,7 @@ def select(appendix: str, excerpt: Excerpt) -> Rows:
 def _captions(appendix: str, excerpt: Excerpt) -> list[str]:
     """Return the lines of an excerpt's part that name the machine."""
     part = _block("bench", excerpt.part).search(appendix)
-    return re.findall(r"(?m)^Measured .*", part[2] if part else "")
+    return CAPTION.findall(part[2] if part else "")
 
 
 def quote(appendix: str, excerpt: Excerpt) -> str:
@@ -261,7 +263,8 @@ def derived(appendix: str, root: Path = ROOT) -> dict[str, str]:
 def publish(name: str | None = None, text: str = "", root: Path = ROOT) -> None:
     """Replace the part `name` of the appendix, and derive the excerpts.
 
-    Raise ValueError and write nothing if a table is malformed, or if its caption reports too much stolen time.
+    Raise ValueError and write nothing if a table is malformed, or if the caption is missing or reports too much stolen
+    time.
     """
     appendix = (root / APPENDIX).read_text("utf-8")
     if name is not None:
@@ -269,6 +272,8 @@ def publish(name: str | None = None, text: str = "", root: Path = ROOT) -> None:
             raise ValueError(f"{APPENDIX} has no comment <!-- bench: {name} -->")
         if not tables_in(text):
             raise ValueError(f"the text for {name!r} has no table")
+        if not CAPTION.search(text):
+            raise ValueError(f"the text for {name!r} has no caption, so its benchmark has not finished")
         if (stolen := max(map(float, STOLEN.findall(text)), default=0)) > STOLEN_PERCENT_MAX:
             raise ValueError(
                 f"{name!r} is not published, because the host took {stolen} % of the processor time, and the limit is "

@@ -145,6 +145,13 @@ def test_the_cluster_benchmark_divides_the_rates_that_it_prints() -> None:
     assert (ratio, cells[:2]) == (2.0, ["400 / 200", "2.00"])
 
 
+def test_the_mean_of_single_callers_leaves_out_loads_and_concurrent_callers() -> None:
+    one, tasks = throughput.ONE, throughput.TASKS
+    shapes = [("put", one, 0.5), ("get", one, 8), ("load", one, 8), ("put", tasks, 8)]
+    (table,) = manual.tables_in(throughput.summary_table([throughput.Shape(*shape) for shape in shapes]))
+    assert [ratio for _, ratio in table[1:]] == ["4.00", "2.00", "0.50"]
+
+
 def _copy_manual(root: Path) -> None:
     for folder in ("images", "guide", "reference"):
         (root / "docs" / folder).mkdir(parents=True)
@@ -155,12 +162,12 @@ def _copy_manual(root: Path) -> None:
 def test_publishing_replaces_one_part_and_refuses_tables_that_run_into_each_other(tmp_path: Path) -> None:
     _copy_manual(tmp_path)
     table = "| keys per second | NoKV |\n|---|--:|\n| get | 12345 |"
-    for wrong in (f"{table}\n{table}", f"{table}\n| a | b | c |", "Traceback"):
-        with pytest.raises(ValueError, match=r"one header|3 cells|no table"):
+    for wrong in (f"{table}\n{table}", f"{table}\n| a | b | c |", "Traceback", table):
+        with pytest.raises(ValueError, match=r"one header|3 cells|no table|no caption"):
             manual.publish("cold", wrong, tmp_path)
     assert (tmp_path / manual.APPENDIX).read_text() == (ROOT / manual.APPENDIX).read_text()
     for _ in range(2):
-        manual.publish("cold", table, tmp_path)
+        manual.publish("cold", f"{table}\n\nMeasured nowhere.", tmp_path)
     assert [(tmp_path / name).read_text().count(table) for name in (*manual.PAGES, manual.APPENDIX)] == [0, 1, 0, 1]
 
 
