@@ -64,3 +64,15 @@ def test_the_command_runs(name, tmp_path):
     print(done.stdout)
     assert done.returncode == 0, done.stderr
     assert done.stdout.strip()
+
+
+@pytest.mark.timeout(900)
+def test_the_operations_can_be_saved_and_compared(tmp_path):
+    def run(*options):
+        command = [sys.executable, "-m", "pytest", "bench/test_operations.py", f"--benchmark-storage={tmp_path}"]
+        done = subprocess.run([*command, *options], cwd=ROOT, capture_output=True, text=True, check=False)
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout
+
+    run("--benchmark-only", "--benchmark-autosave")
+    assert "test_library[get] (0001_" in run("--benchmark-only", "--benchmark-compare", "-k", "library and get")
