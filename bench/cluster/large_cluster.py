@@ -2,10 +2,10 @@
 
     python -m bench.cluster.large_cluster | python -m bench.harness.manual large
 
-For each size, this continues `bench.cluster.promotion` with a reader and a writer beside it. It loads a tenth more,
-adds a store, lets a stopped store catch up by snapshots, drains a store, backs up, restores and collapses. Each step's
-figures go to stderr when it ends, and the tables to stdout. Wrong data ends the run, while a missed goal is only
-marked.
+For each size, this continues `bench.cluster.promotion`. It first measures the rates of gets, puts and transactions.
+Then, with a reader and a writer beside it, it loads a tenth more, adds a store, lets a stopped store catch up by
+snapshots, drains a store, backs up, restores and collapses. Each step's figures go to stderr when it ends, and the
+tables to stdout. Wrong data ends the run, while a missed goal is only marked on stderr.
 
 It needs Linux, and about 1.8 GB of disk for each million records.
 """
@@ -13,6 +13,7 @@ It needs Linux, and about 1.8 GB of disk for each million records.
 from __future__ import annotations
 
 import argparse
+import asyncio
 import json
 import multiprocessing
 import os
@@ -23,7 +24,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Future, ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import (
     AbstractContextManager,
@@ -35,6 +36,7 @@ from contextlib import (
     suppress,
 )
 from dataclasses import dataclass, field
+from functools import partial
 from http.client import HTTPConnection
 from itertools import islice
 from pathlib import Path
@@ -42,6 +44,7 @@ from typing import Any
 
 import nokv
 from bench.cluster.promotion import FAMILIES, NOKV, RUN_KEYS, TTL, Promoted, family, key, promoted, value
+from bench.harness.figures import shown
 from bench.harness.manual import machine, markdown
 from nokv.control_clients.blocking import AdminClient, CoordinatorAdmin
 from nokv.keyspace import Keyspace
@@ -58,6 +61,7 @@ STUCK_S = 300.0
 FREEING_S = 120.0
 WRITTEN_KEYS = 2000
 FILLER = bytes(1 << 20)
+TASKS = 32
 
 
 @dataclass(slots=True)
@@ -365,6 +369,50 @@ class Run:
             time.sleep(POLL_S)
 
 
+async def measure_rates(start: Promoted, seconds: float) -> dict[str, float]:
+    """Return the calls per second of TASKS tasks on random keys, for each kind of call.
+
+    A write stores the value that its key has already, because the later steps check the values.
+    """
+    rng = random.Random(3)
+
+    async def get() -> None:
+        number = rng.randrange(start.records)
+        assert await families[family(number)].get(key(number)) == value(number), number
+
+    async def put() -> None:
+        number = rng.randrange(start.records)
+        name = family(number)
+        await families[name].put(key(number), value(number), ttl=TTL if name == "sessions" else None)
+
+    async def rewrite_two(txn: Any) -> None:
+        numbers: list[int] = []
+        while len(numbers) < 2:
+            if family(number := rng.randrange(start.records)) == "plain":
+                numbers.append(number)
+        assert await txn.get_many(list(map(key, numbers))) == list(map(value, numbers)), numbers
+        for number in numbers:
+            txn.put(key(number), value(number))
+
+    async def count_calls(call: Callable[[], Awaitable[None]], end: float) -> int:
+        done = 0
+        while time.monotonic() < end:
+            await call()
+            done += 1
+        return done
+
+    rates = {}
+    async with nokv.connect_async(start.address, timeout_s=60) as db:
+        families = {name: await db.family(name) for name in FAMILIES}
+        await asyncio.gather(*(get() for _ in range(200)))  # This finds the routes.
+        for name, call in (("gets", get), ("puts", put), ("transactions of two keys", partial(db.run, rewrite_two))):
+            began = time.monotonic()
+            counts = await asyncio.gather(*(count_calls(call, began + seconds) for _ in range(TASKS)))
+            rates[name] = sum(counts) / (time.monotonic() - began)
+            say(f"{name}: {rates[name]:,.0f} a second")
+    return rates
+
+
 def load(address: str, first: int, count: int) -> tuple[float, float]:
     """Load more records in a process of its own. Return the seconds, and the megabytes by which it has grown."""
     with nokv.connect(address) as db:
@@ -426,8 +474,15 @@ def say(line: str) -> None:
     print(line, file=sys.stderr, flush=True)
 
 
-def tables(runs: dict[int, list[Step]]) -> str:
-    """Return the figures of all sizes, and those of the largest beside their limits."""
+def promotion_table(found: dict[int, dict[str, float]]) -> str:
+    """Return a table of the figures of each size. `found` maps a number of records to the figures by their labels."""
+    header = ["after the promotion", *(f"{records:,} records" for records in found)]
+    rows = ([label, *(shown("", figures[label]) for figures in found.values())] for label in found[min(found)])
+    return markdown(header, rows)
+
+
+def step_table(runs: dict[int, list[Step]]) -> str:
+    """Return the steps of all sizes, and a paragraph about the largest. Its goals are judged on stderr."""
     smallest, steps = runs[min(runs)], runs[max(runs)]
     growth = [large.seconds / small.seconds for small, large in zip(smallest, steps, strict=True)]
     header = [
@@ -452,43 +507,54 @@ def tables(runs: dict[int, list[Step]]) -> str:
     def total(fact: str) -> float:
         return sum(step.facts.get(fact, 0) for step in steps)
 
+    failed, left = sum(step.failed for step in steps), total("share left")
+    taken_back, grown_mb = total("taken back"), total("client's growth in MB")
     limits = [
         ("largest ratio of a step's times", max(growth), 1.2 * max(runs) / min(runs)),
-        ("failed calls of the reader and the writer", sum(step.failed for step in steps), 0),
+        ("failed calls of the reader and the writer", failed, 0),
         ("longest stall of a store, ms", round(1000 * max(step.stall_s for step in steps)), 250),
-        ("share of a drained store's directory that is left", total("share left"), 0.1),
-        ("moves that the balancer took back", total("taken back"), 0),
-        ("growth of the loading client, MB", round(total("client's growth in MB")), 100),
+        ("share of a drained store's directory that is left", left, 0.1),
+        ("moves that the balancer took back", taken_back, 0),
+        ("growth of the loading client, MB", round(grown_mb), 100),
     ]
     for name, found, limit in limits:
         say(f"  {name:<52}{found:10.2f}  at most {limit:g}: {'met' if found <= limit else 'MISSED'}")
-    measured = markdown(
-        [f"with {max(runs):,} records", "measured"], [[name, f"{round(found, 2):,}"] for name, found, _ in limits]
+    return (
+        f"{markdown(header, rows)}\n\n"
+        f"With {max(runs):,} records, {failed} calls of the reader and the writer failed, and the balancer took back "
+        f"{taken_back:.0f} moves.\nThe loading client grew by {grown_mb:.0f} MB, and the drained store kept "
+        f"{100 * left:.0f} % of its directory."
     )
-    return "\n\n".join([markdown(header, rows), measured, machine()])
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--records", type=int, nargs="+", default=[3_000_000, 30_000_000], help="The sizes to run.")
     parser.add_argument("--quiet", type=float, default=70.0, help="Seconds without a move that count as balanced.")
+    parser.add_argument("--seconds", type=float, default=10.0, help="The time for which each rate is measured.")
     options = parser.parse_args()
     sigterm_is_interrupt()
-    runs = {}
+    runs, after_promotion = {}, {}
     for records in sorted(options.records):
         with redirect_stdout(sys.stderr), ExitStack() as stack:
             folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="nokv-large-")))
             start = stack.enter_context(promoted(records, folder))
             shutil.rmtree(folder / "data")
-            run = Run(start, folder, options.quiet, stack)
             try:
+                rates = asyncio.run(measure_rates(start, options.seconds))
+                run = Run(start, folder, options.quiet, stack)
                 run.all_steps()
             except Exception:
                 for record in start.cluster.records:
                     say("\n".join([f"--- {record.name}", *Path(record.log).read_text().splitlines()[-15:]]))
                 raise
             runs[records] = run.steps
-    print(tables(runs))
+            after_promotion[records] = {
+                "MB on disk": start.figures["data_mb"],
+                "seconds until programs could connect": start.figures["downtime_s"],
+                **{f"{name}, per second": rate for name, rate in rates.items()},
+            }
+    print(step_table(runs), promotion_table(after_promotion), machine(), sep="\n\n")
 
 
 if __name__ == "__main__":

@@ -84,6 +84,7 @@ EXCERPTS = {
         r"promoted|1 \| (put|get|txn) \| (1 caller|32 tasks)|1 \| put \| 16 processes|8 \| txn2|64 \| put \| 32",
         r"work|callers|per second|nokv / etcd",
     ),
+    "beyond-memory-30m": Excerpt("beyond-memory-30m", r"small|cached", r"work|per second|p99, ms"),
     "scale-out": Excerpt("scale-out"),
     "growth": Excerpt("growth", columns=r"regions|stores with replicas|puts per second|ratio"),
     "large": Excerpt("large", columns=r"seconds for a GB|a store's memory.*"),
