@@ -22,7 +22,6 @@ LEFT_OUT = {
     "pauses": "it needs root",
     "scale_out": "it needs root",
     "store_instructions": "it needs valgrind and another checkout",
-    "stores": "it needs the previous release",
     "suites": "it is a process that bench.compare starts",
 }
 # A command that is not listed here runs with its defaults.
@@ -48,6 +47,7 @@ ARGUMENTS = {
     "space": "--mb 20 --stores NoKV",
     "startup": "--runs 1",
     "steady": "--scale 0.01 --rounds 1",
+    "stores": "--stores 3 --megabytes 20 --tasks 8 --seconds 0.5 --rounds 1",
     "throughput": "--regions 1 8 --rounds 1 --seconds 0.1 --no-spread --settle 1",
     "training_set": "--mb 10 --rounds 1 --directory {scratch}",
     "watch": "--rounds 1 --puts 3",

@@ -1,6 +1,6 @@
 """Measure how long many regions take to serve again on slow machines.
 
-    python -m bench.cluster.slow_recovery --share 0.14
+    python -m bench.cluster.slow_recovery | python -m bench.harness.manual recovery
 
 The store that leads all regions is killed. The two others get only a share of a core each, because they are stopped
 whenever they have used more. The result is the time until every region has answered a get, and the processor time
@@ -18,6 +18,7 @@ import threading
 import time
 from pathlib import Path
 
+from bench.harness.manual import machine, markdown
 from nokv.client import AsyncClusterClient
 from nokv.errors import NoKVError
 from nokv.local.cluster import LocalCluster
@@ -64,7 +65,8 @@ async def read_all(coordinators: list[str], regions: int, limit_s: float) -> int
     return len(keys)
 
 
-def measure(cluster: LocalCluster, regions: int, share: float, limit_s: float) -> None:
+def measure(cluster: LocalCluster, regions: int, share: float, limit_s: float) -> dict[str, str]:
+    """Kill the leading store, and return the figures by their labels."""
     pids, over = [cluster.get(name).pid for name in ("store-2", "store-3")], threading.Event()
     limiter = threading.Thread(target=throttle, args=(pids, share, over))
     limiter.start()
@@ -73,14 +75,17 @@ def measure(cluster: LocalCluster, regions: int, share: float, limit_s: float) -
         cluster.kill("store-1")
         left = asyncio.run(read_all(cluster.coordinator_addresses, regions, limit_s))
         seconds, busy = time.monotonic() - began, sum(map(processor_seconds, pids))
-        print(
-            f"{regions - left} of {regions} regions answered in {seconds:.1f} s, for {busy - used:.1f} s of processor"
-        )
         time.sleep(AFTER_S)
-        print(f"afterwards each store used {(sum(map(processor_seconds, pids)) - busy) / 2 / AFTER_S:.0%} of a core")
+        share_after = (sum(map(processor_seconds, pids)) - busy) / len(pids) / AFTER_S
     finally:
         over.set()
         limiter.join()
+    return {
+        "regions that answered again": f"{regions - left:,}",
+        "seconds until then": f"{seconds:.1f}",
+        "processor time of both stores until then, s": f"{busy - used:.1f}",
+        f"share of a core that each used in the next {AFTER_S:.0f} s": f"{100 * share_after:.0f} %",
+    }
 
 
 def main() -> None:
@@ -98,9 +103,11 @@ def main() -> None:
             first_start(cluster, [(number, number * 100 + 1) for number in (1, 2, 3)])
             make_regions(cluster, options.regions)
             time.sleep(AFTER_S)
-            measure(cluster, options.regions, options.share, options.limit)
+            figures = measure(cluster, options.regions, options.share, options.limit)
         finally:
             cluster.stop_all()
+    header = [f"{options.regions:,} regions, {100 * options.share:g} % of a core for each store", "measured"]
+    print(markdown(header, map(list, figures.items())), machine(), sep="\n\n")
 
 
 if __name__ == "__main__":

@@ -1,10 +1,10 @@
-"""Compare the costs of a promoted cluster with those in release 0.7.0, while both grow.
+"""Measure the costs of a promoted cluster while it grows.
 
-    python -m bench.cluster.stores --previous PYTHON [--stores 3 5 6]
+    python -m bench.cluster.stores [--stores 3 5 6]
 
-Each release promotes the same data in about 32 parts, as it would 7 GB, and the size of a part is scaled down to match.
-All other options are the defaults. A cluster begins with the first number of stores, and then gets the further ones.
-Small puts go on until its regions have settled. Then the two clusters take turns under this checkout's client.
+The data is promoted in about 32 parts, as 7 GB would be, and the size of a part is scaled down to match. All other
+options are the defaults. The cluster begins with the first number of stores, and then gets the further ones. Each time,
+small puts go on until its regions have settled, and then the workloads take turns.
 
 A figure is the processor time of one operation in the event loop of the busiest store, which limits a cluster whose
 stores have their own machines. This needs Linux.
@@ -23,8 +23,8 @@ import sys
 import tempfile
 import time
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Iterator
+from contextlib import contextmanager
 from multiprocessing.pool import Pool
 from pathlib import Path
 from statistics import mean, median
@@ -32,6 +32,7 @@ from typing import Any
 
 import nokv
 from bench.cluster.joining import DATA_OVER_PART, QUIET_S
+from bench.cluster.promotion import NOKV
 from bench.cluster.scale_out import KEYS, key, operate, run_callers, sleep_until
 from bench.cluster.shapes import VALUE, check
 from bench.harness.manual import machine, markdown
@@ -50,15 +51,14 @@ FILLERS = 10
 
 
 class Cluster:
-    """A cluster whose commands and servers run on the interpreter `python`."""
+    """A cluster in `folder`, whose stores have the given options."""
 
-    def __init__(self, folder: Path, python: str, store_options: str) -> None:
+    def __init__(self, folder: Path, store_options: str) -> None:
         self.folder = folder
-        self._python = python
         self._environment = {**os.environ, "NOKV_STORE_OPTIONS": store_options}
 
     def command(self, *words: object, target: Path | None = None) -> None:
-        line = [self._python, "-m", "nokv.cli", *map(str, words), "--db", str(target or self.folder)]
+        line = [*NOKV, *map(str, words), "--db", str(target or self.folder)]
         subprocess.run(line, cwd=self.folder, env=self._environment, stdout=subprocess.DEVNULL, check=True)
 
     def promote(self, stores: int, megabytes: int) -> None:
@@ -94,9 +94,9 @@ class Cluster:
 
 
 @contextmanager
-def promoted(python: str, store_options: str, options: argparse.Namespace) -> Iterator[Cluster]:
+def promoted(options: argparse.Namespace) -> Iterator[Cluster]:
     with tempfile.TemporaryDirectory(prefix="nokv-bench-") as folder:
-        cluster = Cluster(Path(folder), os.path.abspath(python), store_options)
+        cluster = Cluster(Path(folder), f"part_bytes={options.megabytes * 10**6 // DATA_OVER_PART}")
         try:
             cluster.promote(options.stores[0], options.megabytes)
             yield cluster
@@ -104,22 +104,17 @@ def promoted(python: str, store_options: str, options: argparse.Namespace) -> It
             cluster.command("cluster", "down")
 
 
-async def settle(clusters: Sequence[Cluster]) -> None:
-    """Write to all clusters until no region has changed for QUIET_S."""
+async def settle(cluster: Cluster) -> None:
+    """Write until no region has changed for QUIET_S."""
     began = changed_at = time.monotonic()
-
-    async def write(cluster: Cluster) -> None:
-        nonlocal changed_at
-        before = None
-        async with nokv.connect_async(cluster.folder, timeout_s=30) as db:
-            while time.monotonic() < changed_at + QUIET_S:
-                await asyncio.gather(asyncio.sleep(2), *(operate(db, "put") for _ in range(200)))
-                members = [(region["id"], region["peers"]) for region in await asyncio.to_thread(cluster.regions)]
-                if members != before:
-                    check(time.monotonic() < began + SETTLE_S_MAX, "the regions do not settle")
-                    before, changed_at = members, time.monotonic()
-
-    await asyncio.gather(*map(write, clusters))
+    before = None
+    async with nokv.connect_async(cluster.folder, timeout_s=30) as db:
+        while time.monotonic() < changed_at + QUIET_S:
+            await asyncio.gather(asyncio.sleep(2), *(operate(db, "put") for _ in range(200)))
+            members = [(region["id"], region["peers"]) for region in await asyncio.to_thread(cluster.regions)]
+            if members != before:
+                check(time.monotonic() < began + SETTLE_S_MAX, "the regions do not settle")
+                before, changed_at = members, time.monotonic()
 
 
 def count_operations(folder: str, work: str, tasks: int, start: float, end: float) -> int:
@@ -152,36 +147,27 @@ def busiest_us(pool: Pool, cluster: Cluster, work: str, options: argparse.Namesp
     return busiest_s * 1e6 / sum(running.get(120))
 
 
-def compare(pool: Pool, clusters: Sequence[Cluster], options: argparse.Namespace) -> list[str]:
-    """Return the cells of a row: the placement of the settled clusters, and their costs for each kind of work."""
-    cells = [" / ".join(pair) for pair in zip(*(cluster.placement() for cluster in clusters), strict=True)]
-    turns = defaultdict(list)
+def measure(pool: Pool, cluster: Cluster, options: argparse.Namespace) -> list[str]:
+    """Return the cells of a row: the placement of the settled cluster, and its cost for each kind of work."""
+    placement, turns = cluster.placement(), defaultdict(list)
     for work in WORKS * options.rounds:
-        for cluster in clusters:
-            turns[work, cluster].append(busiest_us(pool, cluster, work, options))
-    for work in WORKS:
-        ours, theirs = (median(turns[work, cluster]) for cluster in clusters)
-        cells.append(f"{ours:,.0f} / {theirs:,.0f} ({theirs / ours:.2f})")
-    return cells
+        turns[work].append(busiest_us(pool, cluster, work, options))
+    return [*placement, *(f"{median(turns[work]):,.0f}" for work in WORKS)]
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--previous", required=True, metavar="PYTHON", help="an interpreter that has release 0.7.0")
     parser.add_argument("--stores", type=int, nargs="+", default=[3, 5, 6])
     parser.add_argument("--megabytes", type=int, default=240)
     parser.add_argument("--tasks", type=int, default=256, help="the number of callers in all client processes")
     parser.add_argument("--seconds", type=float, default=1.5)
     parser.add_argument("--rounds", type=int, default=3)
     options, rows = parser.parse_args(), []
-    builds = [(sys.executable, f"part_bytes={options.megabytes * 10**6 // DATA_OVER_PART}"), (options.previous, "")]
-    with multiprocessing.get_context("spawn").Pool(CLIENTS) as pool, ExitStack() as stack:
-        clusters = [stack.enter_context(promoted(*build, options)) for build in builds]
+    with multiprocessing.get_context("spawn").Pool(CLIENTS) as pool, promoted(options) as cluster:
         for stores in options.stores:
-            for cluster in clusters:
-                cluster.command("cluster", "up", "--stores", stores, "--detach")
-            asyncio.run(settle(clusters))
-            rows.append([str(stores), *compare(pool, clusters, options)])
+            cluster.command("cluster", "up", "--stores", stores, "--detach")
+            asyncio.run(settle(cluster))
+            rows.append([str(stores), *measure(pool, cluster, options)])
             print(" | ".join(rows[-1]), file=sys.stderr)
     header = ["stores", "regions", "leading stores", "fullest disk over mean", *(f"{work}, us" for work in WORKS)]
     print(markdown(header, rows), machine(), sep="\n\n")

@@ -85,8 +85,6 @@ EXCERPTS = {
         r"work|callers|per second|nokv / etcd",
     ),
     "beyond-memory-30m": Excerpt("beyond-memory-30m", r"small|cached", r"work|per second|p99, ms"),
-    "scale-out": Excerpt("scale-out"),
-    "growth": Excerpt("growth", columns=r"regions|stores with replicas|puts per second|ratio"),
     "large": Excerpt("large", columns=r"seconds for a GB|a store's memory.*"),
     "redis": Excerpt("redis", r"(SET|GET|ZADD|EVAL of 3 calls) \| ", r"pipeline|NoKV.*|of Redis|of Valkey"),
     "redis-settings": Excerpt("redis-settings", r".* \| (GET|SET) \| 1 ", r"command|NoKV, 1000/s|ratio"),
