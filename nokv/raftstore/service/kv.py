@@ -16,7 +16,7 @@ import grpc
 
 from nokv._ext.cluster.protowire import RegionCommands, decode_request, encode_response
 from nokv._ext.rpc.metering import TimedReply
-from nokv.errors import Busy, NotSupported, PreconditionFailed, ReadOnly, UsageError
+from nokv.errors import Busy, NoKVError, NotSupported, PreconditionFailed, ReadOnly, UsageError
 from nokv.mvcc import FAMILY_LOCK
 from nokv.mvcc.locks import decode_lock, lock_key
 from nokv.pb import kv_pb2, kv_pb2_grpc
@@ -158,7 +158,11 @@ class KvService(kv_pb2_grpc.KvServicer):
             async for groups, dropped in requests:
                 for group in groups:
                     if group.more or uploads.begun:
-                        whole = uploads.take(group)
+                        try:
+                            whole = uploads.take(group)
+                        except UsageError as error:
+                            _refuse(group, replies, error)
+                            continue
                         if whole is None:
                             continue
                         group.commands = whole
@@ -209,35 +213,44 @@ class _ReadsOnly:
         if not self._logged:
             self._logged = True
             self._caller.refused("a write", Role.WRITER)
-        replies.unanswered += 1
-        refusal = ReadOnly(self._caller.lacks("a write", Role.WRITER))
-        replies.reply(undecoded(group, replies.reply), refusal, b"", 0)
+        _refuse(group, replies, ReadOnly(self._caller.lacks("a write", Role.WRITER)))
+
+
+def _refuse(group: RegionCommands, replies: ReplyBuffer, error: NoKVError) -> None:
+    """Answer a group with an error, without submitting it to the store."""
+    replies.unanswered += 1
+    replies.reply(undecoded(group, replies.reply), error, b"", 0)
 
 
 class _Uploads:
     """Collects the groups of one stream that arrive in pieces."""
 
     def __init__(self) -> None:
-        self.begun: dict[int, list[bytes]] = {}
+        self.begun: dict[int, list[bytes] | None] = {}
+        """The pieces so far by request id, or None if they are discarded because the group is too large."""
         self._bytes = 0
 
     def take(self, group: RegionCommands) -> bytes | None:
         """Add a piece. Return the group's commands if it is complete, and None if more pieces follow.
 
-        If the client exceeds UPLOAD_BYTES_MAX, the pieces so far are returned, and the store refuses them as malformed.
+        A group that exceeds UPLOAD_BYTES_MAX is discarded, and its last piece raises UsageError.
         """
-        pieces = self.begun.get(group.request_id)
-        if pieces is None:
-            if not group.more:
-                return group.commands
-            pieces = self.begun[group.request_id] = []
-        pieces.append(group.commands)
-        self._bytes += len(group.commands)
-        if group.more and self._bytes <= UPLOAD_BYTES_MAX:
-            return None
-        self.drop([group.request_id])
-        return b"".join(pieces)
+        request_id = group.request_id
+        pieces = self.begun.get(request_id, [])
+        if not group.more:
+            self.drop([request_id])
+            if pieces is None:
+                raise UsageError(f"a request has at most {UPLOAD_BYTES_MAX:,} bytes", hint="pass fewer keys at once")
+            return b"".join([*pieces, group.commands])
+        if pieces is None or self._bytes + len(group.commands) > UPLOAD_BYTES_MAX:
+            self.drop([request_id])
+            self.begun[request_id] = None
+        else:
+            pieces.append(group.commands)
+            self.begun[request_id] = pieces
+            self._bytes += len(group.commands)
+        return None
 
     def drop(self, request_ids: Iterable[int]) -> None:
         for request_id in request_ids:
-            self._bytes -= sum(map(len, self.begun.pop(request_id, ())))
+            self._bytes -= sum(map(len, self.begun.pop(request_id, None) or ()))

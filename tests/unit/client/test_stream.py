@@ -12,10 +12,12 @@ import pytest
 from nokv._ext.cluster.protowire import RegionCommands
 from nokv._ext.rpc.metering import Meter
 from nokv.client import transport
+from nokv.client.routing.attempt import error_of
 from nokv.client.transport import Silent, StoreStream, StreamBroken
 from nokv.client.wait_clock import WaitClock
 from nokv.errors import Busy
 from nokv.raftstore.request import ReadRequest, WatchRequest
+from nokv.raftstore.service import kv
 from nokv.raftstore.service.kv import KvService
 from nokv.rpc.cluster import ClusterId
 from nokv.rpc.server import open_server
@@ -83,6 +85,21 @@ async def test_large_requests_and_answers_arrive_whole_and_hold_up_nothing(strea
         tasks.create_task(ask("small", b"x"))
     assert order == ["small", "large"]
     assert stream.messages_sent > 5
+
+
+async def test_a_request_that_is_too_large_is_refused_and_no_part_of_it_is_submitted(
+    store: EchoStore, stream: StoreStream, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(kv, "UPLOAD_BYTES_MAX", 3 << 20)
+    store.keeps = True
+    reply, _ = await stream.submit(group(bytes(9 << 20)), deadline=soon(5))
+    assert "a request has at most 3,145,728 bytes" in str(error_of(reply))
+    assert not store.kept
+
+    # The discarded pieces do not count against the next request.
+    store.keeps = False
+    _, results = await stream.submit(group(bytes(3 << 20)), deadline=soon())
+    assert len(results) == 3 << 20
 
 
 async def test_the_meter_counts_neither_watchers_nor_errors(store: EchoStore, stream: StoreStream) -> None:
