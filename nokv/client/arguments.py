@@ -81,7 +81,7 @@ def coordinator_addresses(coordinators: str | Sequence[str]) -> tuple[str, ...]:
     addresses = tuple(part.strip() for text in texts for part in text.split(",") if part.strip())
     for address in addresses:
         host, _, port = address.rpartition(":")
-        if not host or not port.isdigit() or not 0 < int(port) < 65536:
+        if not host or not port.isdecimal() or not 0 < int(port) < 65536:
             raise UsageError(f"{address!r} is not an address", hint="host:port, for example 127.0.0.1:2379")
     if not addresses:
         raise UsageError("no coordinator to connect to", hint='coordinators=["127.0.0.1:2379"]')

@@ -310,4 +310,4 @@ def _was_unread(error: BaseException, number: int) -> bool:
         return True
     trailers: Metadata = error.trailers if isinstance(error, StreamBroken) else ()
     last = dict(trailers).get(LAST_READ, "")
-    return isinstance(last, str) and last.isdigit() and number > int(last)
+    return isinstance(last, str) and last.isdecimal() and number > int(last)

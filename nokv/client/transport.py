@@ -352,7 +352,7 @@ class StoreStream:
     async def _learn_unread(self, call: Any) -> None:
         """Mark the requests that the store never read as not sent. A store that stops cleanly reports its last one."""
         for key, value in await call.trailing_metadata() or ():
-            if key == LAST_READ and str(value).isdigit():
+            if key == LAST_READ and str(value).isdecimal():
                 for request_id, pending in self._waiting.items():
                     pending.sent = pending.sent and request_id <= int(value)
 

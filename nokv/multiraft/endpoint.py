@@ -158,5 +158,5 @@ class Endpoint:
         presented = {key: value for key, value in metadata or () if key in (CLUSTER_KEY, INCARNATION_KEY)}
         incarnation = str(presented.get(INCARNATION_KEY, "0"))
         return self.accepts(
-            node_id, str(presented.get(CLUSTER_KEY, "")), int(incarnation) if incarnation.isdigit() else 0
+            node_id, str(presented.get(CLUSTER_KEY, "")), int(incarnation) if incarnation.isdecimal() else 0
         )

@@ -39,7 +39,7 @@ def test_the_forms(names_are_paths):
 
 
 @pytest.mark.parametrize("connect", [nokv.connect, connect_async])
-@pytest.mark.parametrize("wrong", ["localhost", "", "a:1/", "a:1/data", "a,b", "a:port", Path("a:2379")])
+@pytest.mark.parametrize("wrong", ["localhost", "", "a:1/", "a:1/data", "a,b", "a:port", "a:²", Path("a:2379")])
 def test_a_mistyped_address_does_not_become_a_directory(connect, wrong):
     with pytest.raises(nokv.UsageError):
         connect(wrong, shared=True)
