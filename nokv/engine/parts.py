@@ -100,7 +100,7 @@ class Background:
             clock,
             options,
             lsm_options,
-            self.prefaulter,
+            self.wal.prefault,
             has_threads=executor is None,
         )
         self.writer = Writer(

@@ -451,6 +451,16 @@ class Wal(WalCore):
         # Early enough to finish in time, but not earlier, because a segment that is never used is wasted work.
         return max(writer.capacity - AHEAD_BYTES, writer.capacity // 8)
 
+    def prefault(self, seconds: float) -> float:
+        """Fault in the next pages of the log for up to `seconds`, on a writer's thread. Return the seconds spent.
+
+        A segment that mostly has large payloads is left alone. Those are written with a system call, which allocates
+        their pages at a fraction of the cost."""
+        writer = self.active
+        if self._prefaulter is None or writer is None or writer.large_bytes > writer.end // 2:
+            return 0.0
+        return self._prefaulter.work(seconds)
+
     def prepare(self, *, rapid: bool = False) -> None:
         """Create the next segment, so that the append that needs it does not wait. `rapid` says that it will fill up
         after few syncs."""

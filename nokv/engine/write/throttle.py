@@ -6,7 +6,8 @@ method holds the write lock.
 
 from __future__ import annotations
 
-from nokv._ext.base.prefault import Prefaulter
+from collections.abc import Callable
+
 from nokv._ext.db.apply import WritableStore
 from nokv.engine.background.compactor import Compactor
 from nokv.engine.background.flusher import Flusher
@@ -47,7 +48,7 @@ class Pacer:
         clock: Clock,
         options: EngineOptions,
         lsm_options: LsmOptions,
-        prefaulter: Prefaulter | None,
+        prefault: Callable[[float], float],
         *,
         has_threads: bool,
     ) -> None:
@@ -57,7 +58,7 @@ class Pacer:
         self._clock = clock
         self._options = options
         self._lsm_options = lsm_options
-        self._prefaulter = prefaulter
+        self._prefault = prefault  # prepares the log for up to so many seconds, and returns the time spent
         self._has_threads = has_threads
         self._slice_ns = 0  # when the slice that is being written was handed out
         self._used_at_slice = 0  # the size of the memtable at that time
@@ -144,8 +145,7 @@ class Pacer:
         """Spend `pause` seconds helping the background work, and sleep for what remains or `until` is set."""
         self.pauses += 1
         self.paused_s += pause
-        if self._prefaulter is not None:
-            pause -= self._prefaulter.work(pause)
+        pause -= self._prefault(pause)
         if pause > SLEEP_S_MIN:
             pause -= self._flusher.help(pause)
         if pause > SLEEP_S_MIN:

@@ -71,6 +71,20 @@ def test_stores_of_a_writer_meet_few_page_faults(tmp_path: Path) -> None:
 
 
 @linux_only
+@pytest.mark.parametrize(("payload_bytes", "prefaults"), [(1000, True), (1 << 20, False)])
+def test_a_pausing_writer_prefaults_only_for_small_payloads(
+    tmp_path: Path, payload_bytes: int, prefaults: bool
+) -> None:
+    prefaulter = Prefaulter(ArenaPool(0))
+    wal = Wal(OsFiles(), str(tmp_path / "wal"), SEGMENT, prefaulter=prefaulter)
+    while wal.active is None or wal.active.capacity < SEGMENT or wal.active.end < SEGMENT // 4:
+        wal.append(16, bytes(payload_bytes))
+    assert (wal.prefault(1) > 0) is prefaults
+    wal.close()
+    prefaulter.close()
+
+
+@linux_only
 def test_pages_that_were_written_leave_the_mapping_and_stay_in_the_file(tmp_path: Path) -> None:
     prefaulter = Prefaulter(ArenaPool(0))
     wal = Wal(OsFiles(), str(tmp_path / "wal"), SEGMENT, prefaulter=prefaulter)
