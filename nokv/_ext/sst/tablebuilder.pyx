@@ -107,7 +107,7 @@ cdef enum:
     EXPIRY_PARTS = 8                    # a table records when each eighth of its expiring values has expired
 
 cdef size_t CHUNK = 2 << 20             # This many bytes are collected before a write that needs the GIL.
-cdef size_t CHUNK_WRITTEN = 1 << 20     # A write without the GIL ends at a multiple of this size (tablefile.pyx).
+cdef size_t CHUNK_WRITTEN = 256 << 10   # A write without the GIL ends at a multiple of this size (tablefile.pyx).
 cdef size_t BLOCK_KEYS_MAX = 1 << 20    # a block ends when its full keys take this much, because readers expand them
 _KNOBS = {"CHUNK": <size_t>&CHUNK, "CHUNK_WRITTEN": <size_t>&CHUNK_WRITTEN, "BLOCK_KEYS_MAX": <size_t>&BLOCK_KEYS_MAX}
 
