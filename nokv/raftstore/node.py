@@ -29,7 +29,7 @@ from nokv.engine.directory.mode import CLUSTER, STANDALONE, ModeRecord, check_tr
 from nokv.env import Clock, Files
 from nokv.env.clock import SystemClock, elapsed_ns
 from nokv.env.files import OsFiles
-from nokv.errors import InvariantError, MemberRefused, ModeError, NoKVError, PreconditionFailed, WrongCluster
+from nokv.errors import InvariantError, MemberRefused, ModeError, NoKVError, PreconditionFailed, ReadOnly, WrongCluster
 from nokv.multiraft.endpoint import MESSAGE_BYTES_MAX, TransportOptions, timeout_scale
 from nokv.multiraft.history import LeaderHistory
 from nokv.multiraft.host import MultiRaftHost, exit_process, exit_with_message
@@ -494,18 +494,23 @@ class StoreNode:
             await self.wait_until(finished, FINISH_WRITES_S * self._scale, "writes are still under way")
 
     def _fail(self, error: BaseException) -> None:
-        """Stop serving and call `on_fatal`, because a bug has ended a background loop.
+        """Stop serving and call `on_fatal`, because a bug or the disk has ended a background task.
 
-        Without that loop the store would look ready but not work. The replicas on other stores carry on.
+        Without that task the store would look ready but not work. The replicas on other stores carry on.
         """
-        if self._is_running:
-            self._end_serving(error)
+        if not self._is_running:
+            return
+        while isinstance(error, BaseExceptionGroup):  # The first failure in a task group has cancelled the others.
+            error = error.exceptions[0]
+        self._end_serving(error)
+        # A disk that fails in the middle of a change, such as the removal of a replica, is no bug of the store.
+        if not isinstance(error, (ReadOnly, OSError)):
             logger.critical("a background loop of the store failed", exc_info=error)
             if not isinstance(error, InvariantError):
                 wrapped = InvariantError(f"a background loop of the store failed: {type(error).__name__}: {error}")
                 wrapped.__cause__ = error
                 error = wrapped
-            self._on_fatal(error)
+        self._on_fatal(error)
 
     def _refused(self, error: NoKVError) -> None:
         """Stop voting and answering at once, because another process owns the store id."""

@@ -7,6 +7,7 @@ for a response, or for a condition with the node's own `wait_until`.
 from __future__ import annotations
 
 import asyncio
+import errno
 import socket
 import threading
 from collections.abc import AsyncIterator, Sequence
@@ -25,7 +26,7 @@ from nokv._ext.cluster import command
 from nokv.control import LeaderReport, RangeSafePoints, StoreOperation, StoreRecord, StoreReport
 from nokv.engine.directory.mode import ModeRecord, read_mode, write_mode
 from nokv.env.files import OsFiles
-from nokv.errors import Busy, InvariantError, ModeError, PreconditionFailed, Unavailable
+from nokv.errors import Busy, InvariantError, ModeError, PreconditionFailed, ReadOnly, Unavailable
 from nokv.metaroot.changes import Transition, transitions
 from nokv.metaroot.events import (
     ClusterNamed,
@@ -38,6 +39,7 @@ from nokv.metaroot.events import (
     TransitionPhase,
 )
 from nokv.metaroot.state import RootState
+from nokv.multiraft.host import fatal_error_text
 from nokv.pb import admin_pb2, admin_pb2_grpc, kv_pb2, kv_pb2_grpc, meta_pb2, raft_pb2, raft_pb2_grpc
 from nokv.raftstore.control_port import ControlPort
 from nokv.raftstore.data.snapshot import decode_manifest
@@ -604,6 +606,27 @@ async def test_a_tick_loop_that_fails_stops_the_process(cluster: NodeCluster, mo
     await first.wait_until(lambda: bool(fatal), 30, "the store carries on without its ticks")
     assert isinstance(fatal[0], InvariantError) and isinstance(fatal[0].__cause__, ZeroDivisionError)
     assert len(fatal) == 1 and not first.ready.is_set()
+
+
+async def test_a_disk_that_fails_in_a_task_group_is_named_as_the_cause(
+    cluster: NodeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    seed(cluster.directory / "store-1", {b"k": b"v"})
+    first = await cluster.start(1)
+    fatal: list[BaseException] = []
+    monkeypatch.setattr(first, "_on_fatal", fatal.append)
+
+    async def write_tombstone() -> None:
+        raise ReadOnly("the log has no room") from OSError(errno.ENOSPC, "No space left on device")
+
+    async def ask_other_stores() -> None:
+        async with asyncio.TaskGroup() as asking:
+            asking.create_task(write_tombstone())
+
+    first._tasks.spawn(ask_other_stores())
+    await first.wait_until(lambda: bool(fatal), 30, "the store carries on with a half removed replica")
+    assert isinstance(fatal[0], ReadOnly) and not first.ready.is_set()
+    assert "because the disk is full" in fatal_error_text(fatal[0])
 
 
 async def test_no_answer_of_the_control_plane_costs_the_data_path(
