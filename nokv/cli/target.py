@@ -454,7 +454,7 @@ def parse_peers(texts: tuple[str, ...], option: str) -> dict[int, str]:
     peers: dict[int, str] = {}
     for part in (piece.strip() for text in texts for piece in text.split(",")):
         number, _, address = part.partition("=")
-        if not number.isdigit() or int(number) == 0:
+        if not number.isdecimal() or int(number) == 0:
             raise UsageError(f"{option} {part!r} is not id=host:port", hint=f"for example {option} 1=127.0.0.1:2380")
         split_address(address, option)
         if int(number) in peers:

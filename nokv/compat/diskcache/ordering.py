@@ -52,7 +52,7 @@ def scan_queue(entries: Entries, prefix: str | None, side: str) -> Pairs:
 
     def is_item(key: Any) -> bool:  # other keys may begin with the same digits
         number = str(key)[len(text_prefix) :]
-        return len(number) == QUEUE_DIGITS and number.isdigit()
+        return len(number) == QUEUE_DIGITS and number.isdecimal()
 
     pairs = entries.scan(head + QUEUE_LOW, head + QUEUE_HIGH, reverse=side == "back")
     return ((key, entry) for key, entry in pairs if is_item(key))

@@ -38,7 +38,7 @@ def _run(
     node_id, address = 0, ""
     if "=" in member_text:
         [(node_id, address)] = parse_peers((member_text,), "ID=HOST:PORT").items()
-    elif member_text.isdigit() and int(member_text) > 0:
+    elif member_text.isdecimal() and int(member_text) > 0:
         node_id = int(member_text)
     elif member_text:
         raise UsageError(f"{member_text!r} is not ID=HOST:PORT")

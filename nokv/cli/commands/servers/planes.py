@@ -637,7 +637,7 @@ def _limits_for_tests(store_names: Collection[str]) -> dict[str, int]:
     limits = {}
     for setting in filter(None, os.environ.get("NOKV_STORE_OPTIONS", "").split(",")):
         name, _, number = setting.partition("=")
-        if not number.isdigit() or name not in (*store_names, *ENGINE_LIMITS):
+        if not number.isdecimal() or name not in (*store_names, *ENGINE_LIMITS):
             raise UsageError(f"NOKV_STORE_OPTIONS: {setting!r} is not name=number of a known limit")
         limits[name] = int(number)
     return limits
