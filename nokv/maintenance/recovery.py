@@ -19,6 +19,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
+from nokv.coordinator.repairs import USUAL_REPLICAS
 from nokv.coordinator.wire import PROBLEMS_MAX
 from nokv.errors import NotSupported, PreconditionFailed, UsageError, WrongCluster
 from nokv.hints import Hint, Needs
@@ -316,8 +317,15 @@ class Recovery:
         """Raise PreconditionFailed if another store is known to have a newer replica of the region."""
         region_id = region.region_id
         hint = f"recover it there, or accept the older data with --region {region_id}"
-        if region.peer_on(self._store_id) is None and region_id not in self._rebuilt_ids:
-            raise PreconditionFailed(f"region {region_id} has moved to other stores", hint=hint)
+
+        # Without a member here, the data is left over from a removed replica. It is used until that has been replaced.
+        if region.peer_on(self._store_id) is None:
+            if self._was_replaced(region, evidence):
+                raise PreconditionFailed(f"region {region_id} has moved to other stores", hint=hint)
+            for store_id in sorted(evidence.stored):
+                if self._has_later_copy(store_id, region, evidence):
+                    raise PreconditionFailed(f"store {store_id} has more of region {region_id}", hint=hint)
+
         last_index = max((local.last_index for local in self._replicas_of(region_id)), default=0)
         for peer in region.peers:
             if region_id in evidence.hosted.get(peer.store_id, ()):
@@ -325,6 +333,30 @@ class Recovery:
                     status = await store.region_status(region_id)
                 if status.applied_index > last_index:
                     raise PreconditionFailed(f"store {peer.store_id} has more of region {region_id}", hint=hint)
+
+    def _was_replaced(self, region: Region, evidence: _Evidence) -> bool:
+        """Return True if a region without a member here has all its voters elsewhere, or was recovered elsewhere.
+
+        The ids of the replicas that this store was rebuilding do not show that, because splits and merges change them.
+        """
+        status = evidence.state.status
+        wanted = status.replicas or max(status.rooted_replicas, USUAL_REPLICAS)
+        is_recovered = any(region.epoch.is_recovered_since(local.region.epoch) for local in self.sources(region))
+        return is_recovered or len(region.voters()) >= wanted
+
+    def _has_later_copy(self, store_id: int, region: Region, evidence: _Evidence) -> bool:
+        """Return True if a running store has keys of the region, under any id, from a later epoch than this directory.
+
+        The logs of different regions cannot be compared. Within the same epoch, a running replica counts as later.
+        """
+        for held in filter(region.overlaps, evidence.stored[store_id]):
+            is_running = held in evidence.hosted[store_id].values()
+            theirs = held.epoch.version, held.epoch.conf_version
+            for local in self.sources(region):
+                ours = local.region.epoch.version, local.region.epoch.conf_version
+                if held.overlaps(local.region) and (theirs > ours or (theirs == ours and is_running)):
+                    return True
+        return False
 
     def _neighbours(self, chosen: list[Region], regions: list[Region], evidence: _Evidence) -> list[Region]:
         """Return the other regions in the replicas that the recovery uses up. Raises if one needs its vote.

@@ -9,10 +9,13 @@ from unittest.mock import patch
 import pytest
 
 import nokv
+from nokv.errors import PreconditionFailed
 from nokv.keyspace import family_prefix
-from nokv.maintenance.recovery import Recovery
+from nokv.maintenance.recovery import Recovery, RecoveryPlan
+from nokv.region import Region
 from nokv.testing.executor import StepExecutor
-from tests.sim.cluster.last_copy import LAST_COPY_MUTANTS, PROCEDURES, LastCopySim
+from tests.sim.cluster.last_copy import LAST_COPY_MUTANTS, PROCEDURES, SILENCE_S, LastCopySim
+from tests.sim.cluster.node import StoreProcess
 from tests.sim.cluster.status import status
 from tests.sim.seeds import first_found, run_seed
 
@@ -156,3 +159,105 @@ def test_a_region_that_has_moved_away_does_not_stop_the_recovery_of_its_former_o
 
     with sim.founded():
         sim.finish("the recovery", story(), 300)
+
+
+async def remove_replica(sim: LastCopySim, member: StoreProcess, leader: StoreProcess, region: Region) -> None:
+    with sim._probe().connections.store(leader.config.address) as calls:
+        await calls.remove_peer(region.region_id, region.peer_on(member.node_id).peer_id)
+
+
+async def remove_and_split(sim: LastCopySim) -> None:
+    """Remove the stopped survivor's replica, as a rebuild does first, and split the region before it gets a new one."""
+    await sim._patiently(b"", partial(remove_replica, sim, sim.survivor))
+    await sim._patiently(b"5-", partial(sim.operator.split, key=b"5-"))
+
+
+def with_stopped_survivor(script) -> None:
+    """Fill a single region, stop the survivor, and run `script(sim)`."""
+    sim = LastCopySim(0)
+    sim.borders = []
+
+    async def story() -> None:
+        sim.db = sim._client()
+        await sim._fill()
+        sim.survivor.kill()
+        await sim.operator_life.spawn(script(sim))
+
+    with sim.founded():
+        sim.finish("the recovery", story(), 300)
+
+
+async def recover_all(sim: LastCopySim, store: StoreProcess) -> RecoveryPlan:
+    with open_stopped(store) as db:
+        recovery = Recovery(db, store.node_id)
+        plan = await recovery.plan(sim._probe())
+        await recovery.carry_out(sim._probe(), plan)
+        return plan
+
+
+@pytest.mark.long(ci=True)
+@pytest.mark.parametrize("merges", [False, True])
+def test_all_recovers_the_regions_that_have_not_replaced_a_removed_replica(merges: bool) -> None:
+    async def script(sim: LastCopySim) -> None:
+        await remove_and_split(sim)
+        await asyncio.sleep(2)  # In this virtual time, the split reaches the rooted log.
+        while merges and len(sim._regions()) > 1:
+            await sim._change("merge")
+        await sim._lose_all_others()
+        plan = await recover_all(sim, sim.survivor)
+        assert (len(plan.regions), plan.skipped) == (1 if merges else 2, [])
+        sim.survivor.start()
+        await sim._check_keys()
+
+    with_stopped_survivor(script)
+
+
+@pytest.mark.long(ci=True)
+def test_all_leaves_the_regions_of_a_removed_replica_to_a_running_store() -> None:
+    async def script(sim: LastCopySim) -> None:
+        lost, running = sim.stores[:2]
+        await remove_and_split(sim)
+        lost.kill()
+        await asyncio.sleep(2 * SILENCE_S)
+        with pytest.raises(PreconditionFailed, match=f"store {running.node_id} has more of region"):
+            await recover_all(sim, sim.survivor)
+
+    with_stopped_survivor(script)
+
+
+@pytest.mark.long(ci=True)
+def test_all_does_not_repeat_the_recovery_of_another_store_from_a_removed_replica() -> None:
+    """The other store has not been started yet, so it looks lost, and its regions have only one voter."""
+
+    async def script(sim: LastCopySim) -> None:
+        await remove_and_split(sim)
+        for store in sim.stores[:2]:
+            store.kill()
+        await asyncio.sleep(2 * SILENCE_S)
+        await recover_all(sim, sim.stores[0])
+        with pytest.raises(PreconditionFailed, match="has moved to other stores"):
+            await recover_all(sim, sim.survivor)
+
+    with_stopped_survivor(script)
+
+
+@pytest.mark.long(ci=True)
+def test_all_leaves_a_region_to_a_running_store_that_has_its_keys_under_another_id() -> None:
+    """Both stores have missed the split, but the running one has newer data."""
+
+    async def script(sim: LastCopySim) -> None:
+        lost, running = sim.stores[:2]
+        await sim.move_away(b"")
+        await asyncio.sleep(2)  # In this virtual time, every member applies the move.
+        running.kill()
+        await sim._patiently(b"5-", partial(sim.operator.split, key=b"5-"))
+        await sim._patiently(b"5-", partial(remove_replica, sim, running))
+        await asyncio.sleep(2)
+        lost.kill()
+        sim.spare.kill()
+        running.start()
+        await asyncio.sleep(2 * SILENCE_S)
+        with pytest.raises(PreconditionFailed):
+            await recover_all(sim, sim.survivor)
+
+    with_stopped_survivor(script)
