@@ -4,8 +4,8 @@ A file of the operating system is written through its descriptor without the GIL
 
 Writes end at multiples of their size. Linux caches a write in blocks of memory (folios) that are as large as its alignment allows,
 and a large block costs about as much to write back, to map and to free as a small one. But the largest blocks are made of memory
-that has long been free, which a virtual machine may first have to get back from its host. Tables are rewritten often, so they use
-smaller writes than value files do.
+that has long been free, which a virtual machine may first have to get back from its host. That makes writes of 1 MiB slower than
+those of 256 KiB.
 """
 
 from cpython.buffer cimport PyBUF_READ

@@ -96,7 +96,7 @@ cdef enum:                              # Offsets of fields. At offset 0, a reco
     REFERENCE_NUMBER = 9
     REFERENCE_OFFSET = 17
 
-cdef size_t CHUNK = 1 << 20             # a file is written in aligned pieces of this size, for the reasons in tablefile.pyx
+cdef size_t CHUNK = 256 << 10           # a file is written in aligned pieces of this size, for the reasons in tablefile.pyx
 _KNOBS = {"CHUNK": <size_t>&CHUNK}
 
 MAGIC = b"NOKVVAL\x01"
