@@ -41,6 +41,8 @@ LEADERLESS_TICKS_MAX = 30
 """After this many ticks without a leader, a peer asks the other stores whether it is still a member."""
 ASK_TIMEOUT_S = 4.0
 """The time limit for asking the other stores of one region. They are asked concurrently."""
+SAFE_VOTERS = 3
+"""With this many voters elsewhere, a region does not need this store's outdated data, even if it once had more."""
 
 
 class StalePeerChecker:
@@ -178,11 +180,22 @@ class StalePeerChecker:
         # A rebuild removes the old member before it adds the new one, and the region may change its id meanwhile.
         rebuilt = [one.region for one in storage.outdated if storage.lost.find(one.region.region_id)]
         elsewhere = [one for one in known if one.peer_on(storage.store_id) is None]
-        elsewhere = [one for one in elsewhere if storage.lost.find(one.region_id) is None]
+        elsewhere = [one for one in elsewhere if storage.lost.find(one.region_id) is None and self._is_replicated(one)]
         try:
             storage.removed.give_up(without(key_ranges(elsewhere), key_ranges(rebuilt)))
         except (Busy, ReadOnly, OSError) as error:
             logger.debug("the next round deletes the outdated data: %s", error)
+
+    def _is_replicated(self, region: Region) -> bool:
+        """Return False if a region without a member here has not made up for the replica that this store had.
+
+        That is the state of a region that was split off between the two steps of a rebuild."""
+        for outdated in self._storage.outdated:
+            old = outdated.region
+            lacks_voters = len(region.voters()) < min(len(old.voters()), SAFE_VOTERS)
+            if lacks_voters and old.overlaps(region) and not region.epoch.is_recovered_since(old.epoch):
+                return False
+        return True
 
     # -- peers that were not announced --------------------------------------------------------------------------------
     def on_unknown_peer(self, from_store: int, region_id: int, peer_id: int, by_leader: bool) -> None:
