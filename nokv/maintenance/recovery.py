@@ -322,6 +322,9 @@ class Recovery:
         if region.peer_on(self._store_id) is None:
             if self._was_replaced(region, evidence):
                 raise PreconditionFailed(f"region {region_id} has moved to other stores", hint=hint)
+            for peer in region.voters():  # Its store sends heartbeats, but has not said what it holds.
+                if peer.store_id not in evidence.stored and evidence.may_vote(region, peer):
+                    raise PreconditionFailed(f"store {peer.store_id} runs with region {region_id}", hint=hint)
             for store_id in sorted(evidence.stored):
                 if self._has_later_copy(store_id, region, evidence):
                     raise PreconditionFailed(f"store {store_id} has more of region {region_id}", hint=hint)
@@ -335,14 +338,16 @@ class Recovery:
                     raise PreconditionFailed(f"store {peer.store_id} has more of region {region_id}", hint=hint)
 
     def _was_replaced(self, region: Region, evidence: _Evidence) -> bool:
-        """Return True if a region without a member here has all its voters elsewhere, or was recovered elsewhere.
+        """Return True if a region without a member here has all its voters, a new voter, or was recovered elsewhere.
 
         The ids of the replicas that this store was rebuilding do not show that, because splits and merges change them.
         """
         status = evidence.state.status
         wanted = status.replicas or max(status.rooted_replicas, USUAL_REPLICAS)
-        is_recovered = any(region.epoch.is_recovered_since(local.region.epoch) for local in self.sources(region))
-        return is_recovered or len(region.voters()) >= wanted
+        earlier = [local.region for local in self.sources(region)]
+        is_recovered = any(region.epoch.is_recovered_since(old.epoch) for old in earlier)
+        has_new_voter = any(region.voter_stores() - old.stores() for old in earlier)
+        return is_recovered or has_new_voter or len(region.voters()) >= wanted
 
     def _has_later_copy(self, store_id: int, region: Region, evidence: _Evidence) -> bool:
         """Return True if a running store has keys of the region, under any id, from a later epoch than this directory.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from functools import partial
 from unittest.mock import patch
 
@@ -16,6 +17,7 @@ from nokv.region import Region
 from nokv.testing.executor import StepExecutor
 from tests.sim.cluster.last_copy import LAST_COPY_MUTANTS, PROCEDURES, SILENCE_S, LastCopySim
 from tests.sim.cluster.node import StoreProcess
+from tests.sim.cluster.repairs import OPERATOR, _links
 from tests.sim.cluster.status import status
 from tests.sim.seeds import first_found, run_seed
 
@@ -261,3 +263,60 @@ def test_all_leaves_a_region_to_a_running_store_that_has_its_keys_under_another_
             await recover_all(sim, sim.survivor)
 
     with_stopped_survivor(script)
+
+
+@pytest.mark.long(ci=True)
+def test_all_leaves_the_regions_of_a_removed_replica_to_a_running_store_that_it_cannot_reach() -> None:
+    async def script(sim: LastCopySim) -> None:
+        lost, running = sim.stores[:2]
+        await remove_and_split(sim)
+        lost.kill()
+        await asyncio.sleep(2 * SILENCE_S)
+        sim.links.blocked.update(_links(OPERATOR, [running.node_id]))
+        with pytest.raises(PreconditionFailed, match=f"store {running.node_id} runs with region"):
+            await recover_all(sim, sim.survivor)
+
+    with_stopped_survivor(script)
+
+
+@pytest.mark.long(ci=True)
+def test_all_does_not_use_a_replaced_replica_when_its_region_has_lost_a_voter_since() -> None:
+    async def script(sim: LastCopySim) -> None:
+        await sim.move_away(b"")
+        sim.stores[0].kill()
+        await asyncio.sleep(SILENCE_S)
+        await sim._patiently(b"", partial(remove_replica, sim, sim.stores[0]))
+        await asyncio.sleep(2)  # In this virtual time, the removal reaches the rooted log.
+        sim.stores[1].kill()
+        sim.spare.kill()
+        await asyncio.sleep(2 * SILENCE_S)
+        with pytest.raises(PreconditionFailed, match="has moved to other stores"):
+            await recover_all(sim, sim.survivor)
+
+    with_stopped_survivor(script)
+
+
+@pytest.mark.long(ci=True)
+def test_a_rebuilt_store_keeps_the_data_of_a_region_that_was_split_off_without_it() -> None:
+    sim = LastCopySim(0)
+    sim.borders = []
+    survivor = sim.survivor
+    for store in sim.stores:  # The region is then copied whole, so that only the operator splits it.
+        store.config = replace(store.config, options=replace(store.config.options, part_bytes=1 << 20))
+
+    async def story() -> None:
+        sim.db = sim._client()
+        await sim._fill()
+        await sim._rebuild()
+        while sim._regions()[0].peer_on(survivor.node_id):
+            await asyncio.sleep(0.002)
+        await sim.operator_life.spawn(sim._patiently(b"5-", partial(sim.operator.split, key=b"5-")))
+        await asyncio.sleep(20)  # In this virtual time, the rebuild ends, and the store looks for data to give up.
+        assert sorted(len(region.voters()) for region in sim._regions()) == [2, 3]
+        survivor.node.db.flush()
+        await sim._lose_all_others()
+        await sim.operator_life.spawn(sim._recover_everything())
+        await sim._check_keys()
+
+    with sim.founded():
+        sim.finish("the recovery", story(), 400)
