@@ -82,6 +82,7 @@ cdef enum:
     BOUNDS_INLINE = 88              # bounds that fit into this many bytes need no allocation
     LAST_FAMILY = 255               # a family's id is one byte
     NO_LIMIT = -1
+    SHORT_SCAN_FACTOR = 32          # a scan with a small limit mostly goes into a list, so its chunk may have more bytes
     CHUNK_GROWTH = 4                # each chunk has this many times the items of the one before
 
 cdef Py_ssize_t CHUNK_FIRST = 32
@@ -129,7 +130,12 @@ cdef object new_scan(Store core, uint8_t family, int64_t sequence, uint64_t now_
     scan.remaining = items_max
     scan.keys = keys
     scan.values = values
-    scan.chunk_size = items_max if 0 <= items_max <= CHUNK_MAX else CHUNK_FIRST
+    if 0 <= items_max <= CHUNK_MAX:
+        scan.chunk_size = items_max
+        scan.chunk_bytes_max = SHORT_SCAN_FACTOR * CHUNK_BYTES_MAX
+    else:
+        scan.chunk_size = CHUNK_FIRST
+        scan.chunk_bytes_max = CHUNK_BYTES_MAX
     # No other thread can run from here on, so the view and the sequence belong together.
     scan.sequence = core.sequence if sequence < 0 else <uint64_t>sequence
     scan.view = core._view
@@ -179,6 +185,7 @@ cdef class Scan:
     cdef Py_ssize_t capacity        # the number of items for which `items` has room
     cdef Py_ssize_t chunk_size      # the number of items to produce next
     cdef size_t chunk_bytes         # the total size of the values in the current chunk
+    cdef size_t chunk_bytes_max     # a chunk ends when `chunk_bytes` reaches this
     cdef size_t trim_bytes          # a scan without values leaves out this many bytes at the start of each key
     cdef bint reverse, keys, values     # the user's arguments
     cdef bint holds_sequence, time_pinned  # the store holds `sequence`, and `now_ms`, for this scan
@@ -628,7 +635,7 @@ cdef class Scan:
                             c.ops.next(c)
                         continue
                     self._append(item)
-                if self.count == want or self.chunk_bytes >= CHUNK_BYTES_MAX:
+                if self.count == want or self.chunk_bytes >= self.chunk_bytes_max:
                     self.must_advance = True
                     # The caller may free the item that `last` points into, so copy the key now.
                     if last != self.last:
@@ -658,7 +665,7 @@ cdef class Scan:
             if compare_bytes(key, size, self.lower, self.lower_size) < 0:
                 break
             # `chunk_bytes` also counts values that a newer delete has replaced. An empty chunk would end the scan, so it must go on.
-            if self.count == want or (self.count and self.chunk_bytes >= CHUNK_BYTES_MAX):
+            if self.count == want or (self.count and self.chunk_bytes >= self.chunk_bytes_max):
                 return 0
             family = key[0]
             self._copy_last_key(key + 1, size)
