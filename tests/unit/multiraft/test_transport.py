@@ -535,7 +535,7 @@ async def test_unframed_files_leave_the_disk_to_a_busy_log(tmp_path: Path, monke
         staging.write = lambda _file, data: sizes.append(len(data)) or log_is_busy
         two.transport.attach(two.sink, staging)
         assert await ship(one, snap(), on_disk(tmp_path))
-    assert max(sizes) == 1 << 20 and rests == [1.5 / 64] * len(sizes) * log_is_busy
+    assert max(sizes) == 1 << 20 and rests == [2 / 64] * len(sizes) * log_is_busy
 
 
 @pytest.mark.parametrize("way", ["direct", "limited", "proxy"])
