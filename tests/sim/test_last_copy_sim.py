@@ -215,13 +215,16 @@ def test_all_recovers_the_regions_that_have_not_replaced_a_removed_replica(merge
 
 
 @pytest.mark.long(ci=True)
-def test_all_leaves_the_regions_of_a_removed_replica_to_a_running_store() -> None:
+@pytest.mark.parametrize(("is_reachable", "reason"), [(True, "has more of region"), (False, "runs with region")])
+def test_all_leaves_the_regions_of_a_removed_replica_to_a_running_store(is_reachable: bool, reason: str) -> None:
     async def script(sim: LastCopySim) -> None:
         lost, running = sim.stores[:2]
         await remove_and_split(sim)
         lost.kill()
         await asyncio.sleep(2 * SILENCE_S)
-        with pytest.raises(PreconditionFailed, match=f"store {running.node_id} has more of region"):
+        if not is_reachable:
+            sim.links.blocked.update(_links(OPERATOR, [running.node_id]))
+        with pytest.raises(PreconditionFailed, match=f"store {running.node_id} {reason}"):
             await recover_all(sim, sim.survivor)
 
     with_stopped_survivor(script)
@@ -254,26 +257,12 @@ def test_all_leaves_a_region_to_a_running_store_that_has_its_keys_under_another_
         running.kill()
         await sim._patiently(b"5-", partial(sim.operator.split, key=b"5-"))
         await sim._patiently(b"5-", partial(remove_replica, sim, running))
-        await asyncio.sleep(2)
+        await asyncio.sleep(2)  # In this virtual time, the removal reaches the rooted log.
         lost.kill()
         sim.spare.kill()
         running.start()
         await asyncio.sleep(2 * SILENCE_S)
         with pytest.raises(PreconditionFailed):
-            await recover_all(sim, sim.survivor)
-
-    with_stopped_survivor(script)
-
-
-@pytest.mark.long(ci=True)
-def test_all_leaves_the_regions_of_a_removed_replica_to_a_running_store_that_it_cannot_reach() -> None:
-    async def script(sim: LastCopySim) -> None:
-        lost, running = sim.stores[:2]
-        await remove_and_split(sim)
-        lost.kill()
-        await asyncio.sleep(2 * SILENCE_S)
-        sim.links.blocked.update(_links(OPERATOR, [running.node_id]))
-        with pytest.raises(PreconditionFailed, match=f"store {running.node_id} runs with region"):
             await recover_all(sim, sim.survivor)
 
     with_stopped_survivor(script)
