@@ -31,7 +31,7 @@ __all__ = [
     "slice_bytes",
 ]
 
-SLICES = 96  # per memtable, unless `slice_bytes` joins them
+SLICES = 96  # per memtable, unless `slice_bytes` joins or divides them
 RARE_WRITES = 1800  # the single writes between two pauses, if their size allows it
 RARE_FROM_WRITES = 1000  # pauses count as rare, beyond the 99.9th percentile, if this many writes lie between two
 RARE_WRITES_MIN = 600  # at the slowest pace; writes that are not paced at all make up for it
@@ -39,7 +39,7 @@ RARE_PAUSE_S = 0.012  # the longest pause that is accepted for making pauses rar
 PAUSE_S_MAX = 0.002  # the longest pause for a flush after one slice, whatever the estimate says
 PAUSE_S_SHORT = 0.001  # the limit while pauses of this length are enough to outlast the flush
 PAUSE_S_MIN = 0.00015  # shorter pauses are accumulated
-LEVEL0_PAUSE_S_MAX = 0.05  # the longest pause for compaction after one slice
+LEVEL0_PAUSE_S_MAX = 0.05  # the slowest pace for compaction is a pause of this length for each ordinary slice
 SLICES_AT_ONCE = 10  # the most that one pause makes up for, so that a put does not pay for the growth of an index
 OVERSHOOT = 8  # a memtable may exceed its size by one part in this many while the one before it is being flushed
 OVERSHOOT_SLICE = 16  # a slice of a full memtable takes at most one part in this many of the remaining room
@@ -70,6 +70,9 @@ def slice_bytes(*, capacity: int, write_bytes: float, pause_s_per_byte: float) -
     `write_bytes` is the size of a single write, or 0 for batches. `pause_s_per_byte` is the present pace: the pause
     that each written byte causes."""
     least = max(capacity // SLICES, 1)  # an ordinary slice
+    # At a very slow pace, an ordinary slice would cause a long pause. Divide it, unless such pauses would be rare.
+    if least * pause_s_per_byte > RARE_PAUSE_S and least < RARE_FROM_WRITES * write_bytes:
+        return max(int(RARE_PAUSE_S / pause_s_per_byte), 1)
     wanted = min(RARE_WRITES * write_bytes, SLICES_AT_ONCE * least)
     # If the pauses cannot be rare, they should be short. They cannot if the largest slice holds too few writes, or if
     # the pause after even RARE_WRITES_MIN writes would be too long.
@@ -107,7 +110,7 @@ def level0_pause_s(*, capacity: int, room: int, written: int, took_s: float, com
     proportional to the room, so a writer has an eighth of it left after that time. If the estimate was too low, the
     writer keeps slowing down instead of stopping."""
     pause = compaction_s / 2 * written / max(room, written, 1) - took_s
-    return min(max(pause, 0.0), LEVEL0_PAUSE_S_MAX * _slices(capacity, written))
+    return min(max(pause, 0.0), LEVEL0_PAUSE_S_MAX * min(written * SLICES / capacity, SLICES_AT_ONCE))
 
 
 def _slices(capacity: int, written: int) -> float:

@@ -260,6 +260,20 @@ def test_pauses_are_rare_or_else_short(write_bytes, pause_s_per_write, writes):
     assert size / write_bytes == pytest.approx(writes, abs=1)
 
 
+@pytest.mark.parametrize("write_bytes", [400, 1100, 10_000])
+@pytest.mark.parametrize("compaction_s", [2, 10, 1000])
+def test_a_slow_pace_is_kept_with_short_pauses(write_bytes, compaction_s):
+    def pause_after(written):
+        return level0_pause_s(
+            capacity=CAPACITY, room=CAPACITY // 2, written=written, took_s=0, compaction_s=compaction_s
+        )
+
+    pace = pause_after(SLICE) / SLICE
+    size = slice_bytes(capacity=CAPACITY, write_bytes=write_bytes, pause_s_per_byte=pace)
+    assert pause_after(SLICE) > RARE_PAUSE_S >= pause_after(size)
+    assert pause_after(size) / size == pytest.approx(pace)
+
+
 def test_a_flush_may_be_most_of_a_second_late_before_a_writer_of_1_kb_values_stalls():
     capacity, pauses = 20 << 20, []
     room, written = capacity // OVERSHOOT, capacity // SLICES
