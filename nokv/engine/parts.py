@@ -87,7 +87,8 @@ class Background:
         autonomous = self.timers.can_wait and not options.wal_retainers
         self._cleans_at_close = autonomous
         factor = options.l0_load_factor if autonomous else 1  # only the reclaimer notices that a load has ended
-        load = Load(self.versions, clock, factor, partial(free_bytes, files, access.path))
+        free = partial(free_bytes, files, access.path)
+        load = Load(self.versions, clock, free, factor=factor, l0_files_slow=options.l0_files_slow)
         self.cleaner = Cleaner(store, self.versions)
         self.compactor = Compactor(access, self.versions, self.wal, load, self.cleaner, compactions, clock)
         self.compactor.size_reserve()

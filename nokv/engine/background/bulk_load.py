@@ -4,18 +4,20 @@ Level 0 is kept small for two reasons: reads visit each of its tables, and overw
 they are merged. Neither matters while a program only adds new keys. Merging many tables at once then rewrites the data
 once, where leveled compaction would rewrite it several times and compete with the writer.
 
-So a table of a load counts as a fraction of a table towards `l0_files_trigger` and `l0_files_slow`. When the load ends,
-its tables count fully towards the trigger, which starts their merge. They still count as a fraction towards the limit
-for writers, who would otherwise have to wait for the whole merge.
+So during a load, a table counts as a fraction of a table towards `l0_files_trigger` and `l0_files_slow`. When the load
+ends, tables count fully towards the trigger, which starts their merge. The limit for writers returns to `l0_files_slow`
+only gradually, because a long load also leaves the deeper levels too large. Writers would otherwise get a few tables
+of room for all that work. Each flush of a load raises the limit by one table, and each other flush lowers it by one.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 
 from nokv._ext.base.merge import OwnedCursor
 from nokv._ext.read.view import Store
 from nokv._ext.sst.table import Table
+from nokv.engine.compaction.picker import pick_compaction
 from nokv.engine.manifest.edit import FileMeta
 from nokv.engine.sst.table import LOWEST_TRAILER
 from nokv.engine.tree.versions import VersionSet
@@ -37,12 +39,15 @@ class Load:
 
     The flush calls `observe`. Any thread may call the other methods, because a stale answer only moves a compaction."""
 
-    def __init__(self, versions: VersionSet, clock: Clock, factor: int, free_bytes: Callable[[], int]) -> None:
+    def __init__(
+        self, versions: VersionSet, clock: Clock, free_bytes: Callable[[], int], *, factor: int, l0_files_slow: int
+    ) -> None:
         self._versions = versions
         self._clock = clock
-        self._factor = factor
         self._free_bytes = free_bytes
-        self._last_table = 0  # the tables of level 0 up to this number belong to a load
+        self._factor = factor
+        self._slow = l0_files_slow
+        self._limit = l0_files_slow  # the tables that level 0 may hold when no load is running
         self._reads = (0, 0)  # the gets and scans at the last flush
         self._flushed_ns = 0
         self.running = False
@@ -50,20 +55,39 @@ class Load:
     def observe(self, store: Store, source: OwnedCursor, meta: FileMeta | None, *, full: bool) -> None:
         """Decide whether a load is running, after the memtable under `source` has become the table `meta`."""
         before, self._reads = self._reads, (store._gets, store._scans)
-        if self._factor == 1 or not full or meta is None:
+        if self._factor == 1 or meta is None:
             self.running = False
             return
         gets, scans = (now - then for now, then in zip(self._reads, before, strict=True))
         level0 = self._versions.current.levels[0]
         self._flushed_ns = self._clock.monotonic_ns()
-        self.running = (
-            len(level0) > self._versions.options.l0_files_trigger // 2  # with fewer, no compaction is near
+        may_grow = (
+            full
             and gets * ENTRIES_PER_GET + scans * ENTRIES_PER_SCAN <= meta.entries
             and self._free_bytes() >= FREE_TIMES * sum(table.meta.size for table in level0)
-            and self._adds_keys(source, meta)
         )
-        if self.running:
-            self._last_table = meta.number
+        near_compaction = len(level0) > self._versions.options.l0_files_trigger // 2
+        running = may_grow and near_compaction and self._adds_keys(source, meta)
+        # The limit comes first, because writers use it as soon as the load has ended.
+        self._limit = self._raised_limit() if running else self._lowered_limit(may_grow=may_grow)
+        self.running = running
+
+    def _raised_limit(self) -> int:
+        """Return the limit after a flush of a load. It leaves some room even if the load has filled level 0."""
+        return min(max(self._limit + 1, self._roomy_limit()), (self._factor + 1) * self._slow)
+
+    def _lowered_limit(self, *, may_grow: bool) -> int:
+        """Return the limit after a flush that is not part of a load.
+
+        If reads or a full disk speak against a large level 0, the limit follows that level down as it is merged."""
+        versions = self._versions
+        if self._limit == self._slow or pick_compaction(versions.current.files(), versions.options) is None:
+            return self._slow  # the compactions have caught up
+        return self._limit - 1 if may_grow else min(self._limit - 1, self._roomy_limit())
+
+    def _roomy_limit(self) -> int:
+        """Return the limit that leaves room for `l0_files_slow` flushes. Each adds a table and lowers the limit."""
+        return len(self._versions.current.levels[0]) + 2 * self._slow
 
     def _adds_keys(self, source: OwnedCursor, meta: FileMeta) -> bool:
         """Return True if the table deletes nothing, and a sample shows that it overwrites little."""
@@ -84,7 +108,7 @@ class Load:
     def resume(self) -> bool:
         """Count all tables of level 0 as those of a load that has ended. Return False if loads are not recognised."""
         if self._factor > 1:
-            self._last_table = max(table.meta.number for table in self._versions.current.levels[0])
+            self._limit = self._raised_limit()
         return self._factor > 1
 
     def expire(self) -> bool:
@@ -96,26 +120,28 @@ class Load:
 
     @property
     def tables_for_writers(self) -> float:
-        """The number of tables in level 0, as writers compare it with their limits."""
-        level0 = self._versions.current.levels[0]
-        loaded = self._count_loaded(level0)
-        return len(level0) - loaded + loaded / self._factor
+        """The number of tables in level 0, as writers compare it with `l0_files_trigger` and `l0_files_slow`."""
+        # The writes between two loads may have filled level 0 beyond the limit of a load. That must not stop writers.
+        limit = max(self._limit, self._factor * self._slow) if self.running else self._limit
+        return len(self._versions.current.levels[0]) * self._slow / limit
 
     @property
     def tables_for_compaction(self) -> float | None:
-        """The number of tables in level 0, as the picker compares it with the trigger. None if none is of a load."""
-        level0 = self._versions.current.levels[0]
-        if not self._count_loaded(level0):
-            return None
-        return self.tables_for_writers if self.running else len(level0)
+        """The number of tables in level 0, as the picker compares it with the trigger.
 
-    def flushes_until(self, tables: int) -> float:
-        """Return the number of further flushes after which `tables_for_writers` would reach `tables`."""
-        return (tables - self.tables_for_writers) * (self._factor if self.running else 1)
+        It is None unless a load has raised the limit."""
+        tables = len(self._versions.current.levels[0])
+        if self.running:
+            return tables / self._factor
+        return tables if self._limit > self._slow else None
 
-    def _count_loaded(self, level0: Sequence[Table]) -> int:
-        last = self._last_table
-        return sum(table.meta.number <= last for table in level0) if last else 0
+    @property
+    def flushes_left(self) -> float:
+        """The number of further flushes over which the pacer spreads the time of the compactions that are due."""
+        tables = len(self._versions.current.levels[0])
+        if self.running:
+            return self._factor * self._slow - tables
+        return max((self._limit - tables) / 2, self._slow - tables)
 
 
 def _sample_keys(table: Table, source: OwnedCursor) -> Iterator[bytes]:

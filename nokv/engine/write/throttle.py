@@ -101,7 +101,7 @@ class Pacer:
                 left_s -= (now - began_ns) / 1e9
             for_flush = pause_s(capacity=capacity, used=used, written=written, took_s=took_s, flush_left_s=left_s)
         if self._level0_is_due():
-            tables = self._compactor.load.flushes_until(self._options.l0_files_slow) - len(immutables)
+            tables = self._compactor.load.flushes_left - len(immutables)
             for_level0 = level0_pause_s(
                 capacity=capacity,
                 room=int(tables * capacity) - used,

@@ -120,6 +120,74 @@ def test_writers_do_not_wait_for_the_merge_of_a_load_that_has_ended(loader):
     assert not loader.db.stats()["write"]["waits"]
 
 
+class Backlog:
+    """A directory whose level 0 has tables that no compaction removes, as during a long merge."""
+
+    def __init__(self, loader, monkeypatch):
+        self.loader, self.load = loader, loader.db._writable().compactor.load
+        monkeypatch.setattr(Compactor, "submit", lambda *_: None)
+
+    def add_keys(self, tables):
+        for _ in range(tables):
+            self.loader.table()
+
+    def overwrite(self, tables):
+        for _ in range(tables):
+            self.loader.table(list(self.loader.model)[:300])
+
+    def merge(self):
+        db = self.loader.db
+        db._writable().compactor._step(db)
+
+    @property
+    def waits(self):
+        return self.loader.db.stats()["write"]["waits"]
+
+
+@pytest.fixture
+def backlog(loader, monkeypatch):
+    return Backlog(loader, monkeypatch)
+
+
+@pytest.mark.parametrize("tables", [0, 5, 9])
+def test_the_writes_after_a_load_have_room_however_full_it_has_left_level_0(backlog, tables):
+    backlog.add_keys(tables)
+    backlog.overwrite(3)
+    assert backlog.loader.files()[0] == 6 + tables + 3 and not backlog.waits
+
+
+def test_the_pace_slows_down_before_the_writes_after_a_load_have_to_wait(backlog):
+    room = []
+    while not backlog.waits:
+        backlog.overwrite(1)
+        room.append(backlog.load.flushes_left)
+    assert room == [3, 2, 1, 0, -1]
+
+
+def test_a_load_that_resumes_in_a_full_level_0_does_not_stop_its_writer(backlog):
+    backlog.add_keys(9)
+    backlog.overwrite(1)
+    backlog.add_keys(2)
+    assert backlog.load.running and backlog.loader.files()[0] == 18 and not backlog.waits
+
+
+def test_the_limit_returns_to_the_ordinary_one_under_steady_overwrites(backlog):
+    backlog.add_keys(9)
+    most = []
+    for _ in range(8):
+        backlog.merge()
+        backlog.overwrite(2)  # this reaches the trigger, so a compaction is due
+        most.append(backlog.load.tables_for_writers)
+    assert most[-1] == backlog.loader.files()[0] and not backlog.waits
+
+
+def test_the_limit_returns_at_once_when_the_compactions_have_caught_up(backlog):
+    backlog.add_keys(9)
+    backlog.merge()
+    backlog.overwrite(1)
+    assert backlog.load.tables_for_writers == 1 and backlog.load.tables_for_compaction is None
+
+
 def test_a_close_merges_the_tables_of_a_load(loader, tmp_path):
     loader.db.put_many(pairs := {b"%d" % n: bytes(1000) for n in range(70)})
     loader.db.close()
