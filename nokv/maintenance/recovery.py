@@ -343,7 +343,7 @@ class Recovery:
         The ids of the replicas that this store was rebuilding do not show that, because splits and merges change them.
         """
         status = evidence.state.status
-        wanted = status.replicas or max(status.rooted_replicas, USUAL_REPLICAS)
+        wanted = status.replicas or status.rooted_replicas or USUAL_REPLICAS
         earlier = [local.region for local in self.sources(region)]
         is_recovered = any(region.epoch.is_recovered_since(old.epoch) for old in earlier)
         has_new_voter = any(region.voter_stores() - old.stores() for old in earlier)

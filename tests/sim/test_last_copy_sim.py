@@ -13,11 +13,12 @@ import nokv
 from nokv.errors import PreconditionFailed
 from nokv.keyspace import family_prefix
 from nokv.maintenance.recovery import Recovery, RecoveryPlan
+from nokv.maintenance.repair import Goal, Repair
 from nokv.region import Region
 from nokv.testing.executor import StepExecutor
 from tests.sim.cluster.last_copy import LAST_COPY_MUTANTS, PROCEDURES, SILENCE_S, LastCopySim
 from tests.sim.cluster.node import StoreProcess
-from tests.sim.cluster.repairs import OPERATOR, _links
+from tests.sim.cluster.repairs import OPERATOR, WAIT_S, _links
 from tests.sim.cluster.status import status
 from tests.sim.seeds import first_found, run_seed
 
@@ -170,6 +171,7 @@ async def remove_replica(sim: LastCopySim, member: StoreProcess, leader: StorePr
 
 async def remove_and_split(sim: LastCopySim) -> None:
     """Remove the stopped survivor's replica, as a rebuild does first, and split the region before it gets a new one."""
+    await asyncio.sleep(SILENCE_S)  # In a healthy cluster, the removal would count as a wish for two replicas.
     await sim._patiently(b"", partial(remove_replica, sim, sim.survivor))
     await sim._patiently(b"5-", partial(sim.operator.split, key=b"5-"))
 
@@ -309,3 +311,24 @@ def test_a_rebuilt_store_keeps_the_data_of_a_region_that_was_split_off_without_i
 
     with sim.founded():
         sim.finish("the recovery", story(), 400)
+
+
+@pytest.mark.long(ci=True)
+def test_all_does_not_use_a_removed_replica_after_a_reduction_to_two_replicas() -> None:
+    async def script(sim: LastCopySim) -> None:
+        await remove_and_split(sim)
+        sim.survivor.start()
+        await asyncio.sleep(20)  # In this virtual time, the survivor learns of its removal.
+        await Repair(sim._probe(), Goal(replicas=2), WAIT_S, sim.history.append).run()
+        await asyncio.sleep(5)  # In this virtual time, the number reaches the rooted log.
+        assert sim.checker.state.replicas == 2
+        await sim._write_keys(sorted(sim.floor))
+        await sim._lose_all_others()
+        with open_stopped(sim.survivor) as db:
+            recovery = Recovery(db, sim.survivor.node_id)
+            with pytest.raises(PreconditionFailed):
+                await recovery.plan(sim._probe())
+            upper = sim._regions()[1]
+            assert (await recovery.plan(sim._probe(), [upper.region_id])).regions == [upper]
+
+    with_stopped_survivor(script)
