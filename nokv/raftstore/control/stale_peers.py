@@ -190,12 +190,11 @@ class StalePeerChecker:
         """Return False if a region without a member here has not made up for the replica that this store had.
 
         That is the state of a region that was split off between the two steps of a rebuild."""
-        for outdated in self._storage.outdated:
-            old = outdated.region
-            lacks_voters = len(region.voters()) < min(len(old.voters()), SAFE_VOTERS)
-            if lacks_voters and old.overlaps(region) and not region.epoch.is_recovered_since(old.epoch):
-                return False
-        return True
+        voters = len(region.voters())
+        if voters >= SAFE_VOTERS:
+            return True
+        earlier = [outdated.region for outdated in self._storage.outdated.overlapping(region)]
+        return all(voters >= len(old.voters()) or region.epoch.is_recovered_since(old.epoch) for old in earlier)
 
     # -- peers that were not announced --------------------------------------------------------------------------------
     def on_unknown_peer(self, from_store: int, region_id: int, peer_id: int, by_leader: bool) -> None:
