@@ -25,6 +25,7 @@ FOUND_BY: dict[int, str] = {
     798993241: "a crash left the log of a member that was to be rebuilt without its checkpoints",
     799000096: "a copy founded the cluster beside its original, while the other members were still empty",
     799028220: "the simulator let a copy replace a paused member while another member waited to be rebuilt",
+    799120346: "the simulator stopped a member although a copy had just replaced another one",
 }
 """Seeds that once found a bug in the product or the simulator, with a description of that bug."""
 SLICE = {"serve_past_deadline": range(4, 5), "restore_forgets_changes": range(4, 5)}

@@ -112,11 +112,16 @@ class DiskFaults:
             discard(life)
 
     def whole(self) -> bool:
-        return all(root.whole for root in self.sim.roots)
+        return all(root.whole and not self._is_replaced(root) for root in self.sim.roots)
 
-    def _may_lose_data(self, root: RootProcess) -> bool:
-        """Return True if all members vote, and no copy of another member can still take its original's place."""
-        copies = [twin for twin in self.twins if twin.up and twin.config.node_id != root.config.node_id]
+    def _is_replaced(self, root: RootProcess) -> bool:
+        """Return True if the log has given this member's place to a copy. The member may not know that yet."""
+        recorded = self.sim.checker.state.roots.get(root.node_id)
+        return recorded is not None and recorded.peer_id != root.server.driver.record.peer_id
+
+    def may_lose(self, node_id: int = 0) -> bool:
+        """Return True if all members vote, and no copy of a member other than `node_id` can still take its place."""
+        copies = [twin for twin in self.twins if twin.up and twin.config.node_id != node_id]
         return self.whole() and all(twin.server is not None and twin.server.refusal for twin in copies)
 
     def _replace_disk(self, kind: str, root: RootProcess, files: CrashFiles) -> None:
@@ -128,7 +133,7 @@ class DiskFaults:
     def _wipe(self) -> None:
         if self.whole():
             root = self.random.choice(self.sim.roots)
-            if self._may_lose_data(root):
+            if self.may_lose(root.node_id):
                 self._replace_disk("wipe_root", root, CrashFiles(seed=self.random.getrandbits(32)))
 
     def _has_old_backup(self, root: RootProcess) -> bool:
@@ -137,7 +142,7 @@ class DiskFaults:
 
     def _restore(self) -> None:
         root = self.random.choice(self.sim.roots)
-        if self._may_lose_data(root) and self._has_old_backup(root):
+        if self.may_lose(root.node_id) and self._has_old_backup(root):
             self._replace_disk("restore_root", root, root.backup)
             root.backup = None
 

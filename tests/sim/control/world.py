@@ -276,7 +276,7 @@ class ControlSim:
         self._until(self.loop.now_ns + round(self.seconds * NS), lambda: False)
         self._heal()
         # There would be no majority if one member were still being rebuilt while another is down.
-        if not self._until(self.loop.now_ns + round(LIVENESS_S * NS), self.disks.whole):
+        if not self._until(self.loop.now_ns + round(LIVENESS_S * NS), self.disks.may_lose):
             raise Violation(
                 f"three members do not vote {LIVENESS_S:g} s after healing: {self._picture(self.loop.now_ns)}"
             )
