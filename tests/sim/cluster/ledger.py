@@ -159,7 +159,7 @@ class Writer:
 
     async def put(self, entry: Entry) -> None:
         ((key, value),) = self._attempt(entry, self._cells(1)).writes.items()
-        await self.db.put(key, value, ttl=self.rng.choice((None, LONG_TTL_MS)))
+        await self.db.put(key, value, ttl_ms=self.rng.choice((None, LONG_TTL_MS)))
 
     async def put_many(self, entry: Entry) -> None:
         await self.db.put_many(self._attempt(entry, self._cells(2, 3)).writes)

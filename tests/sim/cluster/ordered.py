@@ -100,7 +100,7 @@ class OrderedLoad:
     async def put(self, db: Any, rng: random.Random) -> None:
         key, value = rng.choice(KEYS), self._value()
         with self.recorded("put", {key: value}):
-            await db.put(key, value, ttl=rng.choice((None, None, LONG_TTL_MS)))
+            await db.put(key, value, ttl_ms=rng.choice((None, None, LONG_TTL_MS)))
 
     async def delete(self, db: Any, rng: random.Random) -> None:
         key = rng.choice(KEYS)

@@ -107,7 +107,7 @@ class WatchClient(SimClient):
         if not way and rng.random() < 0.5:
             pairs = dict.fromkeys(MANY, value)
         if way:
-            await db.put(*next(iter(pairs.items())), ttl=10**10 if way == 1 else None)
+            await db.put(*next(iter(pairs.items())), ttl_ms=10**10 if way == 1 else None)
         else:
             await db.put_many(pairs)
         told.seen.puts.append((began_ns, self.life.loop.now_ns, pairs))
