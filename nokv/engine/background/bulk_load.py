@@ -7,7 +7,8 @@ once, where leveled compaction would rewrite it several times and compete with t
 So during a load, a table counts as a fraction of a table towards `l0_files_trigger` and `l0_files_slow`. When the load
 ends, tables count fully towards the trigger, which starts their merge. The limit for writers returns to `l0_files_slow`
 only gradually, because a long load also leaves the deeper levels too large. Writers would otherwise get a few tables
-of room for all that work. Each flush of a load raises the limit by one table, and each other flush lowers it by one.
+of room for all that work. Each flush of a load raises the limit by at least one table, up to `l0_load_factor + 1` times
+`l0_files_slow`. Each other flush lowers it by at least one, and resets it if the compactions have caught up.
 """
 
 from __future__ import annotations
@@ -79,7 +80,8 @@ class Load:
     def _lowered_limit(self, *, may_grow: bool) -> int:
         """Return the limit after a flush that is not part of a load.
 
-        If reads or a full disk speak against a large level 0, the limit follows that level down as it is merged."""
+        `may_grow` is False after many reads, after a small flush, or on a nearly full disk. The limit then follows
+        level 0 down as it is merged."""
         versions = self._versions
         if self._limit == self._slow or pick_compaction(versions.current.files(), versions.options) is None:
             return self._slow  # the compactions have caught up
@@ -106,7 +108,7 @@ class Load:
         return True
 
     def resume(self) -> bool:
-        """Count all tables of level 0 as those of a load that has ended. Return False if loads are not recognised."""
+        """Raise the limit as if a load had just ended. Return False if loads are not recognised."""
         if self._factor > 1:
             self._limit = self._raised_limit()
         return self._factor > 1

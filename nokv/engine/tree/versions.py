@@ -629,8 +629,8 @@ class VersionSet:
         `snapshots` yields the sequences of all live snapshots. It is iterated again after the inputs have been chosen,
         so any other reader is newer than everything that is merged. No reader sees values that had expired at
         `expired_ms`, which may be 0. `cleanup` is a step that removes waste, and `first` lets it go before the levels
-        that exceed their bounds. If level 0 holds tables of a bulk load, `loaded` is the number of tables that it
-        counts as, and its merge may go past level 1."""
+        that exceed their bounds. While a bulk load has raised the limit of level 0, `loaded` is the number of tables
+        that this level counts as, and its merge may go past level 1."""
         compaction = None
         if not self.runner.stopped:
             compaction = self.pick(cleanup=cleanup, first=first, loaded=loaded)
