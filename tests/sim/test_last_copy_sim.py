@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from dataclasses import replace
 from functools import partial
 from unittest.mock import patch
@@ -332,3 +333,37 @@ def test_all_does_not_use_a_removed_replica_after_a_reduction_to_two_replicas() 
             assert (await recovery.plan(sim._probe(), [upper.region_id])).regions == [upper]
 
     with_stopped_survivor(script)
+
+
+@pytest.mark.long(ci=True)
+@pytest.mark.parametrize("seed", range(12))
+def test_the_rebuild_of_a_shorter_log_does_not_lower_the_recorded_number(seed: int) -> None:
+    """The store learns of its loss from the leader, and its peer may be removed before its next heartbeat."""
+    sim = LastCopySim(seed * len(PROCEDURES))
+    sim.borders = []
+    survivor = sim.survivor
+    for store in sim.stores:
+        options = replace(store.config.options, part_bytes=1 << 20, log_entries_max=1000)
+        store.config = replace(store.config, heartbeat_interval_s=1.0, options=options)
+
+    async def story() -> None:
+        sim.db = sim._client()
+        await sim._fill()
+        await asyncio.sleep(6 + 3 * sim.random.random())
+        lost_peer = sim._regions()[0].peer_on(survivor.node_id)
+        shorter = survivor.disk.crash_clone("process")
+        await sim._write_keys(sorted(sim.floor)[:3])
+        await asyncio.sleep(0.05)
+        survivor.kill()
+        survivor.replace_disk(shorter)
+        await asyncio.sleep(3 * sim.random.random())
+        survivor.start()
+        for _ in range(1200):
+            assert sim.checker.state.replicas == 3
+            await asyncio.sleep(0.005)
+        assert lost_peer not in sim._regions()[0].peers
+
+    # The simulator takes every logged error for a fault, but this one is the subject of the test.
+    other_errors = [lambda record: "its log ends before" not in record.getMessage()]
+    with patch.object(logging.getLogger("nokv.raftstore"), "filters", other_errors), sim.founded():
+        sim.finish("the rebuild", story(), 400)

@@ -65,6 +65,8 @@ class Heartbeats:
     ) -> None:
         self.registered = asyncio.Event()
         """Set once the meta-root has registered this store. No event is published before that."""
+        self.has_reported_loss = False
+        """True if the last heartbeat that a coordinator took has named a lost replica."""
         self.failures = 0
         self.last_error = ""
         self._storage = storage
@@ -146,6 +148,7 @@ class Heartbeats:
         asked_ns = self._now_ns()
         change_counts = (self._leaders.changes, self._sizes.changes, self._loads.changes)
         timestamp, operations = await control.store_heartbeat(report)
+        self.has_reported_loss = bool(report.problems)
         self._learn_timestamps(timestamp, asked_ns)
         self._learn_cluster()
         self._operations.reported(len(report.outcomes))

@@ -92,7 +92,7 @@ class ControlLink:
         )
 
         # The repair of lost replicas, and the loop that repeats the claim.
-        self._rebuilder = ReplicaRebuilder(store.storage, store.replicas, control, peers, store.size_limits)
+        self._rebuilder = ReplicaRebuilder(store.storage, store.replicas, control, heartbeats, peers, store.size_limits)
         self.catch_up = CatchUpMonitor(
             store.storage, store.replicas.catching_up, store.snapshots, peers, store.runtime.now_ns
         )
@@ -110,7 +110,7 @@ class ControlLink:
         """Start the background loops of all parts."""
         tasks.loop(self._gate.run())
         tasks.loop(self.registrar.run(transport))
-        tasks.loop(self._rebuilder.run(self.heartbeats.registered))
+        tasks.loop(self._rebuilder.run())
         tasks.loop(self.heartbeats.run())
         tasks.loop(self._cut_off.run())
         tasks.loop(self.catch_up.run())

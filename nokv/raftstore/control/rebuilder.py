@@ -17,6 +17,7 @@ from contextlib import suppress
 from nokv.control import ReplicaProblem
 from nokv.control_clients.store import StoreCalls
 from nokv.errors import NoKVError, PreconditionFailed, RegionNotFound, Unavailable
+from nokv.raftstore.control.heartbeats import Heartbeats
 from nokv.raftstore.control_port import ControlPort
 from nokv.raftstore.hosting.replicas import Replicas
 from nokv.raftstore.operations.publisher import CHANGE_TIMEOUT_S
@@ -42,19 +43,21 @@ class ReplicaRebuilder:
         storage: Storage,
         replicas: Replicas,
         truth: ControlPort,
+        heartbeats: Heartbeats,
         peers: PeerStores,
         limits: Callable[[], SizeLimits],
     ) -> None:
         self._storage = storage
         self._replicas = replicas
         self._truth = truth
+        self._heartbeats = heartbeats
         self._peers = peers
         self._limits = limits
         self._obstacles: dict[int, str] = {}  # for each region, the reason why its last step failed
 
-    async def run(self, registered: asyncio.Event) -> None:
+    async def run(self) -> None:
         """Run forever, once the meta-root has registered the store."""
-        await registered.wait()
+        await self._heartbeats.registered.wait()
         while True:
             await asyncio.sleep(PAUSE_S)
             try:
@@ -109,6 +112,9 @@ class ReplicaRebuilder:
         hosted = peer.peer_id if peer is not None and peer.hosted else 0  # the local peer with data, or 0
         step = next_step(region, storage.store_id, lost, hosted_peer=hosted)
         match step:
+            case RebuildStep.REMOVE if not self._heartbeats.has_reported_loss:
+                # A coordinator that knows of no loss would take the removal for an operator's wish for fewer replicas.
+                self._heartbeats.soon()
             case RebuildStep.REMOVE:
                 await self._shrink(region_id, leader)
                 async with self._peers.at(leader) as other:
