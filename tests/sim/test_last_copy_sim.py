@@ -134,7 +134,10 @@ def test_the_status_advises_a_recovery_again_if_the_store_was_started_after_an_i
 
 
 @pytest.mark.long(ci=True)
-def test_a_region_that_has_moved_away_does_not_stop_the_recovery_of_its_former_other_half() -> None:
+@pytest.mark.parametrize("runs_in_between", [False, True])
+def test_a_region_that_has_moved_away_does_not_stop_the_recovery_of_its_former_other_half(
+    runs_in_between: bool,
+) -> None:
     """The survivor has missed the split and the move, so one of its replicas has the keys of both regions."""
     sim = LastCopySim(0)
     sim.borders = []
@@ -157,6 +160,12 @@ def test_a_region_that_has_moved_away_does_not_stop_the_recovery_of_its_former_o
             assert [region.start_key for region in plan.regions] == [b"5-"]
             assert ["--region 1" in str(reason.hint) for reason in plan.skipped] == [True]
             await recovery.carry_out(sim._probe(), plan)
+        if runs_in_between:
+            sim.survivor.start()
+            await asyncio.sleep(20)  # In this virtual time, the store looks for data to give up.
+            sim.survivor.kill()
+            await asyncio.sleep(SILENCE_S)
+        with open_stopped(sim.survivor) as db:
             recovery = Recovery(db, sim.survivor.node_id)
             await recovery.carry_out(sim._probe(), await recovery.plan(sim._probe(), [1]))
         sim.survivor.start()

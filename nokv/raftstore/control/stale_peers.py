@@ -172,7 +172,8 @@ class StalePeerChecker:
             if self._storage.store_id in region.voter_stores()
             and (region.region_id not in hosted or hosted[region.region_id].region.end_key != region.end_key)
         }
-        self._give_up_outdated(known)
+        if self._control.addresses:  # Otherwise no heartbeat has been answered, which also names the lost stores.
+            self._give_up_outdated(known)
 
     def _give_up_outdated(self, known: list[Region]) -> None:
         """Delete the outdated data of the regions that have no member here, and are not going to get one."""
@@ -189,8 +190,9 @@ class StalePeerChecker:
     def _is_replicated(self, region: Region) -> bool:
         """Return False if a region without a member here has not made up for the replica that this store had.
 
-        That is the state of a region that was split off between the two steps of a rebuild."""
-        voters = len(region.voters())
+        That is the state of a region that was split off between the two steps of a rebuild, and of one whose voters a
+        recovery has declared lost."""
+        voters = sum(peer.store_id not in self._control.lost_starts for peer in region.voters())
         if voters >= SAFE_VOTERS:
             return True
         earlier = [outdated.region for outdated in self._storage.outdated.overlapping(region)]

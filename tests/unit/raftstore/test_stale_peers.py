@@ -21,7 +21,8 @@ def test_regions_with_three_voters_are_not_compared_with_each_outdated_range():
     elsewhere = [Region(number, bytes([number]), bytes([number + 1]), peers=peers) for number in range(1, 101)]
     storage = SimpleNamespace(store_id=1, outdated=Outdated(), lost=SimpleNamespace(find=lambda _: None))
     storage.removed = SimpleNamespace(give_up=given_up.extend)
-    checker = StalePeerChecker(storage, SimpleNamespace(router=None), None, None, None, None, None)
+    control = SimpleNamespace(lost_starts={})
+    checker = StalePeerChecker(storage, SimpleNamespace(router=None), None, None, None, control, None)
 
     checker._give_up_outdated(elsewhere)
 
