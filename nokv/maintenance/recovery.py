@@ -79,8 +79,8 @@ class RecoveryPlan:
     neighbours: list[Region]
     """Working regions whose replicas here are rebuilt, because this store has missed their split from `regions`."""
     lost_stores: list[int]
-    skipped: list[PreconditionFailed]
-    """The reasons why further regions without a majority are left to other stores."""
+    skipped: dict[int, PreconditionFailed]
+    """Further regions without a majority, by id, each with the reason why it is left to other stores."""
     gone: list[Region]
     """Further regions without a majority, with keys that neither this directory nor any running store has."""
 
@@ -130,7 +130,7 @@ class Recovery:
         regions = [self._with_newest_members(route.region, evidence) for route in evidence.state.routes]
         chosen: list[Region] = []
         gone: list[Region] = []
-        skipped: list[PreconditionFailed] = []
+        skipped: dict[int, PreconditionFailed] = {}
 
         # A region that the user names is recovered even from an older replica. Any obstacle to it is an error.
         for region_id in region_ids:
@@ -148,7 +148,7 @@ class Recovery:
                 else:
                     await self._check_newest(probe, region, evidence)
             except PreconditionFailed as error:
-                skipped.append(error)
+                skipped[region.region_id] = error
                 continue
             if lacks_keys and not recreate_empty:
                 gone.append(region)
@@ -159,7 +159,7 @@ class Recovery:
         if gone and not chosen:
             raise self.nothing_left(gone)
         if skipped and not chosen:
-            raise skipped[0]
+            raise next(iter(skipped.values()))
         if not chosen:
             raise NothingToRecover(f"{self._db.path} has no region that needs a recovery", hint="start this store")
         lost = {peer.store_id for region in chosen for peer in region.peers} - evidence.running - {self._store_id}
@@ -316,7 +316,7 @@ class Recovery:
     async def _check_newest(self, probe: LivenessProbe, region: Region, evidence: _Evidence) -> None:
         """Raise PreconditionFailed if another store is known to have a newer replica of the region."""
         region_id = region.region_id
-        hint = f"recover it there, or accept the older data with --region {region_id}"
+        hint = f"recover it on a store with newer data, or accept the older data with --region {region_id}"
 
         # Without a member here, the data is left over from a removed replica. It is used until that has been replaced.
         if region.peer_on(self._store_id) is None:

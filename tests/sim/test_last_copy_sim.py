@@ -158,7 +158,7 @@ def test_a_region_that_has_moved_away_does_not_stop_the_recovery_of_its_former_o
             recovery = Recovery(db, sim.survivor.node_id)
             plan = await recovery.plan(sim._probe())
             assert [region.start_key for region in plan.regions] == [b"5-"]
-            assert ["--region 1" in str(reason.hint) for reason in plan.skipped] == [True]
+            assert ["--region 1" in str(reason.hint) for reason in plan.skipped.values()] == [True]
             await recovery.carry_out(sim._probe(), plan)
         if runs_in_between:
             sim.survivor.start()
@@ -219,7 +219,7 @@ def test_all_recovers_the_regions_that_have_not_replaced_a_removed_replica(merge
             await sim._change("merge")
         await sim._lose_all_others()
         plan = await recover_all(sim, sim.survivor)
-        assert (len(plan.regions), plan.skipped) == (1 if merges else 2, [])
+        assert (len(plan.regions), plan.skipped) == (1 if merges else 2, {})
         sim.survivor.start()
         await sim._check_keys()
 

@@ -285,6 +285,32 @@ def test_a_stopped_machine_without_a_copy_recreates_the_keys_only_if_asked(site:
 
 
 @pytest.mark.long(ci=False)
+def test_a_recovery_names_the_region_that_it_leaves_out_and_takes_it_if_asked(site: LoopbackSite) -> None:
+    """The store of the last machine has missed a split, and the move of the lower half to the lost machines."""
+    site.init(1, 2, 3, 4)
+    for number in (1, 2, 3, 4):
+        site.up(number)
+    site.fill(b"value", 4)
+    ok("region", "move", 1, 1, 2, 3, "--db=site/admin")
+    ok("region", "check", "--db=site/admin")  # Every replica has applied the writes afterwards.
+    ok("cluster", "stop", "store-1", "--db=node-1")
+    ok("region", "split", "--key=m", "--db=site/admin")
+    ok("region", "move", 1, 2, 3, 4, "--db=site/admin")
+    for number in (2, 3, 4):
+        ok("cluster", "down", f"--db=node-{number}")
+
+    recover = ("cluster", "recover", "--db=node-1", f"--confirm={read_members(Path('node-1')).cluster_id}")
+    assert "without --region first" in call(*recover, "--region=1").stderr
+    said = ok(*recover)
+    assert "PROBLEM  region 1 stays unavailable: region 1 has moved to other stores" in said
+    assert "accept the older data with --region 1" in said
+    ok("put", "z", "new", "--db=site/app", "--timeout=60")
+
+    assert "PROBLEM" not in ok(*recover, "--region=1")
+    assert ok("get", "key", "--db=site/app", "--timeout=60").strip() == "value"
+
+
+@pytest.mark.long(ci=False)
 def test_machines_that_have_met_a_mistaken_cluster_found_their_own(site: LoopbackSite) -> None:
     """Release 0.8.0 started the machine on the directories of the local cluster."""
     previous("cluster", "up", "--db=node-3", "--stores=3", "--detach")

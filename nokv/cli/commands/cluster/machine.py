@@ -49,10 +49,20 @@ def install(directory: str) -> None:
 @click.option(
     "--recreate-empty", is_flag=True, help="After a recovery: make the key ranges empty of which no copy is left."
 )
+@click.option(
+    "--region",
+    "region_ids",
+    type=click.IntRange(min=1),
+    multiple=True,
+    metavar="ID",
+    help="After a recovery: recover a region that was left out, from this machine's older data. Can be repeated.",
+)
 @click.option("--confirm", default="", metavar="CLUSTER_ID", help="Confirm in advance by giving the cluster's id.")
 @dry_run_option
 @output_option
-def recover(directory: str, recreate_empty: bool, confirm: str, dry_run: bool, output: str) -> None:
+def recover(
+    directory: str, recreate_empty: bool, region_ids: tuple[int, ...], confirm: str, dry_run: bool, output: str
+) -> None:
     """Let the cluster continue on this machine, without the writes that only the lost machines had.
 
     Use this only if a majority of the machines can never return, and switch those off first. The command recovers the
@@ -72,7 +82,7 @@ def recover(directory: str, recreate_empty: bool, confirm: str, dry_run: bool, o
             # The plan needs the meta-root and the coordinator. The command leaves the machine running only if it was.
             with machine.locked(wait=True):
                 machine.start_all(without=[store.name for store in machine.role("store")])
-            payload = _recover(machine, confirm, recreate_empty=recreate_empty, dry_run=dry_run)
+            payload = _recover(machine, confirm, region_ids, recreate_empty=recreate_empty, dry_run=dry_run)
             if was_running and not dry_run:
                 with machine.locked(wait=True):
                     machine.start_all()
@@ -82,6 +92,7 @@ def recover(directory: str, recreate_empty: bool, confirm: str, dry_run: bool, o
                     machine.stop_all()
 
     steps = [_recreate_hint(machine)] if payload["not_recovered"] else []
+    steps += [region["next"] for region in payload["left_out"]]
     if not dry_run and not was_running:
         steps.append(Hint("cluster up --db {}", directory, needs=Needs.NOTHING, note="or start its unit"))
     if not payload["keeps"]:
@@ -94,11 +105,15 @@ def recover(directory: str, recreate_empty: bool, confirm: str, dry_run: bool, o
     for region in payload["not_recovered"]:
         region_id = region["region_id"]
         text += f"\nPROBLEM  region {region_id} stays unavailable, because no running machine has all its keys"
+    for region in payload["left_out"]:
+        text += f"\nPROBLEM  region {region['region_id']} stays unavailable: {region['reason']}"
     text += "".join(f"\n  next   {step}" for step in (*steps, *payload["fill"]))
     emit("cluster-recover", {**payload, "dry_run": dry_run, "next": steps}, output, lambda _: text)
 
 
-def _recover(machine: LocalCluster, confirm: str, *, recreate_empty: bool, dry_run: bool) -> dict[str, Any]:
+def _recover(
+    machine: LocalCluster, confirm: str, region_ids: tuple[int, ...], *, recreate_empty: bool, dry_run: bool
+) -> dict[str, Any]:
     """Show the plan, carry it out once it is confirmed, and return it."""
     from nokv.local.changes import SiteCluster
 
@@ -106,15 +121,16 @@ def _recover(machine: LocalCluster, confirm: str, *, recreate_empty: bool, dry_r
     root_plan = _root_plan(machine)
     needs_root = root_plan is not None
     result = _nothing_recovered()
-    if needs_root and recreate_empty:
-        raise UsageError("it is not known yet which keys are lost", hint="run this without --recreate-empty first")
+    if needs_root and (recreate_empty or region_ids):
+        option = "--recreate-empty" if recreate_empty else "--region"
+        raise UsageError("it is not known yet which keys are lost", hint=f"run this without {option} first")
     if root_plan is not None:
         cluster_id = root_plan.cluster_id
         keeps = [*root_plan.keeps, "this machine's replica of each region without a majority"]
         loses = [*root_plan.loses, "the writes to those regions that only the lost machines had"]
     else:
         cluster_id = SiteCluster(machine.directory).state().status.cluster_id
-        result = _recover_regions(machine, recreate_empty=recreate_empty, dry_run=True)
+        result = _recover_regions(machine, region_ids, recreate_empty=recreate_empty, dry_run=True)
         keeps, loses = _keeps_and_loses(result["plan"])
     if keeps:
         note("\n".join([f"cluster {cluster_id}", *_plan_text(keeps, loses)]))
@@ -124,11 +140,11 @@ def _recover(machine: LocalCluster, confirm: str, *, recreate_empty: bool, dry_r
         ask_name(cluster_id, confirm, "" if confirm else "Continue only if no majority can come back.")
         if needs_root:
             _recover_root(machine)
-        result = _recover_regions(machine, recreate_empty=recreate_empty, dry_run=False)
+        result = _recover_regions(machine, region_ids, recreate_empty=recreate_empty, dry_run=False)
         if needs_root and result["plan"]:
             note("\n".join(_plan_text(*_keeps_and_loses(result["plan"]))))
-    regions = {"regions": result["plan"], "not_recovered": result["not_recovered"], "fill": result["fill"]}
-    return {"cluster_id": cluster_id, "keeps": keeps, "loses": loses, **regions}
+    unfinished = {name: result[name] for name in ("not_recovered", "left_out", "fill")}
+    return {"cluster_id": cluster_id, "keeps": keeps, "loses": loses, "regions": result["plan"], **unfinished}
 
 
 def _machine_folder(directory: str) -> LocalCluster:
@@ -207,8 +223,10 @@ def _recover_root(machine: LocalCluster) -> None:
         recovery.recover(own.workdir, OsFiles(), directory=secrets.token_hex(8), time_ms=time.time_ns() // 1_000_000)
 
 
-def _recover_regions(machine: LocalCluster, *, recreate_empty: bool, dry_run: bool) -> dict[str, Any]:
-    """Run `nokv region recover --all` on the machine's store, and return its JSON result.
+def _recover_regions(
+    machine: LocalCluster, region_ids: tuple[int, ...], *, recreate_empty: bool, dry_run: bool
+) -> dict[str, Any]:
+    """Run `nokv region recover` on the machine's store for `region_ids`, or else for all, and return its JSON result.
 
     If the recovery fails half-way, the store stays stopped, because it must not run before that is completed.
     """
@@ -221,9 +239,12 @@ def _recover_regions(machine: LocalCluster, *, recreate_empty: bool, dry_run: bo
     was_running = store.is_running
     if was_running and cluster.has_majorities():
         return _nothing_recovered()  # Stopping the store needlessly could take a majority away.
-    words = ["--workdir", store.workdir, "--all", "--coordinator-addr", cluster.state().holder, "--json"]
+    named = [str(region_id) for region_id in dict.fromkeys(region_ids)]
+    confirmation = ("recreate " if recreate_empty else "recover ") + (",".join(named) or "all")
+    words = ["--workdir", store.workdir, "--coordinator-addr", cluster.state().holder, "--json"]
+    words += [f"--region={region_id}" for region_id in named] or ["--all"]
     words += ["--recreate-empty"] if recreate_empty else []
-    words += ["--dry-run"] if dry_run else ["--confirm", "recreate all" if recreate_empty else "recover all"]
+    words += ["--dry-run"] if dry_run else ["--confirm", confirmation]
     words += ["--tls-dir", machine.client_tls_dir] if machine.client_tls_dir else []
     note(f"{'examining' if dry_run else 'recovering'} the regions of {store.name}")
     try:
@@ -242,7 +263,7 @@ def _recover_regions(machine: LocalCluster, *, recreate_empty: bool, dry_run: bo
 
 def _nothing_recovered() -> dict[str, Any]:
     """Return the result of `_recover_regions` when no region needs a recovery."""
-    return {"plan": [], "not_recovered": [], "fill": []}
+    return {"plan": [], "not_recovered": [], "left_out": [], "fill": []}
 
 
 def _recreate_hint(machine: LocalCluster) -> Hint:

@@ -140,7 +140,7 @@ def recover(
         chosen = make_plan()
         descriptions = [_describe(region, recovery, record.store_id) for region in chosen.regions]
         emptied = [keys for region in chosen.regions for keys in recovery.missing(region)]
-        for reason in chosen.skipped:
+        for reason in chosen.skipped.values():
             note(f"left out, because {reason}: {reason.hint}")
         if output == "table" or not (dry_run or confirm):
             click.echo("\n".join(line for item in descriptions for line in _plan_lines(item)), err=output != "table")
@@ -163,6 +163,10 @@ def recover(
         "plan": descriptions,
         "next": None if dry_run else start,
         "not_recovered": [_not_recovered(region, recovery) for region in chosen.gone],
+        "left_out": [
+            {"region_id": region_id, "reason": str(reason), "next": reason.hint}
+            for region_id, reason in chosen.skipped.items()
+        ],
         "recreate": recovery.nothing_left(chosen.gone).hint if chosen.gone else None,
         "fill": [] if dry_run else _fill_steps(emptied, Target(chosen.state.holder, tls_dir or "")),
     }
