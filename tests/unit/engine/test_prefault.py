@@ -26,6 +26,14 @@ linux_only = pytest.mark.skipif(not LINUX, reason="there is no such thread elsew
 SEGMENT = 16 << 20
 
 
+class RecordingPrefaulter(Prefaulter):
+    offered_s = 0.0
+
+    def work(self, seconds: float) -> float:
+        self.offered_s += seconds
+        return super().work(seconds)
+
+
 def faults() -> int:
     """Return this thread's page faults, including major ones, which occur for file pages that were never cached."""
     usage = resource.getrusage(resource.RUSAGE_THREAD)
@@ -75,21 +83,15 @@ def test_stores_of_a_writer_meet_few_page_faults(tmp_path: Path) -> None:
 def test_a_pausing_writer_prefaults_only_for_small_payloads(
     tmp_path: Path, payload_bytes: int, prefaults: bool
 ) -> None:
-    """The time that `prefault` returns cannot show this, because it is also zero while the thread holds the lock."""
-    offered: list[float] = []
-
-    class Recording(Prefaulter):
-        def work(self, seconds: float) -> float:
-            offered.append(seconds)
-            return super().work(seconds)
-
-    prefaulter = Recording(ArenaPool(0))
+    """The result of one call cannot show this, because it is also zero while the thread holds the lock."""
+    prefaulter = RecordingPrefaulter(ArenaPool(0))
     wal = Wal(OsFiles(), str(tmp_path / "wal"), SEGMENT, prefaulter=prefaulter)
     while wal.active is None or wal.active.capacity < SEGMENT or wal.active.end < SEGMENT // 4:
         wal.append(16, bytes(payload_bytes))
     wal.prefault(1)
-    assert offered == ([1] if prefaults else [])
-    until(lambda: prefaulter.work(1) > 0, "the writer gets the lock once the thread is idle")
+    assert prefaulter.offered_s == (1 if prefaults else 0)
+    if prefaults:
+        until(lambda: wal.prefault(1) > 0, "the writer gets the lock once the thread is idle")
     wal.close()
     prefaulter.close()
 

@@ -212,8 +212,6 @@ def test_a_list_that_others_change_while_we_wait_for_room(tmp_path: Path) -> Non
         assert dict(db.scan()) == found
 
 
-@pytest.mark.long(ci=True)
-@own_allocator
 def test_the_memory_of_large_values_serves_later_ones(tmp_path: Path) -> None:
     def spare_bytes() -> int:
         return db._writable().arena.stats()["free_bytes"]
@@ -232,6 +230,8 @@ def test_the_memory_of_large_values_serves_later_ones(tmp_path: Path) -> None:
     assert arena.stats()["free_bytes"] == 0
 
 
+@pytest.mark.long(ci=True)
+@own_allocator
 def test_memory_of_a_flushed_memtable_serves_the_next_and_is_given_back(tmp_path: Path) -> None:
     """The pool keeps at most one memtable's memory, and none when the database is idle or closed."""
     limit = 8 * ARENA_CHUNK_BYTES
