@@ -164,7 +164,7 @@ def test_a_region_that_has_moved_away_does_not_stop_the_recovery_of_its_former_o
             sim.survivor.start()
             await asyncio.sleep(20)  # In this virtual time, the store looks for data to give up.
             sim.survivor.kill()
-            await asyncio.sleep(SILENCE_S)
+            await asyncio.sleep(SILENCE_S)  # A recovery needs a store that has fallen silent.
         with open_stopped(sim.survivor) as db:
             recovery = Recovery(db, sim.survivor.node_id)
             await recovery.carry_out(sim._probe(), await recovery.plan(sim._probe(), [1]))
@@ -347,7 +347,10 @@ def test_all_does_not_use_a_removed_replica_after_a_reduction_to_two_replicas() 
 @pytest.mark.long(ci=True)
 @pytest.mark.parametrize("seed", range(12))
 def test_the_rebuild_of_a_shorter_log_does_not_lower_the_recorded_number(seed: int) -> None:
-    """The store learns of its loss from the leader, and its peer may be removed before its next heartbeat."""
+    """The store learns of its loss from the leader, and its peer may be removed before its next heartbeat.
+
+    All times are virtual. The seeded pauses shift the restart against the heartbeats and the planning rounds.
+    """
     sim = LastCopySim(seed * len(PROCEDURES))
     sim.borders = []
     survivor = sim.survivor
@@ -362,12 +365,12 @@ def test_the_rebuild_of_a_shorter_log_does_not_lower_the_recorded_number(seed: i
         lost_peer = sim._regions()[0].peer_on(survivor.node_id)
         shorter = survivor.disk.crash_clone("process")
         await sim._write_keys(sorted(sim.floor)[:3])
-        await asyncio.sleep(0.05)
+        await asyncio.sleep(0.05)  # The survivor acknowledges these writes meanwhile.
         survivor.kill()
         survivor.replace_disk(shorter)
         await asyncio.sleep(3 * sim.random.random())
         survivor.start()
-        for _ in range(1200):
+        for _ in range(1200):  # Watch for 6 s, because the end of the rebuild would raise the number again.
             assert sim.checker.state.replicas == 3
             await asyncio.sleep(0.005)
         assert lost_peer not in sim._regions()[0].peers

@@ -172,7 +172,8 @@ class StalePeerChecker:
             if self._storage.store_id in region.voter_stores()
             and (region.region_id not in hosted or hosted[region.region_id].region.end_key != region.end_key)
         }
-        if self._control.addresses:  # Otherwise no heartbeat has been answered, which also names the lost stores.
+        # The answer to the first heartbeat brings the addresses and the lost stores. Nothing is deleted before that.
+        if self._control.addresses:
             self._give_up_outdated(known)
 
     def _give_up_outdated(self, known: list[Region]) -> None:

@@ -230,6 +230,7 @@ def _recover_regions(
 
     If the recovery fails half-way, the store stays stopped, because it must not run before that is completed.
     """
+    from nokv.cli.commands.cluster.region_recover import confirmation
     from nokv.cli.commands.cluster.region_recover import recover as region_recover
     from nokv.local.changes import SiteCluster
     from nokv.maintenance.recovery import NoCopyLeft, NothingToRecover
@@ -239,12 +240,10 @@ def _recover_regions(
     was_running = store.is_running
     if was_running and cluster.has_majorities():
         return _nothing_recovered()  # Stopping the store needlessly could take a majority away.
-    named = [str(region_id) for region_id in dict.fromkeys(region_ids)]
-    confirmation = ("recreate " if recreate_empty else "recover ") + (",".join(named) or "all")
     words = ["--workdir", store.workdir, "--coordinator-addr", cluster.state().holder, "--json"]
-    words += [f"--region={region_id}" for region_id in named] or ["--all"]
+    words += [f"--region={region_id}" for region_id in region_ids] or ["--all"]
     words += ["--recreate-empty"] if recreate_empty else []
-    words += ["--dry-run"] if dry_run else ["--confirm", confirmation]
+    words += ["--dry-run"] if dry_run else ["--confirm", confirmation(region_ids, recreate_empty=recreate_empty)]
     words += ["--tls-dir", machine.client_tls_dir] if machine.client_tls_dir else []
     note(f"{'examining' if dry_run else 'recovering'} the regions of {store.name}")
     try:

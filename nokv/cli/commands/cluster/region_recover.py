@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from nokv.maintenance.recovery import Recovery, RecoveryPlan
     from nokv.raftstore.offline.recover import RegionLeft
 
-__all__ = ["recover"]
+__all__ = ["confirmation", "recover"]
 
 _WARNING = "Continue only if no majority can come back."
 _EMPTY_WARNING = "Continue only if no disk with these keys is left. A store that returns with them will delete them."
@@ -147,7 +147,7 @@ def recover(
 
         # 3. Have it confirmed, and carry it out.
         if not dry_run:
-            words = ("recreate " if recreate_empty else "recover ") + (",".join(map(str, region_ids)) or "all")
+            words = confirmation(region_ids, recreate_empty=recreate_empty)
             warning = _EMPTY_WARNING if emptied else _WARNING
             ask_name(words, confirm, "" if confirm else warning)
             if not confirm:  # The prompt may have been open for a long time.
@@ -171,6 +171,13 @@ def recover(
         "fill": [] if dry_run else _fill_steps(emptied, Target(chosen.state.holder, tls_dir or "")),
     }
     emit("region-recover", result, output, _result_text)
+
+
+def confirmation(region_ids: tuple[int, ...], *, recreate_empty: bool) -> str:
+    """Return the words that confirm the recovery of these regions, or of all regions if there are no ids."""
+    verb = "recreate" if recreate_empty else "recover"
+    regions = ",".join(map(str, dict.fromkeys(region_ids))) or "all"
+    return f"{verb} {regions}"
 
 
 def _named_regions(
