@@ -316,7 +316,10 @@ class Recovery:
     async def _check_newest(self, probe: LivenessProbe, region: Region, evidence: _Evidence) -> None:
         """Raise PreconditionFailed if another store is known to have a newer replica of the region."""
         region_id = region.region_id
-        hint = f"recover it on a store with newer data, or accept the older data with --region {region_id}"
+        hint = (
+            f"recover it on a store with newer data, or accept the older data with --region {region_id}. "
+            "Decide before you start any store, because this one may then delete its copy"
+        )
 
         # Without a member here, the data is left over from a removed replica. It is used until that has been replaced.
         if region.peer_on(self._store_id) is None:
