@@ -16,7 +16,6 @@ from nokv._source import package_folder
 
 __path__ = [package_folder(__path__[0])]  # before anything else is loaded from it
 
-from nokv import _moved  # noqa: F401  (it keeps the former names of packages importable)
 from nokv._version import __version__ as __version__
 from nokv.errors import (
     AmbiguousTimestamp,

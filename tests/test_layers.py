@@ -20,7 +20,6 @@ ROOT = Path(__file__).resolve().parents[1]
 ROWS: tuple[frozenset[str], ...] = (
     frozenset(
         {
-            "_moved",
             "_platform",
             "_source",
             "_version",

@@ -39,11 +39,9 @@ from bench.harness.manual import machine, markdown
 from bench.harness.nokv_cluster import local_cluster, promoted_cluster
 from bench.harness.processor import process_seconds
 from nokv.local.cluster import LocalCluster
-
-# bench.compare also runs this file on earlier releases, so it uses the former name of nokv.maintenance.
-from nokv.operator import views
-from nokv.operator.leader import Waiter
-from nokv.operator.split import split_region
+from nokv.maintenance import views
+from nokv.maintenance.leader import Waiter
+from nokv.maintenance.split import split_region
 
 ONE, TASKS, THREADS, PROCESSES = "1 caller", "32 tasks", "16 threads", "16 processes"
 ROWS = {

@@ -10,10 +10,8 @@ from pathlib import Path
 
 from nokv.local.cluster import LocalCluster
 from nokv.local.first_start import first_start
-
-# bench.compare also runs this file on earlier releases, so it uses the former name of nokv.maintenance.
-from nokv.operator.leader import Waiter
-from nokv.operator.split import split_region
+from nokv.maintenance.leader import Waiter
+from nokv.maintenance.split import split_region
 
 
 @contextmanager

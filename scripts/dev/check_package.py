@@ -49,7 +49,7 @@ def check_contents(clone: Path, sdist: Path, wheel: Path) -> None:
         raise SystemExit(f"{sdist.name} lacks {', '.join(lost[:10])}: see MANIFEST.in")
     with zipfile.ZipFile(wheel) as file:
         names = file.namelist()
-    strange = [name for name in names if not IN_THE_WHEEL.search(name) or "/raft_datadriven/" in name]
+    strange = [name for name in names if not IN_THE_WHEEL.search(name)]
     if strange:
         raise SystemExit(f"{wheel.name} ships {', '.join(strange[:10])}")
     lost = [name for name in listed if DATA.search(name) and name not in names]

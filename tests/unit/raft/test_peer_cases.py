@@ -91,5 +91,5 @@ def test_outputs_with_blank_lines_use_doubled_markers() -> None:
 
 def test_the_released_name_of_the_command(tmp_path: Path) -> None:
     script = next((OWN / "quorum").glob("*.txt"))
-    command = [sys.executable, "-m", "nokv.testing.raft_datadriven", "--kind", "quorum", script]
+    command = [sys.executable, "-m", "tests.unit.raft.datadriven", "--kind", "quorum", script]
     assert subprocess.check_output(command, cwd=tmp_path, encoding="utf-8") == script.read_text(encoding="utf-8")
