@@ -32,7 +32,7 @@ from nokv.backup.restore import restore
 from nokv.backup.storage import FolderStorage
 from nokv.backup.tail import DirectoryTail, Reading
 from nokv.backup.upload import Upload
-from nokv.timestamps import compose
+from nokv.cluster.timestamps import compose
 
 KEYS = [b"key %08d" % number for number in random.Random(1).sample(range(10**8), 100_000)]
 VALUES = [random.Random(number).randbytes(100) for number in range(100_003)]

@@ -27,7 +27,7 @@ import nokv
 from bench.harness.manual import machine, markdown
 from bench.harness.nokv_cluster import local_cluster
 from nokv.client import connect_async
-from nokv.control_clients.blocking import AdminClient
+from nokv.cluster.clients.blocking import AdminClient
 from nokv.local.cluster import LocalCluster
 from nokv.maintenance.check import check_regions
 from nokv.maintenance.facts import gather

@@ -46,11 +46,11 @@ import nokv
 from bench.cluster.promotion import FAMILIES, NOKV, RUN_KEYS, TTL, Promoted, family, key, promoted, value
 from bench.harness.figures import shown
 from bench.harness.manual import machine, markdown
-from nokv.control_clients.blocking import AdminClient, CoordinatorAdmin
-from nokv.keyspace import Keyspace
+from nokv.cluster.clients.blocking import AdminClient, CoordinatorAdmin
+from nokv.cluster.keyspace import Keyspace
+from nokv.cluster.raftstore.options import StoreOptions
 from nokv.local.cluster import ProcessRecord
 from nokv.local.processes import sigterm_is_interrupt
-from nokv.raftstore.options import StoreOptions
 from nokv.region import PeerRole, Region
 from nokv.rpc.regions import region_from_pb
 

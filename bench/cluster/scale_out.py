@@ -43,8 +43,8 @@ from bench.cluster.shapes import VALUE, check
 from bench.cluster.throughput import leaders
 from bench.harness.manual import machine, markdown, publish
 from bench.harness.processor import process_seconds
-from nokv.control_clients.blocking import AdminClient
-from nokv.control_clients.store import RegionStatus
+from nokv.cluster.clients.blocking import AdminClient
+from nokv.cluster.clients.store import RegionStatus
 from nokv.local.cluster import LocalCluster, ProcessRecord
 from nokv.local.first_start import first_start
 from nokv.maintenance import views

@@ -28,8 +28,8 @@ CASES = [(workload, together) for workload in WORKLOADS for together in (1, TOGE
 def packed_requests(workload: str, keys: list[bytes], start_ts: int) -> list[bytes]:
     """Return the requests that carry out one operation on each key, batched as the client batches them."""
     from nokv._ext.cluster.command import pack_gets, pack_puts, pack_reads
-    from nokv.mvcc.changes import SCAN_CHANGES
-    from nokv.mvcc.requests import CommitAtOnce, CommitLocks, Prewrite, StepGroup, encode_step
+    from nokv.cluster.mvcc.changes import SCAN_CHANGES
+    from nokv.cluster.mvcc.requests import CommitAtOnce, CommitLocks, Prewrite, StepGroup, encode_step
 
     value = bytes(100)
     if workload == "get":
@@ -52,10 +52,10 @@ def packed_requests(workload: str, keys: list[bytes], start_ts: int) -> list[byt
 def serve(scratch: Path) -> None:
     """Run all cases on the checkout in the current directory. Each call of `getppid` makes callgrind write a count."""
     sys.path.insert(0, os.getcwd())
-    from nokv.raftstore.request import commands_for
-    from nokv.raftstore.service.kv import KvService
-    from nokv.raftstore.service.reply_buffer import ReplyBuffer
-    from tests.unit.raftstore.sim import Sim
+    from nokv.cluster.raftstore.request import commands_for
+    from nokv.cluster.raftstore.service.kv import KvService
+    from nokv.cluster.raftstore.service.reply_buffer import ReplyBuffer
+    from tests.unit.cluster.raftstore.sim import Sim
 
     with contextlib.closing(Sim(scratch)) as sim:
         node = sim.seed({})

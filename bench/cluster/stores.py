@@ -36,7 +36,7 @@ from bench.cluster.promotion import NOKV
 from bench.cluster.scale_out import KEYS, key, operate, run_callers, sleep_until
 from bench.cluster.shapes import VALUE, check
 from bench.harness.manual import machine, markdown
-from nokv.control_clients.blocking import AdminClient
+from nokv.cluster.clients.blocking import AdminClient
 from nokv.local.cluster import LocalCluster
 from nokv.maintenance import views
 from nokv.maintenance.move import disk_of

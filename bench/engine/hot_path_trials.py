@@ -23,8 +23,8 @@ from sortedcontainers import SortedDict
 
 import nokv
 from nokv._ext.cluster.mvcc import split_versioned_key, versioned_key
-from nokv.multiraft.wire import decode_messages, encode_messages
-from nokv.raft.types import Entry, EntryKind, Message, MessageType
+from nokv.cluster.multiraft.wire import decode_messages, encode_messages
+from nokv.cluster.raft.types import Entry, EntryKind, Message, MessageType
 
 OURS = "NoKV"
 BATCH_PAIRS = 100

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import count
 
 from nokv._ext.sst.tablebuilder import TableBuilder
+from nokv.cluster.keyspace import PLAIN_NAME
 from nokv.engine.directory.checkpoint import FIRST_LOG_NUMBER, new_log, write_manifest
 from nokv.engine.directory.contents import WAL_DIRECTORY
 from nokv.engine.sst.options import LsmOptions
@@ -15,7 +16,6 @@ from nokv.engine.sst.table import table_name
 from nokv.engine.sst.writing import WrittenTable, write_table
 from nokv.engine.tree.versions import FIRST_FREE_FAMILY, RESERVED_FAMILIES
 from nokv.env.ports import Files
-from nokv.keyspace import PLAIN_NAME
 
 __all__ = ["FamilyRow", "directory_ids", "level_for", "new_history_sequence", "write_database"]
 

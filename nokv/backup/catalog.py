@@ -25,8 +25,8 @@ from nokv.backup.chain import SILENCE_S_MAX, Chain, Ending, read_chain
 from nokv.backup.listing import BACKUP_FILE, RUN_FILE, RUNS_FORMAT, SIZE_MAX, Backup, BackupFile, decode_backup, id_ms
 from nokv.backup.repository import Repository, open_storage
 from nokv.backup.storage import Archived, Storage, Stored, list_backups
+from nokv.cluster.timestamps import compose, physical_ms
 from nokv.errors import Corruption, NotFound, UsageError
-from nokv.timestamps import compose, physical_ms
 
 __all__ = [
     "ABANDONED",

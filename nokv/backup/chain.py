@@ -2,7 +2,7 @@
 
 A *chain* belongs to one base and has one writer, which stores its objects in order. The names alone say which times
 the chain covers, so that a listing answers `backup list`. Each object repeats its name under its checksum. All times
-are cluster timestamps (nokv/timestamps.py), also for a directory. docs/internals/formats/backup_changes.md has the
+are cluster timestamps (nokv/cluster/timestamps.py), also for a directory. docs/internals/formats/backup_changes.md has the
 format.
 
 A *base* is an ordinary backup. The writer is a *follower*, a process that reads the later changes of the same source.
@@ -23,8 +23,8 @@ from nokv._ext.base.crc32c import crc32c
 from nokv.backup.background import in_parallel
 from nokv.backup.listing import Backup
 from nokv.backup.storage import CHANGES, UNFINISHED_SUFFIX, Storage
+from nokv.cluster.timestamps import compose, physical_ms
 from nokv.errors import Corruption
-from nokv.timestamps import compose, physical_ms
 
 __all__ = [
     "END",

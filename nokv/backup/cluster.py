@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from nokv.backup.bulk import directory_ids
 from nokv.client.hold import HOLD_MS
 from nokv.client.loop_thread import LoopThread
-from nokv.control_clients.blocking import RootAdmin, ask_coordinators, first_answer
+from nokv.cluster.clients.blocking import RootAdmin, ask_coordinators, first_answer
+from nokv.cluster.keyspace import Keyspace, in_area
+from nokv.cluster.timestamps import physical_ms
 from nokv.errors import NoKVError, PreconditionFailed, UsageError
-from nokv.keyspace import Keyspace, in_area
 from nokv.rpc.tls import load_tls
-from nokv.timestamps import physical_ms
 from nokv.transfer.cluster import AsyncClusterRows
 from nokv.transfer.digest import ContentDigest
 

@@ -24,9 +24,7 @@ from nokv.client.opening import connect_async
 from nokv.client.txn.feed import PAGE_BYTES_MIN, PAGES_BYTES, RENEW_S
 from nokv.client.txn.listings import ChangeLister
 from nokv.client.txn.ordering import CHANGE_BYTES, ChangeOrder
-from nokv.engine.tree.versions import FIRST_FREE_FAMILY, RESERVED_FAMILIES
-from nokv.errors import NotSupported, PreconditionFailed, WrongCluster
-from nokv.keyspace import (
+from nokv.cluster.keyspace import (
     AREA_END,
     CATALOG_KEY,
     PLAIN,
@@ -40,7 +38,9 @@ from nokv.keyspace import (
     intersection,
     outside_area,
 )
-from nokv.mvcc.changes import EXPIRY, RawChange
+from nokv.cluster.mvcc.changes import EXPIRY, RawChange
+from nokv.engine.tree.versions import FIRST_FREE_FAMILY, RESERVED_FAMILIES
+from nokv.errors import NotSupported, PreconditionFailed, WrongCluster
 
 __all__ = ["ClusterTail", "Translator"]
 
@@ -206,7 +206,7 @@ class Translator:
         """Add a delete of the raw range [low, high) to `batch`, for each family that it applies to."""
         if outside_area(low, high):
             batch.delete_range(_plain_bound(low), _plain_bound(high) if high else None)
-            # The catalog and the named families are stored between plain keys (nokv/keyspace.py). No family's range
+            # The catalog and the named families are stored between plain keys (nokv/cluster/keyspace.py). No family's range
             # includes the catalog, so a range that does is one of plain keys, which skips the families inside it.
             if intersection(low, high, *_CATALOG_RANGE):
                 return

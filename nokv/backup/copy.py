@@ -15,8 +15,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from nokv.cluster.keyspace import PLAIN_NAME
 from nokv.errors import NotFound, NotSupported, PreconditionFailed, UsageError
-from nokv.keyspace import PLAIN_NAME
 from nokv.literal import format_literal
 from nokv.transfer.bulk import BulkRows, Pair, StageProgress, is_full
 from nokv.transfer.digest import ContentDigest

@@ -13,9 +13,9 @@ import time
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
+from nokv.cluster.timestamps import physical_ms
 from nokv.env.whole import json_checksum
 from nokv.errors import Corruption
-from nokv.timestamps import physical_ms
 
 __all__ = [
     "BACKUP_FILE",

@@ -36,8 +36,8 @@ from nokv.backup.listing import BACKUP_FILE, RUN_FILE, Backup
 from nokv.backup.repository import Repository, open_storage
 from nokv.backup.storage import CHANGES, Archived, Storage, holds
 from nokv.backup.upload import process_space
+from nokv.cluster.timestamps import physical_ms
 from nokv.errors import Corruption, NotFound, UsageError
-from nokv.timestamps import physical_ms
 
 __all__ = ["Pruned", "expire", "prune", "retained"]
 

@@ -25,9 +25,9 @@ from nokv.backup.listing import Backup
 from nokv.backup.storage import CHANGES, Storage
 from nokv.backup.times import format_time
 from nokv.backup.upload import Progress
+from nokv.cluster.timestamps import physical_ms
 from nokv.engine.tree.versions import FIRST_FREE_FAMILY
 from nokv.errors import Corruption, NotFound, UsageError
-from nokv.timestamps import physical_ms
 
 __all__ = ["Point", "Summary", "check_chain", "joined_spans", "locate", "replay", "summarise"]
 

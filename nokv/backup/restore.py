@@ -275,9 +275,11 @@ def _forget_seed(target: str) -> None:
     with nokv.open(target, read_only=True) as db:
         if "local" not in db.families() or not list(db.family("local").scan(prefix=b"region/\0", limit=1)):
             return
-    from nokv.mvcc import MVCC_FAMILIES  # imported late, because other restores do not need the server's packages
-    from nokv.raftstore.offline.bootstrap import SEED_FAMILIES_KEY
-    from nokv.raftstore.offline.rollback import forget_store
+    from nokv.cluster.mvcc import (
+        MVCC_FAMILIES,  # imported late, because other restores do not need the server's packages
+    )
+    from nokv.cluster.raftstore.offline.bootstrap import SEED_FAMILIES_KEY
+    from nokv.cluster.raftstore.offline.rollback import forget_store
 
     with nokv.open(target, create=False) as db:
         pairs = (pair for name in MVCC_FAMILIES if name in db.families() for pair in db.family(name).scan(limit=2))

@@ -16,11 +16,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from nokv._ext.cluster.mvcc import TS_MAX, Lifetimes
 from nokv.backup.bulk import directory_ids
-from nokv.engine.directory.contents import require_directory
-from nokv.engine.directory.mode import CLUSTER, SEEDED, read_mode
-from nokv.env.files import OsFiles
-from nokv.errors import PreconditionFailed
-from nokv.keyspace import (
+from nokv.cluster.keyspace import (
     CATALOG_KEY,
     Catalog,
     KeyRange,
@@ -30,15 +26,19 @@ from nokv.keyspace import (
     intersection,
     own_ranges,
 )
-from nokv.mvcc import MvccReader
-from nokv.mvcc.leftover_locks import commit_leftover_locks
-from nokv.mvcc.locks import LockedKeys
+from nokv.cluster.mvcc import MvccReader
+from nokv.cluster.mvcc.leftover_locks import commit_leftover_locks
+from nokv.cluster.mvcc.locks import LockedKeys
+from nokv.cluster.raftstore.data.expiries import expiries
+from nokv.cluster.raftstore.data.views import promoted_families, region_view
+from nokv.cluster.raftstore.offline.recover import replay_logs
+from nokv.engine.directory.contents import require_directory
+from nokv.engine.directory.mode import CLUSTER, SEEDED, read_mode
+from nokv.env.files import OsFiles
+from nokv.errors import PreconditionFailed
 from nokv.promotion.inspect import open_for_reading
 from nokv.promotion.original import has_original, open_original
 from nokv.promotion.plan import family_in_use, named_families
-from nokv.raftstore.data.expiries import expiries
-from nokv.raftstore.data.views import promoted_families, region_view
-from nokv.raftstore.offline.recover import replay_logs
 from nokv.region import Region
 from nokv.transfer.digest import ContentDigest
 from nokv.transfer.directory import DirectoryRows

@@ -20,6 +20,7 @@ import nokv
 from nokv.backup.chain import Ending, Entry, end_of_ms
 from nokv.backup.create import has_holes, name_of, upload_snapshot
 from nokv.backup.upload import Created, Upload
+from nokv.cluster.timestamps import physical_ms
 from nokv.engine.directory.contents import WAL_DIRECTORY, require_directory
 from nokv.engine.directory.mode import STANDALONE, read_mode
 from nokv.engine.manifest.log import CURRENT
@@ -29,7 +30,6 @@ from nokv.engine.wal.tail import LogTail, Stop
 from nokv.env.clock import SystemClock
 from nokv.env.files import OsFiles
 from nokv.errors import Busy, ModeError, NoKVError, NotSupported
-from nokv.timestamps import physical_ms
 from nokv.transfer.directory import is_private
 
 __all__ = ["Broken", "DirectoryTail", "Reading", "Start", "Tail"]

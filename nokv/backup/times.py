@@ -8,8 +8,8 @@ from datetime import datetime
 from decimal import Decimal
 from email.utils import parsedate_to_datetime
 
+from nokv.cluster.timestamps import compose
 from nokv.errors import UsageError
-from nokv.timestamps import compose
 
 __all__ = ["format_time", "parse_seconds", "parse_timestamp"]
 

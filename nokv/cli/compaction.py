@@ -78,14 +78,14 @@ class _Counters:
 
 def _store_addresses(target: Target) -> list[str]:
     """Return the addresses of the stores that host at least one region."""
-    from nokv.control_clients.blocking import ask_coordinators
+    from nokv.cluster.clients.blocking import ask_coordinators
 
     answer = ask_coordinators(target.coordinators, lambda coordinator: coordinator.stores(), current_tls(), ASK_S)
     return [view.store.address for view in answer.stores if view.stats.region_count]
 
 
 def _engine_stats(address: str) -> Any:
-    from nokv.control_clients.blocking import AdminClient
+    from nokv.cluster.clients.blocking import AdminClient
 
     with AdminClient(address, tls=current_tls(), timeout_s=ASK_S) as store:
         return json.loads(store.stats().json)["engine"]

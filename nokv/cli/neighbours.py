@@ -12,7 +12,7 @@ from typing import Any
 
 from nokv.cli.shapes import BYTES, JSON_SHAPES, TEXT, key_shape, respelled, shared_shape, value_shape
 from nokv.cli.words import readable
-from nokv.keytext import format_key, is_text, owner_of, typed_text
+from nokv.cluster.keytext import format_key, is_text, owner_of, typed_text
 
 __all__ = ["Neighbours"]
 

@@ -1,4 +1,4 @@
-"""Parses the arguments that are keys or values, and decides when they are printed as typed values (`nokv.keytext`).
+"""Parses the arguments that are keys or values, and decides when they are printed as typed values (`nokv.cluster.keytext`).
 
 Scripts rely on literals in the output, and on an argument such as `(1, 2)` being text. Typed keys are therefore printed
 only on a terminal, and such an argument is a `Word` with two readings, between which the stored data decides
@@ -19,9 +19,9 @@ from nokv.api.keys import begins_with_tag
 from nokv.cli.host import at_prompt
 from nokv.cli.target import parse_bytes
 from nokv.cli.words import on_screen
+from nokv.cluster.keyspace import PLAIN_NAME
+from nokv.cluster.keytext import format_key, is_text, is_uuid, parse_typed, typed_end, typed_text
 from nokv.errors import UsageError
-from nokv.keyspace import PLAIN_NAME
-from nokv.keytext import format_key, is_text, is_uuid, parse_typed, typed_end, typed_text
 from nokv.literal import format_literal, parse_literal
 
 __all__ = [

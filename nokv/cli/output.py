@@ -209,8 +209,8 @@ def bound(key: bytes) -> str:
 def raw_key_text(raw: bytes, *, limit: int = 0) -> str:
     """Format a raw key of the running command's cluster as a typed value, after the name of its family."""
     from nokv.cli.family_names import current_family_names
-    from nokv.keyspace import in_area
-    from nokv.keytext import format_raw_key
+    from nokv.cluster.keyspace import in_area
+    from nokv.cluster.keytext import format_raw_key
 
     return format_raw_key(raw, current_family_names() if in_area(raw) else {}, limit=limit)
 

@@ -28,9 +28,9 @@ from nokv.cli.notation import Word, key_text, key_word, typed_choice, typed_read
 from nokv.cli.output import counted, note
 from nokv.cli.shapes import INT, shared_shape, value_shape
 from nokv.cli.target import Target, open_data
+from nokv.cluster.keyspace import FIRST_PROMOTED_ID, PLAIN, PLAIN_NAME, Keyspace
+from nokv.cluster.keytext import CACHE_MARK, REDIS_MARK, format_key, is_text, is_uuid, owner_of, typed_text
 from nokv.errors import Corruption, NoKVError, NotFound, NotSupported, PreconditionFailed, UsageError
-from nokv.keyspace import FIRST_PROMOTED_ID, PLAIN, PLAIN_NAME, Keyspace
-from nokv.keytext import CACHE_MARK, REDIS_MARK, format_key, is_text, is_uuid, owner_of, typed_text
 from nokv.literal import quote_text
 
 __all__ = ["COUNTED_MAX", "Selection", "common_prefix", "every_family", "families_of", "is_pattern", "locate", "select"]

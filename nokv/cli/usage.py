@@ -13,9 +13,9 @@ from nokv.api.types import Range
 from nokv.cli.progress import ProgressLine
 from nokv.cli.selection import Selection, families_of
 from nokv.cli.target import Target, current_tls
+from nokv.cluster.keyspace import PLAIN, PREFIX_BYTES, Keyspace, in_area, own_ranges
+from nokv.cluster.keytext import next_prefix
 from nokv.errors import NotSupported, Unavailable
-from nokv.keyspace import PLAIN, PREFIX_BYTES, Keyspace, in_area, own_ranges
-from nokv.keytext import next_prefix
 
 __all__ = ["FamilyUsage", "count_with_progress", "estimate", "estimate_selected", "refine", "scan_usage"]
 
@@ -70,7 +70,7 @@ def estimate(
         return list(usages.values())
 
     # A cluster's stores sample themselves. They report raw keys, in which a named family's id comes before the key, and
-    # `in_area` tells those from plain keys (nokv/keyspace.py).
+    # `in_area` tells those from plain keys (nokv/cluster/keyspace.py).
     if store.mode != "cluster":
         raise NotSupported(f"{store.mode} does not estimate sizes")
     from nokv.maintenance.usage import cluster_usage

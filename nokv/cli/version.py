@@ -9,7 +9,7 @@ import click
 
 import nokv
 from nokv.cli.output import emit, output_option
-from nokv.control import FORMATS
+from nokv.cluster.control import FORMATS
 
 __all__ = ["version"]
 

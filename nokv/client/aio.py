@@ -7,7 +7,7 @@ these classes.
 In a directory, a scan or a snapshot is fixed at its call. Here its timestamp arrives later, so each write first waits
 for the timestamps that are still missing (`fix_read_points`). Otherwise an earlier scan could see that write.
 
-A raw key is a key as the servers store it, which in a named family begins with the family's id (nokv/keyspace.py). A
+A raw key is a key as the servers store it, which in a named family begins with the family's id (nokv/cluster/keyspace.py). A
 hold is a timestamp whose versions the cluster keeps (`hold.py`).
 """
 
@@ -55,8 +55,8 @@ from nokv.client.routing.routes import Route
 from nokv.client.txn.attempts import Attempts
 from nokv.client.txn.readpoint import ReadPoint, fix_read_points
 from nokv.client.txn.snapshot import AsyncClusterSnapshot, AsyncReads
+from nokv.cluster.keyspace import PLAIN_NAME, Keyspace, check_family_name
 from nokv.errors import Conflict, UsageError
-from nokv.keyspace import PLAIN_NAME, Keyspace, check_family_name
 from nokv.rpc.tls import Tls
 
 if TYPE_CHECKING:

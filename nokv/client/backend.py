@@ -3,7 +3,7 @@
 It deals in raw keys that have been checked already. Transactions, snapshots, typed views and the blocking client are
 built on it, so they behave alike on every kind of server.
 
-A raw key is a key as the servers store it, which in a named family begins with the family's id (nokv/keyspace.py). A
+A raw key is a key as the servers store it, which in a named family begins with the family's id (nokv/cluster/keyspace.py). A
 `Hold` is a timestamp to read at, whose versions the servers keep. A commit by value has no snapshot: it succeeds if the
 keys that were read still have the same values. A `ReadPoint` is the timestamp of a scan or snapshot, which may still be
 on its way.
@@ -23,14 +23,14 @@ from nokv.client.forks import register
 from nokv.client.hold import Hold
 from nokv.client.readset import ReadSet
 from nokv.client.routing.deadlines import Deadlines
+from nokv.cluster.keyspace import UNESCAPED, Catalog, KeyRange, Keyspace
 from nokv.env.contention import KeyQueues
 from nokv.errors import Conflict, NoKVError, NotSupported
-from nokv.keyspace import UNESCAPED, Catalog, KeyRange, Keyspace
 
 if TYPE_CHECKING:
     from nokv.client.counters import Counters
     from nokv.client.routing.pacing import Pacing
-    from nokv.mvcc.changes import ChangePage
+    from nokv.cluster.mvcc.changes import ChangePage
     from nokv.rpc.tls import Tls
 
 __all__ = ["RUN_AGAIN", "Backend", "Commit", "Pair", "Scan", "conflict_on", "is_too_old", "too_old", "warn_not_atomic"]

@@ -17,8 +17,8 @@ from nokv.api.derived import update_batches
 from nokv.api.types import Pairs, Timeout
 from nokv.client.backend import Backend, Pair
 from nokv.client.txn.readpoint import fix_read_points
+from nokv.cluster.keyspace import Keyspace
 from nokv.errors import Indeterminate, NoKVError
-from nokv.keyspace import Keyspace
 
 __all__ = ["BulkLoad", "update_pairs"]
 

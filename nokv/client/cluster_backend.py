@@ -35,8 +35,7 @@ from nokv.client.transport import StorePool
 from nokv.client.txn.finishing import Finishing
 from nokv.client.txn.oracle import FOR_LONG, Oracle
 from nokv.client.txn.reads import Reader, Tail
-from nokv.errors import Closed, Conflict, DeadlineExceeded, KeyLocked, NotSupported
-from nokv.keyspace import (
+from nokv.cluster.keyspace import (
     PLAIN,
     PLAIN_NAME,
     Catalog,
@@ -47,17 +46,18 @@ from nokv.keyspace import (
     in_area,
     own_ranges,
 )
+from nokv.cluster.timestamps import compose
+from nokv.errors import Closed, Conflict, DeadlineExceeded, KeyLocked, NotSupported
 from nokv.pb import kv_pb2
 from nokv.rpc.cluster import ClusterId, founded_ms
 from nokv.rpc.tls import Tls, load_tls
-from nokv.timestamps import compose
 
 if TYPE_CHECKING:
     from nokv.client.txn.commit import Committer
     from nokv.client.txn.listings import ChangeLister
     from nokv.client.txn.ranges import RangeLocks
     from nokv.client.txn.steps import Steps
-    from nokv.mvcc.changes import ChangePage
+    from nokv.cluster.mvcc.changes import ChangePage
 
 __all__ = ["ClusterBackend"]
 

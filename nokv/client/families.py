@@ -1,4 +1,4 @@
-"""The catalog of a cluster's families. It is one ordinary value, which transactions change (nokv/keyspace.py)."""
+"""The catalog of a cluster's families. It is one ordinary value, which transactions change (nokv/cluster/keyspace.py)."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 from nokv.client.backend import Backend, Commit, Scan
 from nokv.client.hold import Hold
+from nokv.cluster.keyspace import CATALOG_KEY, PLAIN_NAME, Catalog, Keyspace, decode_catalog, encode_catalog
 from nokv.errors import Conflict, PreconditionFailed, UsageError
-from nokv.keyspace import CATALOG_KEY, PLAIN_NAME, Catalog, Keyspace, decode_catalog, encode_catalog
 
 __all__ = ["add_family", "read_catalog", "remove_family"]
 

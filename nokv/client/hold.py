@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from nokv.timestamps import physical_ms
+from nokv.cluster.timestamps import physical_ms
 
 __all__ = ["HOLD_MS", "SNAPSHOT_HOLD_MS", "Hold"]
 

@@ -1,7 +1,7 @@
 """Finds the family that a caller means by a handle, a name or an id.
 
 A `Keyspace` translates the keys of one family to the raw keys that the cluster stores. The raw keys of all named
-families are in one range, the area, and begin with the family's id (nokv/keyspace.py).
+families are in one range, the area, and begin with the family's id (nokv/cluster/keyspace.py).
 """
 
 from __future__ import annotations
@@ -14,9 +14,7 @@ from nokv._ext.base.batch import ForeignFamily
 from nokv.api.arguments import is_empty
 from nokv.api.types import FamilyLike, Range
 from nokv.client.backend import Backend
-from nokv.env.locks import interrupt_safe
-from nokv.errors import Conflict, NotFound, PreconditionFailed, UsageError
-from nokv.keyspace import (
+from nokv.cluster.keyspace import (
     FIRST_PROMOTED_ID,
     PLAIN,
     PLAIN_NAME,
@@ -27,6 +25,8 @@ from nokv.keyspace import (
     check_family_name,
     in_area,
 )
+from nokv.env.locks import interrupt_safe
+from nokv.errors import Conflict, NotFound, PreconditionFailed, UsageError
 
 __all__ = [
     "BatchFamily",

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Container
 from hashlib import blake2b
 
-from nokv.keyspace import in_area
+from nokv.cluster.keyspace import in_area
 
 __all__ = ["RangeRead", "ReadSet"]
 

@@ -10,13 +10,13 @@ from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
-from nokv.mvcc.requests import CheckStatus, CommitLocks, Step
-from nokv.mvcc.steps import Answer
+from nokv.cluster.mvcc.requests import CheckStatus, CommitLocks, Step
+from nokv.cluster.mvcc.steps import Answer
 
 if TYPE_CHECKING:
     from nokv.client.cluster_backend import ClusterBackend
-    from nokv.keyspace import Catalog
-    from nokv.mvcc.locks import Lock
+    from nokv.cluster.keyspace import Catalog
+    from nokv.cluster.mvcc.locks import Lock
     from nokv.rpc.tls import Tls
 
 __all__ = ["Unlocker"]

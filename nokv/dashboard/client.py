@@ -16,11 +16,11 @@ from functools import partial
 from typing import Any, TypeVar
 
 from nokv.client.aio import AsyncClusterClient
-from nokv.control_clients.blocking import AdminClient, CoordinatorAdmin, RootAdmin, run_blocking
+from nokv.cluster.clients.blocking import AdminClient, CoordinatorAdmin, RootAdmin, run_blocking
+from nokv.cluster.keyspace import PREFIX_BYTES, in_area
+from nokv.cluster.keytext import format_raw_key
 from nokv.dashboard.responses import Process, Responses, Route
 from nokv.errors import DeadlineExceeded, NoKVError
-from nokv.keyspace import PREFIX_BYTES, in_area
-from nokv.keytext import format_raw_key
 from nokv.maintenance.connections import TIMEOUT_S, connected
 from nokv.maintenance.facts import CHANGE_POLLS_S, coverage_problems, lease_reporter, root_status, store_status
 from nokv.maintenance.messages import message_values

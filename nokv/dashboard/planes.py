@@ -5,7 +5,7 @@ The planes are *truth* (the meta-roots), *control* (the coordinators) and *execu
 
 from __future__ import annotations
 
-from nokv.coordinator.disks import Disk
+from nokv.cluster.coordinator.disks import Disk
 from nokv.dashboard.regions import RegionTable
 from nokv.dashboard.responses import Json, Process, Responses
 from nokv.hints import Hint, Needs, Target, aimed

@@ -16,9 +16,9 @@ from operator import itemgetter
 from typing import Any
 
 from nokv.api.protocols import AsyncStore
+from nokv.cluster.keyspace import PLAIN_NAME
 from nokv.dataservice.conditions import FamilyKey, holds
 from nokv.errors import Conflict
-from nokv.keyspace import PLAIN_NAME
 from nokv.pb import data_pb2 as pb
 
 __all__ = ["ClusterTransactions"]

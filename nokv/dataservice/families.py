@@ -6,10 +6,10 @@ from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar, cast
 
 from nokv.api.protocols import AsyncKeyspace, AsyncStore
+from nokv.cluster.keyspace import FAMILIES_MAX, PLAIN_NAME
+from nokv.cluster.mvcc.view import MVCC_FAMILIES
 from nokv.engine.keyversions import VERSIONS_FAMILY
 from nokv.errors import NotFound, UsageError
-from nokv.keyspace import FAMILIES_MAX, PLAIN_NAME
-from nokv.mvcc.view import MVCC_FAMILIES
 
 __all__ = ["Families"]
 

@@ -1,7 +1,7 @@
 """The ports through which NoKV reaches the clock, randomness, files and threads, and their real implementations.
 
 `ports.py` has the `typing.Protocol` contracts. `clock.py`, `files.py` and `executor.py` implement them on the operating
-system, and `whole.py` replaces files atomically. The network port is in `nokv.multiraft`, because it carries Raft
+system, and `whole.py` replaces files atomically. The network port is in `nokv.cluster.multiraft`, because it carries Raft
 messages. The test implementations (CrashFiles, FaultFiles, FakeClock, StepExecutor) are in `nokv.testing`. Read
 `ports.py` first.
 """

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from nokv.cluster.multiraft.endpoint import timeout_scale
+from nokv.cluster.multiraft.membership.decide import node_of
 from nokv.engine.options import Options
 from nokv.errors import UsageError
 from nokv.etcd.web_tokens import WebTokens
-from nokv.multiraft.endpoint import timeout_scale
-from nokv.multiraft.membership.decide import node_of
 from nokv.rpc.tls import Tls, split_address
 
 __all__ = ["REQUEST_BYTES_LIMIT", "EtcdConfig", "Listener", "Urls"]

@@ -11,6 +11,10 @@ from typing import TYPE_CHECKING, Any
 
 from prometheus_client import PROCESS_COLLECTOR, Metric
 
+from nokv.cluster.metaroot.server import ServerPorts
+from nokv.cluster.multiraft.host import MultiRaftHost
+from nokv.cluster.multiraft.membership.decide import node_of
+from nokv.cluster.multiraft.membership.driver import ASK_S
 from nokv.engine import server_api
 from nokv.errors import UsageError
 from nokv.etcd.config import EtcdConfig, Listener, Urls
@@ -24,10 +28,6 @@ from nokv.etcd.member.peers import PeerCalls, Peers, serve_peers
 from nokv.etcd.member.questions import Questions
 from nokv.etcd.member.renewals import Renewals
 from nokv.etcd.services import Services
-from nokv.metaroot.server import ServerPorts
-from nokv.multiraft.host import MultiRaftHost
-from nokv.multiraft.membership.decide import node_of
-from nokv.multiraft.membership.driver import ASK_S
 from nokv.rpc.http2.server import Server
 from nokv.rpc.http2.status import RpcError
 from nokv.rpc.http2.web import Site

@@ -14,7 +14,7 @@ from functools import partial
 from pathlib import Path
 
 from nokv.client.routing.coordinators import REFRESH_S
-from nokv.control_clients.blocking import CoordinatorAdmin, RootAdmin
+from nokv.cluster.clients.blocking import CoordinatorAdmin, RootAdmin
 from nokv.errors import DeadlineExceeded, NoKVError, NotTrusted, PreconditionFailed, Unavailable, UsageError
 from nokv.hints import Hint, Needs
 from nokv.local.cluster import LocalCluster, Machine

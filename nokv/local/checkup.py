@@ -24,8 +24,8 @@ import nokv
 from nokv._ext.base.disk import sync_data
 from nokv._ext.threads.scheduling import is_unfiltered
 from nokv._platform import LINUX
+from nokv.cluster.timestamps import physical_ms
 from nokv.rpc.tls import RENEW_DAYS, Tls, client_context, split_address
-from nokv.timestamps import physical_ms
 
 __all__ = ["OK", "PROBLEM", "Finding", "certificates", "clock", "cluster_clock", "disk", "limits", "ports", "versions"]
 

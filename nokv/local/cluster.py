@@ -599,7 +599,7 @@ class LocalCluster:
         """
         if not self._is_site_machine or self.outside is None:
             return []
-        from nokv.multiraft.membership.directory import read_member
+        from nokv.cluster.multiraft.membership.directory import read_member
 
         known = read_members(self.directory)
         cluster_id = known.cluster_id

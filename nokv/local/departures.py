@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 
-from nokv.control_clients.blocking import RootAdmin
+from nokv.cluster.clients.blocking import RootAdmin
+from nokv.cluster.metaroot.wire import state_from_pb
 from nokv.errors import NoKVError, Unavailable
 from nokv.local.cluster import LocalCluster
-from nokv.metaroot.wire import state_from_pb
 from nokv.region import StoreState
 from nokv.rpc.tls import load_tls
 

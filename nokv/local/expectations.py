@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from functools import partial
 
 import nokv
-from nokv.control_clients.blocking import AdminClient, CoordinatorAdmin, RootAdmin
+from nokv.cluster.clients.blocking import AdminClient, CoordinatorAdmin, RootAdmin
 from nokv.errors import NoKVError, Unavailable
 from nokv.local.cluster import LocalCluster, ProcessRecord
 from nokv.local.readiness import probe

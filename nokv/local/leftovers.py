@@ -62,7 +62,7 @@ def undo_mistaken_start(cluster: LocalCluster, number: int, say: Callable[[str],
 
 def _local_cluster_id(workdir: Path) -> str:
     """Return the id of the cluster of this meta-root if all its members were on loopback, and otherwise ""."""
-    from nokv.metaroot.directory import read_stopped
+    from nokv.cluster.metaroot.directory import read_stopped
 
     try:
         state = read_stopped(str(workdir), OsFiles()).state
@@ -78,8 +78,8 @@ def _local_cluster_id(workdir: Path) -> str:
 
 def _cluster_id_in(workdir: Path) -> str:
     """Return the id of the cluster to which the directory of a meta-root or a store belongs, or ""."""
-    from nokv.multiraft.membership.directory import read_member
-    from nokv.raftstore.meta.localmeta import LocalMeta
+    from nokv.cluster.multiraft.membership.directory import read_member
+    from nokv.cluster.raftstore.meta.localmeta import LocalMeta
 
     if (member := read_member(str(workdir), OsFiles())) is not None:
         return member.cluster_id

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import socket
 
-from nokv.control import FORMATS
-from nokv.control_clients.blocking import AdminClient, CoordinatorAdmin, RootAdmin
+from nokv.cluster.clients.blocking import AdminClient, CoordinatorAdmin, RootAdmin
+from nokv.cluster.control import FORMATS
 from nokv.errors import NoKVError
 from nokv.rpc.tls import Tls, split_address
 

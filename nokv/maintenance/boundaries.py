@@ -11,12 +11,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from nokv.control_clients.blocking import AdminClient
-from nokv.control_clients.store import RegionStatus
-from nokv.errors import NotFound, PreconditionFailed, RetryError, UsageError
-from nokv.maintenance.leader import Waiter, route_of, with_leader
-from nokv.maintenance.merge import merge_regions, regions_at
-from nokv.metaroot.events import (
+from nokv.cluster.clients.blocking import AdminClient
+from nokv.cluster.clients.store import RegionStatus
+from nokv.cluster.metaroot.events import (
     ClusterNamed,
     RegionMergeCommitted,
     RegionMergePlanned,
@@ -24,7 +21,10 @@ from nokv.metaroot.events import (
     RegionSplitPlanned,
     RootEvent,
 )
-from nokv.raftstore.operations.publisher import ON_REQUEST
+from nokv.cluster.raftstore.operations.publisher import ON_REQUEST
+from nokv.errors import NotFound, PreconditionFailed, RetryError, UsageError
+from nokv.maintenance.leader import Waiter, route_of, with_leader
+from nokv.maintenance.merge import merge_regions, regions_at
 from nokv.region import Boundary, Region
 from nokv.rpc.tls import Tls
 

@@ -19,8 +19,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Literal
 
-from nokv.control_clients.blocking import AdminClient
-from nokv.control_clients.store import RegionDigest
+from nokv.cluster.clients.blocking import AdminClient
+from nokv.cluster.clients.store import RegionDigest
 from nokv.errors import NoKVError, NotFound
 from nokv.maintenance.facts import Facts, gather
 from nokv.maintenance.reports import Check, RegionCheck

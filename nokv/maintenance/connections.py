@@ -11,10 +11,10 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any, Protocol, TypeVar
 
-from nokv.control_clients.blocking import AdminClient, CoordinatorAdmin, RootAdmin, run_blocking
-from nokv.control_clients.coordinator import CoordinatorCalls
-from nokv.control_clients.store import StoreCalls
-from nokv.metaroot.client import RootCalls
+from nokv.cluster.clients.blocking import AdminClient, CoordinatorAdmin, RootAdmin, run_blocking
+from nokv.cluster.clients.coordinator import CoordinatorCalls
+from nokv.cluster.clients.store import StoreCalls
+from nokv.cluster.metaroot.client import RootCalls
 from nokv.rpc.tls import Tls
 
 __all__ = ["TIMEOUT_S", "Connections", "connected"]

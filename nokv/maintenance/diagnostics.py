@@ -12,12 +12,12 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, TypedDict, TypeVar
 
-from nokv.control_clients.coordinator import CoordinatorCalls
-from nokv.control_clients.store import StoreCalls
+from nokv.cluster.clients.coordinator import CoordinatorCalls
+from nokv.cluster.clients.store import StoreCalls
+from nokv.cluster.keyspace import AREA_END, AREA_START, disjoint
+from nokv.cluster.metaroot.client import RootCalls
 from nokv.errors import NoKVError, NotFound, NotSupported, Unavailable
-from nokv.keyspace import AREA_END, AREA_START, disjoint
 from nokv.maintenance.connections import Connections, connected
-from nokv.metaroot.client import RootCalls
 from nokv.pb import diagnostics_pb2 as pb
 from nokv.pb.coordinator_pb2 import CoordinatorStatusResponse, ListStoresResponse
 from nokv.rpc.tls import Tls

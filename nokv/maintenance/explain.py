@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from time import perf_counter_ns
 
-from nokv.control_clients.blocking import AdminClient, CoordinatorAdmin, ask_coordinators
+from nokv.cluster.clients.blocking import AdminClient, CoordinatorAdmin, ask_coordinators
 from nokv.engine.tools.explain import ExplainedStep
 from nokv.errors import DeadlineExceeded, NotLeader, NotSupported, RetryError, Unavailable
 from nokv.maintenance.leader import Waiter

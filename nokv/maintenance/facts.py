@@ -16,15 +16,15 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from nokv.control import CatchUpProgress, Reach
-from nokv.control_clients.store import RegionStatus, StoreCalls
-from nokv.coordinator.disks import Disk
-from nokv.coordinator.placement import Candidate, host_of
-from nokv.coordinator.wire import reach_from_pb
+from nokv.cluster.clients.store import RegionStatus, StoreCalls
+from nokv.cluster.control import CatchUpProgress, Reach
+from nokv.cluster.coordinator.disks import Disk
+from nokv.cluster.coordinator.placement import Candidate, host_of
+from nokv.cluster.coordinator.wire import reach_from_pb
+from nokv.cluster.metaroot.client import RootCalls
 from nokv.errors import DeadlineExceeded, NoKVError, Unavailable, WrongCluster
 from nokv.maintenance.connections import TIMEOUT_S, Connections, connected
 from nokv.maintenance.probes import LedRegion, Probes, run_probes
-from nokv.metaroot.client import RootCalls
 from nokv.pb.admin_pb2 import ExecutionStatusResponse
 from nokv.pb.coordinator_pb2 import CoordinatorStatusResponse, OperationUnderWay, Route, StoreView
 from nokv.pb.root_pb2 import RootStatusResponse

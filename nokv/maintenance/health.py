@@ -18,14 +18,14 @@ from dataclasses import dataclass, replace
 from enum import IntEnum
 from typing import TYPE_CHECKING
 
-from nokv.coordinator.repairs import Basis, empty_stores, wanted_replicas
+from nokv.cluster.coordinator.repairs import Basis, empty_stores, wanted_replicas
 from nokv.hints import NO_TARGET, Hint, Needs, Target, aimed
 from nokv.maintenance.facts import Facts, OperationFacts, RootFacts, StoreFacts, expiring_clients, lease_reporter
 from nokv.region import Peer, PeerRole, Region
 
 if TYPE_CHECKING:
-    from nokv.control import CatchUpProgress, Reach
-    from nokv.control_clients.store import RegionStatus
+    from nokv.cluster.clients.store import RegionStatus
+    from nokv.cluster.control import CatchUpProgress, Reach
     from nokv.maintenance.reports import Health, OperationRow, RegionRow, RootRow, StoreRow, Verdict
 
 __all__ = [

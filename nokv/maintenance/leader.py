@@ -6,8 +6,8 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
-from nokv.control_clients.blocking import AdminClient, ask_coordinators, first_answer
-from nokv.control_clients.store import RegionStatus
+from nokv.cluster.clients.blocking import AdminClient, ask_coordinators, first_answer
+from nokv.cluster.clients.store import RegionStatus
 from nokv.errors import Busy, DeadlineExceeded, EpochNotMatch, NotLeader, NotTrusted, PreconditionFailed, Unavailable
 from nokv.region import Region
 from nokv.rpc.tls import Tls

@@ -11,13 +11,13 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
-from nokv.control import STORE_SILENT_MS
-from nokv.coordinator.node import Freshness
-from nokv.coordinator.view import Route
+from nokv.cluster.control import STORE_SILENT_MS
+from nokv.cluster.coordinator.node import Freshness
+from nokv.cluster.coordinator.view import Route
+from nokv.cluster.metaroot.events import StoreLeft
 from nokv.errors import NotFound, NotTrusted, Unavailable
 from nokv.maintenance.connections import Connections, connected
 from nokv.maintenance.facts import store_status
-from nokv.metaroot.events import StoreLeft
 from nokv.pb.admin_pb2 import ExecutionStatusResponse
 from nokv.pb.coordinator_pb2 import CoordinatorStatusResponse, StoreView
 from nokv.region import Region

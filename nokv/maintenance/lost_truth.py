@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import time
 
-from nokv.control import FORMAT_V4, FORMAT_V5
-from nokv.control_clients.blocking import AdminClient
+from nokv.cluster.clients.blocking import AdminClient
+from nokv.cluster.control import FORMAT_V4, FORMAT_V5
+from nokv.cluster.keytext import format_raw_key
+from nokv.cluster.metaroot.directory import read_stopped
+from nokv.cluster.metaroot.recovery import StoreReport, survey
 from nokv.env.files import OsFiles
 from nokv.errors import NoKVError, PreconditionFailed, Unavailable, UsageError
-from nokv.keytext import format_raw_key
 from nokv.maintenance.reports import RootRecovery
-from nokv.metaroot.directory import read_stopped
-from nokv.metaroot.recovery import StoreReport, survey
 from nokv.region import Store
 from nokv.rpc.regions import region_from_pb
 from nokv.rpc.tls import Tls

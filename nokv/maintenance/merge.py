@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from nokv.control_clients.blocking import AdminClient
-from nokv.control_clients.store import RegionStatus
+from nokv.cluster.clients.blocking import AdminClient
+from nokv.cluster.clients.store import RegionStatus
+from nokv.cluster.raftstore.plans.merge import MergePlan
 from nokv.errors import UsageError
 from nokv.maintenance.facts import gather
 from nokv.maintenance.health import region_json
 from nokv.maintenance.leader import Waiter, leader_status, route_of, with_leader
 from nokv.maintenance.move import gather_led, led_region, move_region
 from nokv.maintenance.reports import Merge
-from nokv.raftstore.plans.merge import MergePlan
 from nokv.region import Region
 from nokv.rpc.tls import Tls
 

@@ -12,10 +12,10 @@ from collections.abc import Callable, Set
 from dataclasses import replace
 from itertools import dropwhile, takewhile
 
-from nokv.control_clients.blocking import AdminClient, ask_coordinators
-from nokv.control_clients.store import RegionStatus
-from nokv.coordinator.disks import Disk
-from nokv.coordinator.moves import (
+from nokv.cluster.clients.blocking import AdminClient, ask_coordinators
+from nokv.cluster.clients.store import RegionStatus
+from nokv.cluster.coordinator.disks import Disk
+from nokv.cluster.coordinator.moves import (
     ADD_LEARNER,
     PROMOTE,
     REMOVE_PEER,

@@ -19,16 +19,16 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from nokv.coordinator.repairs import USUAL_REPLICAS
-from nokv.coordinator.wire import PROBLEMS_MAX
+from nokv.cluster.coordinator.repairs import USUAL_REPLICAS
+from nokv.cluster.coordinator.wire import PROBLEMS_MAX
+from nokv.cluster.keyspace import KeyRange
+from nokv.cluster.metaroot.events import RegionPublished
+from nokv.cluster.raftstore.data.outdated import key_ranges, without
+from nokv.cluster.raftstore.meta.localmeta import LocalMeta
+from nokv.cluster.raftstore.offline.recover import RegionLeft, adopt_regions, regions_left
 from nokv.errors import NotSupported, PreconditionFailed, UsageError, WrongCluster
 from nokv.hints import Hint, Needs
-from nokv.keyspace import KeyRange
 from nokv.maintenance.liveness import ClusterState, LivenessProbe, has_new_heartbeat
-from nokv.metaroot.events import RegionPublished
-from nokv.raftstore.data.outdated import key_ranges, without
-from nokv.raftstore.meta.localmeta import LocalMeta
-from nokv.raftstore.offline.recover import RegionLeft, adopt_regions, regions_left
 from nokv.region import EPOCH_JUMP, Peer, PeerRole, Region, RegionEpoch
 from nokv.rpc.regions import region_from_pb
 

@@ -1,7 +1,7 @@
 """`nokv store replace` and `nokv region replicate`, which record an operator's decision and show its progress.
 
 The rooted log records that a store leaves, and the coordinator that holds the lease plans the moves
-(`nokv/coordinator/replicas.py`). A command first checks that the repair is possible, because the record is permanent.
+(`nokv/cluster/coordinator/replicas.py`). A command first checks that the repair is possible, because the record is permanent.
 """
 
 from __future__ import annotations
@@ -10,10 +10,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 
-from nokv.control import STORE_SILENT_MS
-from nokv.coordinator.placement import Candidate, best_target
-from nokv.coordinator.repairs import USUAL_REPLICAS, RepairRequest, voter_counts, wanted_replicas
-from nokv.coordinator.view import Route
+from nokv.cluster.control import STORE_SILENT_MS
+from nokv.cluster.coordinator.placement import Candidate, best_target
+from nokv.cluster.coordinator.repairs import USUAL_REPLICAS, RepairRequest, voter_counts, wanted_replicas
+from nokv.cluster.coordinator.view import Route
 from nokv.errors import (
     DeadlineExceeded,
     KeyLocked,

@@ -7,11 +7,11 @@ import time
 from collections.abc import Callable
 from typing import TypeVar, cast
 
-from nokv.control_clients.blocking import RootAdmin
+from nokv.cluster.clients.blocking import RootAdmin
+from nokv.cluster.metaroot.client import CHANGE_S
 from nokv.errors import Busy, Indeterminate, NotLeader, Unavailable
 from nokv.maintenance.messages import message_values
 from nokv.maintenance.reports import RootMember, RootMembers
-from nokv.metaroot.client import CHANGE_S
 from nokv.pb import root_pb2
 from nokv.rpc.tls import Tls
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from nokv.control_clients.blocking import AdminClient
-from nokv.control_clients.store import RegionStatus
+from nokv.cluster.clients.blocking import AdminClient
+from nokv.cluster.clients.store import RegionStatus
 from nokv.errors import Busy, NotFound, PreconditionFailed
 from nokv.maintenance.health import region_json
 from nokv.maintenance.leader import Waiter, leader_status, route_of, with_leader

@@ -9,15 +9,15 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import cast
 
-from nokv.control_clients.blocking import RootAdmin, first_answer
+from nokv.cluster.clients.blocking import RootAdmin, first_answer
+from nokv.cluster.metaroot.directory import read_stopped
+from nokv.cluster.metaroot.events import RootRecord
+from nokv.cluster.metaroot.state import RootState
+from nokv.cluster.metaroot.wire import record_from_pb, state_from_pb
 from nokv.env.files import OsFiles
 from nokv.errors import NoKVError, Unavailable
 from nokv.maintenance.messages import message_values
 from nokv.maintenance.reports import RootEventRow, RootStatus, TruthSource
-from nokv.metaroot.directory import read_stopped
-from nokv.metaroot.events import RootRecord
-from nokv.metaroot.state import RootState
-from nokv.metaroot.wire import record_from_pb, state_from_pb
 from nokv.pb import root_pb2
 from nokv.rpc.tls import Tls
 

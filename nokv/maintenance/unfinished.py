@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from nokv.control_clients.store import Progress
+from nokv.cluster.clients.store import Progress
 from nokv.maintenance.reports import MoveRow
 from nokv.region import PeerRole, Region
 

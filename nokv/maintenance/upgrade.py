@@ -10,9 +10,10 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from nokv.control import FORMAT_V2, FORMAT_V3, FORMATS, Release, no_rolling_upgrade
-from nokv.control_clients.blocking import AdminClient, CoordinatorAdmin, RootAdmin
-from nokv.control_clients.store import RegionStatus
+from nokv.cluster.clients.blocking import AdminClient, CoordinatorAdmin, RootAdmin
+from nokv.cluster.clients.store import RegionStatus
+from nokv.cluster.control import FORMAT_V2, FORMAT_V3, FORMATS, Release, no_rolling_upgrade
+from nokv.cluster.release import release_from_pb
 from nokv.errors import NoKVError, NotFound, PreconditionFailed, RetryError, Unavailable, UsageError
 from nokv.maintenance.boundaries import Boundaries, unrecorded_boundaries
 from nokv.maintenance.facts import Facts, gather
@@ -23,7 +24,6 @@ from nokv.maintenance.root_members import enable_format
 from nokv.maintenance.truth import read_truth
 from nokv.pb import meta_pb2
 from nokv.region import PeerRole
-from nokv.rpc.release import release_from_pb
 from nokv.rpc.tls import Tls
 
 __all__ = ["Upgrade"]

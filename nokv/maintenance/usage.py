@@ -6,9 +6,9 @@ from collections import defaultdict
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 
-from nokv.control_clients.blocking import AdminClient, ask_coordinators
+from nokv.cluster.clients.blocking import AdminClient, ask_coordinators
+from nokv.cluster.keyspace import KeyRange
 from nokv.errors import NotFound, RetryError, Unavailable
-from nokv.keyspace import KeyRange
 from nokv.pb import admin_pb2
 from nokv.pb.coordinator_pb2 import Route
 from nokv.rpc.tls import Tls

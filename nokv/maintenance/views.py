@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import TYPE_CHECKING, cast
 
-from nokv.control_clients.blocking import AdminClient, CoordinatorAdmin
+from nokv.cluster.clients.blocking import AdminClient, CoordinatorAdmin
 from nokv.errors import NoKVError, NotFound, Unavailable
 from nokv.hints import Target
 from nokv.maintenance.facts import Facts, gather
@@ -98,7 +98,7 @@ def regions(coordinators: list[str], tls: Tls | None, known_stores: dict[int, st
 
 def hosted_regions(db: DB) -> list[RegionRow]:
     """Return the regions that are recorded in an open store directory, without contacting a server."""
-    from nokv.raftstore.meta.localmeta import LocalMeta
+    from nokv.cluster.raftstore.meta.localmeta import LocalMeta
 
     try:
         db.family("local")

@@ -32,8 +32,8 @@ from enum import Enum
 from functools import partial
 from typing import NoReturn, TypeVar
 
-from nokv.control_clients.blocking import AdminClient
-from nokv.control_clients.store import RegionStatus
+from nokv.cluster.clients.blocking import AdminClient
+from nokv.cluster.clients.store import RegionStatus
 from nokv.errors import NotTrusted, PreconditionFailed, Unavailable, UsageError
 from nokv.maintenance.leader import Waiter, leader_soon, with_leader
 from nokv.maintenance.meter import CopyMeter, ShowProgress

@@ -6,9 +6,9 @@ import os
 from typing import Any
 
 import nokv
+from nokv.cluster.keyspace import PLAIN_NAME, check_family_name
 from nokv.engine.tree.versions import RESERVED_FAMILIES
 from nokv.errors import PreconditionFailed, UsageError
-from nokv.keyspace import PLAIN_NAME, check_family_name
 from nokv.promotion.plan import store_regions
 
 __all__ = ["rename_family"]

@@ -18,6 +18,8 @@ from dataclasses import asdict, dataclass, replace
 from shlex import quote
 from typing import TYPE_CHECKING, NamedTuple
 
+from nokv.cluster.raftstore.data.views import promoted_families
+from nokv.cluster.raftstore.offline import bootstrap
 from nokv.engine.directory.contents import require_directory
 from nokv.engine.directory.mode import (
     CLUSTER,
@@ -42,8 +44,6 @@ from nokv.promotion.checkpoint import (
 from nokv.promotion.failpoints import NO_FAILPOINTS, Failpoints
 from nokv.promotion.plan import Plan, families_to_promote, plan
 from nokv.promotion.seed import SEED_DIRECTORY, export_seed, load_seed, open_seed, verify_seed
-from nokv.raftstore.data.views import promoted_families
-from nokv.raftstore.offline import bootstrap
 from nokv.region import Peer, Region
 
 if TYPE_CHECKING:

@@ -52,7 +52,7 @@ def view_at(address: str, region_id: int, stage: str, cluster: str, tls: Tls | N
     For a region that was merged away, the view describes the region that has its keys now.
     `stage` is the last rollout's stage, and `cluster` is the value of --db in commands.
     """
-    from nokv.control_clients.blocking import AdminClient
+    from nokv.cluster.clients.blocking import AdminClient
 
     with AdminClient(address, tls=tls) as client:
         try:

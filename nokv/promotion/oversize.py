@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 
 from nokv._ext.base.batch import KEY_BYTES_LIMIT
 from nokv._ext.cluster.command import VALUE_MAX, WRITE_KEY_MAX
-from nokv.keyspace import PLAIN_NAME, PREFIX_BYTES
-from nokv.mvcc.walks import walks
+from nokv.cluster.keyspace import PLAIN_NAME, PREFIX_BYTES
+from nokv.cluster.mvcc.walks import walks
 
 if TYPE_CHECKING:
     from nokv.engine.db import DB

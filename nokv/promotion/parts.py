@@ -13,8 +13,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from nokv.control_clients.blocking import AdminClient
-from nokv.control_clients.store import RegionStatus
+from nokv.cluster.clients.blocking import AdminClient
+from nokv.cluster.clients.store import RegionStatus
 from nokv.errors import DeadlineExceeded, NotSupported, PreconditionFailed
 from nokv.maintenance.leader import Waiter, leader_soon, with_leader
 from nokv.promotion.rollout import Target

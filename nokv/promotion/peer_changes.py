@@ -10,15 +10,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from nokv.control_clients.blocking import AdminClient
-from nokv.control_clients.store import RegionStatus
+from nokv.cluster.clients.blocking import AdminClient
+from nokv.cluster.clients.store import RegionStatus
+from nokv.cluster.raftstore.plans.membership import MembersMissing, check_majority, plan_removal, successor
 from nokv.errors import PreconditionFailed, Unavailable
 from nokv.maintenance.leader import Waiter, leader_soon, with_leader
 from nokv.promotion.checkpoint import Rollout, Stage
 from nokv.promotion.remaining import StoreRegions
 from nokv.promotion.reports import PeerChange, membership
 from nokv.promotion.rollout import RolloutLog, checked_status, members_of, with_address
-from nokv.raftstore.plans.membership import MembersMissing, check_majority, plan_removal, successor
 from nokv.region import PeerRole
 from nokv.rpc.tls import Tls
 

@@ -21,13 +21,13 @@ from collections.abc import Container, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING
 
+from nokv.cluster.keyspace import FIRST_PROMOTED_ID
 from nokv.engine.directory.contents import require_directory
 from nokv.engine.directory.lock_owner import is_shared
 from nokv.engine.directory.mode import CLUSTER, PREPARING, SEEDED, read_mode
 from nokv.env.files import OsFiles
 from nokv.env.ports import Files
 from nokv.errors import Busy, Locked, ModeError, NoKVError, NotFound, UsageError
-from nokv.keyspace import FIRST_PROMOTED_ID
 from nokv.promotion.checkpoint import check_checkpoint_name
 from nokv.promotion.inspect import open_for_reading
 from nokv.promotion.oversize import check_sizes

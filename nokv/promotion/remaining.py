@@ -12,7 +12,7 @@ from nokv.errors import Unavailable
 from nokv.region import Peer, Region
 
 if TYPE_CHECKING:
-    from nokv.control_clients.blocking import AdminClient
+    from nokv.cluster.clients.blocking import AdminClient
     from nokv.rpc.tls import Tls
 
 __all__ = ["StoreRegions"]
@@ -40,7 +40,7 @@ class StoreRegions:
     @classmethod
     def at(cls, address: str, cluster: str, tls: Tls | None) -> StoreRegions:
         """Like `ask`, but a store that does not answer has no regions, because the command itself has succeeded."""
-        from nokv.control_clients.blocking import AdminClient
+        from nokv.cluster.clients.blocking import AdminClient
 
         try:
             with AdminClient(address, tls=tls) as store:

@@ -15,6 +15,7 @@ from shlex import quote
 from typing import TYPE_CHECKING
 
 import nokv
+from nokv.cluster.raftstore.offline.rollback import changed_since_seed, forget_store
 from nokv.engine.directory.contents import require_directory
 from nokv.engine.directory.mode import (
     PREPARING,
@@ -33,7 +34,6 @@ from nokv.promotion.failpoints import NO_FAILPOINTS, Failpoints
 from nokv.promotion.inspect import open_for_reading
 from nokv.promotion.original import remove_original
 from nokv.promotion.seed import remove_seed
-from nokv.raftstore.offline.rollback import changed_since_seed, forget_store
 from nokv.region import Peer
 
 if TYPE_CHECKING:

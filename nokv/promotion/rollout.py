@@ -12,7 +12,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 
-from nokv.control_clients.store import RegionStatus
+from nokv.cluster.clients.store import RegionStatus
+from nokv.cluster.raftstore.plans.membership import HEARD_WITHIN_S, MemberProgress, MembersMissing
 from nokv.engine.directory.contents import require_directory
 from nokv.env.files import OsFiles
 from nokv.env.ports import Files
@@ -20,7 +21,6 @@ from nokv.errors import NoKVError, PreconditionFailed, Unavailable, UsageError
 from nokv.maintenance.leader import NoLeader, Waiter, leader_status
 from nokv.promotion.checkpoint import Checkpoint, Rollout, Stage, load_checkpoint, save_checkpoint
 from nokv.promotion.failpoints import NO_FAILPOINTS, Failpoints
-from nokv.raftstore.plans.membership import HEARD_WITHIN_S, MemberProgress, MembersMissing
 from nokv.rpc.tls import Tls, split_address
 
 __all__ = [

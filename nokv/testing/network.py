@@ -15,10 +15,10 @@ import zlib
 from collections.abc import Callable, Iterable
 from typing import Any, Final, NamedTuple
 
+from nokv.cluster.multiraft.ports import MessageSink, SnapshotOffer, SnapshotPayload, SnapshotReceiver
+from nokv.cluster.multiraft.wire import GroupMessage, decode_messages, encode_messages
+from nokv.cluster.raft.types import Message
 from nokv.errors import NoKVError
-from nokv.multiraft.ports import MessageSink, SnapshotOffer, SnapshotPayload, SnapshotReceiver
-from nokv.multiraft.wire import GroupMessage, decode_messages, encode_messages
-from nokv.raft.types import Message
 from nokv.testing.clock import FakeClock
 
 __all__ = ["SimEndpoint", "SimHandle", "SimLoop", "SimNetwork"]

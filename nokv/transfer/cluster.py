@@ -19,8 +19,8 @@ from nokv.client.hold import Hold
 from nokv.client.loop_thread import LoopThread
 from nokv.client.opening import connect_async
 from nokv.client.txn.oracle import FOR_LONG
+from nokv.cluster.keyspace import PLAIN_NAME, Catalog, own_ranges
 from nokv.errors import Conflict, NoKVError
-from nokv.keyspace import PLAIN_NAME, Catalog, own_ranges
 from nokv.transfer.bulk import BulkRows, Pair, is_full
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
 from nokv._ext.cluster.mvcc import pack_pairs_for_digest
-from nokv.mvcc.walks import walks
+from nokv.cluster.mvcc.walks import walks
 
 if TYPE_CHECKING:
     from nokv.engine.db import DB

@@ -16,12 +16,12 @@ from typing import TYPE_CHECKING
 
 import nokv
 from nokv.api.arguments import scan_range
+from nokv.cluster.keyspace import FIRST_PROMOTED_ID
 from nokv.engine.directory.contents import require_directory
 from nokv.engine.directory.lock_owner import is_shared
 from nokv.engine.directory.mode import collapse_command, read_mode
 from nokv.env.files import OsFiles
 from nokv.errors import Locked, ModeError
-from nokv.keyspace import FIRST_PROMOTED_ID
 from nokv.transfer.bulk import BulkRows, Pair
 
 if TYPE_CHECKING:

@@ -42,10 +42,13 @@ from _pytest.runner import runtestprotocol
 ROOT = Path(__file__).resolve().parents[2]
 SOURCES = (
     "nokv/client/txn/*.py",
-    "nokv/mvcc/*.py",
-    *(f"nokv/raftstore/{part}.py" for part in ("data/*", "garbage", "locks/*", "meta/*", "replica/*", "watch/*")),
+    "nokv/cluster/mvcc/*.py",
+    *(
+        f"nokv/cluster/raftstore/{part}.py"
+        for part in ("data/*", "garbage", "locks/*", "meta/*", "replica/*", "watch/*")
+    ),
 )
-TESTS = ("tests/unit/client", "tests/unit/mvcc", "tests/unit/raftstore", "tests/sim", "tests/fuzz")
+TESTS = ("tests/unit/client", "tests/unit/cluster/mvcc", "tests/unit/cluster/raftstore", "tests/sim", "tests/fuzz")
 MARKS = "(not long or (sample and long(ci=True))) and not e2e"
 OTHER_SIMULATORS = ("raft_sim", "control_sim", "etcd_sim", "lease_exploration")
 SWAPS: dict[type, type] = {

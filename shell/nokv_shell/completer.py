@@ -16,9 +16,9 @@ from prompt_toolkit.document import Document
 from nokv.cli.selection import Selection, families_of
 from nokv.cli.tree import summaries
 from nokv.cli.words import Token, readable, tokenize
+from nokv.cluster.keyspace import in_area
+from nokv.cluster.keytext import begins_typed, format_key, format_raw_key, unfinished_prefix
 from nokv.errors import UsageError
-from nokv.keyspace import in_area
-from nokv.keytext import begins_typed, format_key, format_raw_key, unfinished_prefix
 from nokv.literal import format_literal
 from nokv_shell.commands import all_commands
 from nokv_shell.grammar import Command, read, takes_bytes

@@ -32,9 +32,9 @@ from nokv.cli.output import counted, fitted, note
 from nokv.cli.selection import Selection
 from nokv.cli.theme import THEMES, current_theme
 from nokv.cli.words import comment_start
+from nokv.cluster.keyspace import PLAIN_NAME
+from nokv.cluster.keytext import owner_of
 from nokv.errors import NoKVError, NotFound, NotSupported, PreconditionFailed, ReadOnly, UsageError
-from nokv.keyspace import PLAIN_NAME
-from nokv.keytext import owner_of
 from nokv.literal import format_literal
 from nokv_shell.commands import DATA, IN_FAMILY, OWN, QUICK, WRITES, is_read_only
 from nokv_shell.grammar import Command, intended_command, parse, takes_bytes

@@ -8,8 +8,8 @@ from typing import NamedTuple
 from nokv import errors
 from nokv.cli.layout import cut
 from nokv.cli.selection import Selection
+from nokv.cluster.keytext import format_key
 from nokv.hints import Hint
-from nokv.keytext import format_key
 from nokv.literal import printable
 from nokv_shell.grammar import Command
 from nokv_shell.target import Target, names_target

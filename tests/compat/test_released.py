@@ -23,8 +23,8 @@ from uuid import UUID
 import pytest
 
 import nokv
+from nokv.cluster.control import FORMATS
 from nokv.compat import plyvel
-from nokv.control import FORMATS
 from nokv.local.cluster import _reserve
 from nokv.local.site import decode_site
 from nokv.maintenance import boundaries

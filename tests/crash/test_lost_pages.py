@@ -8,9 +8,9 @@ from __future__ import annotations
 import pytest
 
 import nokv
+from nokv.cluster.multiraft.raftlog import RaftLog
+from nokv.cluster.raft.types import Entry, EntryKind, HardState
 from nokv.engine.wal import Wal
-from nokv.multiraft.raftlog import RaftLog
-from nokv.raft.types import Entry, EntryKind, HardState
 from nokv.testing.executor import StepExecutor
 from nokv.testing.files import CrashFiles
 from tests.counts import count

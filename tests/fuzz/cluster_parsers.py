@@ -14,14 +14,13 @@ from nokv._ext.base.crc32c import crc32c
 from nokv._ext.cluster import command, mvcc, protowire, transaction
 from nokv._ext.cluster.checks import QUESTION, answer_check
 from nokv._ext.cluster.raftcodec import OP_CHECKPOINT, OP_COMPACTED, OP_RESET
-from nokv.control import RangeHistory, RangeSafePoints
-from nokv.errors import Corruption, KeyLocked, NoKVError, UsageError
-from nokv.multiraft.liveness import BUCKETS, StoreHeartbeat, decode_heartbeat, encode_heartbeat
-from nokv.multiraft.renewals import RENEWAL, answer_renewal
-from nokv.multiraft.wire import CODEC, decode_messages, encode_messages
-from nokv.mvcc.changes import decode_page, encode_page
-from nokv.mvcc.locks import Lock, decode_lock, decode_pending, encode_lock, encode_outcome, encode_pending
-from nokv.mvcc.requests import (
+from nokv.cluster.control import RangeHistory, RangeSafePoints
+from nokv.cluster.multiraft.liveness import BUCKETS, StoreHeartbeat, decode_heartbeat, encode_heartbeat
+from nokv.cluster.multiraft.renewals import RENEWAL, answer_renewal
+from nokv.cluster.multiraft.wire import CODEC, decode_messages, encode_messages
+from nokv.cluster.mvcc.changes import decode_page, encode_page
+from nokv.cluster.mvcc.locks import Lock, decode_lock, decode_pending, encode_lock, encode_outcome, encode_pending
+from nokv.cluster.mvcc.requests import (
     Resolve,
     StepGroup,
     StepKind,
@@ -30,9 +29,15 @@ from nokv.mvcc.requests import (
     encode_answer,
     encode_step,
 )
-from nokv.mvcc.steps import Answer, Outcome
-from nokv.raft.confchange import ConfChangeKind, ConfChangeV2, SingleChange, decode_conf_change, encode_conf_change
-from nokv.raft.types import (
+from nokv.cluster.mvcc.steps import Answer, Outcome
+from nokv.cluster.raft.confchange import (
+    ConfChangeKind,
+    ConfChangeV2,
+    SingleChange,
+    decode_conf_change,
+    encode_conf_change,
+)
+from nokv.cluster.raft.types import (
     ConfState,
     Entry,
     EntryKind,
@@ -42,15 +47,22 @@ from nokv.raft.types import (
     RaftSnapshot,
     SnapshotMetadata,
 )
-from nokv.raftstore.data.outdated import OutdatedRange, decode_outdated, encode_outdated
-from nokv.raftstore.data.snapshot import SnapshotFile, SnapshotManifest, decode_manifest, encode_manifest
-from nokv.raftstore.meta import localmeta
-from nokv.raftstore.meta.collected import decode_collected, decode_kept, encode_collected, encode_kept
-from nokv.raftstore.plans.membership import decode_change, encode_change, plan_promotion, plan_swap
-from nokv.raftstore.plans.merge import MergeEntry, MergeStep, RegionMerge, decode_merge_entry, encode_merge_entry
-from nokv.raftstore.plans.split import RegionSplit, decode_split, encode_split, is_admin
-from nokv.raftstore.replica.parts import PartJoiner
-from nokv.raftstore.topology.snapshots import Staging
+from nokv.cluster.raftstore.data.outdated import OutdatedRange, decode_outdated, encode_outdated
+from nokv.cluster.raftstore.data.snapshot import SnapshotFile, SnapshotManifest, decode_manifest, encode_manifest
+from nokv.cluster.raftstore.meta import localmeta
+from nokv.cluster.raftstore.meta.collected import decode_collected, decode_kept, encode_collected, encode_kept
+from nokv.cluster.raftstore.plans.membership import decode_change, encode_change, plan_promotion, plan_swap
+from nokv.cluster.raftstore.plans.merge import (
+    MergeEntry,
+    MergeStep,
+    RegionMerge,
+    decode_merge_entry,
+    encode_merge_entry,
+)
+from nokv.cluster.raftstore.plans.split import RegionSplit, decode_split, encode_split, is_admin
+from nokv.cluster.raftstore.replica.parts import PartJoiner
+from nokv.cluster.raftstore.topology.snapshots import Staging
+from nokv.errors import Corruption, KeyLocked, NoKVError, UsageError
 from nokv.region import Boundary, Peer, PeerRole, Region, RegionEpoch
 from nokv.testing.files import CrashFiles
 from tests.fuzz import backup_lists, etcd_files, etcd_store, family_parsers, http2_parsers, redis_parsers, references

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from nokv.cluster.keyspace import Catalog, decode_catalog, encode_catalog
+from nokv.cluster.mvcc.ranges import RangeKind, RangeRecord, decode_range, encode_range
+from nokv.cluster.raftstore.data.views import decode_promoted, promoted_record
 from nokv.errors import Corruption
-from nokv.keyspace import Catalog, decode_catalog, encode_catalog
-from nokv.mvcc.ranges import RangeKind, RangeRecord, decode_range, encode_range
-from nokv.raftstore.data.views import decode_promoted, promoted_record
 from tests.fuzz.target import Target, seal_tail
 
 RECORDS = [

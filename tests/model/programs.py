@@ -7,7 +7,7 @@ import random
 import time
 
 import nokv
-from nokv.keyspace import RESERVED
+from nokv.cluster.keyspace import RESERVED
 
 KEYS = [
     b"",

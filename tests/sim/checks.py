@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from nokv.raft import ConfState, Entry, NodeRole, RawNode
-from nokv.raft.state import MemberState
+from nokv.cluster.raft import ConfState, Entry, NodeRole, RawNode
+from nokv.cluster.raft.state import MemberState
 from tests.sim.values import SimNode, Violation
 
 if TYPE_CHECKING:

@@ -10,8 +10,8 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from nokv.cluster.raft import EntryKind, NodeRole, ProposalDropped, Ready
 from nokv.histories.linearizability import Operation, find_violation, versioned_register_step
-from nokv.raft import EntryKind, NodeRole, ProposalDropped, Ready
 from nokv.testing.history import History
 from tests.sim.values import ELECTION, KEYS, PLAIN, REQUEST, Machine, Pending, SimNode, Violation
 

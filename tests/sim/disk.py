@@ -14,11 +14,11 @@ from dataclasses import dataclass
 
 from nokv._ext.base.crc32c import crc32c
 from nokv._ext.cluster.raftcodec import OP_RESET, RECORD_MARK
+from nokv.cluster.multiraft.raftlog import GroupLog, RaftLog
+from nokv.cluster.multiraft.wire import CODEC
+from nokv.cluster.raft import ConfState, Entry, HardState, RaftSnapshot, SnapshotMetadata
 from nokv.engine.wal.log import Wal
 from nokv.errors import Corruption
-from nokv.multiraft.raftlog import GroupLog, RaftLog
-from nokv.multiraft.wire import CODEC
-from nokv.raft import ConfState, Entry, HardState, RaftSnapshot, SnapshotMetadata
 from nokv.testing.faults import FaultFiles
 from nokv.testing.files import CrashFiles, CrashMode
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
-from nokv.raft import (
+from nokv.cluster.raft import (
     ConfChange,
     ConfChangeKind,
     ConfChangeTransition,

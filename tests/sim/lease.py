@@ -31,10 +31,9 @@ import copy
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 
-from nokv.coordinator.id_alloc import IdAllocator
-from nokv.coordinator.lease import LeaseCompetitor, LeaseStep, LeaseTerms, LeaseView, StepKind
-from nokv.errors import NoKVError
-from nokv.metaroot.events import (
+from nokv.cluster.coordinator.id_alloc import IdAllocator
+from nokv.cluster.coordinator.lease import LeaseCompetitor, LeaseStep, LeaseTerms, LeaseView, StepKind
+from nokv.cluster.metaroot.events import (
     Allocator,
     AllocatorFenced,
     HandoffConfirmed,
@@ -42,7 +41,8 @@ from nokv.metaroot.events import (
     LeaseSealed,
     RootEvent,
 )
-from nokv.metaroot.state import Lease, RootState
+from nokv.cluster.metaroot.state import Lease, RootState
+from nokv.errors import NoKVError
 
 __all__ = ["VARIANTS", "Broken", "Exploration", "LeaseWorld", "Protocol", "Setting", "explore"]
 

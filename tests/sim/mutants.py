@@ -8,17 +8,17 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from nokv.raft import ConfState, Entry, Message, MessageType, NodeRole, RaftSnapshot, RawNode, Ready
-from nokv.raft.core import RaftCore
-from nokv.raft.elections import Elections
-from nokv.raft.lease import ReadLease
-from nokv.raft.membership import MembershipChanges
-from nokv.raft.progress import ProgressMap
-from nokv.raft.quorum import Configuration, VoteResult
-from nokv.raft.readindex import ReadIndex
-from nokv.raft.replication import Replication
-from nokv.raft.snapshots import Snapshots
-from nokv.raft.types import NO_LIMIT, Activity
+from nokv.cluster.raft import ConfState, Entry, Message, MessageType, NodeRole, RaftSnapshot, RawNode, Ready
+from nokv.cluster.raft.core import RaftCore
+from nokv.cluster.raft.elections import Elections
+from nokv.cluster.raft.lease import ReadLease
+from nokv.cluster.raft.membership import MembershipChanges
+from nokv.cluster.raft.progress import ProgressMap
+from nokv.cluster.raft.quorum import Configuration, VoteResult
+from nokv.cluster.raft.readindex import ReadIndex
+from nokv.cluster.raft.replication import Replication
+from nokv.cluster.raft.snapshots import Snapshots
+from nokv.cluster.raft.types import NO_LIMIT, Activity
 from tests.sim.values import Bugs
 
 __all__ = ["MUTANTS"]

@@ -11,9 +11,9 @@ from __future__ import annotations
 import random
 from typing import TYPE_CHECKING
 
-from nokv.multiraft.liveness import StoreLiveness, decode_heartbeat
-from nokv.raft import Message, MessageType, NodeRole, RawNode
-from nokv.raft.quorum import VoteResult
+from nokv.cluster.multiraft.liveness import StoreLiveness, decode_heartbeat
+from nokv.cluster.raft import Message, MessageType, NodeRole, RawNode
+from nokv.cluster.raft.quorum import VoteResult
 from tests.sim.values import ELECTION, ELECTION_TICKS, HEARTBEAT_TICKS, TICK, SimNode, Violation
 
 if TYPE_CHECKING:

@@ -27,8 +27,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
-from nokv.errors import Corruption, InvariantError, ReadOnly
-from nokv.raft import (
+from nokv.cluster.raft import (
     ConfChangeError,
     ConfState,
     Entry,
@@ -47,7 +46,8 @@ from nokv.raft import (
     StepRejected,
     decode_conf_change,
 )
-from nokv.raft.types import LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD
+from nokv.cluster.raft.types import LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD
+from nokv.errors import Corruption, InvariantError, ReadOnly
 from nokv.testing.files import CrashPoint
 from tests.sim.checks import Checks
 from tests.sim.clients import Clients
@@ -673,4 +673,4 @@ def _last_line(error: BaseException) -> str:
 
 def _asserted_by_the_machine(error: AssertionError) -> bool:
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
-    return str(frames[-1].f_globals.get("__name__", "")).startswith("nokv.raft.")
+    return str(frames[-1].f_globals.get("__name__", "")).startswith("nokv.cluster.raft.")

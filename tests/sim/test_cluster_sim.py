@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from nokv.client.cluster_backend import ClusterBackend
-from nokv.mvcc import steps
+from nokv.cluster.mvcc import steps
 from tests.counts import rest_at_night
 from tests.sim.__main__ import main
 from tests.sim.cluster.mutants import CLUSTER_MUTANTS

@@ -6,9 +6,9 @@ from collections import Counter
 import pytest
 
 from nokv._ext.sst.residency import NotInMemory
-from nokv.raftstore.kv import checked_reads
-from nokv.raftstore.replica import applier, reads, step_queue
-from nokv.raftstore.watch import watchers
+from nokv.cluster.raftstore.kv import checked_reads
+from nokv.cluster.raftstore.replica import applier, reads, step_queue
+from nokv.cluster.raftstore.watch import watchers
 from tests.sim.cluster.watching import WatchSim
 from tests.sim.cluster.world import ClusterSim
 

@@ -12,8 +12,8 @@ from functools import partial
 import pytest
 
 from nokv.client.txn.oracle import IDS_S
+from nokv.cluster.mvcc.requests import StepKind
 from nokv.errors import Conflict, Indeterminate
-from nokv.mvcc.requests import StepKind
 from tests.sim.cluster.mutants import COMMIT_MUTANTS
 from tests.sim.cluster.ordered import OrderedLoad, as_json
 from tests.sim.cluster.stage import A, Tap, Z, play

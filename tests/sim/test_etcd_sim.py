@@ -12,6 +12,8 @@ from unittest.mock import patch
 import pytest
 
 from nokv._ext.sst.residency import NotInMemory
+from nokv.cluster.multiraft.membership.driver import RENEW_S, MembershipDriver
+from nokv.cluster.multiraft.raftlog import RaftLog
 from nokv.etcd.calls import Caller
 from nokv.etcd.core.commands import Op
 from nokv.etcd.core.leases import Leases
@@ -21,8 +23,6 @@ from nokv.etcd.member.expiries import Expiries
 from nokv.etcd.member.node import LEASE_GRACE_S, SWEEP_WAIT_S_MAX, EtcdNode
 from nokv.etcd.member.peers import Introduction, MemberStatus
 from nokv.etcd.member.requests import answer
-from nokv.multiraft.membership.driver import RENEW_S, MembershipDriver
-from nokv.multiraft.raftlog import RaftLog
 from nokv.pb import etcd_pb2 as pb
 from nokv.rpc.http2.status import RpcError
 from nokv.testing.files import CrashFiles

@@ -8,12 +8,12 @@ from dataclasses import replace
 
 import pytest
 
+from nokv.cluster.raftstore.operations.joiner import COOLDOWN_CHECKS, WRITTEN_CHECKS
+from nokv.cluster.raftstore.operations.merger import Merger
+from nokv.cluster.raftstore.options import StoreOptions
+from nokv.cluster.raftstore.topology import exports
 from nokv.errors import DeadlineExceeded
 from nokv.pb import admin_pb2
-from nokv.raftstore.operations.joiner import COOLDOWN_CHECKS, WRITTEN_CHECKS
-from nokv.raftstore.operations.merger import Merger
-from nokv.raftstore.options import StoreOptions
-from nokv.raftstore.topology import exports
 from nokv.region import Boundary, Peer, PeerRole
 from nokv.rpc.regions import peer_to_pb
 from tests.sim.cluster.checks import covers_all
@@ -159,7 +159,7 @@ def test_options_keep_neighbours_apart(options) -> None:
 
 @pytest.mark.long(ci=True)
 def test_a_boundary_for_load_stays_while_the_regions_are_busy(monkeypatch) -> None:
-    monkeypatch.setattr("nokv.raftstore.operations.splitter.NOTED_MIN", 40)
+    monkeypatch.setattr("nokv.cluster.raftstore.operations.splitter.NOTED_MIN", 40)
 
     async def script(sim: LargeRegion) -> None:
         await sim.write_until(lambda: len(sim.regions()) == 2)
@@ -313,7 +313,9 @@ def test_a_rebuild_finishes_if_its_parts_join_while_the_store_is_down() -> None:
 def test_a_region_that_cannot_be_divided_is_copied_in_one_piece(missing, monkeypatch, sizes) -> None:
     async def script(sim: LargeRegion) -> None:
         late = await sim.outage()
-        monkeypatch.setattr("nokv.raftstore.plans.catch_up.DIVIDE_NS", (5 if missing == "coordinator" else 999) * 10**9)
+        monkeypatch.setattr(
+            "nokv.cluster.raftstore.plans.catch_up.DIVIDE_NS", (5 if missing == "coordinator" else 999) * 10**9
+        )
         stopped = sim.coordinators if missing == "coordinator" else [sim.stores[1]]
         for process in stopped:
             process.kill()

@@ -11,8 +11,8 @@ from unittest.mock import patch
 import pytest
 
 import nokv
+from nokv.cluster.keyspace import family_prefix
 from nokv.errors import PreconditionFailed
-from nokv.keyspace import family_prefix
 from nokv.maintenance.recovery import Recovery, RecoveryPlan
 from nokv.maintenance.repair import Goal, Repair
 from nokv.region import Region

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from nokv.coordinator.scheduler import Scheduler
+from nokv.cluster.coordinator.scheduler import Scheduler
 from tests.sim.cluster.moves import CASES, MOVE_MUTANTS, MoveSim
 from tests.sim.seeds import first_found
 from tests.sim.values import Violation

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from nokv.control_clients.learning import LEARNED_MAX, LearnedCoordinators, follows_same_log
+from nokv.cluster.clients.learning import LEARNED_MAX, LearnedCoordinators, follows_same_log
 from nokv.errors import Busy, PreconditionFailed, Unavailable, WrongCluster
 from nokv.pb import coordinator_pb2 as pb
 from tests.sim.cluster.clients import connect

@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
+from nokv.cluster.raft import Message, MessageType
 from nokv.errors import Indeterminate, Unavailable
 from nokv.etcd.member import snapshots
 from nokv.pb.admin_pb2 import RemovePeerRequest
-from nokv.raft import Message, MessageType
 from nokv.rpc.http2.status import RpcError
 from nokv.testing.network import SimNetwork
 from tests.counts import rest_at_night
@@ -400,7 +400,9 @@ def test_stores_date_their_writes_again_before_a_new_lease_holder_serves_clients
 @pytest.mark.parametrize("way", ["firewall", "answers lost", "wrong address"])
 def test_a_standby_that_the_stores_do_not_reach_leaves_the_lease_to_the_other(way: str, monkeypatch: Any) -> None:
     warnings: list[str] = []
-    monkeypatch.setattr("nokv.coordinator.node.log.warning", lambda text, *values: warnings.append(text % values))
+    monkeypatch.setattr(
+        "nokv.cluster.coordinator.node.log.warning", lambda text, *values: warnings.append(text % values)
+    )
 
     async def script(sim: LivenessSim, db: Any) -> None:
         holder, standby = holder_and_standby(sim)

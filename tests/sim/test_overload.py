@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
+from nokv.cluster.raftstore.kv import backlog
 from nokv.errors import Indeterminate, Overloaded
-from nokv.raftstore.kv import backlog
 from tests.sim.cluster.stage import A, Z, play
 
 WRITE_S = 0.1

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from nokv.raft import ConfState, HardState, Message, RaftSnapshot, SnapshotMetadata
-from nokv.raft.core import RaftCore
+from nokv.cluster.raft import ConfState, HardState, Message, RaftSnapshot, SnapshotMetadata
+from nokv.cluster.raft.core import RaftCore
 from nokv.testing.files import CrashPoint
 from tests.counts import sampled
 from tests.sim.__main__ import main, run_mutants

@@ -9,8 +9,8 @@ from functools import partial
 
 import pytest
 
+from nokv.cluster.raft.types import Message, MessageType
 from nokv.errors import AmbiguousTimestamp, Indeterminate
-from nokv.raft.types import Message, MessageType
 from tests.sim.cluster.clients import connect
 from tests.sim.cluster.mutants import SCRIPTED_MUTANTS
 from tests.sim.cluster.ordered import KEYS, OrderedLoad, as_json

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from nokv.client.hold import Hold
-from nokv.coordinator import safepoint
+from nokv.cluster.coordinator import safepoint
 from nokv.errors import FellBehind, PreconditionFailed
 from tests.sim.cluster.stage import play
 from tests.sim.test_outages import restart

@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
+from nokv.cluster.mvcc import ranges
+from nokv.cluster.raftstore.data import scans
 from nokv.engine.db import DB
 from nokv.engine.handles import Family, Snapshot, SnapshotFamily
-from nokv.mvcc import ranges
-from nokv.raftstore.data import scans
 from tests.sim.cluster.node import SimTasks
 from tests.sim.cluster.stage import Stage, Tap, play
 from tests.sim.control.host import VirtualLoop

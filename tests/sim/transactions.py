@@ -25,18 +25,10 @@ from nokv.client import AsyncClusterClient
 from nokv.client.cluster_backend import ClusterBackend
 from nokv.client.routing.attempt import Again
 from nokv.client.routing.routes import Route
-from nokv.errors import (
-    Conflict,
-    EpochNotMatch,
-    Indeterminate,
-    KeyLocked,
-    KeyNotInRegion,
-    Unavailable,
-)
-from nokv.mvcc import TS_MAX, MvccReader
-from nokv.mvcc import steps as mvcc_steps
-from nokv.mvcc.locks import is_outcome, lock_key
-from nokv.mvcc.requests import (
+from nokv.cluster.mvcc import TS_MAX, MvccReader
+from nokv.cluster.mvcc import steps as mvcc_steps
+from nokv.cluster.mvcc.locks import is_outcome, lock_key
+from nokv.cluster.mvcc.requests import (
     CheckStatus,
     Records,
     Step,
@@ -45,11 +37,19 @@ from nokv.mvcc.requests import (
     decode_step,
     encode_answer,
 )
-from nokv.mvcc.steps import Answer, Outcome
+from nokv.cluster.mvcc.steps import Answer, Outcome
+from nokv.errors import (
+    Conflict,
+    EpochNotMatch,
+    Indeterminate,
+    KeyLocked,
+    KeyNotInRegion,
+    Unavailable,
+)
 from nokv.pb import kv_pb2
 from nokv.region import Peer, Region, RegionEpoch
 from tests.sim.control.host import VirtualLoop
-from tests.unit.mvcc.test_mvcc import DictView
+from tests.unit.cluster.mvcc.test_mvcc import DictView
 
 MILLISECOND = 1 << 18
 ACCOUNTS = [b"account-%02d" % number for number in range(12)]

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from nokv.cluster.raft.errors import Compacted, LogUnavailable, StorageError
+from nokv.cluster.raft.storage import limit_size
+from nokv.cluster.raft.types import ConfState, Entry, HardState, RaftSnapshot, SnapshotMetadata
 from nokv.errors import InvariantError
-from nokv.raft.errors import Compacted, LogUnavailable, StorageError
-from nokv.raft.storage import limit_size
-from nokv.raft.types import ConfState, Entry, HardState, RaftSnapshot, SnapshotMetadata
 
 
 class SnapshotOutOfDate(StorageError):

@@ -6,7 +6,7 @@ See docs/internals/formats/command.md.
 """
 
 from nokv._ext.cluster.transaction import pack_step
-from nokv.mvcc.requests import decode_step
+from nokv.cluster.mvcc.requests import decode_step
 
 
 def packed_step(

@@ -1,7 +1,7 @@
 from typing import Any, Self, final
 
 from nokv._ext.base.batch import WriteBatch
-from nokv.raft.types import Entry
+from nokv.cluster.raft.types import Entry
 
 @final
 class AppliedWrites:

@@ -1,6 +1,6 @@
 """The part of applying a region's log that every write pays for: its entries, and the record of the apply state.
 
-nokv/raftstore/replica/applier.py handles all other entries. docs/internals/formats/localmeta.md has the layout of the record.
+nokv/cluster/raftstore/replica/applier.py handles all other entries. docs/internals/formats/localmeta.md has the layout of the record.
 """
 
 cimport cython
@@ -11,7 +11,7 @@ from nokv._ext.base.codec cimport put_fixed32, put_fixed64
 from nokv._ext.base.crc32c cimport crc32c
 
 from nokv._ext.cluster.mvcc import apply_batch
-from nokv.raft.types import EntryKind
+from nokv.cluster.raft.types import EntryKind
 
 cdef object NORMAL = EntryKind.NORMAL
 

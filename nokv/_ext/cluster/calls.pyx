@@ -7,7 +7,7 @@ nokv/client/direct.py on a caller's thread.
 From small to large, a `Call` is one caller's command, a `Request` has calls of one kind for one store, and a `CallBatch` has the
 requests of one message. Three more words come from the protocol (proto/nokv/pb/kv.proto):
 
-- A *step* is one operation of a transaction's commit in one region, such as locking its keys (nokv/mvcc/requests.py). A store
+- A *step* is one operation of a transaction's commit in one region, such as locking its keys (nokv/cluster/mvcc/requests.py). A store
   recognises a step that arrives twice, so the caller may repeat one whose result is UNSURE. It may not repeat a plain write.
 - A *group* is a list of commands that travel together. A request is sent as one group, the message `RegionCommands`. If it has
   several steps, they are first wrapped in a single step of the kind GROUP, which is called a group of steps here.
@@ -323,7 +323,7 @@ cdef class Request:
         # None means that the store has left the step out, so it had no effect. Within one region, a group of steps is proposed
         # as a whole: if its outcome is unknown, the whole reply is an error, which `failed` handles. Across regions, each region
         # proposes its own part, and the others may succeed while one is in doubt. So only such a reply can mark single steps as
-        # unknown, which it does with a result that is neither an answer nor None (nokv/raftstore/kv/spanning_steps.py).
+        # unknown, which it does with a result that is neither an answer nor None (nokv/cluster/raftstore/kv/spanning_steps.py).
         return ALONE if result is None or not self.spans_regions else UNSURE
 
     def failed(self, error):

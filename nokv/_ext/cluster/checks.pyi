@@ -1,7 +1,7 @@
 from collections.abc import Callable
 from typing import final
 
-from nokv.raft.state import MemberState
+from nokv.cluster.raft.state import MemberState
 
 QUESTION: bytes
 ANSWER: bytes

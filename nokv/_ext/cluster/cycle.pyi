@@ -1,8 +1,8 @@
 from collections.abc import Callable
 from typing import Any, Self, final
 
-from nokv.raft.rawnode import RawNode
-from nokv.raft.types import Message, Ready
+from nokv.cluster.raft.rawnode import RawNode
+from nokv.cluster.raft.types import Message, Ready
 
 @final
 class Group:

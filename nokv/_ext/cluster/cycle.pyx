@@ -1,6 +1,6 @@
 """The Ready cycle of a Raft host: the loops that step, save, send and apply for all groups that have work.
 
-nokv/multiraft/host.py describes the order of a cycle, and derives the host from `ReadyLoop`. Raft itself stays in
+nokv/cluster/multiraft/host.py describes the order of a cycle, and derives the host from `ReadyLoop`. Raft itself stays in
 Python, and is called here once per group and stage. Everything that is rare is left to methods of the derived class:
 
     _on_unrouted(from_node, group_id, message)   a message for no running group; returns the group if it was started
@@ -32,8 +32,8 @@ ticks*, much shorter than Raft's own, by which it notices a pause in its proposa
 cimport cython
 from libc.stdint cimport int64_t, uint64_t
 
-from nokv.raft.errors import ProposalDropped
-from nokv.raft.types import Activity, MessageType
+from nokv.cluster.raft.errors import ProposalDropped
+from nokv.cluster.raft.types import Activity, MessageType
 
 cdef object APP = MessageType.APP
 cdef object SNAP = MessageType.SNAP

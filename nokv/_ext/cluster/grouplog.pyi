@@ -1,8 +1,8 @@
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from nokv.cluster.raft.types import Entry, HardState
 from nokv.errors import Corruption
-from nokv.raft.types import Entry, HardState
 
 ENTRY_BYTES: int
 

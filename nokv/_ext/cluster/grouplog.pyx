@@ -1,12 +1,12 @@
 """The live entries of one Raft group, and the loop that appends a cycle's entries of all groups to the log.
 
-nokv/multiraft/raftlog.py adds everything that is rare: snapshots, conflicts, compaction, retention and recovery.
+nokv/cluster/multiraft/raftlog.py adds everything that is rare: snapshots, conflicts, compaction, retention and recovery.
 """
 
 from libc.stdint cimport int64_t, uint64_t
 
-from nokv.raft.errors import Compacted, LogUnavailable
-from nokv.raft.storage import limit_size
+from nokv.cluster.raft.errors import Compacted, LogUnavailable
+from nokv.cluster.raft.storage import limit_size
 
 cdef enum:
     OVERHEAD = 64       # the bytes that an entry counts in `live_bytes` besides its data

@@ -9,7 +9,7 @@ from libc.stdint cimport uint8_t, uint32_t, uint64_t
 cdef enum:
     KEY_GROUP = 8                       # the bytes of a key in each group; a marker byte follows them
     TIMESTAMP_BYTES = 8
-    LOGICAL_BITS = 18                   # as in nokv/timestamps.py
+    LOGICAL_BITS = 18                   # as in nokv/cluster/timestamps.py
     RECORD_VERSION = 1
     WRITE_PUT = 1                       # the kinds of a write record
     WRITE_DELETE = 2

@@ -1,6 +1,6 @@
 """Carries out the steps of a group for as long as nothing is in their way, which is how most transactions end.
 
-nokv/mvcc/steps.py defines what every step does. This loop handles only the success of COMMIT_AT_ONCE, PREWRITE, COMMIT
+nokv/cluster/mvcc/steps.py defines what every step does. This loop handles only the success of COMMIT_AT_ONCE, PREWRITE, COMMIT
 and FORGET, with the same records and answers. It stops without any effect at a step that meets a lock, a conflict, a
 rollback record or its own earlier attempt, and leaves that step to the caller. The region must have no range records,
 and must not count versions. docs/internals/formats/mvcc.md has the records.
@@ -224,7 +224,7 @@ cdef class GroupRun:
     cdef int state_of(self, bytes key, bytes digest, uint64_t start_ts, uint64_t after_ts, uint64_t commit_ts) except -1:
         """Examine the commit records of a key since `start_ts`, and compare its value with `digest` unless that is None.
 
-        The search ends at a commit at or below `after_ts`, as in `_refuse` of nokv/mvcc/steps.py.
+        The search ends at a commit at or below `after_ts`, as in `_refuse` of nokv/cluster/mvcc/steps.py.
         """
         cdef Cursor* c = self.cursor
         cdef size_t prefix_size = 1 + encoded_size(len(key)), size = prefix_size + TIMESTAMP_BYTES + TRAILER_SIZE

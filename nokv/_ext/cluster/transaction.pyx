@@ -1,6 +1,6 @@
 """Packs and unpacks the steps of transactions, their answers, and the records that they write.
 
-A client sends a step as one group. The leader computes the records that it writes (nokv/mvcc/steps.py). They pass through the Raft
+A client sends a step as one group. The leader computes the records that it writes (nokv/cluster/mvcc/steps.py). They pass through the Raft
 log unchanged, and `apply_records` adds them to the engine's batch. All bytes are untrusted until they are checked here. The
 functions are pure, except that `apply_records` changes its arguments.
 
@@ -25,7 +25,7 @@ cdef enum:
     GROUP_ANSWER = 5
     BATCH_RECORDS = 19
     STEP_LAST = 12                  # the greatest kind of step that this release knows
-    FLAG_OF_KIND = 1                # each kind of step has its own meaning for it (nokv/mvcc/requests.py)
+    FLAG_OF_KIND = 1                # each kind of step has its own meaning for it (nokv/cluster/mvcc/requests.py)
     FLAG_BY_VALUE = 2               # the step has checks
     FLAG_PARALLEL = 4               # the step has a list of secondary keys
     FLAGS_KNOWN = 7

@@ -89,7 +89,7 @@ class Overtaking:
         """
         if not isinstance(error, KeyLocked):
             return False
-        from nokv.mvcc.locks import decode_lock  # most programs never meet a lock
+        from nokv.cluster.mvcc.locks import decode_lock  # most programs never meet a lock
 
         assert isinstance(error.lock, tuple)
         key, record = error.lock

@@ -169,7 +169,7 @@ def is_exempt(commands: bytes) -> bool:
     """Return True if these packed writes only finish transactions, and are therefore never held back."""
     if not is_step(commands):
         return False
-    from nokv.mvcc.requests import decode_step, only_finishes  # most programs send no steps
+    from nokv.cluster.mvcc.requests import decode_step, only_finishes  # most programs send no steps
 
     return only_finishes(decode_step(commands, b"", b""))
 

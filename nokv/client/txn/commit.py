@@ -51,9 +51,9 @@ from nokv.client.txn.oracle import UNREAD_MS, Oracle
 from nokv.client.txn.ranges import RangeLocks
 from nokv.client.txn.reads import Reader
 from nokv.client.txn.steps import Steps, commit_ts_of
+from nokv.cluster.mvcc.requests import CommitAtOnce, CommitLocks, Forget, Heartbeat, Prewrite, RollBack, Step, digest_of
+from nokv.cluster.mvcc.steps import Answer, Mutation, Outcome
 from nokv.errors import Conflict, Corruption, InvariantError, KeyLocked, NoKVError, Overloaded
-from nokv.mvcc.requests import CommitAtOnce, CommitLocks, Forget, Heartbeat, Prewrite, RollBack, Step, digest_of
-from nokv.mvcc.steps import Answer, Mutation, Outcome
 
 __all__ = ["Committer"]
 

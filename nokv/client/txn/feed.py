@@ -27,6 +27,8 @@ from nokv.client.forks import notice_fork
 from nokv.client.keyspaces import Family, resolve
 from nokv.client.txn.ordering import CHANGE_BYTES, ChangeOrder
 from nokv.client.txn.readpoint import ReadPoint
+from nokv.cluster.keyspace import CATALOG_KEY, KeyRange, Keyspace, own_ranges
+from nokv.cluster.mvcc.changes import INDEXING, ChangePage, RawChange
 from nokv.errors import (
     DeadlineExceeded,
     FellBehind,
@@ -38,8 +40,6 @@ from nokv.errors import (
     Unavailable,
     UsageError,
 )
-from nokv.keyspace import CATALOG_KEY, KeyRange, Keyspace, own_ranges
-from nokv.mvcc.changes import INDEXING, ChangePage, RawChange
 
 __all__ = ["ChangeFeed", "FutureSequence"]
 

@@ -14,8 +14,8 @@ from nokv._ext.cluster.command import pack_reads, pack_scan
 from nokv.client.routing.attempt import Again, results_of
 from nokv.client.routing.routes import Route
 from nokv.client.routing.sender import Sender
+from nokv.cluster.mvcc.changes import SCAN_CHANGES, WITH_EXPIRIES, ChangePage, decode_page
 from nokv.errors import NoKVError, NotSupported, RetryError, Unavailable, UsageError
-from nokv.mvcc.changes import SCAN_CHANGES, WITH_EXPIRIES, ChangePage, decode_page
 from nokv.pb import admin_pb2
 
 __all__ = ["ChangeLister", "expiries_of", "first_expiries", "read_expiries"]
@@ -104,7 +104,7 @@ class _SharedRequest:
 
 
 class ChangeLister:
-    """Sends the requests of a client's watchers (nokv/raftstore/watch/watchers.py). Equal ones share a request."""
+    """Sends the requests of a client's watchers (nokv/cluster/raftstore/watch/watchers.py). Equal ones share a request."""
 
     def __init__(self, sender: Sender, *, with_expiries: bool = False) -> None:
         self._sender = sender

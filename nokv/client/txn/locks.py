@@ -6,8 +6,8 @@ from nokv._ext.cluster.command import pack_reads, pack_scan
 from nokv.client.routing.attempt import results_of
 from nokv.client.routing.routes import Route
 from nokv.client.routing.sender import Sender
+from nokv.cluster.mvcc.locks import SCAN_LOCK_OWNERS, Lock, decode_lock
 from nokv.errors import Corruption, NotSupported
-from nokv.mvcc.locks import SCAN_LOCK_OWNERS, Lock, decode_lock
 
 __all__ = ["lock_owners", "scan_locks"]
 

@@ -20,8 +20,8 @@ from functools import partial
 from nokv.client.hold import HOLD_MS, SNAPSHOT_HOLD_MS, Hold
 from nokv.client.routing.coordinators import FOR_IDS, Coordinators
 from nokv.client.routing.sender import Sender
+from nokv.cluster.keyspace import KeyRange
 from nokv.errors import Closed, DeadlineExceeded, NoKVError, NotTrusted, Unavailable
-from nokv.keyspace import KeyRange
 
 __all__ = ["AHEAD", "FOR_LONG", "IDS_S", "UNREAD_MS", "Oracle"]
 

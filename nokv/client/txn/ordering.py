@@ -16,8 +16,8 @@ from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from operator import attrgetter
 
-from nokv.keyspace import AREA_END, AREA_START, KeyRange, disjoint, intersection
-from nokv.mvcc.changes import ChangePage, RawChange
+from nokv.cluster.keyspace import AREA_END, AREA_START, KeyRange, disjoint, intersection
+from nokv.cluster.mvcc.changes import ChangePage, RawChange
 
 __all__ = ["CHANGE_BYTES", "ChangeOrder"]
 

@@ -14,10 +14,10 @@ from nokv.client.routing.attempt import Again
 from nokv.client.routing.routes import Route, known_parts
 from nokv.client.routing.sender import Sender
 from nokv.client.txn.steps import Steps
+from nokv.cluster.keyspace import KeyRange, intersection
+from nokv.cluster.mvcc.requests import LockRanges, Resolve
+from nokv.cluster.mvcc.steps import Outcome
 from nokv.errors import NoKVError, UsageError
-from nokv.keyspace import KeyRange, intersection
-from nokv.mvcc.requests import LockRanges, Resolve
-from nokv.mvcc.steps import Outcome
 
 __all__ = ["RangeLocks", "in_each_region"]
 

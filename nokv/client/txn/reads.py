@@ -1,7 +1,7 @@
 """Reads of several keys or of a range, at one timestamp over all regions.
 
 A scan gets its pairs in *pages*, each of which is one answer of one region. An empty upper bound means the last key.
-The keys of named families lie in one reserved range, the *area* (nokv/keyspace.py), which other scans jump over.
+The keys of named families lie in one reserved range, the *area* (nokv/cluster/keyspace.py), which other scans jump over.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from nokv.client.routing.attempt import Again, Overtaking, results_of
 from nokv.client.routing.routes import Route
 from nokv.client.routing.sender import Sender
 from nokv.client.txn.oracle import Oracle
+from nokv.cluster.keyspace import AREA_END, AREA_START, in_area
 from nokv.errors import AmbiguousTimestamp, Corruption
-from nokv.keyspace import AREA_END, AREA_START, in_area
 
 __all__ = ["Reader", "Tail"]
 

@@ -20,8 +20,8 @@ from nokv.client.hold import Hold
 from nokv.client.keyspaces import Family, raw_range, resolve
 from nokv.client.readset import RangeRead, ReadSet
 from nokv.client.txn.readpoint import ReadPoint
+from nokv.cluster.keyspace import RESERVED, Keyspace
 from nokv.errors import Closed, UsageError
-from nokv.keyspace import RESERVED, Keyspace
 
 __all__ = ["AsyncClusterIterator", "AsyncClusterScan", "Pages", "selected"]
 

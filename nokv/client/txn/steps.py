@@ -28,9 +28,8 @@ from nokv.client.routing.batches import Batcher
 from nokv.client.routing.routes import Route
 from nokv.client.routing.sender import Sender
 from nokv.client.txn.oracle import UNREAD_MS, Oracle
-from nokv.errors import Corruption, Indeterminate, KeyLocked, ReadOnly, RetryError, Unavailable, UsageError
-from nokv.mvcc.locks import Lock, decode_lock, decode_pending
-from nokv.mvcc.requests import (
+from nokv.cluster.mvcc.locks import Lock, decode_lock, decode_pending
+from nokv.cluster.mvcc.requests import (
     CheckKeys,
     CheckStatus,
     CommitLocks,
@@ -45,9 +44,10 @@ from nokv.mvcc.requests import (
     digest_of,
     encode_step,
 )
-from nokv.mvcc.steps import Answer, Mutation, Outcome
+from nokv.cluster.mvcc.steps import Answer, Mutation, Outcome
+from nokv.cluster.timestamps import physical_ms
+from nokv.errors import Corruption, Indeterminate, KeyLocked, ReadOnly, RetryError, Unavailable, UsageError
 from nokv.pb import kv_pb2
-from nokv.timestamps import physical_ms
 
 __all__ = ["Steps", "commit_ts_of", "forgotten"]
 

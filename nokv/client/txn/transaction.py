@@ -45,8 +45,8 @@ from nokv.client.readset import ReadSet
 from nokv.client.txn.oracle import IDS_S
 from nokv.client.txn.readpoint import ReadPoint, fix_read_points
 from nokv.client.txn.scans import AsyncClusterScan, Pages, selected
+from nokv.cluster.keyspace import PLAIN_NAME, KeyRange, Keyspace
 from nokv.errors import Closed, Conflict, Indeterminate, NotFound, NotSupported, Overloaded, UsageError
-from nokv.keyspace import PLAIN_NAME, KeyRange, Keyspace
 
 __all__ = ["AsyncClusterBatch", "AsyncClusterTransaction"]
 

@@ -21,9 +21,9 @@ from nokv.client.routing.routes import Route
 from nokv.client.routing.sender import Sender
 from nokv.client.txn.oracle import Oracle
 from nokv.client.txn.steps import Steps, commit_ts_of, forgotten
+from nokv.cluster.mvcc.requests import PutIfVersion
+from nokv.cluster.mvcc.steps import Answer, Outcome
 from nokv.errors import AmbiguousTimestamp, Corruption, PreconditionFailed
-from nokv.mvcc.requests import PutIfVersion
-from nokv.mvcc.steps import Answer, Outcome
 
 __all__ = ["Version", "get_versioned", "version_tokens_of", "write_expecting"]
 
@@ -35,7 +35,7 @@ class Version(int):
     """A key's version that also remembers which write it came from, so it never matches a later life of the key.
 
     It compares and prints as a plain integer. `stamp` is the version token, which identifies the write
-    (nokv/mvcc/counting.py). It is 0 for a missing key. The attribute has this name in pickles too."""
+    (nokv/cluster/mvcc/counting.py). It is 0 for a missing key. The attribute has this name in pickles too."""
 
     stamp: int
 

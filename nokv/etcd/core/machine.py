@@ -18,6 +18,7 @@ from typing import Any
 
 from nokv._ext.cluster.etcdwire import number
 from nokv._ext.sst.residency import NotInMemory
+from nokv.cluster.raft.types import ConfState
 from nokv.etcd import errors
 from nokv.etcd.core.auth import READ, WRITE, Accounts, Tokens
 from nokv.etcd.core.checks import DELETE, PUT, RANGE, walk
@@ -28,7 +29,6 @@ from nokv.etcd.core.leases import Leases
 from nokv.etcd.core.members import CORRUPT, NO_SPACE, Member, Roster
 from nokv.etcd.core.rows import Rows, Source
 from nokv.etcd.core.steps import NEEDS_DISK, Steps, complete
-from nokv.raft.types import ConfState
 from nokv.rpc.http2.status import RpcError
 
 __all__ = ["APPLIED_ROW", "Applied", "Machine", "Outcome", "Parsers"]

@@ -1,15 +1,15 @@
 """The roster, which lists the members that the cluster should have, and its alarms.
 
 Requests change the roster. The leader then changes Raft's membership one step at a time until the two agree
-(`nokv/multiraft/membership/leader.py`).
+(`nokv/cluster/multiraft/membership/leader.py`).
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from nokv.cluster.multiraft.membership.decide import next_peer_id
 from nokv.etcd import errors
-from nokv.multiraft.membership.decide import next_peer_id
 
 __all__ = ["CORRUPT", "NO_SPACE", "Member", "Roster"]
 

@@ -13,13 +13,13 @@ from collections import deque
 from collections.abc import Callable
 
 from nokv._ext.sst.residency import without_waiting
+from nokv.cluster.raft.types import ConfState, Entry
 from nokv.etcd.calls import Reply
 from nokv.etcd.core.commands import Proposal, decode
 from nokv.etcd.core.machine import Outcome
 from nokv.etcd.core.steps import Steps, advance
 from nokv.etcd.member.directory import Directory
 from nokv.etcd.member.requests import Writes
-from nokv.raft.types import ConfState, Entry
 
 __all__ = ["Applier"]
 

@@ -15,6 +15,11 @@ from contextlib import closing, contextmanager
 
 import nokv
 from nokv._ext.cluster.etcdrows import fill_batch, rows_bytes
+from nokv.cluster.multiraft.membership.decide import node_of
+from nokv.cluster.multiraft.membership.directory import HOME_FILE, INCARNATIONS_FILE, MEMBER_FILE
+from nokv.cluster.multiraft.raftlog import GroupLog, RaftLog
+from nokv.cluster.raft.confchange import decode_conf_change, next_conf_state
+from nokv.cluster.raft.types import NO_LIMIT, ConfState, EntryKind
 from nokv.engine import server_api
 from nokv.engine.directory.checks import typed_os_errors
 from nokv.engine.directory.contents import holds_database, refuse_foreign_files, refuse_other_store
@@ -34,12 +39,7 @@ from nokv.etcd.core.rows import Rows
 from nokv.etcd.core.steps import Steps, advance
 from nokv.etcd.files import restored
 from nokv.etcd.files.snapshot import read_snapshot
-from nokv.multiraft.membership.decide import node_of
-from nokv.multiraft.membership.directory import HOME_FILE, INCARNATIONS_FILE, MEMBER_FILE
-from nokv.multiraft.raftlog import GroupLog, RaftLog
 from nokv.pb import etcd_pb2 as pb
-from nokv.raft.confchange import decode_conf_change, next_conf_state
-from nokv.raft.types import NO_LIMIT, ConfState, EntryKind
 
 __all__ = [
     "GROUP_ID",

@@ -1,6 +1,6 @@
 """Brings a member into the cluster and, on the leader, keeps Raft's membership in line with the roster.
 
-The rules are in `nokv.multiraft.membership`. Before it votes, a member compares its directory with the reports of the
+The rules are in `nokv.cluster.multiraft.membership`. Before it votes, a member compares its directory with the reports of the
 others. If the directory is empty, outdated or a copy, the member gets a new peer id, is rebuilt as a learner, and votes
 again when it has caught up. Its old rows remain until the leader's snapshot replaces them.
 
@@ -22,7 +22,13 @@ from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
 
-from nokv.control import no_rolling_upgrade
+from nokv.cluster.control import no_rolling_upgrade
+from nokv.cluster.multiraft.membership.decide import LocalMember, MemberEntry, Report, Verdict, node_of
+from nokv.cluster.multiraft.membership.directory import MemberRecord
+from nokv.cluster.multiraft.membership.driver import ANNOUNCE_S, MembershipDriver, random_id
+from nokv.cluster.multiraft.membership.leader import needed_changes, promotable, successor
+from nokv.cluster.raft.confchange import ConfChangeKind, ConfChangeV2, SingleChange
+from nokv.cluster.raft.errors import ProposalDropped
 from nokv.env.ownership import make_folder
 from nokv.errors import MemberRefused, PreconditionFailed, UsageError
 from nokv.etcd.core.commands import Op
@@ -30,12 +36,6 @@ from nokv.etcd.core.members import Member
 from nokv.etcd.member.directory import GROUP_ID
 from nokv.etcd.member.node import EtcdNode
 from nokv.etcd.member.peers import Admission, Introduction, MemberStatus, Peers
-from nokv.multiraft.membership.decide import LocalMember, MemberEntry, Report, Verdict, node_of
-from nokv.multiraft.membership.directory import MemberRecord
-from nokv.multiraft.membership.driver import ANNOUNCE_S, MembershipDriver, random_id
-from nokv.multiraft.membership.leader import needed_changes, promotable, successor
-from nokv.raft.confchange import ConfChangeKind, ConfChangeV2, SingleChange
-from nokv.raft.errors import ProposalDropped
 from nokv.rpc.http2.status import RpcError, StatusCode
 
 __all__ = ["Membership"]

@@ -24,6 +24,16 @@ from typing import Any, NamedTuple
 
 from nokv._ext.cluster.etcdwire import number, varint
 from nokv._ext.sst.residency import NotInMemory, without_waiting
+from nokv.cluster.metaroot.server import ServerPorts
+from nokv.cluster.multiraft.history import step_logger
+from nokv.cluster.multiraft.host import MultiRaftHost
+from nokv.cluster.multiraft.membership.decide import NO_FLOOR, Floor, node_of
+from nokv.cluster.multiraft.ports import GroupCallbacks, SnapshotPayload
+from nokv.cluster.raft.confchange import decode_conf_change
+from nokv.cluster.raft.config import RaftConfig
+from nokv.cluster.raft.errors import LogLost
+from nokv.cluster.raft.rawnode import RawNode
+from nokv.cluster.raft.types import Entry, EntryKind, Message, NodeRole, RaftSnapshot, ReadState, SoftState
 from nokv.etcd import errors
 from nokv.etcd.calls import Reply
 from nokv.etcd.config import EtcdConfig
@@ -37,16 +47,6 @@ from nokv.etcd.member.directory import GROUP_ID, Directory
 from nokv.etcd.member.expiries import Expiries
 from nokv.etcd.member.requests import TIMEOUT_S, Reads, Writes
 from nokv.etcd.member.snapshots import Snapshots
-from nokv.metaroot.server import ServerPorts
-from nokv.multiraft.history import step_logger
-from nokv.multiraft.host import MultiRaftHost
-from nokv.multiraft.membership.decide import NO_FLOOR, Floor, node_of
-from nokv.multiraft.ports import GroupCallbacks, SnapshotPayload
-from nokv.raft.confchange import decode_conf_change
-from nokv.raft.config import RaftConfig
-from nokv.raft.errors import LogLost
-from nokv.raft.rawnode import RawNode
-from nokv.raft.types import Entry, EntryKind, Message, NodeRole, RaftSnapshot, ReadState, SoftState
 from nokv.rpc.http2.status import RpcError
 from nokv.server.cold_reads import ColdReads
 

@@ -23,11 +23,11 @@ from typing import Any, TypeVar
 
 import grpc
 
+from nokv.cluster.metaroot.server import ServerPorts
+from nokv.cluster.multiraft.membership.decide import Report
 from nokv.etcd.config import EtcdConfig, Urls
 from nokv.etcd.core.commands import decode, encode
 from nokv.etcd.member.directory import Directory
-from nokv.metaroot.server import ServerPorts
-from nokv.multiraft.membership.decide import Report
 from nokv.rpc.callers import dial_with
 from nokv.rpc.client import with_cluster
 from nokv.rpc.http2.status import RpcError, StatusCode

@@ -14,6 +14,12 @@ from dataclasses import dataclass
 from itertools import count
 from typing import Any
 
+from nokv.cluster.multiraft.ports import SnapshotOffer, SnapshotPayload
+from nokv.cluster.multiraft.retention import needed_index
+from nokv.cluster.multiraft.snapshot_files import IncomingFiles
+from nokv.cluster.raft.errors import SnapshotTemporarilyUnavailable
+from nokv.cluster.raft.state import MemberState
+from nokv.cluster.raft.types import RaftSnapshot, SnapshotMetadata
 from nokv.engine.directory.contents import remove_copies
 from nokv.env.ownership import PARTIAL, make_folder
 from nokv.env.ports import Buffer, Files
@@ -21,12 +27,6 @@ from nokv.errors import Corruption, Unavailable
 from nokv.etcd.core.commands import decode
 from nokv.etcd.core.machine import APPLIED_ROW, Applied
 from nokv.etcd.member.directory import SHARED_ROWS, Directory
-from nokv.multiraft.ports import SnapshotOffer, SnapshotPayload
-from nokv.multiraft.retention import needed_index
-from nokv.multiraft.snapshot_files import IncomingFiles
-from nokv.raft.errors import SnapshotTemporarilyUnavailable
-from nokv.raft.state import MemberState
-from nokv.raft.types import RaftSnapshot, SnapshotMetadata
 
 __all__ = ["Snapshots"]
 

@@ -10,14 +10,14 @@ from collections.abc import Sequence
 from dataclasses import replace
 from urllib.parse import urlsplit
 
+from nokv.cluster.multiraft.membership.decide import node_of
+from nokv.cluster.multiraft.membership.leader import has_caught_up
 from nokv.errors import UsageError
 from nokv.etcd import errors
 from nokv.etcd.calls import Caller
 from nokv.etcd.core.commands import Op
 from nokv.etcd.member.membership import Membership
 from nokv.etcd.services.gate import Gate
-from nokv.multiraft.membership.decide import node_of
-from nokv.multiraft.membership.leader import has_caught_up
 from nokv.pb import etcd_pb2 as pb
 from nokv.rpc.http2.status import RpcError, StatusCode
 from nokv.rpc.roles import Role

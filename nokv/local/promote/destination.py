@@ -12,9 +12,9 @@ from dataclasses import dataclass
 from typing import Any
 
 import nokv
-from nokv.control import FORMATS
-from nokv.control_clients.blocking import AdminClient
-from nokv.coordinator.placement import best_target
+from nokv.cluster.clients.blocking import AdminClient
+from nokv.cluster.control import FORMATS
+from nokv.cluster.coordinator.placement import best_target
 from nokv.engine.directory.mode import PREPARING
 from nokv.errors import NotAllowed, NotSupported, PreconditionFailed, Unavailable
 from nokv.local.cluster import Machine

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 
-from nokv.coordinator.repairs import USUAL_REPLICAS
+from nokv.cluster.coordinator.repairs import USUAL_REPLICAS
 from nokv.engine.directory.mode import CLUSTER, PREPARING, SEEDED, STANDALONE, collapse_command
 from nokv.env.paths import unused_path
 from nokv.errors import PreconditionFailed

@@ -31,8 +31,10 @@ from pathlib import Path
 from typing import TypeVar
 
 import nokv
-from nokv.control_clients.store import RegionStatus
-from nokv.coordinator.repairs import USUAL_REPLICAS
+from nokv.cluster.clients.store import RegionStatus
+from nokv.cluster.coordinator.repairs import USUAL_REPLICAS
+from nokv.cluster.metaroot.events import StoreLeft
+from nokv.cluster.raftstore.data.views import promoted_families
 from nokv.engine.directory.mode import CLUSTER, PREPARING, SEEDED, STANDALONE
 from nokv.env.files import OsFiles
 from nokv.errors import InvariantError, NotTrusted, PreconditionFailed, RetryError, Unavailable
@@ -59,7 +61,6 @@ from nokv.maintenance.facts import coverage_problems
 from nokv.maintenance.leader import Waiter
 from nokv.maintenance.liveness import ClusterState, with_probe
 from nokv.maintenance.repair import Goal, Repair
-from nokv.metaroot.events import StoreLeft
 from nokv.promotion.checkpoint import LEFT, Rollout, Stage
 from nokv.promotion.expand import expand
 from nokv.promotion.failpoints import NO_FAILPOINTS
@@ -72,7 +73,6 @@ from nokv.promotion.reports import Member, membership
 from nokv.promotion.rollback import rollback_command
 from nokv.promotion.rollout import RolloutLog, Target
 from nokv.promotion.status import status
-from nokv.raftstore.data.views import promoted_families
 from nokv.region import Region
 from nokv.rpc.tls import load_tls
 from nokv.transfer.digest import ALL_EXPIRED_MS, ContentDigest

@@ -12,7 +12,8 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from nokv.coordinator.repairs import USUAL_REPLICAS
+from nokv.cluster.coordinator.repairs import USUAL_REPLICAS
+from nokv.cluster.raftstore.meta.localmeta import LocalMeta
 from nokv.engine.directory.mode import SEEDED, STANDALONE, ModeRecord
 from nokv.errors import PreconditionFailed
 from nokv.local import checkup
@@ -25,7 +26,6 @@ from nokv.maintenance.liveness import ClusterState
 from nokv.promotion.init import DEFAULT_IDS, seed_region
 from nokv.promotion.rollback import rollback_command
 from nokv.promotion.status import status
-from nokv.raftstore.meta.localmeta import LocalMeta
 from nokv.rpc.tls import load_tls, split_address
 from nokv.server.addresses import advertised_address, check_listen, is_loopback
 from nokv.transfer.directory import open_directory

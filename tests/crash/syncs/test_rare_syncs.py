@@ -97,7 +97,7 @@ def test_on_a_full_disk_the_name_of_the_manifest_is_synced():
 
 def test_a_received_table_is_synced_before_its_ingest(monkeypatch):
     """The ingest runs on the store's event loop, so it must not wait for the disk once for each table."""
-    files, snapshot = CrashFiles(), server_module("nokv.raftstore.topology.snapshots")
+    files, snapshot = CrashFiles(), server_module("nokv.cluster.raftstore.topology.snapshots")
     with nokv.open("sender", files=files, executor=StepExecutor(inline=True)) as db:
         db.put(b"key", b"value")
         (table,) = db.export_sst("export", [("plain", None, None)])
@@ -117,7 +117,7 @@ def test_a_received_table_is_synced_before_its_ingest(monkeypatch):
 
 def test_the_checkpoints_of_a_discarded_log_stay_aside():
     files, name = CrashFiles(), f"checkpoint-{1:020d}.ckpt"
-    checkpoints = server_module("nokv.metaroot.checkpoints").CheckpointFiles("root", files)
+    checkpoints = server_module("nokv.cluster.metaroot.checkpoints").CheckpointFiles("root", files)
     replace_file(f"root/{name}", b"old", files)
     checkpoints.set_aside()
     assert files.crash_clone("drop").listdir("root") == [f"{name}.old"]

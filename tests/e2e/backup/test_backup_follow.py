@@ -24,7 +24,7 @@ from nokv.backup.chain import end_of_ms
 from nokv.backup.follow import follow_cluster
 from nokv.backup.repository import open_storage
 from nokv.backup.restore import verify
-from nokv.keyspace import RESERVED
+from nokv.cluster.keyspace import RESERVED
 from nokv.local.cluster import LocalCluster, free_ports
 from nokv.local.first_start import first_start
 from tests.e2e.backup.test_backup_s3 import own_settings, proxy, s3, url  # noqa: F401

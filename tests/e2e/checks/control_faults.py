@@ -25,14 +25,14 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from pathlib import Path
 
-from nokv.control_clients.blocking import CoordinatorAdmin, RootAdmin
-from nokv.control_clients.coordinator import CoordinatorClient
+from nokv.cluster.clients.blocking import CoordinatorAdmin, RootAdmin
+from nokv.cluster.clients.coordinator import CoordinatorClient
+from nokv.cluster.metaroot.audit import audit
+from nokv.cluster.metaroot.client import RootClient
 from nokv.errors import NoKVError
 from nokv.local import processes
 from nokv.local.cluster import LocalCluster, ProcessRecord
 from nokv.local.first_start import first_start
-from nokv.metaroot.audit import audit
-from nokv.metaroot.client import RootClient
 from nokv.region import Store
 from tests.support.machine_time import MachineTime
 

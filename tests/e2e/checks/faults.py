@@ -28,8 +28,8 @@ from pathlib import Path
 
 import nokv
 from nokv.client import AsyncClusterClient
-from nokv.control_clients.blocking import AdminClient, RootAdmin
-from nokv.control_clients.store import RegionStatus
+from nokv.cluster.clients.blocking import AdminClient, RootAdmin
+from nokv.cluster.clients.store import RegionStatus
 from nokv.errors import Indeterminate, NoKVError, PreconditionFailed, Unavailable
 from nokv.local import processes
 from nokv.local.cluster import LocalCluster, ProcessRecord

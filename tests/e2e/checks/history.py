@@ -33,13 +33,13 @@ import nokv
 from nokv.backup.create import create_from_cluster
 from nokv.backup.restore import restore
 from nokv.client import AsyncClusterClient
+from nokv.cluster.metaroot.events import RegionMergePlanned, RegionSplitPlanned
 from nokv.local import processes
 from nokv.local.cluster import LocalCluster, ProcessRecord
 from nokv.local.first_start import first_start
 from nokv.maintenance.leader import Waiter
 from nokv.maintenance.split import split_region
 from nokv.maintenance.truth import read_truth
-from nokv.metaroot.events import RegionMergePlanned, RegionSplitPlanned
 from nokv.server.partition import HEAL_SIGNAL, PARTITION_SIGNAL
 from tests.e2e.helpers.changes import RegionChanges
 from tests.sim.cluster.ordered import KEYS, NOT_NOW, OrderedLoad, as_json

@@ -17,8 +17,8 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from nokv.control_clients.blocking import AdminClient, CoordinatorAdmin
-from nokv.control_clients.store import RegionStatus
+from nokv.cluster.clients.blocking import AdminClient, CoordinatorAdmin
+from nokv.cluster.clients.store import RegionStatus
 from nokv.errors import NoKVError
 from nokv.local.cluster import LocalCluster
 from nokv.local.first_start import first_start

@@ -24,7 +24,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import nokv
-from nokv.control_clients.blocking import AdminClient
+from nokv.cluster.clients.blocking import AdminClient
 from nokv.errors import Indeterminate, NoKVError
 from nokv.local import processes
 from nokv.local.cluster import LocalCluster, ProcessRecord, free_ports

@@ -9,7 +9,7 @@ import pytest
 
 import nokv
 from examples.shop.shop import Order, Shop
-from nokv.control_clients.blocking import AdminClient
+from nokv.cluster.clients.blocking import AdminClient
 from nokv.dashboard.client import POLL_S, Watcher
 from nokv.dashboard.responses import Responses
 from nokv.errors import NotSupported

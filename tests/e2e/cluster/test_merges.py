@@ -16,7 +16,12 @@ import pytest
 import nokv
 from nokv._ext.base.batch import WriteBatch
 from nokv.client import AsyncClusterClient
-from nokv.control_clients.blocking import AdminClient
+from nokv.cluster.clients.blocking import AdminClient
+from nokv.cluster.metaroot.events import TransitionPhase
+from nokv.cluster.mvcc import FAMILY_WRITE
+from nokv.cluster.mvcc.requests import (
+    Prewrite,
+)
 from nokv.errors import NoKVError
 from nokv.local.cluster import LocalCluster
 from nokv.local.first_start import first_start
@@ -25,11 +30,6 @@ from nokv.maintenance import check, views
 from nokv.maintenance.leader import Waiter, route_of, with_leader
 from nokv.maintenance.merge import merge_regions, regions_at
 from nokv.maintenance.truth import read_truth
-from nokv.metaroot.events import TransitionPhase
-from nokv.mvcc import FAMILY_WRITE
-from nokv.mvcc.requests import (
-    Prewrite,
-)
 from tests.e2e.cluster.test_splits import KEYS, leader_of, split
 from tests.e2e.helpers.commands import call, ok
 from tests.support.waiting import async_until, until

@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 import nokv
-from nokv.control_clients.blocking import AdminClient
+from nokv.cluster.clients.blocking import AdminClient
+from nokv.cluster.metaroot.events import TransitionPhase
 from nokv.errors import NoKVError
 from nokv.local.cluster import LocalCluster
 from nokv.local.promote.demo import Ledger, Writer, verify_entries
@@ -17,7 +18,6 @@ from nokv.maintenance import views
 from nokv.maintenance.leader import Waiter
 from nokv.maintenance.split import split_region
 from nokv.maintenance.truth import read_truth
-from nokv.metaroot.events import TransitionPhase
 from tests.e2e.helpers.commands import ok
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400)]

@@ -25,8 +25,8 @@ import pytest
 
 import nokv
 from nokv._platform import LINUX
-from nokv.control_clients.blocking import CoordinatorAdmin
-from nokv.keyspace import RESERVED
+from nokv.cluster.clients.blocking import CoordinatorAdmin
+from nokv.cluster.keyspace import RESERVED
 from nokv.local.cluster import LocalCluster, free_ports
 from nokv.maintenance.check import check_regions
 from nokv.maintenance.leader import Waiter

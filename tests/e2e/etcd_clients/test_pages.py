@@ -16,11 +16,11 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 
 import nokv
+from nokv.cluster.metaroot.server import ServerPorts
 from nokv.etcd.front.json_gateway import ROUTES
 from nokv.etcd.server import EtcdConfig, EtcdServer
 from nokv.local.cluster import free_ports
 from nokv.local.etcd import EtcdThread
-from nokv.metaroot.server import ServerPorts
 from nokv.pb import etcd_pb2 as pb
 from nokv.rpc.certificates import init_ca, issue
 from nokv.rpc.etcd import METHODS

@@ -10,13 +10,13 @@ import pytest
 
 import nokv
 from nokv.client.unlocking import Unlocker
-from nokv.keyspace import CATALOG_KEY, PLAIN, RESERVED, family_prefix
-from nokv.mvcc.locks import outcome_key
-from nokv.mvcc.requests import LockRanges, Prewrite
-from nokv.mvcc.steps import Outcome
+from nokv.cluster.keyspace import CATALOG_KEY, PLAIN, RESERVED, family_prefix
+from nokv.cluster.mvcc.locks import outcome_key
+from nokv.cluster.mvcc.requests import LockRanges, Prewrite
+from nokv.cluster.mvcc.steps import Outcome
+from nokv.cluster.timestamps import compose
 from nokv.pb import kv_pb2
 from nokv.pb import txn_pb2 as pb
-from nokv.timestamps import compose
 from tests.e2e.grpc_api.servers import fails, promoted, split
 from tests.e2e.grpc_api.txn_client import TxnClient
 from tests.support.waiting import until

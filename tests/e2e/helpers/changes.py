@@ -10,8 +10,8 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 
-from nokv.control_clients.blocking import AdminClient
-from nokv.control_clients.store import RegionStatus
+from nokv.cluster.clients.blocking import AdminClient
+from nokv.cluster.clients.store import RegionStatus
 from nokv.errors import NoKVError, PreconditionFailed
 from nokv.local.cluster import LocalCluster, ProcessRecord
 from nokv.maintenance.leader import Waiter

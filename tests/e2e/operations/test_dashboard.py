@@ -19,7 +19,7 @@ from pathlib import Path
 import pytest
 
 import nokv
-from nokv.control_clients.blocking import AdminClient, CoordinatorAdmin, RootAdmin
+from nokv.cluster.clients.blocking import AdminClient, CoordinatorAdmin, RootAdmin
 from nokv.errors import Unavailable
 from nokv.local.cluster import LocalCluster
 from nokv.local.first_start import first_start

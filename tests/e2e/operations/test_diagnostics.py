@@ -21,12 +21,12 @@ import pytest
 
 import nokv
 from nokv.client.unlocking import Unlocker
-from nokv.control_clients.blocking import AdminClient, CoordinatorAdmin, run_blocking
+from nokv.cluster.clients.blocking import AdminClient, CoordinatorAdmin, run_blocking
+from nokv.cluster.mvcc.requests import Prewrite, RollBack, Step
+from nokv.cluster.raftstore.control.stalls import reporter_command
 from nokv.errors import Conflict, NoKVError, PreconditionFailed, UsageError
 from nokv.local.cluster import LocalCluster
-from nokv.mvcc.requests import Prewrite, RollBack, Step
 from nokv.pb import txn_pb2
-from nokv.raftstore.control.stalls import reporter_command
 from nokv.rpc.blocking import open_blocking_channel
 from nokv.rpc.tls import load_tls
 from tests.e2e.helpers.commands import call, ok

@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 import nokv
-from nokv.control_clients.blocking import AdminClient
+from nokv.cluster.clients.blocking import AdminClient
+from nokv.cluster.raftstore.offline.recover import regions_left
 from nokv.local.cluster import LocalCluster
 from nokv.local.first_start import first_start
-from nokv.raftstore.offline.recover import regions_left
 from tests.e2e.helpers.commands import call, ok
 from tests.support.releases import environment_of
 from tests.support.waiting import until

@@ -24,15 +24,15 @@ from nokv._ext.cluster.command import pack_writes
 from nokv.cli.main import run
 from nokv.client import AsyncClusterClient
 from nokv.client.routing.attempt import Again
-from nokv.errors import NotTrusted, UsageError
-from nokv.local import processes
-from nokv.local.cluster import LocalCluster, free_ports
-from nokv.mvcc.requests import (
+from nokv.cluster.mvcc.requests import (
     CommitLocks,
     Prewrite,
     Resolve,
     encode_step,
 )
+from nokv.errors import NotTrusted, UsageError
+from nokv.local import processes
+from nokv.local.cluster import LocalCluster, free_ports
 from nokv.rpc.blocking import open_blocking_channel
 from nokv.rpc.roles import RULES
 from nokv.rpc.tls import load_tls, refusal

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 import nokv
-from nokv.control_clients.blocking import AdminClient, CoordinatorAdmin
+from nokv.cluster.clients.blocking import AdminClient, CoordinatorAdmin
 from nokv.errors import NoKVError
 from nokv.local import processes
 from nokv.local.cluster import LocalCluster, free_ports

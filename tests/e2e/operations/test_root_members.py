@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 
+from nokv.cluster.multiraft.membership.directory import MEMBER_FILE, MemberRecord, write_member
 from nokv.env.files import OsFiles
 from nokv.local.cluster import free_ports
-from nokv.multiraft.membership.directory import MEMBER_FILE, MemberRecord, write_member
 from tests.e2e.helpers.commands import call
 from tests.support.waiting import until
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import nokv
-from nokv.keyspace import RESERVED, family_prefix
+from nokv.cluster.keyspace import RESERVED, family_prefix
 from nokv.local.cluster import LocalCluster
 from nokv.maintenance.leader import Waiter
 from nokv.maintenance.split import split_region

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import nokv
-from nokv.control_clients.blocking import AdminClient
+from nokv.cluster.clients.blocking import AdminClient
 from nokv.local.promote.goal import MigrationGoal
 from nokv.local.promote.run import MigrationRun
 from nokv.local.promote.summary import Summary

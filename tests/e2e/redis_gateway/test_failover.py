@@ -19,7 +19,7 @@ from redis.sentinel import Sentinel
 import nokv
 from bench.harness.redis_servers import Gateway
 from nokv.cli.main import run
-from nokv.control_clients.blocking import AdminClient
+from nokv.cluster.clients.blocking import AdminClient
 from nokv.errors import MemberRefused
 from nokv.local.cluster import LocalCluster, free_ports
 from nokv.redis.core.relay import Relay

@@ -21,21 +21,21 @@ from unittest.mock import patch
 
 from nokv._ext.cluster.mvcc import encode_key, split_versioned_key
 from nokv.client.txn.commit import Committer
-from nokv.metaroot.events import (
+from nokv.cluster.metaroot.events import (
     RegionMergeCommitted,
     RegionMergePlanned,
     RegionSplitCommitted,
     RegionSplitPlanned,
     RootRecord,
 )
-from nokv.mvcc import FAMILY_WRITE
-from nokv.mvcc.steps import scan_locks
-from nokv.raftstore.data.digest import region_digest
+from nokv.cluster.mvcc import FAMILY_WRITE
+from nokv.cluster.mvcc.steps import scan_locks
+from nokv.cluster.raftstore.data.digest import region_digest
 from nokv.region import Region, RegionState
 from tests.sim.values import Violation
 
 if TYPE_CHECKING:
-    from nokv.raftstore.replica.peer import StorePeer
+    from nokv.cluster.raftstore.replica.peer import StorePeer
     from tests.sim.cluster.node import StoreProcess
 
 __all__ = ["ClusterChecks", "checked_commits", "confirmed_leaders", "covers_all"]

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from nokv.raftstore.replica.timestamp_gate import OraclePort
+from nokv.cluster.raftstore.replica.timestamp_gate import OraclePort
 from nokv.testing.files import CrashMode
 from tests.sim.cluster.node import StoreProcess
 from tests.sim.control.node import Process, RootProcess

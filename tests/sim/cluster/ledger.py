@@ -29,9 +29,9 @@ from nokv._ext.cluster.mvcc import decode_write, split_versioned_key, versioned_
 from nokv.client import AsyncClusterClient
 from nokv.client.readset import RangeRead
 from nokv.client.routing.attempt import Again, unanswered
+from nokv.cluster.mvcc import FAMILY_DEFAULT, FAMILY_WRITE, steps
+from nokv.cluster.raftstore.garbage import GarbageCollector
 from nokv.errors import Indeterminate, NoKVError, PreconditionFailed
-from nokv.mvcc import FAMILY_DEFAULT, FAMILY_WRITE, steps
-from nokv.raftstore.garbage import GarbageCollector
 from tests.sim.cluster.clients import PADDING, connect
 from tests.sim.cluster.node import StoreProcess
 from tests.sim.cluster.ordered import LONG_TTL_MS, NOT_NOW

@@ -23,7 +23,7 @@ from typing import Any, TypeGuard
 
 from nokv.cli.commands.servers import planes
 from nokv.client import AsyncClusterClient
-from nokv.coordinator.fitness import Fitness
+from nokv.cluster.coordinator.fitness import Fitness
 from nokv.errors import NoKVError
 from nokv.maintenance import health as health_module
 from nokv.maintenance.reports import Health

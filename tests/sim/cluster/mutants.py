@@ -16,36 +16,36 @@ from nokv.client.cluster_backend import ClusterBackend
 from nokv.client.txn import versions as versions_module
 from nokv.client.txn.commit import Committer
 from nokv.client.txn.oracle import UNREAD_MS
-from nokv.coordinator.write_leases import WriteLeases
-from nokv.multiraft.host import MultiRaftHost
-from nokv.mvcc import FAMILY_LOCK, TS_MAX, MvccReader
-from nokv.mvcc import requests as requests_module
-from nokv.mvcc import steps as steps_module
-from nokv.mvcc.counting import present_token
-from nokv.mvcc.locks import LockedKeys
-from nokv.mvcc.requests import (
+from nokv.cluster.coordinator.write_leases import WriteLeases
+from nokv.cluster.multiraft.host import MultiRaftHost
+from nokv.cluster.mvcc import FAMILY_LOCK, TS_MAX, MvccReader
+from nokv.cluster.mvcc import requests as requests_module
+from nokv.cluster.mvcc import steps as steps_module
+from nokv.cluster.mvcc.counting import present_token
+from nokv.cluster.mvcc.locks import LockedKeys
+from nokv.cluster.mvcc.requests import (
     CommitLocks,
     Step,
     StepKind,
 )
-from nokv.mvcc.steps import Answer, Outcome
-from nokv.raftstore.data import snapshot as snapshot_module
-from nokv.raftstore.kv import spanning_steps
-from nokv.raftstore.kv.checked_reads import RegionRead
-from nokv.raftstore.kv.spanning_read import SpanningRead
-from nokv.raftstore.locks.cleanup import CommitCleanup
-from nokv.raftstore.meta import undated
-from nokv.raftstore.operations.publisher import EventPublisher
-from nokv.raftstore.replica import step_queue as transactions_module
-from nokv.raftstore.replica.applier import Applied, Applier
-from nokv.raftstore.replica.peer import StorePeer
-from nokv.raftstore.replica.reads import ReadQueue, RoundRequest
-from nokv.raftstore.replica.request_queue import RequestQueue
-from nokv.raftstore.replica.timestamp_gate import TimestampGate
-from nokv.raftstore.replica.writes import WriteQueue
-from nokv.raftstore.request import ReadRequest
-from nokv.raftstore.topology import snapshots
-from nokv.timestamps import physical_ms
+from nokv.cluster.mvcc.steps import Answer, Outcome
+from nokv.cluster.raftstore.data import snapshot as snapshot_module
+from nokv.cluster.raftstore.kv import spanning_steps
+from nokv.cluster.raftstore.kv.checked_reads import RegionRead
+from nokv.cluster.raftstore.kv.spanning_read import SpanningRead
+from nokv.cluster.raftstore.locks.cleanup import CommitCleanup
+from nokv.cluster.raftstore.meta import undated
+from nokv.cluster.raftstore.operations.publisher import EventPublisher
+from nokv.cluster.raftstore.replica import step_queue as transactions_module
+from nokv.cluster.raftstore.replica.applier import Applied, Applier
+from nokv.cluster.raftstore.replica.peer import StorePeer
+from nokv.cluster.raftstore.replica.reads import ReadQueue, RoundRequest
+from nokv.cluster.raftstore.replica.request_queue import RequestQueue
+from nokv.cluster.raftstore.replica.timestamp_gate import TimestampGate
+from nokv.cluster.raftstore.replica.writes import WriteQueue
+from nokv.cluster.raftstore.request import ReadRequest
+from nokv.cluster.raftstore.topology import snapshots
+from nokv.cluster.timestamps import physical_ms
 from tests.sim.control.mutants import CONTROL_MUTANTS, Patch
 
 __all__ = ["CLUSTER_MUTANTS", "COMMIT_MUTANTS", "SCRIPTED_MUTANTS"]

@@ -9,14 +9,14 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from nokv.client.unlocking import Unlocker
-from nokv.control_clients.coordinator import CoordinatorClient
+from nokv.cluster.clients.coordinator import CoordinatorClient
+from nokv.cluster.multiraft.ports import MessageSink, SnapshotOffer, SnapshotReceiver, SnapshotStaging
+from nokv.cluster.multiraft.wire import GroupMessage
+from nokv.cluster.raftstore.node import StoreConfig, StoreNode, StorePorts
+from nokv.cluster.raftstore.peer_stores import PeerStores
+from nokv.cluster.raftstore.runtime import ThreadPool
+from nokv.cluster.raftstore.tasks import StoreTasks
 from nokv.errors import Busy, MemberRefused, NoKVError
-from nokv.multiraft.ports import MessageSink, SnapshotOffer, SnapshotReceiver, SnapshotStaging
-from nokv.multiraft.wire import GroupMessage
-from nokv.raftstore.node import StoreConfig, StoreNode, StorePorts
-from nokv.raftstore.peer_stores import PeerStores
-from nokv.raftstore.runtime import ThreadPool
-from nokv.raftstore.tasks import StoreTasks
 from nokv.rpc.client import with_cluster
 from nokv.rpc.cluster import ClusterId
 from nokv.testing.executor import StepExecutor
@@ -30,7 +30,7 @@ from tests.sim.control.node import Process, abandon
 from tests.sim.control.transport import RaftPort, RpcNetwork
 
 if TYPE_CHECKING:
-    from nokv.raftstore.replica.peer import StorePeer
+    from nokv.cluster.raftstore.replica.peer import StorePeer
 
 __all__ = ["StorePeers", "StoreProcess"]
 

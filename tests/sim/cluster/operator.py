@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from nokv.control_clients.coordinator import CoordinatorClient
+from nokv.cluster.clients.coordinator import CoordinatorClient
 from nokv.errors import Busy, NoKVError
 from nokv.pb import admin_pb2, admin_pb2_grpc
 from nokv.region import Peer, PeerRole, Region
@@ -23,7 +23,7 @@ from tests.sim.cluster.node import StoreProcess
 from tests.sim.cluster.streams import StoreChannel
 
 if TYPE_CHECKING:
-    from nokv.raftstore.replica.peer import StorePeer
+    from nokv.cluster.raftstore.replica.peer import StorePeer
     from tests.sim.cluster.world import ClusterSim
 
 __all__ = ["Operator"]

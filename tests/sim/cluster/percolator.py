@@ -17,15 +17,15 @@ from functools import partial
 from typing import Any
 
 from nokv.client.unlocking import Unlocker
+from nokv.cluster.mvcc import FAMILY_LOCK, guards
+from nokv.cluster.mvcc.locks import is_outcome
+from nokv.cluster.mvcc.ranges import is_range_record
+from nokv.cluster.mvcc.requests import Forget
+from nokv.cluster.raftstore.locks.outcomes import OutcomeCollector
+from nokv.cluster.raftstore.service import txn
 from nokv.errors import NoKVError
-from nokv.mvcc import FAMILY_LOCK, guards
-from nokv.mvcc.locks import is_outcome
-from nokv.mvcc.ranges import is_range_record
-from nokv.mvcc.requests import Forget
 from nokv.pb import admin_pb2, coordinator_pb2, coordinator_pb2_grpc, txn_pb2_grpc
 from nokv.pb import txn_pb2 as pb
-from nokv.raftstore.locks.outcomes import OutcomeCollector
-from nokv.raftstore.service import txn
 from nokv.rpc.http2.status import RpcError, StatusCode
 from tests.sim.cluster.clients import PADDING
 from tests.sim.cluster.ledger import CELLS, Entry, LedgerSim

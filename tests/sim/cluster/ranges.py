@@ -14,11 +14,11 @@ from typing import Any
 import nokv
 from nokv.client import AsyncClusterClient
 from nokv.client.backend import Commit, Scan
+from nokv.cluster.keyspace import PLAIN, Keyspace, family_prefix
+from nokv.cluster.mvcc.ranges import RangeDeletes
+from nokv.cluster.raftstore.offline import bootstrap
 from nokv.engine.directory.mode import SEEDED, ModeRecord, write_mode
 from nokv.errors import Indeterminate, NotFound
-from nokv.keyspace import PLAIN, Keyspace, family_prefix
-from nokv.mvcc.ranges import RangeDeletes
-from nokv.raftstore.offline import bootstrap
 from nokv.region import Peer, Region
 from nokv.testing.executor import StepExecutor
 from tests.sim.cluster.clients import NOT_NOW, PADDING, SimClient

@@ -23,8 +23,8 @@ from typing import Any
 from unittest.mock import patch
 
 import nokv
-from nokv.control import FORMAT_V4
-from nokv.coordinator.node import CoordinatorNode
+from nokv.cluster.control import FORMAT_V4
+from nokv.cluster.coordinator.node import CoordinatorNode
 from nokv.errors import AmbiguousTimestamp, NoKVError, PreconditionFailed
 from nokv.maintenance.liveness import LivenessProbe
 from nokv.maintenance.recovery import Recovery
@@ -79,7 +79,7 @@ class RepairSim(ClusterSim):
         def all_support(name: str, _answers: object) -> bool:
             return self.format_v4 or name < FORMAT_V4
 
-        with patch("nokv.metaroot.membership._all_support", all_support), super().founded():
+        with patch("nokv.cluster.metaroot.membership._all_support", all_support), super().founded():
             yield
 
     def _draw_options(self) -> None:

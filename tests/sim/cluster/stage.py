@@ -9,11 +9,11 @@ from typing import Any
 
 from nokv._ext.cluster.transaction import is_step
 from nokv.client import AsyncClusterClient
-from nokv.mvcc.requests import (
+from nokv.cluster.mvcc.requests import (
     Step,
     decode_step,
 )
-from nokv.mvcc.steps import scan_locks
+from nokv.cluster.mvcc.steps import scan_locks
 from tests.sim.cluster.clients import connect
 from tests.sim.cluster.world import ClusterSim
 

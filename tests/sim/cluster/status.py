@@ -7,14 +7,14 @@ from collections.abc import Coroutine, Iterable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
-from nokv.control_clients.coordinator import CoordinatorCalls
-from nokv.control_clients.store import StoreCalls
+from nokv.cluster.clients.coordinator import CoordinatorCalls
+from nokv.cluster.clients.store import StoreCalls
+from nokv.cluster.metaroot.client import RootCalls
 from nokv.errors import Unavailable
 from nokv.maintenance.connections import TIMEOUT_S
 from nokv.maintenance.facts import collect
 from nokv.maintenance.health import judge
 from nokv.maintenance.reports import Health
-from nokv.metaroot.client import RootCalls
 from nokv.pb import admin_pb2_grpc, coordinator_pb2_grpc, root_pb2_grpc
 from nokv.rpc.callers import Endpoint
 from tests.sim.cluster.streams import StoreChannel

@@ -17,9 +17,8 @@ from nokv._ext.cluster.transaction import is_step
 from nokv.client import AsyncClusterClient
 from nokv.client.routing.attempt import Again
 from nokv.client.txn.oracle import AHEAD
-from nokv.errors import Indeterminate, KeyLocked, NoKVError
-from nokv.mvcc.locks import is_lock, is_outcome
-from nokv.mvcc.requests import (
+from nokv.cluster.mvcc.locks import is_lock, is_outcome
+from nokv.cluster.mvcc.requests import (
     CheckStatus,
     Resolve,
     Step,
@@ -28,6 +27,7 @@ from nokv.mvcc.requests import (
     decode_answer,
     decode_step,
 )
+from nokv.errors import Indeterminate, KeyLocked, NoKVError
 from tests.sim.cluster.clients import connect
 from tests.sim.cluster.stage import Stage
 from tests.sim.cluster.world import PAUSE_S, ClusterSim

@@ -23,16 +23,16 @@ import nokv
 from nokv.client.cluster_backend import ClusterBackend
 from nokv.client.txn.feed import RENEW_S, ChangeFeed
 from nokv.client.txn.ordering import ChangeOrder
-from nokv.coordinator import safepoint
-from nokv.coordinator.write_leases import WriteLeases
+from nokv.cluster.coordinator import safepoint
+from nokv.cluster.coordinator.write_leases import WriteLeases
+from nokv.cluster.keyspace import disjoint
+from nokv.cluster.raftstore.data.commit_index import CommitIndex
+from nokv.cluster.raftstore.meta import undated
+from nokv.cluster.raftstore.watch import watchers
+from nokv.cluster.raftstore.watch.indexes import CommitIndexes
+from nokv.cluster.timestamps import physical_ms
 from nokv.errors import DeadlineExceeded, FellBehind, Unavailable
-from nokv.keyspace import disjoint
-from nokv.raftstore.data.commit_index import CommitIndex
-from nokv.raftstore.meta import undated
-from nokv.raftstore.watch import watchers
-from nokv.raftstore.watch.indexes import CommitIndexes
 from nokv.testing.executor import StepExecutor
-from nokv.timestamps import physical_ms
 from tests.sim.cluster.clients import ACCOUNTS, OPENING, PADDING, SimClient, connect
 from tests.sim.cluster.world import DRIFT, LAST_S, NS, PAUSE_S, ClusterSim
 from tests.sim.values import Violation
@@ -53,12 +53,12 @@ SWEEP_S = 2.0
 SMALL = {
     "client.txn.feed.READY_BYTES_MAX": 2000,
     "client.txn.ordering.COMMIT_BYTES_MAX": 1,
-    "raftstore.data.commit_index.FILL_ENTRIES": 20,
-    "raftstore.watch.indexes.FORGET_NS": NS,
-    "raftstore.watch.watchers.AT_ONCE_ROWS_MAX": 2,
-    "raftstore.watch.watchers.PAGE_BYTES_MAX": 150,
-    "raftstore.watch.watchers.PAGE_ROWS_MAX": 4,
-    "raftstore.watch.watchers.RANGE_LOCKS_MAX": 1,
+    "cluster.raftstore.data.commit_index.FILL_ENTRIES": 20,
+    "cluster.raftstore.watch.indexes.FORGET_NS": NS,
+    "cluster.raftstore.watch.watchers.AT_ONCE_ROWS_MAX": 2,
+    "cluster.raftstore.watch.watchers.PAGE_BYTES_MAX": 150,
+    "cluster.raftstore.watch.watchers.PAGE_ROWS_MAX": 4,
+    "cluster.raftstore.watch.watchers.RANGE_LOCKS_MAX": 1,
 }
 """Each seed takes about a third of these limits."""
 KEYS = [b"%d-watched-%d" % (number, copy) for number in (0, 3, 6, 9) for copy in range(2)]

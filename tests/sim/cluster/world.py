@@ -28,13 +28,13 @@ from typing import Any
 
 import nokv
 from nokv.client.txn.commit import TTL_MS
-from nokv.coordinator.server import CoordinatorConfig
+from nokv.cluster.coordinator.server import CoordinatorConfig
+from nokv.cluster.metaroot.server import RootConfig
+from nokv.cluster.raftstore.node import StoreConfig
+from nokv.cluster.raftstore.offline import bootstrap
+from nokv.cluster.raftstore.options import StoreOptions
 from nokv.engine.directory.mode import SEEDED, ModeRecord, write_mode
 from nokv.errors import NoKVError
-from nokv.metaroot.server import RootConfig
-from nokv.raftstore.node import StoreConfig
-from nokv.raftstore.offline import bootstrap
-from nokv.raftstore.options import StoreOptions
 from nokv.region import Peer, Region
 from nokv.rpc.http2.status import RpcError
 from nokv.testing.executor import StepExecutor
@@ -76,7 +76,10 @@ JUDGE = 61
 FIRST_CLIENT = 70
 STORES = 4
 SMALL_PARTS = StoreOptions(log_entries_max=20, log_entries_slack=4, part_bytes=1_500)
-EAGER_JOINS = {"raftstore.operations.joiner.WRITTEN_CHECKS": 1, "raftstore.operations.joiner.COOLDOWN_CHECKS": 2}
+EAGER_JOINS = {
+    "cluster.raftstore.operations.joiner.WRITTEN_CHECKS": 1,
+    "cluster.raftstore.operations.joiner.COOLDOWN_CHECKS": 2,
+}
 JOINING_FROM = 1_000
 """With the odd seeds from here on, the limits are so small that regions join and are divided all the time."""
 

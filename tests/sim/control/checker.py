@@ -15,10 +15,10 @@ import zlib
 from collections.abc import Sequence
 from dataclasses import fields, replace
 
-from nokv.coordinator.view import Route
-from nokv.metaroot.audit import audit
-from nokv.metaroot.events import EventKind, RootEvent, RootRecord, RootToken
-from nokv.metaroot.state import RootState
+from nokv.cluster.coordinator.view import Route
+from nokv.cluster.metaroot.audit import audit
+from nokv.cluster.metaroot.events import EventKind, RootEvent, RootRecord, RootToken
+from nokv.cluster.metaroot.state import RootState
 from tests.sim.values import Violation
 
 __all__ = ["Checker", "TailChecker"]

@@ -6,11 +6,10 @@ import asyncio
 import random
 from collections.abc import Awaitable, Callable
 
-from nokv.control_clients.coordinator import CoordinatorClient
-from nokv.coordinator.node import Freshness
-from nokv.errors import Busy, DeadlineExceeded, Indeterminate, NotFound, NotLeader, PreconditionFailed, Unavailable
-from nokv.metaroot.client import RootClient
-from nokv.metaroot.events import (
+from nokv.cluster.clients.coordinator import CoordinatorClient
+from nokv.cluster.coordinator.node import Freshness
+from nokv.cluster.metaroot.client import RootClient
+from nokv.cluster.metaroot.events import (
     NO_TOKEN,
     PeerAdded,
     PeerAdditionCancelled,
@@ -25,6 +24,7 @@ from nokv.metaroot.events import (
     addition_id,
     removal_id,
 )
+from nokv.errors import Busy, DeadlineExceeded, Indeterminate, NotFound, NotLeader, PreconditionFailed, Unavailable
 from nokv.region import Peer, Region, RegionEpoch, Store
 from tests.sim.control.checker import Checker, TailChecker
 from tests.sim.control.host import Life, VirtualLoop

@@ -12,10 +12,10 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from nokv.cluster.metaroot.client import RootClient
+from nokv.cluster.metaroot.events import StoreJoined
+from nokv.cluster.multiraft.membership.directory import read_incarnations
 from nokv.errors import MemberRefused, NoKVError
-from nokv.metaroot.client import RootClient
-from nokv.metaroot.events import StoreJoined
-from nokv.multiraft.membership.directory import read_incarnations
 from nokv.region import Store
 from nokv.rpc.client import with_cluster
 from nokv.rpc.cluster import ClusterId

@@ -4,7 +4,7 @@ A mutant replaces a few functions of the product while one schedule runs. Each b
 allocators, the log or the tail depend. Two rules have no mutant here, because a second safeguard hides the bug:
 
 - A fence from an era that is not open is refused. The holder's own clock stops it first. The rule is tested in
-  tests/unit/metaroot/test_state.py.
+  tests/unit/cluster/metaroot/test_state.py.
 - A barrier asks a quorum. A leader also steps down within an election timeout. The Raft simulator plants this bug.
 """
 
@@ -15,22 +15,22 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any
 
-from nokv.coordinator import lease as lease_module
-from nokv.coordinator.id_alloc import IdAllocator
-from nokv.coordinator.lease import LeaseCompetitor, LeaseStep
-from nokv.coordinator.node import CoordinatorNode
-from nokv.coordinator.tso import TsoAllocator
-from nokv.metaroot.client import RootClient, TailUpdate
-from nokv.metaroot.events import LeaseGranted, LeaseSealed, RootEvent
-from nokv.metaroot.machine import RootMachine
-from nokv.metaroot.node import RootNode
-from nokv.metaroot.ports import Appended
-from nokv.metaroot.service import RootService
-from nokv.metaroot.state import RootState
-from nokv.metaroot.wire import Checkpoint, RootBatch, encode_batch
-from nokv.multiraft.membership import driver as membership_module
-from nokv.multiraft.membership.decide import Judgement, LocalMember, Report, Verdict
-from nokv.multiraft.raftlog import RaftLog
+from nokv.cluster.coordinator import lease as lease_module
+from nokv.cluster.coordinator.id_alloc import IdAllocator
+from nokv.cluster.coordinator.lease import LeaseCompetitor, LeaseStep
+from nokv.cluster.coordinator.node import CoordinatorNode
+from nokv.cluster.coordinator.tso import TsoAllocator
+from nokv.cluster.metaroot.client import RootClient, TailUpdate
+from nokv.cluster.metaroot.events import LeaseGranted, LeaseSealed, RootEvent
+from nokv.cluster.metaroot.machine import RootMachine
+from nokv.cluster.metaroot.node import RootNode
+from nokv.cluster.metaroot.ports import Appended
+from nokv.cluster.metaroot.service import RootService
+from nokv.cluster.metaroot.state import RootState
+from nokv.cluster.metaroot.wire import Checkpoint, RootBatch, encode_batch
+from nokv.cluster.multiraft.membership import driver as membership_module
+from nokv.cluster.multiraft.membership.decide import Judgement, LocalMember, Report, Verdict
+from nokv.cluster.multiraft.raftlog import RaftLog
 from nokv.rpc.callers import Failover
 from nokv.rpc.cluster import ClusterId
 

@@ -7,12 +7,12 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
-from nokv.coordinator.node import CoordinatorNode
-from nokv.coordinator.server import CoordinatorConfig, CoordinatorServer
+from nokv.cluster.coordinator.node import CoordinatorNode
+from nokv.cluster.coordinator.server import CoordinatorConfig, CoordinatorServer
+from nokv.cluster.metaroot.events import RootRecord
+from nokv.cluster.metaroot.machine import AppliedBatch, RootMachine
+from nokv.cluster.metaroot.server import ROOT_GROUP_ID, RootConfig, RootServer, ServerPorts
 from nokv.engine.db import DB, _open_databases
-from nokv.metaroot.events import RootRecord
-from nokv.metaroot.machine import AppliedBatch, RootMachine
-from nokv.metaroot.server import ROOT_GROUP_ID, RootConfig, RootServer, ServerPorts
 from nokv.testing.executor import StepExecutor
 from nokv.testing.files import CrashFiles, CrashMode
 from nokv.testing.network import SimNetwork

@@ -23,10 +23,10 @@ from collections.abc import AsyncIterator, Callable
 from types import SimpleNamespace
 from typing import Any, NoReturn
 
+from nokv.cluster.multiraft.ports import MessageSink, SnapshotPayload, SnapshotReceiver
+from nokv.cluster.multiraft.wire import GroupMessage
+from nokv.cluster.raft.types import Message
 from nokv.errors import WrongCluster
-from nokv.multiraft.ports import MessageSink, SnapshotPayload, SnapshotReceiver
-from nokv.multiraft.wire import GroupMessage
-from nokv.raft.types import Message
 from nokv.rpc.cluster import ClusterId
 from nokv.rpc.errors import control_error_form
 from nokv.rpc.http2.status import EOF, RpcError, StatusCode

@@ -19,11 +19,11 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
-from nokv.control_clients.coordinator import CoordinatorClient
-from nokv.coordinator.node import Degraded
-from nokv.coordinator.server import CoordinatorConfig
-from nokv.metaroot.client import RootClient
-from nokv.metaroot.server import RootConfig
+from nokv.cluster.clients.coordinator import CoordinatorClient
+from nokv.cluster.coordinator.node import Degraded
+from nokv.cluster.coordinator.server import CoordinatorConfig
+from nokv.cluster.metaroot.client import RootClient
+from nokv.cluster.metaroot.server import RootConfig
 from nokv.testing.network import SimNetwork
 from tests.sim.control.checker import Checker
 from tests.sim.control.client import SimClient

@@ -3,8 +3,17 @@
 from nokv._ext.base.batch import decode_batch
 from nokv.backup.cluster_tail import Translator
 from nokv.client.txn.ordering import ChangeOrder
-from nokv.keyspace import AREA_END, AREA_START, CATALOG_KEY, PLAIN, RESERVED, Catalog, encode_catalog, family_prefix
-from nokv.mvcc.changes import EXPIRY, ChangePage, RawChange
+from nokv.cluster.keyspace import (
+    AREA_END,
+    AREA_START,
+    CATALOG_KEY,
+    PLAIN,
+    RESERVED,
+    Catalog,
+    encode_catalog,
+    family_prefix,
+)
+from nokv.cluster.mvcc.changes import EXPIRY, ChangePage, RawChange
 
 DELETE, PUT, EXPIRING_PUT, DELETE_RANGE = range(4)
 A, B = family_prefix(256), family_prefix(257)

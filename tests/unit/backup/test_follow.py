@@ -21,10 +21,10 @@ from nokv.backup.prune import expire, prune
 from nokv.backup.restore import verify
 from nokv.backup.storage import FolderStorage
 from nokv.backup.times import format_time, parse_timestamp
+from nokv.cluster.timestamps import physical_ms
 from nokv.engine.directory.mode import CLUSTER, ModeRecord, write_mode
 from nokv.env.files import OsFiles
 from nokv.errors import Corruption, ModeError, NotFound, NotSupported, Unavailable
-from nokv.timestamps import physical_ms
 from tests.e2e.helpers.commands import call, ok
 from tests.support.following import content, following, hurry, restored, restored_directory, spans
 from tests.support.waiting import until

@@ -11,15 +11,15 @@ from pathlib import Path
 import pytest
 
 import nokv
+from nokv.cluster.keyspace import AREA_END, RESERVED
+from nokv.cluster.mvcc import steps
+from nokv.cluster.mvcc.range_steps import lock_ranges
+from nokv.cluster.raftstore.data.views import region_view
+from nokv.cluster.raftstore.meta.localmeta import LocalMeta
 from nokv.engine.directory.mode import CLUSTER, ModeRecord, write_mode
 from nokv.env.files import OsFiles
-from nokv.keyspace import AREA_END, RESERVED
-from nokv.mvcc import steps
-from nokv.mvcc.range_steps import lock_ranges
 from nokv.promotion.init import init
 from nokv.promotion.original import keep_original
-from nokv.raftstore.data.views import region_view
-from nokv.raftstore.meta.localmeta import LocalMeta
 from nokv.region import Peer, Region
 from tests.e2e.helpers.commands import call, ok
 

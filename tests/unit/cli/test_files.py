@@ -121,8 +121,8 @@ def test_a_damaged_log_is_shown_around_the_damage(tmp_path: Path, capsys: pytest
 
 
 def test_the_log_of_raft_groups(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    from nokv.multiraft.raftlog import RaftLog
-    from nokv.raft.types import Entry, HardState
+    from nokv.cluster.multiraft.raftlog import RaftLog
+    from nokv.cluster.raft.types import Entry, HardState
 
     with nokv.open(tmp_path / "db", wal_retainers=("raft",)) as db:
         log = RaftLog.open(db.wal)

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from nokv.cli.commands.cluster.region_recover import _fill_steps
+from nokv.cluster.keyspace import family_prefix
 from nokv.hints import Target
-from nokv.keyspace import family_prefix
 
 
 def raw(family_id: int, key: bytes = b"") -> bytes:

@@ -22,12 +22,11 @@ from nokv._ext.cluster.mvcc import (
     write_extras,
 )
 from nokv._ext.cluster.transaction import is_step
-from nokv.errors import KeyLocked, KeyNotInRegion, UsageError
-from nokv.multiraft.endpoint import MESSAGE_BYTES_MAX
-from nokv.mvcc.counting import present_token, present_version
-from nokv.mvcc.locks import decode_lock
-from nokv.mvcc.reader import MvccReader
-from nokv.mvcc.requests import (
+from nokv.cluster.multiraft.endpoint import MESSAGE_BYTES_MAX
+from nokv.cluster.mvcc.counting import present_token, present_version
+from nokv.cluster.mvcc.locks import decode_lock
+from nokv.cluster.mvcc.reader import MvccReader
+from nokv.cluster.mvcc.requests import (
     CheckStatus,
     CommitLocks,
     Records,
@@ -38,7 +37,9 @@ from nokv.mvcc.requests import (
     decode_step,
     encode_answer,
 )
-from nokv.mvcc.steps import SHORT_VALUE_MAX, Answer, Outcome, scan_locks
+from nokv.cluster.mvcc.steps import SHORT_VALUE_MAX, Answer, Outcome, scan_locks
+from nokv.cluster.raftstore.data.scans import wants_versions
+from nokv.errors import KeyLocked, KeyNotInRegion, UsageError
 from nokv.pb import (
     admin_pb2,
     admin_pb2_grpc,
@@ -48,10 +49,9 @@ from nokv.pb import (
     kv_pb2_grpc,
     meta_pb2,
 )
-from nokv.raftstore.data.scans import wants_versions
 from nokv.region import Peer, Region, RegionEpoch
 from nokv.rpc.regions import peer_to_pb, region_to_pb
-from tests.unit.mvcc.test_mvcc import DictView
+from tests.unit.cluster.mvcc.test_mvcc import DictView
 
 ANSWER_ROWS = 3  # a scan stops early after this many
 

@@ -10,9 +10,9 @@ from nokv.client.routing.deadlines import Deadlines
 from nokv.client.routing.routes import Route
 from nokv.client.routing.sender import Sender
 from nokv.client.txn.steps import Steps
+from nokv.cluster.mvcc.requests import CommitLocks, RollBack, decode_step, encode_answer
+from nokv.cluster.mvcc.steps import Answer, Outcome
 from nokv.errors import Indeterminate
-from nokv.mvcc.requests import CommitLocks, RollBack, decode_step, encode_answer
-from nokv.mvcc.steps import Answer, Outcome
 from nokv.region import Peer, Region
 
 LOCKED_AT = 50

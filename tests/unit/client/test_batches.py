@@ -12,7 +12,7 @@ import pytest
 import nokv.errors as errors
 from nokv._ext.cluster.command import pack_results, unpack_reads
 from nokv.client.aio import AsyncClusterClient
-from nokv.mvcc.locks import KIND_PUT, Lock, encode_lock
+from nokv.cluster.mvcc.locks import KIND_PUT, Lock, encode_lock
 from nokv.pb import kv_pb2
 
 KEYS = [b"%03d" % i for i in range(100)]

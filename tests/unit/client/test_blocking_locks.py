@@ -12,9 +12,8 @@ from nokv.client.backend import Commit
 from nokv.client.hold import Hold
 from nokv.client.routing.attempt import Again, Doubt
 from nokv.client.txn.steps import CONTENDED_S, LOCK_GRACE_S
-from nokv.errors import Conflict, KeyLocked, ReadOnly, Unavailable
-from nokv.mvcc.locks import decode_lock, encode_pending
-from nokv.mvcc.requests import (
+from nokv.cluster.mvcc.locks import decode_lock, encode_pending
+from nokv.cluster.mvcc.requests import (
     CheckKeys,
     CheckStatus,
     CommitAtOnce,
@@ -24,7 +23,8 @@ from nokv.mvcc.requests import (
     decode_step,
     digest_of,
 )
-from nokv.mvcc.steps import Answer, Outcome
+from nokv.cluster.mvcc.steps import Answer, Outcome
+from nokv.errors import Conflict, KeyLocked, ReadOnly, Unavailable
 from tests.unit.client.scripted_regions import ScriptedRegions
 from tests.unit.client.test_committer import lock_record, locked
 from tests.unit.client.test_txn_parts import now, results, virtual

@@ -12,8 +12,8 @@ import nokv
 from nokv.client import AsyncClusterClient, bulk
 from nokv.client.loop_thread import LoopThread
 from nokv.client.routing.deadlines import Deadlines
+from nokv.cluster.keyspace import PLAIN
 from nokv.errors import Busy, DeadlineExceeded, Indeterminate, UsageError
-from nokv.keyspace import PLAIN
 from tests.support.knobs import knobs
 from tests.unit.client.fake_cluster import FakeCluster
 from tests.unit.client.test_txn_parts import virtual

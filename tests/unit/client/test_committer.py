@@ -9,9 +9,8 @@ from nokv.client.readset import ReadSet
 from nokv.client.txn.commit import TTL_MS, Committer
 from nokv.client.txn.finishing import Finishing
 from nokv.client.txn.ranges import RangeLocks
-from nokv.errors import Closed, Conflict, Corruption, Indeterminate, KeyLocked, ReadOnly
-from nokv.mvcc.locks import KIND_PUT, Lock, encode_lock
-from nokv.mvcc.requests import (
+from nokv.cluster.mvcc.locks import KIND_PUT, Lock, encode_lock
+from nokv.cluster.mvcc.requests import (
     CheckKeys,
     CommitAtOnce,
     CommitLocks,
@@ -23,7 +22,8 @@ from nokv.mvcc.requests import (
     RollBack,
     digest_of,
 )
-from nokv.mvcc.steps import Answer, Outcome
+from nokv.cluster.mvcc.steps import Answer, Outcome
+from nokv.errors import Closed, Conflict, Corruption, Indeterminate, KeyLocked, ReadOnly
 from tests.unit.client.scripted_regions import LOCKED_AT, ScriptedRegions
 from tests.unit.client.test_txn_parts import now, results, virtual
 

@@ -8,14 +8,14 @@ from functools import partial
 import pytest
 
 from nokv._ext.cluster.protowire import RegionReply
-from nokv.errors import Conflict, Indeterminate, NoKVError
-from nokv.mvcc.requests import (
+from nokv.cluster.mvcc.requests import (
     CommitLocks,
     StepKind,
     WriteStep,
     encode_answer,
 )
-from nokv.mvcc.steps import Answer, Outcome, scan_locks
+from nokv.cluster.mvcc.steps import Answer, Outcome, scan_locks
+from nokv.errors import Conflict, Indeterminate, NoKVError
 from tests.sim.cluster.stage import A, B, Tap, Z, play
 
 LOST = "the connection broke"

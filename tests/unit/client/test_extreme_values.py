@@ -12,8 +12,7 @@ import pytest
 
 from nokv._ext.cluster.command import WRITE_KEY_MAX, pack_reads, pack_writes
 from nokv.client.routing.attempt import Again
-from nokv.errors import UsageError
-from nokv.mvcc.requests import (
+from nokv.cluster.mvcc.requests import (
     GROUPED_KINDS,
     CheckStatus,
     CommitAtOnce,
@@ -25,6 +24,7 @@ from nokv.mvcc.requests import (
     StepKind,
     encode_step,
 )
+from nokv.errors import UsageError
 from tests.sim.cluster.stage import A, B, Z, play
 from tests.support.steps import decoded_step, packed_step
 
@@ -136,7 +136,7 @@ async def records_beyond_an_entry(stage, db):
         )
     now = await db.timestamp()
     with pytest.MonkeyPatch.context() as patch, pytest.raises(UsageError, match="writes at most"):
-        patch.setattr("nokv.raftstore.replica.step_queue.STEP_RECORDS_BYTES_MAX", 2 * len(value))
+        patch.setattr("nokv.cluster.raftstore.replica.step_queue.STEP_RECORDS_BYTES_MAX", 2 * len(value))
         await send(db, encode_step(CommitLocks(began, [(key, None) for key in keys], commit_ts=now)))
     for left in (2, 1, 0):
         await send(db, encode_step(Resolve(began, [], commit_ts=0)))

@@ -9,7 +9,10 @@ import grpc
 import grpc.aio
 import pytest
 
-from nokv.control_clients.blocking import RootAdmin
+from nokv.cluster.clients.blocking import RootAdmin
+from nokv.cluster.metaroot.client import RootClient
+from nokv.cluster.metaroot.service import abort_with
+from nokv.cluster.raftstore.service.errors import abort
 from nokv.errors import (
     Busy,
     Corruption,
@@ -25,10 +28,7 @@ from nokv.errors import (
     Unavailable,
     UsageError,
 )
-from nokv.metaroot.client import RootClient
-from nokv.metaroot.service import abort_with
 from nokv.pb import root_pb2, root_pb2_grpc
-from nokv.raftstore.service.errors import abort
 from nokv.region import Region, RegionEpoch
 from nokv.rpc.cluster import ClusterId
 from nokv.rpc.server import open_server

@@ -11,8 +11,8 @@ import nokv
 import nokv.aio
 from nokv._ext.cluster.command import WRITE_KEY_MAX
 from nokv.client.keyspaces import batch_family, family_of_batch_id
+from nokv.cluster.keyspace import RESERVED, Keyspace
 from nokv.errors import Conflict, NotFound, UsageError
-from nokv.keyspace import RESERVED, Keyspace
 from tests.sim.cluster.clients import connect
 from tests.sim.cluster.world import ClusterSim
 

@@ -22,9 +22,9 @@ from nokv.client.txn.feed import (
     FutureSequence,
 )
 from nokv.client.txn.ordering import CHANGE_BYTES
+from nokv.cluster.keyspace import PLAIN, Catalog
+from nokv.cluster.mvcc.changes import INDEXING, ChangePage, RawChange
 from nokv.errors import Closed, Corruption, DeadlineExceeded, FellBehind, Forked, NotFound, NotTrusted, Unavailable
-from nokv.keyspace import PLAIN, Catalog
-from nokv.mvcc.changes import INDEXING, ChangePage, RawChange
 from tests.unit.client.test_txn_parts import now, virtual
 
 TIMEOUT_S = 5

@@ -9,8 +9,8 @@ from nokv._ext.cluster.command import PackedPairs, pack_results, unpack_reads
 from nokv.client.routing.attempt import Again
 from nokv.client.routing.deadlines import Deadlines
 from nokv.client.txn.listings import WAITS_S, ChangeLister, expiries_of, read_expiries
+from nokv.cluster.mvcc.changes import ChangePage, RawChange, encode_page
 from nokv.errors import KeyLocked, NoKVError, NotTrusted, RetryError, Unavailable, UsageError
-from nokv.mvcc.changes import ChangePage, RawChange, encode_page
 from nokv.pb import admin_pb2
 from tests.unit.client.test_txn_parts import now, results, virtual
 

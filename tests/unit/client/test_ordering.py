@@ -4,8 +4,8 @@ import pytest
 
 from nokv.client.txn import ordering
 from nokv.client.txn.ordering import CHANGE_BYTES, ChangeOrder
-from nokv.keyspace import AREA_END, AREA_START
-from nokv.mvcc.changes import ChangePage, RawChange
+from nokv.cluster.keyspace import AREA_END, AREA_START
+from nokv.cluster.mvcc.changes import ChangePage, RawChange
 
 
 def put(timestamp, key, value=b""):

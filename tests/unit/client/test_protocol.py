@@ -15,9 +15,9 @@ from nokv._ext.cluster.command import WRITE_KEY_MAX, PackedPairs, pack_results
 from nokv.client.routing.attempt import Again
 from nokv.client.txn.locks import scan_locks
 from nokv.client.txn.transaction import REREAD_BYTES_MAX, REREAD_KEYS_MAX
+from nokv.cluster.mvcc.requests import StepKind, encode_answer
+from nokv.cluster.mvcc.steps import Answer, Outcome
 from nokv.errors import AmbiguousTimestamp, Busy, Closed, Indeterminate, NotAllowed, ReadOnly, UsageError
-from nokv.mvcc.requests import StepKind, encode_answer
-from nokv.mvcc.steps import Answer, Outcome
 from tests.sim.cluster.transcript import transcribe
 
 EXPECTED = Path(__file__).parents[2] / "data" / "client" / "protocol.txt"

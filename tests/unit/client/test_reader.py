@@ -7,8 +7,8 @@ from nokv._ext.cluster.command import PackedPairs, pack_results, unpack_reads
 from nokv.client.backend import Scan
 from nokv.client.hold import Hold
 from nokv.client.txn.reads import Reader, Tail
+from nokv.cluster.keyspace import AREA_END, Keyspace, in_area
 from nokv.errors import Corruption, KeyLocked
-from nokv.keyspace import AREA_END, Keyspace, in_area
 from tests.unit.client.scripted_regions import ScriptedRegions
 from tests.unit.client.test_committer import lock_record
 from tests.unit.client.test_txn_parts import now, results, virtual

@@ -5,9 +5,9 @@ import asyncio
 import pytest
 
 from nokv._ext.cluster.command import PackedPairs, pack_results
+from nokv.cluster.mvcc.requests import StepKind, encode_answer
+from nokv.cluster.mvcc.steps import Answer, Outcome
 from nokv.errors import Conflict, Corruption, InvariantError
-from nokv.mvcc.requests import StepKind, encode_answer
-from nokv.mvcc.steps import Answer, Outcome
 from tests.unit.client.test_txn_parts import on_a_cluster
 
 

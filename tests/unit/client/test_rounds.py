@@ -12,9 +12,9 @@ import pytest
 
 from nokv._ext.cluster.command import pack_scan, unpack_results
 from nokv.client.backend import Scan
+from nokv.cluster.mvcc.locks import is_outcome
+from nokv.cluster.mvcc.requests import StepKind
 from nokv.errors import Conflict, Indeterminate
-from nokv.mvcc.locks import is_outcome
-from nokv.mvcc.requests import StepKind
 from tests.sim.cluster.stage import A, B, Tap, Z, play
 
 

@@ -11,8 +11,8 @@ from nokv.client.routing.deadlines import Deadlines
 from nokv.client.txn.readpoint import ReadPoint
 from nokv.client.txn.scans import FIRST_ROWS, FIRST_ROWS_MIN, ITERATOR_STEP_FIRST, STEP_MAX, AsyncClusterScan, Pages
 from nokv.client.txn.snapshot import AsyncClusterSnapshot, AsyncReads
+from nokv.cluster.keyspace import PLAIN, RESERVED, Catalog
 from nokv.errors import Closed, Forked, Unavailable, UsageError
-from nokv.keyspace import PLAIN, RESERVED, Catalog
 from tests.unit.client.test_txn_parts import virtual
 
 

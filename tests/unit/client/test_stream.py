@@ -15,10 +15,10 @@ from nokv.client import transport
 from nokv.client.routing.attempt import error_of
 from nokv.client.transport import Silent, StoreStream, StreamBroken
 from nokv.client.wait_clock import WaitClock
+from nokv.cluster.raftstore.request import ReadRequest, WatchRequest
+from nokv.cluster.raftstore.service import kv
+from nokv.cluster.raftstore.service.kv import KvService
 from nokv.errors import Busy
-from nokv.raftstore.request import ReadRequest, WatchRequest
-from nokv.raftstore.service import kv
-from nokv.raftstore.service.kv import KvService
 from nokv.rpc.cluster import ClusterId
 from nokv.rpc.server import open_server
 from nokv.rpc.transport import open_channel

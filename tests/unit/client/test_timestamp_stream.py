@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from nokv.client.routing.timestamp_stream import IDLE_S
-from nokv.coordinator.service import CoordinatorService
+from nokv.cluster.coordinator.service import CoordinatorService
 from nokv.errors import Unavailable
 from nokv.rpc.http2.status import RpcError, StatusCode
 from tests.sim.cluster.stage import A, play

@@ -10,10 +10,10 @@ import pytest
 import nokv
 from nokv.client import AsyncClusterClient
 from nokv.client.txn.oracle import Timestamps
-from nokv.coordinator.tso import TsoAllocator
+from nokv.cluster.coordinator.tso import TsoAllocator
+from nokv.cluster.keyspace import RESERVED
+from nokv.cluster.mvcc.requests import StepKind
 from nokv.errors import Closed, Conflict, DeadlineExceeded, Indeterminate, NotSupported, UsageError
-from nokv.keyspace import RESERVED
-from nokv.mvcc.requests import StepKind
 from nokv.pb import kv_pb2
 from nokv.rpc.errors import RegionErrorKind
 from tests.unit.client.fake_cluster import FakeCluster

@@ -16,9 +16,9 @@ from nokv.client.txn.locks import scan_locks
 from nokv.client.txn.oracle import AHEAD, FOR_LONG, IDS_MAX, IDS_MIN, IDS_S, TOGETHER_MAX, Holds, Oracle, Timestamps
 from nokv.client.txn.steps import LOCKS_MET_MAX, PASSING_MAX, UNLOCKING_MAX
 from nokv.client.txn.transaction import AsyncClusterTransaction
+from nokv.cluster.keyspace import Keyspace
 from nokv.env.contention import STALL_S, KeyQueues
 from nokv.errors import Conflict, DeadlineExceeded, InvariantError, NotTrusted, Unavailable
-from nokv.keyspace import Keyspace
 from tests.sim.cluster.transcript import transcribe
 from tests.sim.control.host import VirtualLoop
 
@@ -544,7 +544,7 @@ async def test_a_client_has_seen_the_timestamp_of_a_repeated_conditional_write(t
 async def test_locks_are_listed_over_several_answers(t):
     await t.lock(b"a", b"b", b"z")
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("nokv.raftstore.data.scans.ANSWER_BYTES_MAX", 1)
+        patch.setattr("nokv.cluster.raftstore.data.scans.ANSWER_BYTES_MAX", 1)
         assert [key for key, _ in await scan_locks(t.db.backend.sender, 9)] == [b"a", b"b", b"z"]
 
 

@@ -9,15 +9,15 @@ import pytest
 
 from nokv.client.txn import feed, ordering
 from nokv.client.txn.ordering import ChangeOrder
-from nokv.errors import Closed, EpochNotMatch, FellBehind, KeyLocked, NotSupported, UsageError
-from nokv.mvcc.changes import ChangePage, RawChange, decode_page, encode_page
-from nokv.mvcc.requests import (
+from nokv.cluster.mvcc.changes import ChangePage, RawChange, decode_page, encode_page
+from nokv.cluster.mvcc.requests import (
     StepKind,
 )
-from nokv.raftstore.data import commit_index
-from nokv.raftstore.kv import admission
-from nokv.raftstore.service import admin, reply_buffer
-from nokv.raftstore.watch import indexes, watchers
+from nokv.cluster.raftstore.data import commit_index
+from nokv.cluster.raftstore.kv import admission
+from nokv.cluster.raftstore.service import admin, reply_buffer
+from nokv.cluster.raftstore.watch import indexes, watchers
+from nokv.errors import Closed, EpochNotMatch, FellBehind, KeyLocked, NotSupported, UsageError
 from nokv.transfer import cluster as transfer
 from tests.sim.cluster.stage import A, B, Z, play
 from tests.support.steps import decoded_step

@@ -12,6 +12,7 @@ import pytest
 
 from nokv._ext.cluster.etcdrows import add_deletions
 from nokv._ext.cluster.etcdwire import nested, number
+from nokv.cluster.raft.types import Entry
 from nokv.env.files import OsFiles
 from nokv.errors import Corruption
 from nokv.etcd.core import watches as limits
@@ -23,7 +24,6 @@ from nokv.etcd.core.watches import Watches, WatchStream
 from nokv.etcd.member.directory import GROUP_ID, Directory, dump_directory, load_directory
 from nokv.etcd.member.requests import Reads
 from nokv.pb import etcd_pb2 as pb
-from nokv.raft.types import Entry
 from tests.support.knobs import knobs
 
 ALL = {"key": b"\0", "range_end": b"\0"}

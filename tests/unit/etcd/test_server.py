@@ -13,6 +13,7 @@ import grpc
 import pytest
 
 import nokv
+from nokv.cluster.metaroot.server import ServerPorts
 from nokv.errors import Locked, ModeError, NoKVError, PreconditionFailed
 from nokv.etcd.core.commands import encode
 from nokv.etcd.core.dump import Change, Dump
@@ -22,7 +23,6 @@ from nokv.etcd.member.peers import Introduction
 from nokv.etcd.server import EtcdConfig, EtcdServer
 from nokv.local.cluster import LocalCluster, free_ports
 from nokv.local.etcd import EtcdThread
-from nokv.metaroot.server import ServerPorts
 from nokv.pb import etcd_pb2 as pb
 from nokv.rpc.certificates import init_ca, issue
 from nokv.rpc.etcd import EtcdStub

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from nokv.control import FORMATS
-from nokv.control_clients.blocking import AdminClient
+from nokv.cluster.clients.blocking import AdminClient
+from nokv.cluster.control import FORMATS
 from nokv.errors import NotFound, PreconditionFailed, Unavailable, UsageError
 from nokv.local.cluster import LocalCluster, free_ports
 from nokv.local.first_start import first_start

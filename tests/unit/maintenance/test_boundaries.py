@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from nokv.cluster.metaroot import events
+from nokv.cluster.raftstore.operations.publisher import ON_REQUEST
 from nokv.maintenance.boundaries import unrecorded_boundaries
-from nokv.metaroot import events
-from nokv.raftstore.operations.publisher import ON_REQUEST
 from nokv.region import Boundary, Region
 
 LOWER, UPPER, WHOLE = Region(1, b"", b"m"), Region(2, b"m", b""), Region(1)

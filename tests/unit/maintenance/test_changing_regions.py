@@ -9,7 +9,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from nokv.control_clients.store import RegionStatus
+from nokv.cluster.clients.store import RegionStatus
 from nokv.errors import Busy, NotFound, Unavailable
 from nokv.maintenance.facts import CoordinatorFacts, Facts, StoreFacts, _follow_changes, _probe
 from nokv.maintenance.health import judge

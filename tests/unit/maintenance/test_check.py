@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import grpc
 import pytest
 
-from nokv.control_clients.store import RegionDigest
+from nokv.cluster.clients.store import RegionDigest
 from nokv.maintenance import check
 from nokv.maintenance.facts import Facts
 from nokv.pb import admin_pb2, admin_pb2_grpc

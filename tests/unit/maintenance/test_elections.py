@@ -7,12 +7,12 @@ from dataclasses import dataclass, field, replace
 
 import pytest
 
-from nokv.control_clients.store import RegionStatus
+from nokv.cluster.clients.store import RegionStatus
+from nokv.cluster.raftstore.plans.split import RegionSplit
 from nokv.errors import Indeterminate, PreconditionFailed, Unavailable
 from nokv.maintenance import leader, merge, move, split
 from nokv.maintenance.facts import Facts, StoreFacts
 from nokv.maintenance.leader import NoLeader, Waiter
-from nokv.raftstore.plans.split import RegionSplit
 from nokv.region import Peer, Region
 
 COORDINATORS = ["coordinator"]

@@ -10,9 +10,9 @@ from dataclasses import replace
 
 import pytest
 
-from nokv.control import CatchUpProgress, Reach
-from nokv.control_clients.store import Progress, RegionStatus
-from nokv.coordinator.disks import Disk
+from nokv.cluster.clients.store import Progress, RegionStatus
+from nokv.cluster.control import CatchUpProgress, Reach
+from nokv.cluster.coordinator.disks import Disk
 from nokv.maintenance import health, views
 from nokv.maintenance.facts import (
     CoordinatorFacts,

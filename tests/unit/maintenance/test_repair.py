@@ -2,15 +2,15 @@
 
 import pytest
 
-from nokv.coordinator.disks import Disk
-from nokv.coordinator.placement import Candidate, needed_move
-from nokv.coordinator.repairs import RepairRequest
-from nokv.coordinator.view import Route
+from nokv.cluster.coordinator.disks import Disk
+from nokv.cluster.coordinator.placement import Candidate, needed_move
+from nokv.cluster.coordinator.repairs import RepairRequest
+from nokv.cluster.coordinator.view import Route
 from nokv.maintenance.liveness import ClusterState
 from nokv.maintenance.repair import Goal, assess, default_replicas
 from nokv.pb.coordinator_pb2 import CoordinatorStatusResponse, StoreView
 from nokv.region import Region
-from tests.unit.coordinator.test_replicas import region_of
+from tests.unit.cluster.coordinator.test_replicas import region_of
 
 MB = 1_000_000
 SIZE = 100 * MB

@@ -6,7 +6,7 @@ from unittest import mock
 import pytest
 
 from nokv.cli.commands.cluster.execution import _text
-from nokv.control_clients.store import Progress
+from nokv.cluster.clients.store import Progress
 from nokv.maintenance import views
 from nokv.maintenance.unfinished import is_moving, move_row
 from nokv.pb.admin_pb2 import ExecutionStatusResponse

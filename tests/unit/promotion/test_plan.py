@@ -12,13 +12,13 @@ import pytest
 
 import nokv
 from nokv.cli.main import run
+from nokv.cluster.raftstore.data.views import promoted_families
 from nokv.compat import plyvel
 from nokv.engine.directory.mode import ModeRecord, write_mode
 from nokv.env.files import OsFiles
 from nokv.errors import NotFound, PreconditionFailed, UsageError
 from nokv.promotion.families import rename_family
 from nokv.promotion.plan import plan
-from nokv.raftstore.data.views import promoted_families
 
 
 @pytest.fixture

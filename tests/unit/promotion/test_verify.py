@@ -9,17 +9,17 @@ from types import SimpleNamespace
 import pytest
 
 import nokv
+from nokv.cluster.mvcc import walks
+from nokv.cluster.raftstore.data.checksum import Checksum
 from nokv.errors import Busy, DeadlineExceeded, EpochNotMatch
 from nokv.local.promote import verify
 from nokv.local.promote.verify import Reading, difference
 from nokv.maintenance.leader import Waiter
-from nokv.mvcc import walks
 from nokv.promotion import oversize
 from nokv.promotion.init import init
 from nokv.promotion.original import keep_original, open_original
 from nokv.promotion.plan import plan
 from nokv.promotion.rollback import rollback
-from nokv.raftstore.data.checksum import Checksum
 from nokv.transfer.digest import ContentDigest
 
 ALL, FEWER, CHANGED = Checksum(1, 10, 100), Checksum(2, 9, 90), Checksum(3, 10, 100)

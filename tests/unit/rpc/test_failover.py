@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from nokv.control_clients.blocking import first_answer
+from nokv.cluster.clients.blocking import first_answer
 from nokv.errors import NotLeader, Unavailable
 from nokv.rpc.callers import Failover, NoAnswer
 from tests.sim.control.host import VirtualLoop

@@ -15,13 +15,13 @@ import grpc
 import pytest
 
 from nokv.client.routing.coordinators import Coordinators
-from nokv.control import StoreReport
-from nokv.control_clients.coordinator import CoordinatorClient
-from nokv.coordinator.server import CoordinatorConfig, CoordinatorServer
+from nokv.cluster.clients.coordinator import CoordinatorClient
+from nokv.cluster.control import StoreReport
+from nokv.cluster.coordinator.server import CoordinatorConfig, CoordinatorServer
+from nokv.cluster.metaroot.client import RootClient
+from nokv.cluster.metaroot.events import StoreJoined
+from nokv.cluster.metaroot.server import RootConfig, RootServer, ServerPorts
 from nokv.errors import Indeterminate, NotFound, NotTrusted, PreconditionFailed, Unavailable, UsageError
-from nokv.metaroot.client import RootClient
-from nokv.metaroot.events import StoreJoined
-from nokv.metaroot.server import RootConfig, RootServer, ServerPorts
 from nokv.pb import root_pb2, root_pb2_grpc
 from nokv.region import Store
 from nokv.rpc.blocking import open_blocking_channel

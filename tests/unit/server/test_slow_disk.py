@@ -20,15 +20,15 @@ import pytest
 
 import nokv
 from nokv._ext.sst.residency import NotInMemory
+from nokv.cluster.mvcc.counting import present_version
+from nokv.cluster.mvcc.requests import StepKind
+from nokv.cluster.mvcc.steps import Outcome
+from nokv.cluster.raftstore.kv.checked_reads import CheckedReads
+from nokv.cluster.raftstore.replica import reads
 from nokv.etcd.core.commands import Op, arguments
 from nokv.etcd.member.applier import Applier
 from nokv.etcd.server import EtcdConfig, EtcdServer
-from nokv.mvcc.counting import present_version
-from nokv.mvcc.requests import StepKind
-from nokv.mvcc.steps import Outcome
 from nokv.pb import etcd_pb2 as pb
-from nokv.raftstore.kv.checked_reads import CheckedReads
-from nokv.raftstore.replica import reads
 from nokv.redis.core.settings import Settings
 from nokv.redis.server import database
 from nokv.redis.server.database import DirectoryDatabase
@@ -38,8 +38,8 @@ from nokv.server import cold_reads
 from tests.support.etcd_peer import connected
 from tests.support.knobs import knobs
 from tests.support.waiting import async_until
+from tests.unit.cluster.raftstore import test_node, test_queue
 from tests.unit.etcd import test_core
-from tests.unit.raftstore import test_node, test_queue
 from tests.unit.redis.wire import Wire
 
 LARGE = Random(1).randbytes(100_000)  # it goes to a value file

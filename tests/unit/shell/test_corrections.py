@@ -20,8 +20,8 @@ from nokv.cli.commands.data import edit, keys
 from nokv.cli.editable import from_editable, to_editable
 from nokv.cli.host import PROMPT_VARIABLE
 from nokv.cli.neighbours import Neighbours
+from nokv.cluster.keytext import parse_typed
 from nokv.errors import PreconditionFailed, Unavailable, UsageError
-from nokv.keytext import parse_typed
 from tests.e2e.helpers.commands import call, ok
 from tests.unit.shell.test_families import AT, NUMBER, prompt, script
 from tests.unit.shell.test_session import stored

@@ -22,8 +22,8 @@ from nokv.cli.selection import Selection
 from nokv.cli.shapes import value_shape
 from nokv.cli.tree import context_of, every_command
 from nokv.cli.words import on_screen
+from nokv.cluster.keytext import format_key, is_text, owner_of, typed_text
 from nokv.errors import NoKVError, UsageError
-from nokv.keytext import format_key, is_text, owner_of, typed_text
 from nokv.literal import quote_text
 from nokv_shell.grammar import takes_bytes
 from tests.e2e.helpers.commands import call

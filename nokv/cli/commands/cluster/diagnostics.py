@@ -337,7 +337,7 @@ def _emit(kind: str, report: _Report, output: str, human: Callable[[_Report], st
 def _with_family(row: object) -> object:
     """Return a row whose raw key is split into the name of a family and the key that a program uses."""
     from nokv.cli.family_names import current_family_names
-    from nokv.keyspace import PLAIN, PREFIX_BYTES, RESERVED, in_area
+    from nokv.cluster.keyspace import PLAIN, PREFIX_BYTES, RESERVED, in_area
 
     if not isinstance(row, dict) or "key" not in row:
         return row

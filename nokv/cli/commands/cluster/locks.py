@@ -35,7 +35,7 @@ def locks(coordinators: list[str], limit: int, output: str) -> None:
 async def _find(coordinators: list[str], limit: int) -> list[dict[str, Any]]:
     from nokv.client.aio import AsyncClusterClient
     from nokv.client.txn.locks import scan_locks
-    from nokv.timestamps import physical_ms
+    from nokv.cluster.timestamps import physical_ms
 
     async with AsyncClusterClient(coordinators, tls_dir=current_tls_dir()) as db:
         locked = await scan_locks(db.backend.sender, limit)

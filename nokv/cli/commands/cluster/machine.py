@@ -193,7 +193,7 @@ class _RootPlan(NamedTuple):
 
 def _root_plan(machine: LocalCluster) -> _RootPlan | None:
     """Return the plan for recovering the meta-root, or None if it needs no recovery."""
-    from nokv.control_clients.blocking import RootAdmin
+    from nokv.cluster.clients.blocking import RootAdmin
     from nokv.local.changes import root_answers
     from nokv.maintenance.lost_truth import plan_from_directory
 
@@ -214,7 +214,7 @@ def _root_plan(machine: LocalCluster) -> _RootPlan | None:
 
 
 def _recover_root(machine: LocalCluster) -> None:
-    from nokv.metaroot import recovery
+    from nokv.cluster.metaroot import recovery
 
     (own,) = machine.role("meta-root")
     note(f"recovering {own.name}")

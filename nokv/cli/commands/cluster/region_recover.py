@@ -6,7 +6,7 @@ and carries it out.
 
 If no copy of some keys is left, their range can only be recreated empty. The command then prints the commands that fill
 exactly this range from a backup. The bounds of a region are raw keys, in which each family is a range under a prefix
-with its id (`nokv.keyspace`), so the second half of this module translates them into families and their keys.
+with its id (`nokv.cluster.keyspace`), so the second half of this module translates them into families and their keys.
 """
 
 from __future__ import annotations
@@ -23,9 +23,7 @@ from nokv.cli.output import bound, emit, note, output_option, quoted, time_text
 from nokv.cli.paths import complete_connections
 from nokv.cli.progress import seconds_text
 from nokv.cli.target import POSITIVE, coordinators_of, current_tls, current_tls_dir, db_option, tls_option
-from nokv.errors import PreconditionFailed, UsageError
-from nokv.hints import Hint, Needs, Target
-from nokv.keyspace import (
+from nokv.cluster.keyspace import (
     AREA_END,
     AREA_START,
     CATALOG_KEY,
@@ -38,13 +36,15 @@ from nokv.keyspace import (
     intersection,
     outside_area,
 )
-from nokv.keytext import format_key
+from nokv.cluster.keytext import format_key
+from nokv.cluster.timestamps import physical_ms
+from nokv.errors import PreconditionFailed, UsageError
+from nokv.hints import Hint, Needs, Target
 from nokv.region import Region
-from nokv.timestamps import physical_ms
 
 if TYPE_CHECKING:
+    from nokv.cluster.raftstore.offline.recover import RegionLeft
     from nokv.maintenance.recovery import Recovery, RecoveryPlan
-    from nokv.raftstore.offline.recover import RegionLeft
 
 __all__ = ["confirmation", "recover"]
 
@@ -103,12 +103,12 @@ def recover(
     A store that was catching up still has its outdated data, and the plan says how old that is. A region of which no
     copy is left is named, and is recreated only with --recreate-empty.
     """
+    from nokv.cluster.raftstore.meta.localmeta import LocalMeta
     from nokv.engine.directory.contents import require_directory
     from nokv.engine.directory.mode import read_mode
     from nokv.env.files import OsFiles
     from nokv.maintenance.liveness import with_probe
     from nokv.maintenance.recovery import Recovery
-    from nokv.raftstore.meta.localmeta import LocalMeta
 
     # 1. Open the store's directory, and find its coordinators.
     if every_region and region_ids:

@@ -204,7 +204,7 @@ def verify(addresses: list[str], workdir: str | None, output: str) -> None:
     The exit code is 0 only if they are equal. If the start of the log has been truncated, the command reports that it
     cannot be replayed.
     """
-    from nokv.metaroot.audit import verify as verify_state
+    from nokv.cluster.metaroot.audit import verify as verify_state
 
     truth = _truth(addresses, workdir)
     state, records = truth.state, truth.records
@@ -248,8 +248,8 @@ def audit(addresses: list[str], workdir: str | None, output: str) -> None:
     They are primacy, inheritance, silence and finality, and the output explains each. The exit code is 0 only if all
     four hold.
     """
-    from nokv.metaroot.audit import GUARANTEES
-    from nokv.metaroot.audit import audit as audit_records
+    from nokv.cluster.metaroot.audit import GUARANTEES
+    from nokv.cluster.metaroot.audit import audit as audit_records
 
     truth = _truth(addresses, workdir)
     report = audit_records(truth.records)
@@ -311,8 +311,8 @@ def transitions(addresses: list[str], output: str) -> None:
 
     An id is derived from the change itself, so a repeated request has the same id.
     """
-    from nokv.metaroot.changes import transitions as list_transitions
-    from nokv.metaroot.wire import state_from_pb
+    from nokv.cluster.metaroot.changes import transitions as list_transitions
+    from nokv.cluster.metaroot.wire import state_from_pb
 
     state = state_from_pb(root_state(addresses, current_tls()))
     rows: list[dict[str, Any]] = [

@@ -9,8 +9,8 @@ import click
 from nokv.cli.output import bound, emit, note, output_option, table
 from nokv.cli.selection import locate
 from nokv.cli.target import Target, current_processes, current_tls, target_options
+from nokv.cluster.keyspace import intersection, own_ranges
 from nokv.errors import RetryError, Unavailable
-from nokv.keyspace import intersection, own_ranges
 
 if TYPE_CHECKING:
     from nokv.maintenance.reports import PeerRow, RegionRow, Regions

@@ -14,7 +14,7 @@ from nokv.cli.main import LazyGroup
 from nokv.cli.options import wait_option
 from nokv.cli.output import emit, note, output_option, raw_key_text, table
 from nokv.cli.target import cluster_options, current_tls, current_tls_dir, load_cluster
-from nokv.control import FORMAT_V5, FORMATS
+from nokv.cluster.control import FORMAT_V5, FORMATS
 from nokv.hints import Hint, Target
 
 if TYPE_CHECKING:

@@ -28,8 +28,8 @@ from nokv.cli.target import (
     open_target,
     target_options,
 )
+from nokv.cluster.timestamps import physical_ms
 from nokv.errors import Corruption, NotFound, PreconditionFailed, UsageError
-from nokv.timestamps import physical_ms
 
 if TYPE_CHECKING:
     from nokv.backup.listing import Backup

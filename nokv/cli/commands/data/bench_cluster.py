@@ -4,7 +4,7 @@ The timers of the client and of the stores are combined into one breakdown of an
 
     client         before the request is handed to the stream, and after the response has arrived
     wire           the remainder: sockets, HTTP/2, and waiting for the event loops at both ends
-    the others     on the leader's store, as defined in nokv/raftstore/service/stages.py
+    the others     on the leader's store, as defined in nokv/cluster/raftstore/service/stages.py
 
 The stages add up to the latency that the caller saw. In each stage, either a thread is computing or the operation is
 waiting for a disk, another process or the event loop.
@@ -23,7 +23,7 @@ from nokv.cli.output import emit, note, table
 from nokv.cli.target import current_tls, current_tls_dir
 from nokv.client.aio import AsyncClusterClient
 from nokv.client.load import ClientTimer, ClusterLoad
-from nokv.control_clients.blocking import AdminClient, ask_coordinators
+from nokv.cluster.clients.blocking import AdminClient, ask_coordinators
 from nokv.errors import NoKVError, NotSupported, Unavailable
 
 if TYPE_CHECKING:

@@ -21,8 +21,8 @@ from nokv.cli.paths import TargetPath
 from nokv.cli.progress import ProgressLine
 from nokv.cli.selection import Selection, common_prefix, every_family
 from nokv.cli.target import POSITIVE, current_tls_dir, given_tls_dir, tls_option
+from nokv.cluster.keyspace import PLAIN_NAME
 from nokv.errors import NotSupported, PreconditionFailed, Unavailable, UsageError
-from nokv.keyspace import PLAIN_NAME
 
 if TYPE_CHECKING:
     from nokv.backup.copy import Changes

@@ -36,8 +36,8 @@ from nokv.cli.output import counted, emit, emit_rows, note, note_more, output_op
 from nokv.cli.selection import COUNTED_MAX, Selection, common_prefix, is_pattern, select
 from nokv.cli.target import Target, parse_duration_ms, target_options, timeout_option
 from nokv.cli.words import readable
+from nokv.cluster.keytext import is_text, owner_of
 from nokv.errors import Corruption, NotFound, UsageError
-from nokv.keytext import is_text, owner_of
 
 __all__ = ["compact", "count", "delete", "exists", "expire", "get", "keys", "put", "scan", "ttl"]
 

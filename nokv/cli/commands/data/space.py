@@ -16,8 +16,8 @@ from nokv.cli.progress import ProgressLine
 from nokv.cli.selection import Selection, common_prefix, every_family, families_of, select
 from nokv.cli.target import Target, target_options, timeout_option
 from nokv.cli.usage import FamilyUsage, estimate, refine, scan_usage
+from nokv.cluster.keytext import typed_text
 from nokv.errors import NotSupported
-from nokv.keytext import typed_text
 
 __all__ = ["du", "families"]
 

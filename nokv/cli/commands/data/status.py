@@ -105,7 +105,7 @@ def cluster_view(target: Target) -> ClusterStatus:
 
 def _of_coordinator(target: Target) -> dict[str, object]:
     """Return the JSON fields that describe the first coordinator that answers."""
-    from nokv.control_clients.blocking import ask_coordinators
+    from nokv.cluster.clients.blocking import ask_coordinators
 
     try:
         address, answer = ask_coordinators(target.coordinators, lambda one: (one.address, one.status()), current_tls())

@@ -121,7 +121,7 @@ class _Cluster:
 
         Return None if the store does not answer, has just started, or runs release 0.1.0.
         """
-        from nokv.control_clients.blocking import AdminClient
+        from nokv.cluster.clients.blocking import AdminClient
         from nokv.dashboard.samples import percentile
 
         then, old = self._counters.pop(store["id"], (0.0, None))

@@ -69,9 +69,9 @@ def dump(workdir: str | None, directory: str | None, payload: bool, counts: bool
     A log that is being written is read up to its current end. For a damaged log, print what is readable in each segment
     and where the damage is, and exit with code 6.
     """
+    from nokv.cluster.multiraft.inspect import describe_record
     from nokv.engine.tools.inspect import count_records, log_records
     from nokv.env.files import OsFiles
-    from nokv.multiraft.inspect import describe_record
 
     if (workdir is None) == (directory is None):
         raise UsageError("name exactly one directory", hint="give DIR, or --db DIR")

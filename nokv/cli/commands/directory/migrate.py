@@ -215,7 +215,7 @@ def init(
 
 def recorded_coordinators(workdir: str | None) -> str:
     """Return the coordinators that a store's directory records, or a placeholder, for a command in a hint."""
-    from nokv.raftstore.meta.localmeta import LocalMeta
+    from nokv.cluster.raftstore.meta.localmeta import LocalMeta
     from nokv.transfer.directory import open_directory
 
     if workdir is not None:
@@ -345,7 +345,7 @@ def expand(
 
     def resolve(store_id: int) -> str:
         """Ask the coordinators for the address of a target that was given without one."""
-        from nokv.control_clients.blocking import ask_coordinators
+        from nokv.cluster.clients.blocking import ask_coordinators
 
         return ask_coordinators(coordinators, lambda coordinator: coordinator.store_address(store_id), current_tls())
 

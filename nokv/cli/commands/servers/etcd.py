@@ -269,9 +269,9 @@ def _uses_urls(settings: Settings, flags: dict[str, str], *, by_id: bool, workdi
 
 
 async def _serve(config: EtcdConfig, daemon: DaemonOptions, peer_tls: Tls | None) -> None:
+    from nokv.cluster.metaroot.server import ServerPorts
     from nokv.etcd.front.site import PROBES
     from nokv.etcd.server import EtcdServer
-    from nokv.metaroot.server import ServerPorts
     from nokv.server.daemon import run_daemon
     from nokv.server.vitals import vitals
 

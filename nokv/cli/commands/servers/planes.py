@@ -48,10 +48,10 @@ from nokv.server.options import DaemonOptions, tls_of
 from nokv.server.partition import LOCAL_VARIABLE
 
 if TYPE_CHECKING:
-    from nokv.coordinator.server import CoordinatorConfig
+    from nokv.cluster.coordinator.server import CoordinatorConfig
+    from nokv.cluster.metaroot.server import RootConfig
+    from nokv.cluster.raftstore.node import StoreConfig
     from nokv.local.topology import Topology
-    from nokv.metaroot.server import RootConfig
-    from nokv.raftstore.node import StoreConfig
     from nokv.region import Region
 
 __all__ = ["coordinator", "meta_root", "serve"]
@@ -170,7 +170,7 @@ def meta_root(
     settle: Settle,
 ) -> None:
     """Run one member of the meta-root, the Raft group of 1, 3 or 5 members that stores the cluster metadata."""
-    from nokv.metaroot.server import RootConfig
+    from nokv.cluster.metaroot.server import RootConfig
 
     # 1. The topology file supplies what the flags leave out.
     members = parse_peers(peers, "--peer")
@@ -210,15 +210,15 @@ def meta_root(
 
 def _has_been_member(workdir: str) -> bool:
     """Return True if the directory records that it was a member of a meta-root in an earlier run."""
+    from nokv.cluster.multiraft.membership.directory import read_member
     from nokv.env.files import OsFiles
-    from nokv.multiraft.membership.directory import read_member
 
     record = read_member(workdir, OsFiles())
     return record is not None and bool(record.peer_id)
 
 
 async def _run_meta_root(config: RootConfig, ready: str, daemon: DaemonOptions, cluster_id: str) -> None:
-    from nokv.metaroot.server import RootServer, ServerPorts
+    from nokv.cluster.metaroot.server import RootServer, ServerPorts
 
     server = RootServer(config, ports=ServerPorts.over(daemon.tls, daemon.limits, cluster_id))
     await run_daemon(server, lambda: ready, daemon, server.waits_for, server.refused)
@@ -338,7 +338,7 @@ def coordinator(
     """
     if click.get_current_context().invoked_subcommand is not None:
         return
-    from nokv.coordinator.server import CoordinatorConfig
+    from nokv.cluster.coordinator.server import CoordinatorConfig
 
     # 1. The topology file supplies what the flags leave out.
     roots = parse_peers(root_peers, "--root-peer")
@@ -413,7 +413,7 @@ def _instead_of_wildcard(addr: str | None, listed: str) -> str | None:
 async def _run_coordinator(config: CoordinatorConfig, daemon: DaemonOptions, cluster_id: str) -> None:
     from nokv.cli.commands.servers.readiness import coordinator_readiness
     from nokv.cli.commands.servers.upgrading import UpgradingCoordinator
-    from nokv.metaroot.server import ServerPorts
+    from nokv.cluster.metaroot.server import ServerPorts
 
     server = UpgradingCoordinator(config, ports=ServerPorts.over(daemon.tls, daemon.limits, cluster_id))
     pages = {"/readyz": partial(coordinator_readiness, server, daemon.tls)}
@@ -553,8 +553,8 @@ def serve(
     settle: Settle,
 ) -> None:
     """Run a store, which holds replicas of regions. It serves a promoted directory, or starts empty."""
-    from nokv.raftstore.node import StoreConfig
-    from nokv.raftstore.options import StoreOptions
+    from nokv.cluster.raftstore.node import StoreConfig
+    from nokv.cluster.raftstore.options import StoreOptions
 
     # 1. The topology file supplies what the flags leave out.
     coordinator_addrs = coordinators_of(coordinators)
@@ -645,11 +645,11 @@ def _limits_for_tests(store_names: Collection[str]) -> dict[str, int]:
 
 async def _run_store(config: StoreConfig, daemon: DaemonOptions, cluster_id: str) -> None:
     from nokv.client.unlocking import Unlocker
-    from nokv.control_clients.coordinator import CoordinatorClient
+    from nokv.cluster.clients.coordinator import CoordinatorClient
+    from nokv.cluster.raftstore.control.stalls import report_stall, reporter_command
+    from nokv.cluster.raftstore.node import StoreNode, StorePorts
     from nokv.env.processor import BusyClock
     from nokv.promotion.seed import remove_seed
-    from nokv.raftstore.control.stalls import report_stall, reporter_command
-    from nokv.raftstore.node import StoreNode, StorePorts
     from nokv.rpc.callers import dial_with
     from nokv.rpc.client import with_cluster
     from nokv.rpc.cluster import ClusterId

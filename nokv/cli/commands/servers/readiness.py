@@ -14,7 +14,7 @@ from nokv.region import StoreState
 
 if TYPE_CHECKING:
     from nokv.cli.commands.servers.upgrading import UpgradingCoordinator
-    from nokv.control import Reach
+    from nokv.cluster.control import Reach
     from nokv.rpc.tls import Tls
     from nokv.server.metrics import Page
 

@@ -10,11 +10,11 @@ import asyncio
 import logging
 from contextlib import suppress
 
-from nokv.control import FORMAT_V3
-from nokv.coordinator.node import Freshness
-from nokv.coordinator.server import CoordinatorConfig, CoordinatorServer
+from nokv.cluster.control import FORMAT_V3
+from nokv.cluster.coordinator.node import Freshness
+from nokv.cluster.coordinator.server import CoordinatorConfig, CoordinatorServer
+from nokv.cluster.metaroot.server import ServerPorts
 from nokv.errors import MemberRefused, NoKVError
-from nokv.metaroot.server import ServerPorts
 
 __all__ = ["UpgradingCoordinator"]
 

@@ -1,0 +1,255 @@
+"""Offline recovery of the rooted log after a majority of the meta-roots has lost its data. An operator starts it.
+
+- `recover` makes one surviving directory the only member. Its whole log counts, including uncommitted entries.
+- `rebuild` needs no surviving directory. It takes the regions from the stores, and keeps the cluster id.
+
+Events that only the lost members had are gone. The fences therefore jump above any value that those events could have
+allowed, and the coordinators' open era ends (`TruthRecovered`). A *fence* is the bound below which a coordinator may
+hand out ids or timestamps, and an *era* is the tenure of one coordinator as the lease holder.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+
+from nokv.cluster.metaroot.checkpoints import CheckpointFiles
+from nokv.cluster.metaroot.directory import INITIAL_INDEX, INITIAL_TERM, ROOT_GROUP_ID, advance, restore
+from nokv.cluster.metaroot.events import (
+    ClusterNamed,
+    RegionBootstrapped,
+    RootEvent,
+    RootJoined,
+    RootLeft,
+    RootPeer,
+    StoreJoined,
+    StoreStarted,
+    TruthRecovered,
+)
+from nokv.cluster.metaroot.machine import RootMachine
+from nokv.cluster.metaroot.wire import RootBatch, encode_batch, encode_checkpoint
+from nokv.cluster.multiraft.membership.decide import next_peer_id
+from nokv.cluster.multiraft.membership.directory import MemberRecord, read_member, write_member
+from nokv.cluster.multiraft.raftlog import RaftLog
+from nokv.cluster.raft.types import ConfState
+from nokv.cluster.timestamps import compose
+from nokv.engine.directory.mode import CLUSTER, STANDALONE, ModeRecord, read_mode, write_mode
+from nokv.env.ports import Files
+from nokv.errors import Locked, PreconditionFailed
+from nokv.region import Region, RegionState, Store
+
+__all__ = ["StoreReport", "Survey", "rebuild", "recover", "survey"]
+
+IDS_AHEAD = 1 << 20
+"""How far a recovery raises the fence of the ids."""
+TIMESTAMPS_AHEAD = compose(60_000)
+"""One minute. A coordinator with a correct clock never issues timestamps further ahead than this."""
+EVENTS_PER_ENTRY = 8
+"""The largest events are regions with 64 KiB bounds, and an entry is limited to 1 MiB."""
+AUTHOR = "nokv root recover"
+
+
+# -- what the stores know ---------------------------------------------------------------------------------------------
+@dataclass(frozen=True, slots=True)
+class StoreReport:
+    """One store's report about itself. `incarnation` is 0 if it has never registered a start."""
+
+    store: Store
+    regions: tuple[Region, ...]
+    cluster_id: str = ""
+    incarnation: int = 0
+    token: str = ""
+    newest_timestamp: int = 0
+    format_v4: bool = False
+    format_v5: bool = False
+
+
+@dataclass(slots=True)
+class Survey:
+    """The newest descriptors of the regions that the stores report, and the inconsistencies among them."""
+
+    regions: list[Region] = field(default_factory=list)
+    passed_over: list[str] = field(default_factory=list)  # a line for each region that a newer one overlaps
+    holes: list[tuple[bytes, bytes]] = field(default_factory=list)  # the key ranges that no region covers
+    silent_stores: list[int] = field(default_factory=list)  # the stores that have a replica, but no report
+
+
+def survey(reports: Sequence[StoreReport]) -> Survey:
+    """Combine the reports of the stores into one set of regions.
+
+    Between two descriptors of a region, the newer epoch wins. Between two overlapping regions, the one whose range
+    changed last wins.
+    """
+    # Take the newest descriptor of each region.
+    newest: dict[int, Region] = {}
+    reported = [region for report in reports for region in report.regions]
+    for region in sorted(reported, key=lambda region: (region.epoch.version, region.epoch.conf_version), reverse=True):
+        newest.setdefault(region.region_id, region)
+
+    # Keep each live region, unless one with a newer range overlaps it.
+    result = Survey()
+    for region in sorted(newest.values(), key=lambda region: (-region.epoch.version, region.region_id)):
+        if region.state is RegionState.TOMBSTONE or not region.peers:
+            continue
+        overlapping = [other for other in result.regions if region.overlaps(other)]
+        if overlapping:
+            result.passed_over.append(
+                f"region {region.region_id}: region {overlapping[0].region_id} has taken its range"
+            )
+        else:
+            result.regions.append(region)
+    result.regions.sort(key=lambda region: region.start_key)
+
+    # Find the key ranges that no region covers.
+    end = b""
+    for region in result.regions:
+        if region.start_key != end:
+            result.holes.append((end, region.start_key))
+        end = region.end_key
+    if not result.regions or end:
+        result.holes.append((end, b""))
+    known_stores = {report.store.store_id for report in reports}
+    result.silent_stores = sorted({peer.store_id for region in result.regions for peer in region.peers} - known_stores)
+    return result
+
+
+# -- recovery ----------------------------------------------------------------------------------------------------------
+@contextmanager
+def _opened(workdir: str, files: Files) -> Iterator[RaftLog]:
+    import nokv
+
+    try:
+        db = nokv.open(workdir, mode="cluster", files=files, wal_retainers=("raft",))
+    except Locked:
+        raise Locked(f"{workdir}: its meta-root is running", hint="stop it first") from None
+    try:
+        yield RaftLog.open(db._wal)
+    finally:
+        db.close()
+
+
+def recover(workdir: str, files: Files, *, address: str = "", directory: str, time_ms: int) -> RootMachine:
+    """Make the stopped meta-root in `workdir` the only member. `directory` is a new random id. Safe to repeat."""
+    record = read_mode(workdir, files)
+    if record.role != "meta-root":
+        raise PreconditionFailed(f"{workdir} does not belong to a meta-root")
+    node_id = record.store_id
+    with _opened(workdir, files) as raftlog:
+        # 1. Apply the whole log. Its last entries may have been committed by the lost members.
+        machine = RootMachine()
+        checkpoints = CheckpointFiles(f"{workdir}/root", files)
+        restored = restore(workdir, checkpoints, raftlog, machine)
+        group = restored.group
+        last = group.last_index()
+        advance(group, machine, restored.membership, last)
+        term = max(group.hard_state.term, group.term(last)) + 1
+
+        # 2. Continue under a new peer id, without the other members, and above the old fences.
+        state = machine.state
+        member = read_member(workdir, files)
+        known = state.roots.get(node_id)
+        peer_id = next_peer_id(max(member.peer_id if member else node_id, known.peer_id if known else node_id))
+        address = address or (known.address if known is not None else "")
+        if not address:
+            raise PreconditionFailed("the log does not say where this meta-root listens", hint="--addr HOST:PORT")
+        events: list[RootEvent] = [] if state.cluster_id else [ClusterNamed(directory)]
+        events.append(RootJoined(RootPeer(node_id, peer_id, address, directory)))
+        events += [RootLeft(other) for other, root in sorted(state.roots.items()) if other != node_id and root.address]
+        events.append(_fences(state.id_fence, state.tso_fence, time_ms))
+        _start_new_log(
+            workdir, files, raftlog, machine, events, MemberRecord(directory, peer_id), term, last + 1, time_ms
+        )
+        return machine
+
+
+def rebuild(
+    workdir: str,
+    files: Files,
+    reports: Sequence[StoreReport],
+    *,
+    node_id: int,
+    address: str,
+    cluster_id: str,
+    directory: str,
+    time_ms: int,
+) -> RootMachine:
+    """Create a new rooted log in the empty `workdir`, with the existing cluster's id, stores and regions."""
+    # 1. Check the reports, and claim the directory.
+    surveyed = survey(reports)
+    if surveyed.silent_stores:
+        raise PreconditionFailed(f"stores {surveyed.silent_stores} hold replicas too: name them, even if they are down")
+    files.makedirs(workdir)
+    if read_mode(workdir, files).mode != STANDALONE or files.listdir(workdir):
+        raise PreconditionFailed(f"{workdir} is not empty")
+    write_mode(workdir, ModeRecord(CLUSTER, store_id=node_id, role="meta-root"), files)
+
+    # 2. Describe the cluster in events. The only meta-root is a founder, so its peer id is its node id.
+    events: list[RootEvent] = [
+        ClusterNamed(
+            cluster_id,
+            format_v3=True,
+            format_v4=any(report.format_v4 for report in reports),
+            format_v5=any(report.format_v5 for report in reports),
+        ),
+        RootJoined(RootPeer(node_id, node_id, address, directory)),
+    ]
+    for report in reports:
+        store = report.store
+        events.append(StoreJoined(store))
+        if report.incarnation:
+            events.append(StoreStarted(store.store_id, report.incarnation, report.token, store.address))
+    events += [RegionBootstrapped(region) for region in surveyed.regions]
+
+    # 3. Raise the fences above every id and timestamp that the stores know, and write the log.
+    with _opened(workdir, files) as raftlog:
+        machine = RootMachine()
+        ids = [report.store.store_id for report in reports] + [region.region_id for region in surveyed.regions]
+        ids += [peer.peer_id for region in surveyed.regions for peer in region.peers]
+        newest = max((report.newest_timestamp for report in reports), default=0)
+        events.append(_fences(max(ids, default=0), newest, time_ms))
+        member = MemberRecord(directory, node_id)
+        _start_new_log(workdir, files, raftlog, machine, events, member, INITIAL_TERM, INITIAL_INDEX + 1, time_ms)
+        return machine
+
+
+def _fences(id_fence: int, tso_fence: int, time_ms: int) -> TruthRecovered:
+    """Return the event that raises both fences above anything that the lost events could have allowed."""
+    return TruthRecovered(id_fence + IDS_AHEAD, max(tso_fence, compose(time_ms)) + TIMESTAMPS_AHEAD)
+
+
+def _start_new_log(
+    workdir: str,
+    files: Files,
+    raftlog: RaftLog,
+    machine: RootMachine,
+    events: Sequence[RootEvent],
+    member: MemberRecord,
+    term: int,
+    index: int,
+    time_ms: int,
+) -> None:
+    """Apply `events` as the last entries of the old log, write a checkpoint, and start a new log after it.
+
+    The first of these entries gets `term` and `index`. `member` is the only voter of the new log.
+    """
+    for start in range(0, len(events), EVENTS_PER_ENTRY):
+        part = list(events[start : start + EVENTS_PER_ENTRY])
+        # No caller waits for these entries, so their proposer and request id have no meaning.
+        batch = RootBatch(proposer=1, request_id=start, events=part, time_ms=time_ms, author=AUTHOR)
+        outcome = machine.apply_entry(term, index, encode_batch(batch))
+        if outcome is not None and outcome.error is not None:
+            raise outcome.error
+        index += 1
+
+    membership = ConfState(voters=(member.peer_id,))
+    checkpoint = machine.checkpoint()
+    checkpoint.membership = membership
+    # The checkpoint counts as an installed snapshot, so `recover` can be repeated after a crash at any later step.
+    CheckpointFiles(f"{workdir}/root", files).write(checkpoint.index, encode_checkpoint(checkpoint), installed=True)
+    group = raftlog.group(ROOT_GROUP_ID)
+    if raftlog.has_group(ROOT_GROUP_ID):
+        group.recover_applied(checkpoint.index, checkpoint.term, membership, from_snapshot=True)
+    else:
+        group.initialise(checkpoint.index, checkpoint.term, membership)
+    write_member(workdir, member, files)
