@@ -290,7 +290,7 @@ def backup() -> None:
 # -- the Redis server -------------------------------------------------------------------------------------------------
 def serve_redis(use: Callable[[Any], None]) -> None:
     """Run the server on this thread, and a client on another. Both count, so the client is a minimal one."""
-    from tests.unit.redis.wire import Wire
+    from tests.unit.gateways.redis.wire import Wire
 
     def connect() -> Wire:
         while not has_ended.wait(0.1):

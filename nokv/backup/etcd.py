@@ -16,8 +16,8 @@ from nokv.engine.directory.mode import MODE_FILE
 from nokv.engine.manifest.log import CURRENT
 from nokv.engine.tools.destroy import is_ours
 from nokv.errors import Busy, Corruption
-from nokv.etcd.core.dump import Change, Dump
-from nokv.etcd.member.directory import dump_directory, load_directory
+from nokv.gateways.etcd.core.dump import Change, Dump
+from nokv.gateways.etcd.member.directory import dump_directory, load_directory
 
 __all__ = ["bump", "import_member"]
 

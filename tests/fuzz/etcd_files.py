@@ -6,10 +6,10 @@ import io
 from typing import Any
 
 from nokv.errors import UsageError
-from nokv.etcd.core.auth import Accounts, Permission, User
-from nokv.etcd.core.dump import Change, Dump
-from nokv.etcd.files.bbolt import Database, write_database
-from nokv.etcd.files.snapshot import read_snapshot, write_snapshot
+from nokv.gateways.etcd.core.auth import Accounts, Permission, User
+from nokv.gateways.etcd.core.dump import Change, Dump
+from nokv.gateways.etcd.files.bbolt import Database, write_database
+from nokv.gateways.etcd.files.snapshot import read_snapshot, write_snapshot
 from nokv.rpc.etcd import METHODS
 from nokv.rpc.http2.status import RpcError
 from tests.fuzz.target import Target
@@ -42,7 +42,7 @@ def snapshots() -> Target:
 
 
 def json_requests() -> Target:
-    from nokv.etcd.front.json_gateway import read_requests  # loads grpc, which other targets must not pay for
+    from nokv.gateways.etcd.front.json_gateway import read_requests  # loads grpc, which other targets must not pay for
 
     def parse_json(data: Any) -> list[bytes]:
         try:

@@ -9,11 +9,11 @@ from google.protobuf.message import DecodeError
 from nokv.cluster.metaroot.events import RootPeer
 from nokv.cluster.multiraft.membership.decide import Report
 from nokv.errors import UsageError
-from nokv.etcd.core.checks import check_txn
-from nokv.etcd.core.commands import Op, Proposal, arguments, decode, encode
-from nokv.etcd.core.machine import Machine
-from nokv.etcd.member.directory import PARSERS
-from nokv.etcd.member.peers import MemberStatus
+from nokv.gateways.etcd.core.checks import check_txn
+from nokv.gateways.etcd.core.commands import Op, Proposal, arguments, decode, encode
+from nokv.gateways.etcd.core.machine import Machine
+from nokv.gateways.etcd.member.directory import PARSERS
+from nokv.gateways.etcd.member.peers import MemberStatus
 from nokv.pb import etcd_pb2 as pb
 from nokv.rpc.http2.status import RpcError
 from tests.fuzz.target import Target

@@ -6,12 +6,12 @@ import io
 import struct
 from typing import Any
 
-from nokv.redis.rdb.keys import ConsumerGroup, Key, Totals
-from nokv.redis.rdb.loading import survey
-from nokv.redis.rdb.reader import RdbReader
-from nokv.redis.rdb.writer import write_rdb
-from nokv.redis.storage.layout import HASH, STREAM, STRING, ZSET
-from nokv.redis.storage.stream import Pending
+from nokv.gateways.redis.rdb.keys import ConsumerGroup, Key, Totals
+from nokv.gateways.redis.rdb.loading import survey
+from nokv.gateways.redis.rdb.reader import RdbReader
+from nokv.gateways.redis.rdb.writer import write_rdb
+from nokv.gateways.redis.storage.layout import HASH, STREAM, STRING, ZSET
+from nokv.gateways.redis.storage.stream import Pending
 from tests.fuzz.target import Target
 
 

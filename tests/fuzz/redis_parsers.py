@@ -7,11 +7,11 @@ from typing import Any
 from nokv._ext.redis.keyspace import Entry, Space, decode_head, encode_head
 from nokv._ext.redis.parser import Parser, ProtocolError
 from nokv._ext.redis.text import add_floats, matches, to_float, to_integer
-from nokv.redis.storage import layout
-from nokv.redis.storage.positions import Position, decode_positions
+from nokv.gateways.redis.storage import layout
+from nokv.gateways.redis.storage.positions import Position, decode_positions
 from tests.fuzz.references import Refused
 from tests.fuzz.target import Target
-from tests.unit.redis.wire import request
+from tests.unit.gateways.redis.wire import request
 
 
 def parse_requests(data: Any, piece: int = 1 << 20) -> list[list[bytes]]:

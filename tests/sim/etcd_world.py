@@ -18,8 +18,8 @@ from typing import Any
 from nokv.cluster.multiraft.wire import GroupMessage, encode_messages
 from nokv.cluster.raft.types import MessageType
 from nokv.engine.db import _open_databases
-from nokv.etcd.calls import Caller
-from nokv.etcd.server import EtcdConfig, EtcdServer
+from nokv.gateways.etcd.calls import Caller
+from nokv.gateways.etcd.server import EtcdConfig, EtcdServer
 from nokv.pb import etcd_pb2 as pb
 from nokv.rpc.etcd import METHODS
 from nokv.rpc.http2.status import RpcError, StatusCode

@@ -14,15 +14,15 @@ import pytest
 from nokv._ext.sst.residency import NotInMemory
 from nokv.cluster.multiraft.membership.driver import RENEW_S, MembershipDriver
 from nokv.cluster.multiraft.raftlog import RaftLog
-from nokv.etcd.calls import Caller
-from nokv.etcd.core.commands import Op
-from nokv.etcd.core.leases import Leases
-from nokv.etcd.core.machine import Machine
-from nokv.etcd.core.watches import Watches, WatchStream
-from nokv.etcd.member.expiries import Expiries
-from nokv.etcd.member.node import LEASE_GRACE_S, SWEEP_WAIT_S_MAX, EtcdNode
-from nokv.etcd.member.peers import Introduction, MemberStatus
-from nokv.etcd.member.requests import answer
+from nokv.gateways.etcd.calls import Caller
+from nokv.gateways.etcd.core.commands import Op
+from nokv.gateways.etcd.core.leases import Leases
+from nokv.gateways.etcd.core.machine import Machine
+from nokv.gateways.etcd.core.watches import Watches, WatchStream
+from nokv.gateways.etcd.member.expiries import Expiries
+from nokv.gateways.etcd.member.node import LEASE_GRACE_S, SWEEP_WAIT_S_MAX, EtcdNode
+from nokv.gateways.etcd.member.peers import Introduction, MemberStatus
+from nokv.gateways.etcd.member.requests import answer
 from nokv.pb import etcd_pb2 as pb
 from nokv.rpc.http2.status import RpcError
 from nokv.testing.files import CrashFiles
@@ -379,7 +379,7 @@ async def test_members_of_a_release_before_0_4_are_refused(world: EtcdWorld) -> 
     leader, follower = world.members[world.leader()], world.members[world.leader() % 3 + 1]
     with pytest.raises(RpcError, match="stop every process of the cluster"):
         await leader.server.membership.status(Introduction(follower.config.node_id, "", ""))
-    with patch("nokv.etcd.member.membership.MemberStatus", lambda *fields, extends: MemberStatus(*fields)):
+    with patch("nokv.gateways.etcd.member.membership.MemberStatus", lambda *fields, extends: MemberStatus(*fields)):
         follower.end()
         follower.start()
         await world.until(lambda: follower.refusal)
@@ -480,7 +480,7 @@ def test_a_compaction_waits_for_a_watcher_that_was_up_to_date(
         if delay == "disk":
             monkeypatch.setattr(Watches, "_encode_all", on_disk)
         else:
-            monkeypatch.setattr("nokv.etcd.core.watches.PUBLISHED_EVENTS_MAX", 3)
+            monkeypatch.setattr("nokv.gateways.etcd.core.watches.PUBLISHED_EVENTS_MAX", 3)
         await world.call(1, "DeleteRange", key=b"k0", range_end=b"k9")
         revision = (await world.call(1, "Put", key=b"done")).header.revision
         await world.call(1, "Compact", revision=revision)

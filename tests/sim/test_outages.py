@@ -11,7 +11,7 @@ import pytest
 
 from nokv.cluster.raft import Message, MessageType
 from nokv.errors import Indeterminate, Unavailable
-from nokv.etcd.member import snapshots
+from nokv.gateways.etcd.member import snapshots
 from nokv.pb.admin_pb2 import RemovePeerRequest
 from nokv.rpc.http2.status import RpcError
 from nokv.testing.network import SimNetwork

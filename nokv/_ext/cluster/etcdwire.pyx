@@ -30,7 +30,7 @@ cdef enum:                  # the tags of the fields of a KeyValue
     VALUE_TAG = 5 << 3 | SIZED
     LEASE_TAG = 6 << 3 | VARINT
 
-cdef enum:                  # the layout of a head and of a record's header, as HEAD and RECORD in nokv/etcd/core/keyspace.py
+cdef enum:                  # the layout of a head and of a record's header, as HEAD and RECORD in nokv/gateways/etcd/core/keyspace.py
     REVISION_BYTES = 8
     POSITION_BYTES = 12     # a head and a record both begin with a position, which is a revision and an index
     CREATED_AT = 12
@@ -175,7 +175,7 @@ def pop_key_values(int field, list heads not None, get, Py_ssize_t keys_max, siz
 
 
 def change_of(bytes row not None, bytes record not None, /):
-    """Return the fields of a `Change` (nokv/etcd/core/dump.py) for a record and its row key."""
+    """Return the fields of a `Change` (nokv/gateways/etcd/core/dump.py) for a record and its row key."""
     cdef const uint8_t* p = data_of(record)
     cdef size_t size = len(record)
     cdef size_t value_at = RECORD_BYTES + (big_endian(p + KEY_SIZE_AT, 2) if size >= RECORD_BYTES else 0)

@@ -7,7 +7,7 @@ a transaction, a script or a round on a cluster.
     FastPath    takes requests from sessions, runs them on one executor, commits them together, and sends the replies
 
 The fast path serves only the common case over a directory. It leaves every other request to the *general path*, which
-is the Python code in nokv/redis/server/connection.py.
+is the Python code in nokv/gateways/redis/server/connection.py.
 """
 
 from collections import deque
@@ -54,7 +54,7 @@ _KNOBS = {
 }
 
 OUTPUT_BYTES_LIMIT = OUTPUT_BYTES_MAX
-COMMANDS = {}                           # by lower-case name; nokv/redis/core/table.py fills it
+COMMANDS = {}                           # by lower-case name; nokv/gateways/redis/core/table.py fills it
 PAUSE = []                              # a marker, compared by identity: the client has more input, but its turn is over
 cdef dict spellings = {}                # command names as clients have written them
 cdef object error_type = CommandError
@@ -66,7 +66,7 @@ class NeedsThread(Exception):
 
 
 cdef class CommandCore:
-    """The attributes of a command that dispatch needs. `nokv.redis.core.table.Command` describes them."""
+    """The attributes of a command that dispatch needs. `nokv.gateways.redis.core.table.Command` describes them."""
 
 
 cpdef CommandCore find_command(list words):

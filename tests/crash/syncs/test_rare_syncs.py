@@ -125,7 +125,7 @@ def test_the_checkpoints_of_a_discarded_log_stay_aside():
 
 def test_a_member_that_leaves_its_cluster_forgets_its_identity_first(monkeypatch):
     files, disks = CrashFiles(), []
-    module = server_module("nokv.etcd.member.directory")
+    module = server_module("nokv.gateways.etcd.member.directory")
     directory = module.Directory("member", 1, files, StepExecutor(inline=True), {})
     path = f"member/{module.MEMBER_FILE}"
     files.makedirs(os.path.dirname(path))

@@ -13,7 +13,7 @@ import redis
 import nokv
 from nokv.backup.create import create_from_cluster, create_from_open_directory
 from nokv.backup.restore import restore, verify
-from nokv.etcd.member.directory import dump_directory
+from nokv.gateways.etcd.member.directory import dump_directory
 from nokv.local.cluster import LocalCluster, free_ports
 from tests.e2e.helpers.commands import ROOT, ok
 

@@ -22,18 +22,18 @@ import pytest
 import nokv
 from nokv.env.files import OsFiles
 from nokv.env.ownership import PARTIAL
+from nokv.gateways.redis.core.relay import Relay
+from nokv.gateways.redis.core.settings import Settings
+from nokv.gateways.redis.server.database import DirectoryDatabase
+from nokv.gateways.redis.server.listener import RedisServer
+from nokv.gateways.redis.server.sweeper import Sweeper
 from nokv.local.cluster import LocalCluster
 from nokv.local.etcd import EtcdThread
 from nokv.local.promote.demo import clear
-from nokv.redis.core.relay import Relay
-from nokv.redis.core.settings import Settings
-from nokv.redis.server.database import DirectoryDatabase
-from nokv.redis.server.listener import RedisServer
-from nokv.redis.server.sweeper import Sweeper
 from tests.e2e.helpers.commands import call
 from tests.support.addresses import free_addresses
 from tests.support.waiting import until
-from tests.unit.redis.wire import Wire
+from tests.unit.gateways.redis.wire import Wire
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
 

@@ -22,7 +22,7 @@ import grpc
 import pytest
 from google.protobuf.json_format import MessageToJson
 
-from nokv.etcd.services.gate import Gate
+from nokv.gateways.etcd.services.gate import Gate
 from nokv.local.cluster import free_ports
 from nokv.local.etcd import EtcdThread
 from nokv.pb import etcd_pb2 as pb

@@ -17,8 +17,8 @@ from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoRe
 
 import nokv
 from nokv.cluster.metaroot.server import ServerPorts
-from nokv.etcd.front.json_gateway import ROUTES
-from nokv.etcd.server import EtcdConfig, EtcdServer
+from nokv.gateways.etcd.front.json_gateway import ROUTES
+from nokv.gateways.etcd.server import EtcdConfig, EtcdServer
 from nokv.local.cluster import free_ports
 from nokv.local.etcd import EtcdThread
 from nokv.pb import etcd_pb2 as pb

@@ -12,7 +12,7 @@ from contextlib import ExitStack
 import pytest
 import yaml
 
-from nokv.etcd.files.restored import restored_members
+from nokv.gateways.etcd.files.restored import restored_members
 from nokv.local.cluster import free_ports
 from nokv.local.etcd import EtcdThread
 from nokv.pb import etcd_pb2 as pb

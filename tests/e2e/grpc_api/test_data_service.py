@@ -23,9 +23,9 @@ from grpc_health.v1.health_pb2_grpc import HealthStub
 import nokv
 from nokv import errors
 from nokv.cli.commands.servers.data_service import open_store
-from nokv.dataservice import health, service
-from nokv.dataservice import server as server_module
-from nokv.dataservice.server import DataServer
+from nokv.gateways.grpc import health, service
+from nokv.gateways.grpc import server as server_module
+from nokv.gateways.grpc.server import DataServer
 from nokv.pb import data_pb2 as pb
 from nokv.pb.data_pb2_grpc import DataStub
 from nokv.rpc.http2 import connection
@@ -395,7 +395,7 @@ def test_a_watch_resumes_from_every_position_on_another_server(served, target, f
 
 
 def test_the_position_of_a_quiet_watch_advances(served, db, monkeypatch):
-    for name in ("dataservice.service.PROGRESS_S", "client.txn.feed.RENEW_S"):
+    for name in ("gateways.grpc.service.PROGRESS_S", "client.txn.feed.RENEW_S"):
         monkeypatch.setattr(f"nokv.{name}", 0.05)
     stream = served.Watch(prefix=b"quiet")
     first = next(stream).position

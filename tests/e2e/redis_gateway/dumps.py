@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from bench.harness.redis_servers import RealRedis
-from tests.unit.redis.wire import Wire
+from tests.unit.gateways.redis.wire import Wire
 
 LATER_MS = 4_000_000_000_123
 NUMBERS = [sign * (1 << bits) + by for bits in (0, 3, 7, 12, 15, 23, 31, 63) for sign in (1, -1) for by in (-1, 0)]

@@ -9,7 +9,7 @@ from itertools import count
 from threading import Event
 
 from tests.support.waiting import until
-from tests.unit.redis.wire import Wire
+from tests.unit.gateways.redis.wire import Wire
 
 DB = 5
 """In the test cluster, this database's `a...` keys, its `z...` keys and its members are in three different regions."""

@@ -23,15 +23,15 @@ import nokv
 from bench.harness.redis_servers import Gateway, RealRedis
 from nokv._ext.redis.keyspace import SPACES, Space
 from nokv.cli.main import run
+from nokv.gateways.redis.core.table import UNSUPPORTED
 from nokv.histories import list_append, read_records
 from nokv.local.cluster import LocalCluster
-from nokv.redis.core.table import UNSUPPORTED
 from tests.counts import count, sampled
 from tests.e2e.redis_gateway import load
 from tests.e2e.redis_gateway.programs import PROGRAMS
 from tests.support.waiting import until
-from tests.unit.redis import differential
-from tests.unit.redis.wire import Wire
+from tests.unit.gateways.redis import differential
+from tests.unit.gateways.redis.wire import Wire
 
 pytestmark = pytest.mark.e2e
 IN_GATE = pytest.mark.long(ci=True)

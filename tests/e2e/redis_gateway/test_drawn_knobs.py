@@ -12,7 +12,7 @@ from nokv.local.cluster import LocalCluster
 from tests.counts import count
 from tests.support.knobs import drawn_from
 from tests.support.knobs.table import CLIENT, ENGINE, REDIS
-from tests.unit.redis import differential
+from tests.unit.gateways.redis import differential
 
 pytestmark = [pytest.mark.e2e, pytest.mark.counted]
 

@@ -19,21 +19,21 @@ from bench.harness.redis_servers import Gateway
 from nokv._ext.redis.keyspace import UseTable
 from nokv._ext.redis.replies import CommandError
 from nokv.cli.main import run
+from nokv.gateways.redis.core.settings import Settings
+from nokv.gateways.redis.server import gateway
+from nokv.gateways.redis.server.cluster import ClusterDatabase
+from nokv.gateways.redis.server.connection import Connection
+from nokv.gateways.redis.server.database import DirectoryDatabase, Job
+from nokv.gateways.redis.server.eviction import Eviction
+from nokv.gateways.redis.server.sampling import Sampler, evictable
+from nokv.gateways.redis.storage.sizes import OUT_OF_MEMORY, Quota
 from nokv.local.cluster import LocalCluster
-from nokv.redis.core.settings import Settings
-from nokv.redis.server import gateway
-from nokv.redis.server.cluster import ClusterDatabase
-from nokv.redis.server.connection import Connection
-from nokv.redis.server.database import DirectoryDatabase, Job
-from nokv.redis.server.eviction import Eviction
-from nokv.redis.server.sampling import Sampler, evictable
-from nokv.redis.storage.sizes import OUT_OF_MEMORY, Quota
 from tests.counts import sampled
 from tests.sim.control.host import VirtualLoop
 from tests.support.releases import PREVIOUS, environment_of
 from tests.support.waiting import async_until, until
-from tests.unit.redis.test_rows import CountedSteps, command
-from tests.unit.redis.wire import Wire, request
+from tests.unit.gateways.redis.test_rows import CountedSteps, command
+from tests.unit.gateways.redis.wire import Wire, request
 
 
 @pytest.fixture
@@ -169,7 +169,7 @@ async def test_an_evicted_key_comes_back_without_its_count_of_uses(steps):
 
 
 async def test_the_first_eviction_of_a_large_database_does_not_wait_for_a_whole_lap(steps, monkeypatch):
-    monkeypatch.setattr("nokv.redis.server.sampling.PAGES_MAX", 1)
+    monkeypatch.setattr("nokv.gateways.redis.server.sampling.PAGES_MAX", 1)
     await one_each_second(steps, "SET k007 1", *(f"SET k{number:03} 1" for number in range(100) if number != 7))
     steps.now_ms -= 90_000  # Young keys have the most distinct ranks.
     assert "k007" not in await evict(steps, "allkeys-lru", 1)
@@ -240,7 +240,7 @@ def test_above_the_limit_writers_go_on_at_a_falling_rate(tmp_path):
 
 
 async def test_readers_go_on_while_writers_wait_for_a_flush(tmp_path, monkeypatch):
-    monkeypatch.setattr("nokv.redis.server.space.STALL_WAIT_S", 3600)
+    monkeypatch.setattr("nokv.gateways.redis.server.space.STALL_WAIT_S", 3600)
     database = DirectoryDatabase(db := nokv.open(tmp_path, write_buffer_bytes=16 << 20))
     server, writer, reader = gateway.Gateway(database, Settings()), Transport(), Transport()
     flusher, disk_is_free = db._background.flusher, threading.Event()

@@ -21,22 +21,22 @@ from bench.harness.redis_servers import Gateway
 from nokv.cli.main import run
 from nokv.cluster.clients.blocking import AdminClient
 from nokv.errors import MemberRefused
+from nokv.gateways.redis.core.relay import Relay
+from nokv.gateways.redis.core.settings import Settings
+from nokv.gateways.redis.core.state import GatewayState
+from nokv.gateways.redis.server.cluster import ClusterDatabase
+from nokv.gateways.redis.server.connection import Connection
+from nokv.gateways.redis.server.database import DirectoryDatabase
+from nokv.gateways.redis.server.listener import RedisServer
+from nokv.gateways.redis.server.peers import Peers
 from nokv.local.cluster import LocalCluster, free_ports
-from nokv.redis.core.relay import Relay
-from nokv.redis.core.settings import Settings
-from nokv.redis.core.state import GatewayState
-from nokv.redis.server.cluster import ClusterDatabase
-from nokv.redis.server.connection import Connection
-from nokv.redis.server.database import DirectoryDatabase
-from nokv.redis.server.listener import RedisServer
-from nokv.redis.server.peers import Peers
 from tests.e2e.etcd_clients.programs import ask
 from tests.e2e.redis_gateway.celery_app import make_app
 from tests.e2e.redis_gateway.test_eviction import Transport
 from tests.e2e.redis_gateway.test_job_queues import running
 from tests.sim.control.host import VirtualLoop
 from tests.support.waiting import until
-from tests.unit.redis.wire import Wire
+from tests.unit.gateways.redis.wire import Wire
 
 JOBS = int(os.environ.get("CELERY_JOBS", 10_000))
 WORKERS = 8

@@ -25,7 +25,7 @@ from nokv.cli.main import run
 from nokv.local.cluster import LocalCluster
 from tests.e2e.redis_gateway.celery_app import make_app
 from tests.support.waiting import until
-from tests.unit.redis.wire import Wire
+from tests.unit.gateways.redis.wire import Wire
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(300)]
 

@@ -19,15 +19,15 @@ from bench.harness.redis_servers import Gateway, RealRedis
 from nokv._ext.redis.packed import read_listpack
 from nokv.cli.main import run
 from nokv.errors import NoKVError
+from nokv.gateways.redis.rdb import loading
+from nokv.gateways.redis.rdb.keys import Key, Totals
+from nokv.gateways.redis.rdb.reader import RdbReader
+from nokv.gateways.redis.rdb.writer import write_rdb
+from nokv.gateways.redis.storage.layout import HASH, LIST, STREAM, STRING
 from nokv.local.cluster import LocalCluster
-from nokv.redis.rdb import loading
-from nokv.redis.rdb.keys import Key, Totals
-from nokv.redis.rdb.reader import RdbReader
-from nokv.redis.rdb.writer import write_rdb
-from nokv.redis.storage.layout import HASH, LIST, STREAM, STRING
 from tests.e2e.redis_gateway.dumps import LATER_MS, contents, fill, real_redis
 from tests.fuzz.rdb_parser import ENCODED, PACKED, parse, written
-from tests.unit.redis.wire import Wire
+from tests.unit.gateways.redis.wire import Wire
 
 DATA = "--workdir", "data"
 

@@ -19,11 +19,11 @@ from bench.harness.redis_servers import Gateway
 from nokv._platform import LINUX
 from nokv.cli.commands.servers.redis import _target
 from nokv.cli.main import run
-from nokv.redis.core.table import COMMANDS, UNSUPPORTED
-from nokv.redis.storage import layout
+from nokv.gateways.redis.core.table import COMMANDS, UNSUPPORTED
+from nokv.gateways.redis.storage import layout
 from tests.counts import sampled
 from tests.support.waiting import until
-from tests.unit.redis.wire import Wire, request
+from tests.unit.gateways.redis.wire import Wire, request
 
 pytestmark = pytest.mark.e2e
 needs_proc = pytest.mark.skipif(not LINUX, reason="reads /proc")

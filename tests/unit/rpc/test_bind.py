@@ -13,10 +13,10 @@ import pytest
 import nokv
 from nokv.dashboard.server import DashboardConfig, DashboardServer
 from nokv.errors import Unavailable
+from nokv.gateways.redis.core.settings import Settings
+from nokv.gateways.redis.server.database import DirectoryDatabase
+from nokv.gateways.redis.server.listener import RedisServer
 from nokv.local.cluster import free_ports
-from nokv.redis.core.settings import Settings
-from nokv.redis.server.database import DirectoryDatabase
-from nokv.redis.server.listener import RedisServer
 from nokv.rpc import listeners
 from nokv.rpc.cluster import ClusterId
 from nokv.rpc.server import open_server

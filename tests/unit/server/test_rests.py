@@ -8,8 +8,8 @@ from itertools import takewhile
 import pytest
 
 import nokv
-from nokv.etcd.services import long_reads
-from nokv.redis.server.database import DirectoryDatabase
+from nokv.gateways.etcd.services import long_reads
+from nokv.gateways.redis.server.database import DirectoryDatabase
 from nokv.server.cold_reads import ColdReads
 
 ITERATIONS_MAX = 20_000

@@ -25,22 +25,22 @@ from nokv.cluster.mvcc.requests import StepKind
 from nokv.cluster.mvcc.steps import Outcome
 from nokv.cluster.raftstore.kv.checked_reads import CheckedReads
 from nokv.cluster.raftstore.replica import reads
-from nokv.etcd.core.commands import Op, arguments
-from nokv.etcd.member.applier import Applier
-from nokv.etcd.server import EtcdConfig, EtcdServer
+from nokv.gateways.etcd.core.commands import Op, arguments
+from nokv.gateways.etcd.member.applier import Applier
+from nokv.gateways.etcd.server import EtcdConfig, EtcdServer
+from nokv.gateways.redis.core.settings import Settings
+from nokv.gateways.redis.server import database
+from nokv.gateways.redis.server.database import DirectoryDatabase
+from nokv.gateways.redis.server.listener import RedisServer
+from nokv.gateways.redis.server.sweeper import Sweeper
 from nokv.pb import etcd_pb2 as pb
-from nokv.redis.core.settings import Settings
-from nokv.redis.server import database
-from nokv.redis.server.database import DirectoryDatabase
-from nokv.redis.server.listener import RedisServer
-from nokv.redis.server.sweeper import Sweeper
 from nokv.server import cold_reads
 from tests.support.etcd_peer import connected
 from tests.support.knobs import knobs
 from tests.support.waiting import async_until
 from tests.unit.cluster.raftstore import test_node, test_queue
-from tests.unit.etcd import test_core
-from tests.unit.redis.wire import Wire
+from tests.unit.gateways.etcd import test_core
+from tests.unit.gateways.redis.wire import Wire
 
 LARGE = Random(1).randbytes(100_000)  # it goes to a value file
 cluster = test_node.cluster

@@ -63,7 +63,7 @@ def grpc(
     if print_proto:
         click.echo(resources.files("nokv.pb").joinpath("data.proto").read_text("utf-8"), nl=False)
         return
-    from nokv.dataservice.server import DataServer
+    from nokv.gateways.grpc.server import DataServer
 
     # 1. Check the target.
     coordinators = [] if workdir else coordinators_of(coordinator, directory)

@@ -30,7 +30,7 @@ from nokv.cli.target import POSITIVE, parse_peers
 from nokv.errors import UsageError
 
 if TYPE_CHECKING:
-    from nokv.etcd.config import EtcdConfig
+    from nokv.gateways.etcd.config import EtcdConfig
     from nokv.rpc.tls import Tls
     from nokv.server.options import DaemonOptions
 
@@ -152,10 +152,10 @@ def etcd(**options: Any) -> None:
         return
     from nokv import __version__
     from nokv.cli.commands.servers.etcd_settings import configure, listeners_of, log_level_of, tls_of, urls_of
-    from nokv.etcd.config import EtcdConfig
-    from nokv.etcd.files.restored import restored_members
-    from nokv.etcd.member.directory import import_restored
-    from nokv.etcd.services.maintenance import VERSION
+    from nokv.gateways.etcd.config import EtcdConfig
+    from nokv.gateways.etcd.files.restored import restored_members
+    from nokv.gateways.etcd.member.directory import import_restored
+    from nokv.gateways.etcd.services.maintenance import VERSION
     from nokv.server.addresses import check_listen
     from nokv.server.daemon import run_loop
     from nokv.server.directory import private_directory
@@ -270,8 +270,8 @@ def _uses_urls(settings: Settings, flags: dict[str, str], *, by_id: bool, workdi
 
 async def _serve(config: EtcdConfig, daemon: DaemonOptions, peer_tls: Tls | None) -> None:
     from nokv.cluster.metaroot.server import ServerPorts
-    from nokv.etcd.front.site import PROBES
-    from nokv.etcd.server import EtcdServer
+    from nokv.gateways.etcd.front.site import PROBES
+    from nokv.gateways.etcd.server import EtcdServer
     from nokv.server.daemon import run_daemon
     from nokv.server.vitals import vitals
 

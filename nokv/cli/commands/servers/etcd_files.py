@@ -45,8 +45,8 @@ def import_(
     Example:
       nokv etcd import snapshot.db --workdir data
     """
-    from nokv.etcd.files.snapshot import read_snapshot
-    from nokv.etcd.member.directory import load_directory
+    from nokv.gateways.etcd.files.snapshot import read_snapshot
+    from nokv.gateways.etcd.member.directory import load_directory
     from nokv.server.directory import private_directory
 
     if bump_revision and not mark_compacted:
@@ -82,8 +82,8 @@ def export(file: str, workdir: str, output: str) -> None:
       nokv etcd export snapshot.db --workdir data
     """
     from nokv.env.whole import replacing
-    from nokv.etcd.files.snapshot import write_snapshot
-    from nokv.etcd.member.directory import dump_directory
+    from nokv.gateways.etcd.files.snapshot import write_snapshot
+    from nokv.gateways.etcd.member.directory import dump_directory
     from nokv.transfer.destination import check_format
 
     check_format(file, ("a database file",), hint="name it .db")

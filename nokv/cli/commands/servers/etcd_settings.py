@@ -9,8 +9,8 @@ from urllib.parse import urlsplit
 
 from nokv.cli.commands.servers.etcd_flags import Settings
 from nokv.errors import NotSupported, UsageError
-from nokv.etcd.config import EtcdConfig, Listener, Urls
-from nokv.etcd.web_tokens import WebTokens
+from nokv.gateways.etcd.config import EtcdConfig, Listener, Urls
+from nokv.gateways.etcd.web_tokens import WebTokens
 from nokv.rpc.tls import Tls, split_address
 from nokv.server.addresses import is_loopback
 

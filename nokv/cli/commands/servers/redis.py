@@ -22,7 +22,7 @@ from nokv.server.directory import private_directory
 from nokv.server.options import DaemonOptions, tls_of
 
 if TYPE_CHECKING:
-    from nokv.redis.server.database import Database
+    from nokv.gateways.redis.server.database import Database
 
 __all__ = ["commands", "open_database", "redis"]
 
@@ -150,8 +150,8 @@ def redis(
     """
     if click.get_current_context().invoked_subcommand is not None:
         return
-    from nokv.redis.core.settings import EVICTION_POLICIES, Settings, parse_events, parse_size
-    from nokv.redis.server.listener import RedisServer, listening_context
+    from nokv.gateways.redis.core.settings import EVICTION_POLICIES, Settings, parse_events, parse_size
+    from nokv.gateways.redis.server.listener import RedisServer, listening_context
 
     # 1. Check the options that have the syntax of Redis.
     target = _target(workdir, coordinator, directory, config, scope)
@@ -214,8 +214,8 @@ def commands(output: str) -> None:
     Example:
       nokv redis commands
     """
-    from nokv.redis.commands.registry import install_commands
-    from nokv.redis.core.table import UNSUPPORTED, every_command
+    from nokv.gateways.redis.commands.registry import install_commands
+    from nokv.gateways.redis.core.table import UNSUPPORTED, every_command
 
     install_commands()
     groups: dict[str, list[str]] = {}
@@ -228,8 +228,8 @@ def commands(output: str) -> None:
 
 def open_database(target: Target, *, tls_dir: str | Tls | None = None, cache_mib: int = 128) -> Database:
     """Open the Redis data of a directory or a cluster. It is always stored in the plain family."""
-    from nokv.redis.server.cluster import ClusterDatabase
-    from nokv.redis.server.database import DirectoryDatabase
+    from nokv.gateways.redis.server.cluster import ClusterDatabase
+    from nokv.gateways.redis.server.database import DirectoryDatabase
 
     if target.family is not None:
         raise UsageError("Redis data is stored in the plain family", hint="leave --family out")

@@ -1,6 +1,6 @@
 """`nokv redis import` and `nokv redis export`: copy data from Redis and back.
 
-Both directions use Redis's RDB format (`nokv.redis.rdb`). An import reads its source twice. The first pass checks all
+Both directions use Redis's RDB format (`nokv.gateways.redis.rdb`). An import reads its source twice. The first pass checks all
 of it, so that a damaged or unsupported file changes nothing. The second stores the keys in many small transactions,
 because the data may be larger than memory. A running Redis is copied as its replicas copy it.
 
@@ -31,19 +31,19 @@ from nokv.cli.output import counted, emit, note, output_option
 from nokv.cli.progress import ProgressLine
 from nokv.cli.target import Target, familyless_options
 from nokv.errors import Corruption, Locked, NotSupported, PreconditionFailed, UsageError
-from nokv.redis.core.call import Call
-from nokv.redis.rdb import loading
-from nokv.redis.rdb.dumping import has_expiring_fields, key_count, stored_keys
-from nokv.redis.rdb.keys import Key
-from nokv.redis.rdb.reader import PIECE_BYTES, RdbReader
-from nokv.redis.rdb.remote import Remote
-from nokv.redis.rdb.writer import DISPUTED_BYTES, write_rdb
-from nokv.redis.server.cluster import ClusterDatabase
-from nokv.redis.server.database import Database, DirectoryDatabase
-from nokv.redis.server.quota import read_usage
-from nokv.redis.storage.layout import STREAM, TYPE_NAMES
-from nokv.redis.storage.sizes import Quota
-from nokv.redis.storage.stream import show
+from nokv.gateways.redis.core.call import Call
+from nokv.gateways.redis.rdb import loading
+from nokv.gateways.redis.rdb.dumping import has_expiring_fields, key_count, stored_keys
+from nokv.gateways.redis.rdb.keys import Key
+from nokv.gateways.redis.rdb.reader import PIECE_BYTES, RdbReader
+from nokv.gateways.redis.rdb.remote import Remote
+from nokv.gateways.redis.rdb.writer import DISPUTED_BYTES, write_rdb
+from nokv.gateways.redis.server.cluster import ClusterDatabase
+from nokv.gateways.redis.server.database import Database, DirectoryDatabase
+from nokv.gateways.redis.server.quota import read_usage
+from nokv.gateways.redis.storage.layout import STREAM, TYPE_NAMES
+from nokv.gateways.redis.storage.sizes import Quota
+from nokv.gateways.redis.storage.stream import show
 from nokv.transfer.destination import check_format, writing
 from nokv.transfer.directory import is_private, open_directory, require_readable
 
