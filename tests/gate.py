@@ -23,7 +23,7 @@ ALLOWED_SKIPS: dict[str, str] = {
     # A pattern of test ids, and the reason with which those tests skip.
     "tests/unit/cluster/raft/test_peer_cases.py::*": "the peer's cases are not here",  # They are third-party files.
     "tests/unit/engine/test_bad_input.py::test_a_table_that_may_not_be_read": "root reads everything",
-    "tests/unit/promotion/test_plan.py::test_an_unreadable_directory_is_an_error": "root reads everything",
+    "tests/unit/admin/promotion/test_plan.py::test_an_unreadable_directory_is_an_error": "root reads everything",
     "tests/unit/engine/test_cold_reads.py::test_on_a_slow_file_system*": "this process cannot mount FUSE",
     "tests/e2e/redis_gateway/test_back_ends.py::*_of_redis_8*": "REDIS_8_SERVER does not name",
     "*": "the sanitizer's allocator is measured",  # These tests run in every stage except the one with ASan.

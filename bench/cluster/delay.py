@@ -22,11 +22,11 @@ from typing import Any
 import nokv
 from bench.harness.etcd import EtcdCluster, find_leader
 from bench.harness.manual import machine
+from nokv.admin.maintenance.leader import Waiter
+from nokv.admin.maintenance.split import split_region
 from nokv.client.loop_thread import LoopThread
 from nokv.local.cluster import LocalCluster, free_ports
 from nokv.local.first_start import first_start
-from nokv.maintenance.leader import Waiter
-from nokv.maintenance.split import split_region
 
 DELAY_S = 0.03
 WARM_UP, CALLS = 6, 11

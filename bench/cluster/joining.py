@@ -26,14 +26,14 @@ from statistics import mean
 import nokv
 from bench.harness.manual import machine, markdown
 from bench.harness.nokv_cluster import local_cluster
+from nokv.admin.maintenance.check import check_regions
+from nokv.admin.maintenance.facts import gather
+from nokv.admin.maintenance.leader import Waiter, route_of, with_leader
+from nokv.admin.maintenance.move import disk_of
+from nokv.admin.maintenance.truth import root_events
 from nokv.client import connect_async
 from nokv.cluster.clients.blocking import AdminClient
 from nokv.local.cluster import LocalCluster
-from nokv.maintenance.check import check_regions
-from nokv.maintenance.facts import gather
-from nokv.maintenance.leader import Waiter, route_of, with_leader
-from nokv.maintenance.move import disk_of
-from nokv.maintenance.truth import root_events
 
 PARTS, VALUE_BYTES, CALLERS = 32, 1000, 100
 OUTAGE_S, OUTRUN_BYTES = 30, 200 << 20

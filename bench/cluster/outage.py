@@ -29,12 +29,12 @@ import nokv
 from bench.cluster.large_cluster import disk_bytes, metric, say
 from bench.harness.manual import machine, markdown
 from bench.harness.nokv_cluster import promoted_cluster
+from nokv.admin.maintenance.check import check_regions
+from nokv.admin.maintenance.facts import gather
+from nokv.admin.maintenance.leader import Waiter
 from nokv.client import connect_async
 from nokv.local.cluster import LocalCluster
 from nokv.local.processes import sigterm_is_interrupt
-from nokv.maintenance.check import check_regions
-from nokv.maintenance.facts import gather
-from nokv.maintenance.leader import Waiter
 from nokv.region import PART_BYTES
 
 TASKS = 8

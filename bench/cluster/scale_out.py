@@ -43,14 +43,14 @@ from bench.cluster.shapes import VALUE, check
 from bench.cluster.throughput import leaders
 from bench.harness.manual import machine, markdown, publish
 from bench.harness.processor import process_seconds
+from nokv.admin.maintenance import views
+from nokv.admin.maintenance.leader import Waiter, with_leader
+from nokv.admin.maintenance.move import move_region
+from nokv.admin.maintenance.split import split_region
 from nokv.cluster.clients.blocking import AdminClient
 from nokv.cluster.clients.store import RegionStatus
 from nokv.local.cluster import LocalCluster, ProcessRecord
 from nokv.local.first_start import first_start
-from nokv.maintenance import views
-from nokv.maintenance.leader import Waiter, with_leader
-from nokv.maintenance.move import move_region
-from nokv.maintenance.split import split_region
 
 KEYS = 48_000
 REPLICAS = 3

@@ -36,10 +36,10 @@ from bench.cluster.promotion import NOKV
 from bench.cluster.scale_out import KEYS, key, operate, run_callers, sleep_until
 from bench.cluster.shapes import VALUE, check
 from bench.harness.manual import machine, markdown
+from nokv.admin.maintenance import views
+from nokv.admin.maintenance.move import disk_of
 from nokv.cluster.clients.blocking import AdminClient
 from nokv.local.cluster import LocalCluster
-from nokv.maintenance import views
-from nokv.maintenance.move import disk_of
 
 WORKS = ("put", "txn2", "get", "scan10")
 CLIENTS, WARM_UP_S = 4, 0.7

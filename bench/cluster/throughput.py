@@ -38,10 +38,10 @@ from bench.harness.etcd import EtcdCluster, find_leader
 from bench.harness.manual import machine, markdown
 from bench.harness.nokv_cluster import local_cluster, promoted_cluster
 from bench.harness.processor import process_seconds
+from nokv.admin.maintenance import views
+from nokv.admin.maintenance.leader import Waiter
+from nokv.admin.maintenance.split import split_region
 from nokv.local.cluster import LocalCluster
-from nokv.maintenance import views
-from nokv.maintenance.leader import Waiter
-from nokv.maintenance.split import split_region
 
 ONE, TASKS, THREADS, PROCESSES = "1 caller", "32 tasks", "16 threads", "16 processes"
 ROWS = {

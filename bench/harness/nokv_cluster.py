@@ -8,10 +8,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
+from nokv.admin.maintenance.leader import Waiter
+from nokv.admin.maintenance.split import split_region
 from nokv.local.cluster import LocalCluster
 from nokv.local.first_start import first_start
-from nokv.maintenance.leader import Waiter
-from nokv.maintenance.split import split_region
 
 
 @contextmanager

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 import nokv
-from nokv.maintenance import views
+from nokv.admin.maintenance import views
 from nokv.rpc.tls import load_tls
 
 __all__ = ["mark"]

@@ -15,6 +15,9 @@ from contextlib import ExitStack
 from typing import TYPE_CHECKING, NamedTuple
 
 from nokv._ext.cluster.mvcc import TS_MAX, Lifetimes
+from nokv.admin.promotion.inspect import open_for_reading
+from nokv.admin.promotion.original import has_original, open_original
+from nokv.admin.promotion.plan import family_in_use, named_families
 from nokv.backup.bulk import directory_ids
 from nokv.cluster.keyspace import (
     CATALOG_KEY,
@@ -36,9 +39,6 @@ from nokv.engine.directory.contents import require_directory
 from nokv.engine.directory.mode import CLUSTER, SEEDED, read_mode
 from nokv.env.files import OsFiles
 from nokv.errors import PreconditionFailed
-from nokv.promotion.inspect import open_for_reading
-from nokv.promotion.original import has_original, open_original
-from nokv.promotion.plan import family_in_use, named_families
 from nokv.region import Region
 from nokv.transfer.digest import ContentDigest
 from nokv.transfer.directory import DirectoryRows

@@ -73,7 +73,7 @@ def estimate(
     # `in_area` tells those from plain keys (nokv/cluster/keyspace.py).
     if store.mode != "cluster":
         raise NotSupported(f"{store.mode} does not estimate sizes")
-    from nokv.maintenance.usage import cluster_usage
+    from nokv.admin.maintenance.usage import cluster_usage
 
     spaces = {space.prefix: space for space in map(Keyspace, families, families.values())}
     spans = [span for space in spaces.values() for span in own_ranges(*space.bounds(start, end or b""))]

@@ -1,7 +1,7 @@
 """Polls every process of a cluster for its status, four times a second, and stores the responses in `Responses`.
 
 Each process has its own task, connection and thread, so one that hangs does not delay the others. The meta-roots and
-stores are discovered through the coordinators. The requests are those of `nokv.maintenance.facts`, which makes them
+stores are discovered through the coordinators. The requests are those of `nokv.admin.maintenance.facts`, which makes them
 once. All are read-only, and only the event loop touches `Responses`.
 """
 
@@ -15,16 +15,16 @@ from contextlib import closing
 from functools import partial
 from typing import Any, TypeVar
 
+from nokv.admin.maintenance.connections import TIMEOUT_S, connected
+from nokv.admin.maintenance.facts import CHANGE_POLLS_S, coverage_problems, lease_reporter, root_status, store_status
+from nokv.admin.maintenance.messages import message_values
+from nokv.admin.maintenance.probes import LedRegion, Probes, run_probes
 from nokv.client.aio import AsyncClusterClient
 from nokv.cluster.clients.blocking import AdminClient, CoordinatorAdmin, RootAdmin, run_blocking
 from nokv.cluster.keyspace import PREFIX_BYTES, in_area
 from nokv.cluster.keytext import format_raw_key
 from nokv.dashboard.responses import Process, Responses, Route
 from nokv.errors import DeadlineExceeded, NoKVError
-from nokv.maintenance.connections import TIMEOUT_S, connected
-from nokv.maintenance.facts import CHANGE_POLLS_S, coverage_problems, lease_reporter, root_status, store_status
-from nokv.maintenance.messages import message_values
-from nokv.maintenance.probes import LedRegion, Probes, run_probes
 from nokv.pb import coordinator_pb2, meta_pb2
 from nokv.region import Region
 from nokv.rpc.tls import Tls

@@ -6,9 +6,9 @@ A new replica is first "waiting", then "copying" as a learner, and at last it "v
 
 from __future__ import annotations
 
+from nokv.admin.promotion.status import status
 from nokv.dashboard.responses import Json, Route
 from nokv.errors import NoKVError
-from nokv.promotion.status import status
 
 __all__ = ["Migration"]
 

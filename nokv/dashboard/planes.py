@@ -5,12 +5,12 @@ The planes are *truth* (the meta-roots), *control* (the coordinators) and *execu
 
 from __future__ import annotations
 
+from nokv.admin.maintenance.facts import Facts, RootFacts, StoreFacts, roots_out_of_reach, store_facts
+from nokv.admin.maintenance.health import LAG_ENTRIES, Finding, Severity, cluster_findings, next_commands
 from nokv.cluster.coordinator.disks import Disk
 from nokv.dashboard.regions import RegionTable
 from nokv.dashboard.responses import Json, Process, Responses
 from nokv.hints import Hint, Needs, Target, aimed
-from nokv.maintenance.facts import Facts, RootFacts, StoreFacts, roots_out_of_reach, store_facts
-from nokv.maintenance.health import LAG_ENTRIES, Finding, Severity, cluster_findings, next_commands
 
 __all__ = ["planes"]
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from nokv.maintenance.facts import HEARTBEAT_DUE_MS, CoordinatorFacts, coordinator_facts
-from nokv.maintenance.probes import Probes
+from nokv.admin.maintenance.facts import HEARTBEAT_DUE_MS, CoordinatorFacts, coordinator_facts
+from nokv.admin.maintenance.probes import Probes
 
 __all__ = ["Json", "Process", "Responses", "Route"]
 

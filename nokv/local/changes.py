@@ -13,6 +13,9 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+from nokv.admin.maintenance.liveness import POLL_S, ClusterState, LivenessProbe, with_probe
+from nokv.admin.maintenance.repair import Goal, Repair
+from nokv.admin.maintenance.root_members import change_member, members_now
 from nokv.client.routing.coordinators import REFRESH_S
 from nokv.cluster.clients.blocking import CoordinatorAdmin, RootAdmin
 from nokv.errors import DeadlineExceeded, NoKVError, NotTrusted, PreconditionFailed, Unavailable, UsageError
@@ -20,9 +23,6 @@ from nokv.hints import Hint, Needs
 from nokv.local.cluster import LocalCluster, Machine
 from nokv.local.plan import REPLICAS
 from nokv.local.site import FORMAT, TOPOLOGY_FILE, Node, Site
-from nokv.maintenance.liveness import POLL_S, ClusterState, LivenessProbe, with_probe
-from nokv.maintenance.repair import Goal, Repair
-from nokv.maintenance.root_members import change_member, members_now
 from nokv.rpc.tls import Tls, load_tls, split_address
 
 __all__ = ["SiteCluster", "has_store", "root_answers"]

@@ -10,12 +10,12 @@ from dataclasses import dataclass
 from functools import partial
 
 import nokv
+from nokv.admin.maintenance.facts import Facts, gather
+from nokv.admin.maintenance.health import judge
 from nokv.cluster.clients.blocking import AdminClient, CoordinatorAdmin, RootAdmin
 from nokv.errors import NoKVError, Unavailable
 from nokv.local.cluster import LocalCluster, ProcessRecord
 from nokv.local.readiness import probe
-from nokv.maintenance.facts import Facts, gather
-from nokv.maintenance.health import judge
 from nokv.region import Region
 from nokv.rpc.tls import load_tls
 

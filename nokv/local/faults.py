@@ -15,10 +15,10 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, closing, contextmanager
 from pathlib import Path
 
+from nokv.admin.maintenance.leader import Waiter
 from nokv.errors import NotSupported, PreconditionFailed, Unavailable, UsageError
 from nokv.local import processes
 from nokv.local.cluster import LocalCluster, ProcessRecord
-from nokv.maintenance.leader import Waiter
 from nokv.server.partition import HEAL_SIGNAL, PARTITION_SIGNAL
 
 __all__ = ["FAULTS", "check_fault", "inflict"]

@@ -6,12 +6,12 @@ from collections.abc import Callable
 from functools import partial
 
 import nokv
+from nokv.admin.maintenance.leader import Waiter
+from nokv.admin.promotion.expand import expand
+from nokv.admin.promotion.init import init
+from nokv.admin.promotion.rollout import Target
 from nokv.local.cluster import START_ORDER, LocalCluster
 from nokv.local.readiness import awaited_format
-from nokv.maintenance.leader import Waiter
-from nokv.promotion.expand import expand
-from nokv.promotion.init import init
-from nokv.promotion.rollout import Target
 from nokv.rpc.tls import load_tls
 
 __all__ = ["first_start"]

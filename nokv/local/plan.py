@@ -8,11 +8,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from nokv.admin.promotion.status import status as migrate_status
 from nokv.env.paths import local_path
 from nokv.errors import UsageError
 from nokv.local.cluster import DASHBOARD, LocalCluster, Options, Promotion
 from nokv.local.topology import first_region, load_topology, process_specs
-from nokv.promotion.status import status as migrate_status
 from nokv.rpc.tls import load_tls
 
 __all__ = [

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, TypedDict, cast
 
+from nokv.admin.maintenance.reports import NamedRegionRow, OperationRow, Overview, RootRow, StoreRow, Verdict
 from nokv.hints import Hint
-from nokv.maintenance.reports import NamedRegionRow, OperationRow, Overview, RootRow, StoreRow, Verdict
 
 if TYPE_CHECKING:
-    from nokv.promotion.reports import Member
+    from nokv.admin.promotion.reports import Member
 
 
 class ProcessRow(TypedDict):

@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from nokv.admin.maintenance.leader import Waiter
+from nokv.admin.maintenance.reports import UpgradeStatus
+from nokv.admin.maintenance.upgrade import Upgrade
 from nokv.local.cluster import LocalCluster
 from nokv.local.departures import departed
 from nokv.local.processes import uninterrupted
-from nokv.maintenance.leader import Waiter
-from nokv.maintenance.reports import UpgradeStatus
-from nokv.maintenance.upgrade import Upgrade
 from nokv.rpc.tls import load_tls
 
 __all__ = ["rolling_restart"]

@@ -8,12 +8,7 @@ from __future__ import annotations
 
 import time
 
-from nokv.errors import NotTrusted, Unavailable
-from nokv.hints import Hint, Needs, Target, aimed
-from nokv.local.cluster import LocalCluster
-from nokv.local.departures import departed
-from nokv.local.reports import ClusterStatus
-from nokv.maintenance.health import (
+from nokv.admin.maintenance.health import (
     IF_LOST,
     NEW_STORE,
     RECOVER_REGIONS,
@@ -22,7 +17,12 @@ from nokv.maintenance.health import (
     START_IT,
     disruptions,
 )
-from nokv.maintenance.views import cluster
+from nokv.admin.maintenance.views import cluster
+from nokv.errors import NotTrusted, Unavailable
+from nokv.hints import Hint, Needs, Target, aimed
+from nokv.local.cluster import LocalCluster
+from nokv.local.departures import departed
+from nokv.local.reports import ClusterStatus
 from nokv.rpc.folder import OWN_FOLDER, SiteFolder, Standing, read_members
 from nokv.rpc.tls import load_tls
 

@@ -252,7 +252,7 @@ class AsyncClusterRows:
         self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None
     ) -> int:
         """See `BulkRows.estimate_bytes`. This blocks, so do not call it on the event loop."""
-        from nokv.maintenance.usage import cluster_usage  # imported late, because it loads grpcio
+        from nokv.admin.maintenance.usage import cluster_usage  # imported late, because it loads grpcio
 
         spans = own_ranges(*self._space.bounds(*key_range(start, end, prefix)))
         if isinstance(self._backend, EngineBackend):

@@ -57,10 +57,10 @@ class ClusterTarget:
         return {"client": self._client.stats()}
 
     def view(self) -> ClusterStatus | None:
+        from nokv.admin.maintenance import views
         from nokv.local.cluster import LocalCluster
         from nokv.local.reports import as_status
         from nokv.local.status import cluster_status
-        from nokv.maintenance import views
 
         if self._directory:
             return cluster_status(LocalCluster.load(self._directory), self._tls_dir)

@@ -23,13 +23,13 @@ from uuid import UUID
 import pytest
 
 import nokv
+from nokv.admin.maintenance import boundaries
+from nokv.admin.maintenance.facts import gather
+from nokv.admin.promotion.rollback import rollback
 from nokv.cluster.control import FORMATS
 from nokv.compat import plyvel
 from nokv.local.cluster import _reserve
 from nokv.local.site import decode_site
-from nokv.maintenance import boundaries
-from nokv.maintenance.facts import gather
-from nokv.promotion.rollback import rollback
 from tests.compat.surface import broken, surface
 from tests.e2e.helpers.commands import ROOT, call, ok
 from tests.support.addresses import free_addresses

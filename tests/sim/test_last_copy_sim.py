@@ -11,10 +11,10 @@ from unittest.mock import patch
 import pytest
 
 import nokv
+from nokv.admin.maintenance.recovery import Recovery, RecoveryPlan
+from nokv.admin.maintenance.repair import Goal, Repair
 from nokv.cluster.keyspace import family_prefix
 from nokv.errors import PreconditionFailed
-from nokv.maintenance.recovery import Recovery, RecoveryPlan
-from nokv.maintenance.repair import Goal, Repair
 from nokv.region import Region
 from nokv.testing.executor import StepExecutor
 from tests.sim.cluster.last_copy import LAST_COPY_MUTANTS, PROCEDURES, SILENCE_S, LastCopySim
@@ -117,7 +117,7 @@ def test_naming_one_region_of_an_outdated_range_recovers_no_other() -> None:
 @pytest.mark.long(ci=True)
 def test_the_status_advises_a_recovery_again_if_the_store_was_started_after_an_interrupt() -> None:
     async def script(sim: LastCopySim) -> None:
-        with open_stopped(sim.survivor) as db, patch("nokv.maintenance.recovery.adopt_regions"):
+        with open_stopped(sim.survivor) as db, patch("nokv.admin.maintenance.recovery.adopt_regions"):
             recovery = Recovery(db, sim.survivor.node_id)
             await recovery.carry_out(sim._probe(), await recovery.plan(sim._probe()))
         sim.survivor.start()

@@ -7,10 +7,10 @@ from functools import partial
 
 import pytest
 
+from nokv.admin.maintenance.liveness import LivenessProbe
+from nokv.admin.maintenance.retire import drain_store, retire_store, retire_unless_back
 from nokv.cluster.raftstore.plans.merge import MergePlan
 from nokv.errors import PreconditionFailed
-from nokv.maintenance.liveness import LivenessProbe
-from nokv.maintenance.retire import drain_store, retire_store, retire_unless_back
 from tests.sim.cluster.repairs import REPAIR_MUTANTS, RepairSim
 from tests.sim.cluster.world import OPERATOR
 from tests.sim.seeds import first_found

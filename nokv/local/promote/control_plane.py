@@ -8,12 +8,12 @@ from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
+from nokv.admin.maintenance.leader import leader_among
+from nokv.admin.maintenance.liveness import ClusterState, LivenessProbe, with_probe
 from nokv.cluster.clients.blocking import CoordinatorAdmin, run_blocking
 from nokv.cluster.clients.coordinator import CoordinatorCalls
 from nokv.cluster.clients.store import RegionStatus
 from nokv.errors import NoKVError
-from nokv.maintenance.leader import leader_among
-from nokv.maintenance.liveness import ClusterState, LivenessProbe, with_probe
 from nokv.region import Region
 from nokv.rpc.tls import Tls
 

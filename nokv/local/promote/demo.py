@@ -20,6 +20,9 @@ from pathlib import Path
 from typing import Any, cast
 
 import nokv
+from nokv.admin.maintenance.leader import leader_soon
+from nokv.admin.maintenance.split import split_region
+from nokv.admin.promotion.init import DEFAULT_IDS
 from nokv.env.files import OsFiles
 from nokv.env.ownership import read_part
 from nokv.errors import Indeterminate, NoKVError, PreconditionFailed
@@ -28,9 +31,6 @@ from nokv.local.processes import uninterrupted
 from nokv.local.promote.demo_data import Counts, read_entries
 from nokv.local.promote.run import MigrationRun
 from nokv.local.supervisor import Supervisor
-from nokv.maintenance.leader import leader_soon
-from nokv.maintenance.split import split_region
-from nokv.promotion.init import DEFAULT_IDS
 from nokv.transfer.digest import ContentDigest
 
 __all__ = ["Ledger", "Writer", "clear", "demo", "load", "swap_across", "verify_entries"]

@@ -12,16 +12,16 @@ from dataclasses import dataclass
 from typing import Any
 
 import nokv
+from nokv.admin.maintenance.facts import store_facts
+from nokv.admin.maintenance.liveness import ClusterState
+from nokv.admin.promotion.status import status
 from nokv.cluster.clients.blocking import AdminClient
 from nokv.cluster.control import FORMATS
 from nokv.cluster.coordinator.placement import best_target
 from nokv.engine.directory.mode import PREPARING
 from nokv.errors import NotAllowed, NotSupported, PreconditionFailed, Unavailable
 from nokv.local.cluster import Machine
-from nokv.maintenance.facts import store_facts
-from nokv.maintenance.liveness import ClusterState
 from nokv.pb import admin_pb2, admin_pb2_grpc
-from nokv.promotion.status import status
 from nokv.rpc.cluster import ClusterId
 from nokv.rpc.server import open_server
 from nokv.rpc.tls import Tls, split_address

@@ -31,6 +31,22 @@ from pathlib import Path
 from typing import TypeVar
 
 import nokv
+from nokv.admin.maintenance.facts import coverage_problems
+from nokv.admin.maintenance.leader import Waiter
+from nokv.admin.maintenance.liveness import ClusterState, with_probe
+from nokv.admin.maintenance.repair import Goal, Repair
+from nokv.admin.promotion.checkpoint import LEFT, Rollout, Stage
+from nokv.admin.promotion.expand import expand
+from nokv.admin.promotion.failpoints import NO_FAILPOINTS
+from nokv.admin.promotion.init import init
+from nokv.admin.promotion.original import has_original, keep_original, open_original, remove_original
+from nokv.admin.promotion.parts import PART_BYTES, targets_in
+from nokv.admin.promotion.peer_changes import PeerRequest, transfer_leader
+from nokv.admin.promotion.plan import Plan, plan
+from nokv.admin.promotion.reports import Member, membership
+from nokv.admin.promotion.rollback import rollback_command
+from nokv.admin.promotion.rollout import RolloutLog, Target
+from nokv.admin.promotion.status import status
 from nokv.cluster.clients.store import RegionStatus
 from nokv.cluster.coordinator.repairs import USUAL_REPLICAS
 from nokv.cluster.metaroot.events import StoreLeft
@@ -57,22 +73,6 @@ from nokv.local.promote.summary import Summary
 from nokv.local.promote.verify import Verification
 from nokv.local.readiness import awaited_format
 from nokv.local.supervisor import Supervisor
-from nokv.maintenance.facts import coverage_problems
-from nokv.maintenance.leader import Waiter
-from nokv.maintenance.liveness import ClusterState, with_probe
-from nokv.maintenance.repair import Goal, Repair
-from nokv.promotion.checkpoint import LEFT, Rollout, Stage
-from nokv.promotion.expand import expand
-from nokv.promotion.failpoints import NO_FAILPOINTS
-from nokv.promotion.init import init
-from nokv.promotion.original import has_original, keep_original, open_original, remove_original
-from nokv.promotion.parts import PART_BYTES, targets_in
-from nokv.promotion.peer_changes import PeerRequest, transfer_leader
-from nokv.promotion.plan import Plan, plan
-from nokv.promotion.reports import Member, membership
-from nokv.promotion.rollback import rollback_command
-from nokv.promotion.rollout import RolloutLog, Target
-from nokv.promotion.status import status
 from nokv.region import Region
 from nokv.rpc.tls import load_tls
 from nokv.transfer.digest import ALL_EXPIRED_MS, ContentDigest

@@ -12,6 +12,11 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from nokv.admin.maintenance.facts import any_store_runs, store_facts
+from nokv.admin.maintenance.liveness import ClusterState
+from nokv.admin.promotion.init import DEFAULT_IDS, seed_region
+from nokv.admin.promotion.rollback import rollback_command
+from nokv.admin.promotion.status import status
 from nokv.cluster.coordinator.repairs import USUAL_REPLICAS
 from nokv.cluster.raftstore.meta.localmeta import LocalMeta
 from nokv.engine.directory.mode import SEEDED, STANDALONE, ModeRecord
@@ -21,11 +26,6 @@ from nokv.local.cluster import LocalCluster, Outside, ProcessSpec, Promotion, fr
 from nokv.local.machine import join_address, listen_host
 from nokv.local.promote.control_plane import ControlPlane
 from nokv.local.promote.destination import Destination, check_stores, check_unused, choose_stores, own_host
-from nokv.maintenance.facts import any_store_runs, store_facts
-from nokv.maintenance.liveness import ClusterState
-from nokv.promotion.init import DEFAULT_IDS, seed_region
-from nokv.promotion.rollback import rollback_command
-from nokv.promotion.status import status
 from nokv.rpc.tls import load_tls, split_address
 from nokv.server.addresses import advertised_address, check_listen, is_loopback
 from nokv.transfer.directory import open_directory

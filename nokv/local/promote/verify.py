@@ -19,13 +19,13 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from nokv._ext.cluster.walk import unmap_pages
+from nokv.admin.maintenance.meter import ShowProgress
 from nokv.cluster.clients.blocking import AdminClient
 from nokv.cluster.raftstore.data.checksum import Checksum, ChecksumReader
 from nokv.cluster.raftstore.data.views import region_view
 from nokv.cluster.timestamps import physical_ms
 from nokv.errors import Busy, Closed, EpochNotMatch, PreconditionFailed
 from nokv.local.promote.control_plane import HOLD_MS, ControlPlane
-from nokv.maintenance.meter import ShowProgress
 from nokv.pb.admin_pb2 import RangeChecksumRequest
 from nokv.region import Region
 

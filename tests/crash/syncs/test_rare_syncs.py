@@ -151,7 +151,7 @@ def test_the_torn_record_of_a_dead_writer_is_erased_durably(tmp_path, monkeypatc
 
 STEPS = {
     "link_tables": lambda db, _: db._link_tables("db/linked"),
-    "export_seed": lambda db, files: server_module("nokv.promotion.seed").export_seed(db, "db", 1, 101, files),
+    "export_seed": lambda db, files: server_module("nokv.admin.promotion.seed").export_seed(db, "db", 1, 101, files),
     "remove_mode": lambda _, files: remove_mode("db", files),
     "write_origin": lambda _, files: write_origin(files, "db", 1),
 }

@@ -14,11 +14,11 @@ from hypothesis import HealthCheck, settings
 from hypothesis.stateful import run_state_machine_as_test
 
 import nokv
+from nokv.admin.maintenance.leader import Waiter
+from nokv.admin.maintenance.split import split_region
 from nokv.cluster.keyspace import Keyspace
 from nokv.cluster.timestamps import physical_ms
 from nokv.local.first_start import first_start
-from nokv.maintenance.leader import Waiter
-from nokv.maintenance.split import split_region
 from tests.counts import count
 from tests.e2e.checks.history import ShiftedCluster
 from tests.model.store_model import FAMILIES, StoreModel

@@ -19,9 +19,9 @@ from uuid import UUID
 import pytest
 
 import nokv
+from nokv.admin.maintenance.leader import Waiter, leader_soon
 from nokv.local.cluster import LocalCluster
 from nokv.local.first_start import first_start
-from nokv.maintenance.leader import Waiter, leader_soon
 from tests.e2e.helpers.commands import ROOT, call, ok
 from tests.support.waiting import until
 from tests.unit.engine.shared.processes import ENVIRONMENT

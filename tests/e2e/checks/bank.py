@@ -26,14 +26,14 @@ from pathlib import Path
 from typing import Any
 
 import nokv
+from nokv.admin.maintenance.check import check_regions
+from nokv.admin.maintenance.leader import Waiter
+from nokv.admin.maintenance.split import split_region
 from nokv.errors import Conflict, KeyLocked, Unavailable
 from nokv.local import processes
 from nokv.local.cluster import LocalCluster, ProcessRecord
 from nokv.local.first_start import first_start
 from nokv.local.readiness import probe
-from nokv.maintenance.check import check_regions
-from nokv.maintenance.leader import Waiter
-from nokv.maintenance.split import split_region
 from tests.e2e.helpers import isolated
 from tests.e2e.helpers.appends import judged
 from tests.e2e.helpers.changes import RegionChanges

@@ -27,6 +27,10 @@ from functools import partial
 from pathlib import Path
 
 import nokv
+from nokv.admin.maintenance.leader import Waiter
+from nokv.admin.promotion.expand import expand
+from nokv.admin.promotion.peer_changes import PeerRequest, remove_peer
+from nokv.admin.promotion.rollout import Target
 from nokv.client import AsyncClusterClient
 from nokv.cluster.clients.blocking import AdminClient, RootAdmin
 from nokv.cluster.clients.store import RegionStatus
@@ -34,10 +38,6 @@ from nokv.errors import Indeterminate, NoKVError, PreconditionFailed, Unavailabl
 from nokv.local import processes
 from nokv.local.cluster import LocalCluster, ProcessRecord
 from nokv.local.first_start import first_start
-from nokv.maintenance.leader import Waiter
-from nokv.promotion.expand import expand
-from nokv.promotion.peer_changes import PeerRequest, remove_peer
-from nokv.promotion.rollout import Target
 from nokv.testing.history import History
 from tests.support.machine_time import MachineTime
 

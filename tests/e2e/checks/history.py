@@ -30,6 +30,9 @@ from typing import Any
 from unittest.mock import patch
 
 import nokv
+from nokv.admin.maintenance.leader import Waiter
+from nokv.admin.maintenance.split import split_region
+from nokv.admin.maintenance.truth import read_truth
 from nokv.backup.create import create_from_cluster
 from nokv.backup.restore import restore
 from nokv.client import AsyncClusterClient
@@ -37,9 +40,6 @@ from nokv.cluster.metaroot.events import RegionMergePlanned, RegionSplitPlanned
 from nokv.local import processes
 from nokv.local.cluster import LocalCluster, ProcessRecord
 from nokv.local.first_start import first_start
-from nokv.maintenance.leader import Waiter
-from nokv.maintenance.split import split_region
-from nokv.maintenance.truth import read_truth
 from nokv.server.partition import HEAL_SIGNAL, PARTITION_SIGNAL
 from tests.e2e.helpers.changes import RegionChanges
 from tests.sim.cluster.ordered import KEYS, NOT_NOW, OrderedLoad, as_json

@@ -17,13 +17,13 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from nokv.admin.maintenance.leader import Waiter, with_leader
 from nokv.cluster.clients.blocking import AdminClient, CoordinatorAdmin
 from nokv.cluster.clients.store import RegionStatus
 from nokv.errors import NoKVError
 from nokv.local.cluster import LocalCluster
 from nokv.local.first_start import first_start
 from nokv.local.processes import sigterm_is_interrupt
-from nokv.maintenance.leader import Waiter, with_leader
 from nokv.region import Region
 
 SPLITTERS = 12

@@ -20,11 +20,11 @@ from pathlib import Path
 from typing import Any
 
 import nokv
+from nokv.admin.maintenance import views
 from nokv.errors import Unavailable
 from nokv.local.cluster import LocalCluster
 from nokv.local.first_start import first_start
 from nokv.local.processes import sigterm_is_interrupt
-from nokv.maintenance import views
 
 VALUE_BYTES = 8_000
 BATCH = 64

@@ -15,12 +15,12 @@ from pathlib import Path
 import pytest
 
 import nokv
+from nokv.admin.promotion.init import init
+from nokv.admin.promotion.status import status
 from nokv.cli.main import run
 from nokv.engine.directory.mode import read_mode
 from nokv.env.files import OsFiles
 from nokv.local.cluster import LocalCluster, free_ports
-from nokv.promotion.init import init
-from nokv.promotion.status import status
 from tests.e2e.helpers.commands import call
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(120)]

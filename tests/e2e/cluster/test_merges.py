@@ -15,6 +15,10 @@ import pytest
 
 import nokv
 from nokv._ext.base.batch import WriteBatch
+from nokv.admin.maintenance import check, views
+from nokv.admin.maintenance.leader import Waiter, route_of, with_leader
+from nokv.admin.maintenance.merge import merge_regions, regions_at
+from nokv.admin.maintenance.truth import read_truth
 from nokv.client import AsyncClusterClient
 from nokv.cluster.clients.blocking import AdminClient
 from nokv.cluster.metaroot.events import TransitionPhase
@@ -26,10 +30,6 @@ from nokv.errors import NoKVError
 from nokv.local.cluster import LocalCluster
 from nokv.local.first_start import first_start
 from nokv.local.promote.demo import Ledger, Writer, verify_entries
-from nokv.maintenance import check, views
-from nokv.maintenance.leader import Waiter, route_of, with_leader
-from nokv.maintenance.merge import merge_regions, regions_at
-from nokv.maintenance.truth import read_truth
 from tests.e2e.cluster.test_splits import KEYS, leader_of, split
 from tests.e2e.helpers.commands import call, ok
 from tests.support.waiting import async_until, until

@@ -9,15 +9,15 @@ from pathlib import Path
 import pytest
 
 import nokv
+from nokv.admin.maintenance import views
+from nokv.admin.maintenance.leader import Waiter
+from nokv.admin.maintenance.split import split_region
+from nokv.admin.maintenance.truth import read_truth
 from nokv.cluster.clients.blocking import AdminClient
 from nokv.cluster.metaroot.events import TransitionPhase
 from nokv.errors import NoKVError
 from nokv.local.cluster import LocalCluster
 from nokv.local.promote.demo import Ledger, Writer, verify_entries
-from nokv.maintenance import views
-from nokv.maintenance.leader import Waiter
-from nokv.maintenance.split import split_region
-from nokv.maintenance.truth import read_truth
 from tests.e2e.helpers.commands import ok
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400)]

@@ -25,12 +25,12 @@ import pytest
 
 import nokv
 from nokv._platform import LINUX
+from nokv.admin.maintenance.check import check_regions
+from nokv.admin.maintenance.leader import Waiter
+from nokv.admin.maintenance.upgrade import Upgrade
 from nokv.cluster.clients.blocking import CoordinatorAdmin
 from nokv.cluster.keyspace import RESERVED
 from nokv.local.cluster import LocalCluster, free_ports
-from nokv.maintenance.check import check_regions
-from nokv.maintenance.leader import Waiter
-from nokv.maintenance.upgrade import Upgrade
 from nokv.rpc.tls import load_tls
 from tests.e2e.helpers.commands import ROOT, call, ok
 from tests.support.releases import PREVIOUS, environment_of

@@ -247,7 +247,7 @@ def test_an_interrupted_recovery_continues_and_the_addresses_come_back(
         ok("cluster", "down", f"--db=node-{number}")
         shutil.rmtree(f"node-{number}")
     recover = ("cluster", "recover", "--db=node-1", f"--confirm={read_members(Path('node-1')).cluster_id}")
-    for last_step in ("nokv.cluster.metaroot.recovery.write_member", "nokv.maintenance.recovery.adopt_regions"):
+    for last_step in ("nokv.cluster.metaroot.recovery.write_member", "nokv.admin.maintenance.recovery.adopt_regions"):
         with monkeypatch.context() as patch:
             patch.setattr(last_step, interrupt)
             assert call(*recover).returncode == 130

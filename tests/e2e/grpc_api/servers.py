@@ -11,11 +11,11 @@ from pathlib import Path
 import grpc
 import pytest
 
+from nokv.admin.maintenance.leader import Waiter
+from nokv.admin.maintenance.split import split_region
+from nokv.admin.promotion.init import init
 from nokv.local.cluster import LocalCluster
 from nokv.local.first_start import first_start
-from nokv.maintenance.leader import Waiter
-from nokv.maintenance.split import split_region
-from nokv.promotion.init import init
 from tests.e2e.helpers.commands import ROOT
 
 

@@ -10,14 +10,14 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 
+from nokv.admin.maintenance.leader import Waiter
+from nokv.admin.maintenance.merge import merge_regions, regions_at
+from nokv.admin.maintenance.move import move_region
+from nokv.admin.maintenance.split import split_region
 from nokv.cluster.clients.blocking import AdminClient
 from nokv.cluster.clients.store import RegionStatus
 from nokv.errors import NoKVError, PreconditionFailed
 from nokv.local.cluster import LocalCluster, ProcessRecord
-from nokv.maintenance.leader import Waiter
-from nokv.maintenance.merge import merge_regions, regions_at
-from nokv.maintenance.move import move_region
-from nokv.maintenance.split import split_region
 
 WAIT_S = 10.0
 PAUSE_S = 1.0

@@ -19,11 +19,11 @@ from pathlib import Path
 import pytest
 
 import nokv
+from nokv.admin.maintenance.leader import Waiter
 from nokv.cluster.clients.blocking import AdminClient, CoordinatorAdmin, RootAdmin
 from nokv.errors import Unavailable
 from nokv.local.cluster import LocalCluster
 from nokv.local.first_start import first_start
-from nokv.maintenance.leader import Waiter
 from tests.e2e.helpers.browser import (
     NARROW,
     SCREENSHOTS,

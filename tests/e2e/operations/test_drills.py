@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from nokv.admin.maintenance.leader import Waiter
 from nokv.dashboard.tokens import load_tokens
 from nokv.local import drills
 from nokv.local.cluster import LocalCluster
@@ -19,7 +20,6 @@ from nokv.local.dashboard import tokens_file
 from nokv.local.drills import Drill
 from nokv.local.faults import FAULTS, inflict
 from nokv.local.status import settled_status
-from nokv.maintenance.leader import Waiter
 from tests.e2e.helpers.commands import call, ok
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]

@@ -19,8 +19,8 @@ from unittest import mock
 import pytest
 
 import nokv
+from nokv.admin.maintenance.facts import gather
 from nokv.local.cluster import LocalCluster, free_ports
-from nokv.maintenance.facts import gather
 from tests.e2e.helpers.commands import call, ok
 from tests.support.waiting import until
 

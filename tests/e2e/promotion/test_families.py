@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 import nokv
+from nokv.admin.maintenance.leader import Waiter
+from nokv.admin.maintenance.split import split_region
 from nokv.cluster.keyspace import RESERVED, family_prefix
 from nokv.local.cluster import LocalCluster
-from nokv.maintenance.leader import Waiter
-from nokv.maintenance.split import split_region
 from tests.e2e.helpers.commands import ok
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300), pytest.mark.long(ci=True)]

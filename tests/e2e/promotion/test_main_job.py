@@ -12,13 +12,13 @@ from pathlib import Path
 import pytest
 
 import nokv
+from nokv.admin.maintenance.leader import leader_soon
 from nokv.cli.main import run
 from nokv.local.cluster import LocalCluster
 from nokv.local.promote.demo import Ledger, Writer, verify_entries
 from nokv.local.promote.goal import MigrationGoal
 from nokv.local.promote.run import MigrationRun
 from nokv.local.promote.summary import Summary
-from nokv.maintenance.leader import leader_soon
 from tests.e2e.helpers.commands import ok
 from tests.support.waiting import until
 

@@ -7,8 +7,8 @@ import sys
 import pytest
 
 import nokv
+from nokv.admin.promotion.rollback import rollback
 from nokv.local.cluster import free_ports
-from nokv.promotion.rollback import rollback
 from tests.e2e.helpers.commands import ROOT, ok
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long(ci=True)]

@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 import nokv
+from nokv.admin.promotion.init import init
 from nokv.local.cluster import LocalCluster
-from nokv.promotion.init import init
 from tests.e2e.applications.test_readme import program
 from tests.e2e.helpers.commands import ROOT, call, ok
 

@@ -25,13 +25,13 @@ from dataclasses import replace
 from typing import Any
 
 import nokv
+from nokv.admin.maintenance.recovery import Recovery
+from nokv.admin.maintenance.retire import drain_store
 from nokv.cluster.keyspace import complement
 from nokv.cluster.raftstore.data.outdated import OutdatedRanges, key_ranges
 from nokv.cluster.raftstore.data.views import region_ranges
 from nokv.cluster.raftstore.hosting import replicas
 from nokv.errors import NoKVError, PreconditionFailed
-from nokv.maintenance.recovery import Recovery
-from nokv.maintenance.retire import drain_store
 from nokv.region import Region
 from nokv.testing.executor import StepExecutor
 from tests.sim.cluster.node import StoreProcess

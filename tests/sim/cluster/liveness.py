@@ -21,12 +21,12 @@ import asyncio
 from dataclasses import replace
 from typing import Any, TypeGuard
 
+from nokv.admin.maintenance import health as health_module
+from nokv.admin.maintenance.reports import Health
 from nokv.cli.commands.servers import planes
 from nokv.client import AsyncClusterClient
 from nokv.cluster.coordinator.fitness import Fitness
 from nokv.errors import NoKVError
-from nokv.maintenance import health as health_module
-from nokv.maintenance.reports import Health
 from nokv.region import PeerRole
 from tests.sim.cluster.checks import confirmed_leaders
 from tests.sim.cluster.clients import SimClient, connect

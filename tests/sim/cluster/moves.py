@@ -18,11 +18,11 @@ from dataclasses import replace
 from itertools import product
 from typing import Any
 
+from nokv.admin.maintenance.retire import drain_store
 from nokv.cluster.coordinator import replicas
 from nokv.cluster.raftstore.replica.peer import StorePeer
 from nokv.cluster.raftstore.topology.swaps import Swaps
 from nokv.errors import Busy, NoKVError
-from nokv.maintenance.retire import drain_store
 from nokv.region import Region
 from tests.sim.cluster.faults import POWER
 from tests.sim.cluster.node import StoreProcess

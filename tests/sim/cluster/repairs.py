@@ -23,13 +23,13 @@ from typing import Any
 from unittest.mock import patch
 
 import nokv
+from nokv.admin.maintenance.liveness import LivenessProbe
+from nokv.admin.maintenance.recovery import Recovery
+from nokv.admin.maintenance.repair import Goal, Repair
+from nokv.admin.maintenance.retire import drain_store, retire_store, retire_unless_back
 from nokv.cluster.control import FORMAT_V4
 from nokv.cluster.coordinator.node import CoordinatorNode
 from nokv.errors import AmbiguousTimestamp, NoKVError, PreconditionFailed
-from nokv.maintenance.liveness import LivenessProbe
-from nokv.maintenance.recovery import Recovery
-from nokv.maintenance.repair import Goal, Repair
-from nokv.maintenance.retire import drain_store, retire_store, retire_unless_back
 from nokv.region import Region, StoreState
 from nokv.testing.executor import StepExecutor
 from tests.sim.cluster.clients import connect

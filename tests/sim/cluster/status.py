@@ -7,14 +7,14 @@ from collections.abc import Coroutine, Iterable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
+from nokv.admin.maintenance.connections import TIMEOUT_S
+from nokv.admin.maintenance.facts import collect
+from nokv.admin.maintenance.health import judge
+from nokv.admin.maintenance.reports import Health
 from nokv.cluster.clients.coordinator import CoordinatorCalls
 from nokv.cluster.clients.store import StoreCalls
 from nokv.cluster.metaroot.client import RootCalls
 from nokv.errors import Unavailable
-from nokv.maintenance.connections import TIMEOUT_S
-from nokv.maintenance.facts import collect
-from nokv.maintenance.health import judge
-from nokv.maintenance.reports import Health
 from nokv.pb import admin_pb2_grpc, coordinator_pb2_grpc, root_pb2_grpc
 from nokv.rpc.callers import Endpoint
 from tests.sim.cluster.streams import StoreChannel

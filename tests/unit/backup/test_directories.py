@@ -8,14 +8,14 @@ import sys
 import pytest
 
 import nokv
+from nokv.admin.promotion.failpoints import FailpointHit, parse_failpoints
+from nokv.admin.promotion.init import init
+from nokv.admin.promotion.rollback import STEPS, rollback
 from nokv.backup.building import MAGIC, building
 from nokv.backup.create import create_from_database, create_from_open_directory
 from nokv.backup.restore import restore
 from nokv.engine.directory.mode import ModeRecord, write_mode
 from nokv.env.files import OsFiles
-from nokv.promotion.failpoints import FailpointHit, parse_failpoints
-from nokv.promotion.init import init
-from nokv.promotion.rollback import STEPS, rollback
 from tests.e2e.helpers.commands import call, ok
 
 INIT_STEPS = ("mode-preparing-written", "local-catalog-persisted", "seed-snapshot-exported", "raft-seed-initialized")

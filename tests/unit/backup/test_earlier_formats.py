@@ -11,12 +11,12 @@ from pathlib import Path
 import pytest
 
 import nokv
+from nokv.admin.promotion.init import init
 from nokv.backup.create import create_from_open_directory
 from nokv.backup.listing import BackupFile
 from nokv.backup.prune import prune
 from nokv.backup.restore import restore, verify
 from nokv.env.whole import json_checksum
-from nokv.promotion.init import init
 from tests.e2e.helpers.commands import ok
 from tests.support.archives import extract
 

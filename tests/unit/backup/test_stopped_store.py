@@ -11,6 +11,8 @@ from pathlib import Path
 import pytest
 
 import nokv
+from nokv.admin.promotion.init import init
+from nokv.admin.promotion.original import keep_original
 from nokv.cluster.keyspace import AREA_END, RESERVED
 from nokv.cluster.mvcc import steps
 from nokv.cluster.mvcc.range_steps import lock_ranges
@@ -18,8 +20,6 @@ from nokv.cluster.raftstore.data.views import region_view
 from nokv.cluster.raftstore.meta.localmeta import LocalMeta
 from nokv.engine.directory.mode import CLUSTER, ModeRecord, write_mode
 from nokv.env.files import OsFiles
-from nokv.promotion.init import init
-from nokv.promotion.original import keep_original
 from nokv.region import Peer, Region
 from tests.e2e.helpers.commands import call, ok
 

@@ -130,7 +130,7 @@ def test_missing_extra_prints_the_pip_line(monkeypatch: pytest.MonkeyPatch, caps
     for name in [
         name
         for name in sys.modules
-        if name == "grpc" or name.startswith(("grpc.", "nokv.cli.commands.cluster.root", "nokv.maintenance."))
+        if name == "grpc" or name.startswith(("grpc.", "nokv.cli.commands.cluster.root", "nokv.admin.maintenance."))
     ]:
         monkeypatch.delitem(sys.modules, name)
     monkeypatch.setitem(sys.modules, "grpc", None)
@@ -256,7 +256,7 @@ def test_an_interrupted_change_says_how_to_go_on(
     def interrupted(*_: object, **__: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("nokv.promotion.expand.expand", interrupted)
+    monkeypatch.setattr("nokv.admin.promotion.expand.expand", interrupted)
     command = ["migrate", "expand", "--addr", "127.0.0.1:1", "--region", "1", "--target", "2:201@127.0.0.1:2"]
     assert run(command) == 130
     assert f"resume with: nokv {' '.join(command)}" in capsys.readouterr().err

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from nokv.admin.maintenance.messages import message_values
 from nokv.cli.commands.cluster.execution import _text
 from nokv.cli.commands.cluster.root import _compact
 from nokv.cli.output import counted
-from nokv.maintenance.messages import message_values
 from nokv.pb import meta_pb2
 
 

@@ -8,6 +8,7 @@ import pytest
 
 import nokv
 from nokv._ext.rpc.metering import bucket_of
+from nokv.admin.promotion.init import init
 from nokv.dashboard.events import Event
 from nokv.dashboard.migration import LINGER_MS, Migration
 from nokv.dashboard.model import SNAPSHOTS_MAX, Cursor, Model
@@ -15,7 +16,6 @@ from nokv.dashboard.regions import UNCLAIMED_MS
 from nokv.dashboard.samples import Sampler
 from nokv.hints import Target
 from nokv.pb import admin_pb2, coordinator_pb2
-from nokv.promotion.init import init
 from tests.unit.dashboard.scenes import healthy
 
 

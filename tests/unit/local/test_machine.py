@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from nokv.admin.maintenance.health import IF_LOST, NEW_STORE, START_IT
 from nokv.client.address import locate
 from nokv.errors import PreconditionFailed, UsageError
 from nokv.hints import Hint
@@ -22,7 +23,6 @@ from nokv.local.cluster import LocalCluster
 from nokv.local.machine import plan_machine
 from nokv.local.status import cluster_status
 from nokv.local.units import refresh_unit
-from nokv.maintenance.health import IF_LOST, NEW_STORE, START_IT
 from nokv.rpc import certificates
 from nokv.rpc.tls import Tls
 from nokv.server.options import DaemonOptions

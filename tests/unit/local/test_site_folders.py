@@ -13,13 +13,13 @@ from pathlib import Path
 
 import pytest
 
+from nokv.admin.maintenance.facts import CoordinatorFacts, Facts, expiring_clients
+from nokv.admin.maintenance.health import RECOVER_REGIONS, RECOVER_ROOT, RECREATE_REGIONS
 from nokv.errors import UsageError, WrongCluster
 from nokv.hints import Target, aimed
 from nokv.local import status, units
 from nokv.local.cluster import LocalCluster, ProcessRecord
 from nokv.local.machine import plan_machine
-from nokv.maintenance.facts import CoordinatorFacts, Facts, expiring_clients
-from nokv.maintenance.health import RECOVER_REGIONS, RECOVER_ROOT, RECREATE_REGIONS
 from nokv.rpc import expiries
 from nokv.rpc.certificates import issue
 from nokv.rpc.folder import SiteFolder, Standing, read_members, write_members

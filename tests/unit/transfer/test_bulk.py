@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 
 import nokv
+from nokv.admin.promotion.init import init
 from nokv.client.loop_thread import LoopThread
 from nokv.errors import ModeError, UsageError
 from nokv.local.cluster import LocalCluster
 from nokv.local.first_start import first_start
-from nokv.promotion.init import init
 from nokv.transfer.bulk import PAGE_ROWS, BulkRows
 from nokv.transfer.cluster import ClusterRows
 from nokv.transfer.directory import DirectoryRows, open_directory, require_readable

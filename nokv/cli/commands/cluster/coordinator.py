@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import click
 
+from nokv.admin.maintenance.reports import CoordinatorStatus, Leases
+from nokv.admin.maintenance.views import leases
 from nokv.cli.output import emit, output_option, table
 from nokv.cli.target import coordinators_of, current_tls, db_option, tls_option
 from nokv.errors import UsageError
-from nokv.maintenance.reports import CoordinatorStatus, Leases
-from nokv.maintenance.views import leases
 
 __all__ = ["status"]
 

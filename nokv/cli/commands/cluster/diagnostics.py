@@ -2,7 +2,7 @@
 
 `nokv release` ends a hold that `blockers` has found.
 
-Each server keeps these records in memory. `nokv.maintenance.diagnostics` asks all of them and merges the answers into
+Each server keeps these records in memory. `nokv.admin.maintenance.diagnostics` asks all of them and merges the answers into
 a report, which is printed as JSON or by the `_..._text` function below its command. A server that does not answer is
 named in a warning, because these commands are needed most when a part of the cluster is down. A directory has no
 servers, so it gets an empty report that says why.
@@ -36,7 +36,7 @@ from nokv.cli.target import POSITIVE, Target, cluster_options, current_processes
 from nokv.errors import NotSupported
 
 if TYPE_CHECKING:
-    from nokv.maintenance.diagnostics import Blockers, ElectionRow, Elections, Hot, SafePointRow, Slow, Survey
+    from nokv.admin.maintenance.diagnostics import Blockers, ElectionRow, Elections, Hot, SafePointRow, Slow, Survey
 
 __all__ = ["blockers", "elections", "hot", "release", "slow"]
 
@@ -52,7 +52,7 @@ _Report = TypeVar("_Report", bound=Mapping[str, object])
 
 def _survey(target: Target, collect: Callable[[Survey], Awaitable[_Report]]) -> _Report:
     """Collect a report. A local cluster's description supplies the addresses if no coordinator answers."""
-    from nokv.maintenance.diagnostics import survey
+    from nokv.admin.maintenance.diagnostics import survey
 
     return survey(
         target.coordinators, current_tls(), collect, current_processes("store"), current_processes("meta-root")
@@ -92,7 +92,7 @@ def hot(target: Target, seconds: float, limit: int, output: str) -> None:
         empty: dict[str, object] = {"reads": [], "writes": [], "conflicts": [], "clients": []}
         _emit_for_directory("hot", target.workdir, why, output, seconds=0, **empty)
         return
-    from nokv.maintenance import diagnostics
+    from nokv.admin.maintenance import diagnostics
 
     if output == "table" and sys.stderr.isatty():
         note(f"counting keys for {seconds:g} s")
@@ -137,7 +137,7 @@ def slow(target: Target, limit: int, output: str) -> None:
         why = "no server times its requests. `explain get KEY` times one read"
         _emit_for_directory("slow", target.workdir, why, output, requests=[], total=0)
         return
-    from nokv.maintenance import diagnostics
+    from nokv.admin.maintenance import diagnostics
 
     collect = functools.partial(diagnostics.slow, limit=limit)
     _emit("slow", _survey(target, collect), output, _slow_text)
@@ -180,7 +180,7 @@ def blockers(target: Target, limit: int, output: str) -> None:
         empty: dict[str, object] = {"safe_point": None, "locks": [], "snapshots": [], "watchers": []}
         _emit_for_directory("blockers", target.workdir, why, output, writer_pid=pid, **empty)
         return
-    from nokv.maintenance import diagnostics
+    from nokv.admin.maintenance import diagnostics
 
     report = _survey(target, diagnostics.blockers)
     _emit("blockers", report, output, functools.partial(_blockers_text, limit=limit))
@@ -199,7 +199,7 @@ def _writer_of(workdir: str) -> tuple[str, int | None]:
 
 
 def _blockers_text(report: Blockers, limit: int) -> str:
-    from nokv.maintenance.health import duration
+    from nokv.admin.maintenance.health import duration
 
     locks = [("lock", row["age_ms"], row["client"], _keys(row["key"], row["keys"])) for row in report["locks"]]
     snapshots = []
@@ -229,7 +229,7 @@ def _blockers_text(report: Blockers, limit: int) -> str:
 
 
 def _safe_point_text(point: SafePointRow | None) -> str:
-    from nokv.maintenance.health import duration
+    from nokv.admin.maintenance.health import duration
 
     if point is None:
         return "the safe point and the snapshots are unknown without an answer from the lease holder"
@@ -254,8 +254,8 @@ def release(client: str, coordinators: list[str], watchers: bool, dry_run: bool,
     CLIENT is a name that `nokv blockers` shows. Its reads at those snapshots stay correct until the versions are
     removed, and then fail as too old. It can take new snapshots. This needs the role admin.
     """
-    from nokv.maintenance import diagnostics
-    from nokv.maintenance.health import duration
+    from nokv.admin.maintenance import diagnostics
+    from nokv.admin.maintenance.health import duration
 
     work = functools.partial(diagnostics.release, client=client, watchers=watchers, dry_run=dry_run)
     oldest = diagnostics.survey(coordinators, current_tls(), work)
@@ -280,7 +280,7 @@ def elections(target: Target, region_id: int | None, limit: int, output: str) ->
     if target.workdir is not None:
         _emit_for_directory("elections", target.workdir, "it has no replicas and no leader", output, elections=[])
         return
-    from nokv.maintenance import diagnostics
+    from nokv.admin.maintenance import diagnostics
 
     collect = functools.partial(diagnostics.elections, region_id=region_id)
     report = _survey(target, collect)

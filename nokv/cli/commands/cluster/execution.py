@@ -13,7 +13,7 @@ from nokv.cli.target import coordinators_of, current_processes, current_tls, db_
 from nokv.errors import NotFound, Unavailable, UsageError
 
 if TYPE_CHECKING:
-    from nokv.maintenance.reports import Execution, RegionRow, TopologyRow
+    from nokv.admin.maintenance.reports import Execution, RegionRow, TopologyRow
 
 __all__ = ["execution"]
 
@@ -51,7 +51,7 @@ def execution(
     accepted or refused, the writes that wait, its unfinished moves, and its recent splits, merges and membership
     changes. STORE is an address, or with --db a name such as store-1.
     """
-    from nokv.maintenance import views
+    from nokv.admin.maintenance import views
 
     coordinators = coordinators_of(coordinator, directory)
 
@@ -81,7 +81,7 @@ def execution(
 
 def _store_addresses(coordinators: list[str]) -> dict[int, str]:
     """Return the address of each store that has one, by its id."""
-    from nokv.maintenance import views
+    from nokv.admin.maintenance import views
 
     stores = views.stores(coordinators, current_tls(), current_processes("store"))["stores"]
     return {one["id"]: one["address"] for one in stores if one["address"]}

@@ -405,9 +405,9 @@ def _start_missing(local: LocalCluster, given: dict[str, Any]) -> None:
 
 def _replicate(local: LocalCluster, replicas: int) -> None:
     """Expand the regions that have a single replica, because the coordinators leave those alone."""
+    from nokv.admin.maintenance.repair import Goal
     from nokv.cli.commands.cluster.stores import run_repair
     from nokv.local.status import settled_status
-    from nokv.maintenance.repair import Goal
 
     if replicas > 1 and any(len(region["peers"]) == 1 for region in settled_status(local).get("regions", ())):
         run_repair(load_cluster(str(local.directory)).coordinator_addresses, Goal(replicas=replicas), READY_TIMEOUT_S)
@@ -457,9 +457,9 @@ def _processes_text(processes: list[ProcessRow]) -> str:
 
 def status_text(payload: ClusterStatus) -> str:
     """Format a cluster's status, problems first."""
+    from nokv.admin.maintenance.health import risks
     from nokv.cli.commands.cluster.routes import peer_text
     from nokv.cli.commands.cluster.stores import operations_text
-    from nokv.maintenance.health import risks
 
     text = "\n".join(f"PROBLEM  {problem}" for problem in payload["problems"]) or "healthy"
     text += "".join(f"\n  next   {command}" for command in payload["next"])
@@ -501,9 +501,9 @@ def status(path: str | None, directory: str | None, coordinator: tuple[str, ...]
 
     The exit code is 5 if no coordinator answers at the given address.
     """
+    from nokv.admin.maintenance import views
     from nokv.local.reports import as_status
     from nokv.local.status import cluster_status
-    from nokv.maintenance import views
 
     if path is not None and directory is None and not coordinator:
         kind, path, _ = use_target(path)

@@ -193,9 +193,9 @@ class _RootPlan(NamedTuple):
 
 def _root_plan(machine: LocalCluster) -> _RootPlan | None:
     """Return the plan for recovering the meta-root, or None if it needs no recovery."""
+    from nokv.admin.maintenance.lost_truth import plan_from_directory
     from nokv.cluster.clients.blocking import RootAdmin
     from nokv.local.changes import root_answers
-    from nokv.maintenance.lost_truth import plan_from_directory
 
     tls = load_tls(machine.client_tls_dir)
     for own in machine.role("meta-root"):
@@ -230,10 +230,10 @@ def _recover_regions(
 
     If the recovery fails half-way, the store stays stopped, because it must not run before that is completed.
     """
+    from nokv.admin.maintenance.recovery import NoCopyLeft, NothingToRecover
     from nokv.cli.commands.cluster.region_recover import confirmation
     from nokv.cli.commands.cluster.region_recover import recover as region_recover
     from nokv.local.changes import SiteCluster
-    from nokv.maintenance.recovery import NoCopyLeft, NothingToRecover
 
     cluster = SiteCluster(machine.directory)
     (store,) = machine.role("store")

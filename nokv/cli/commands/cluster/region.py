@@ -17,7 +17,7 @@ from nokv.cli.target import POSITIVE, Target, cluster_options, current_tls
 from nokv.errors import NotFound, UsageError
 
 if TYPE_CHECKING:
-    from nokv.maintenance.reports import Check, RegionRow
+    from nokv.admin.maintenance.reports import Check, RegionRow
 
 __all__ = ["check", "merge", "move", "region", "replicate", "show", "split"]
 
@@ -70,8 +70,8 @@ def split(
     The boundary stays until `nokv region merge` removes it.
     With --family, and with neither --key nor --region, the new region begins where that family begins.
     """
-    from nokv.maintenance.leader import Waiter
-    from nokv.maintenance.split import split_region
+    from nokv.admin.maintenance.leader import Waiter
+    from nokv.admin.maintenance.split import split_region
 
     # An empty `split_key` means the middle of the region.
     if key is not None:
@@ -124,8 +124,8 @@ def merge(
     REGION keeps its id and takes over the range of NEIGHBOUR, which may be on either side. If NEIGHBOUR is on other
     stores, it is first moved to those of REGION. All stores of REGION must be up.
     """
-    from nokv.maintenance.leader import Waiter
-    from nokv.maintenance.merge import merge_regions, regions_at
+    from nokv.admin.maintenance.leader import Waiter
+    from nokv.admin.maintenance.merge import merge_regions, regions_at
 
     if key is not None and region_id is None:
         region_id, neighbour_id = regions_at(coordinators, _raw_key(coordinators, family, key), current_tls())
@@ -148,9 +148,9 @@ def move(coordinators: list[str], region_id: int, store_ids: tuple[int, ...], wa
     move. To take it back, name the old stores.
     Coordinators that run with --replicas may move the region again later to balance the stores.
     """
-    from nokv.maintenance.health import region_json
-    from nokv.maintenance.leader import Waiter
-    from nokv.maintenance.move import move_region
+    from nokv.admin.maintenance.health import region_json
+    from nokv.admin.maintenance.leader import Waiter
+    from nokv.admin.maintenance.move import move_region
 
     with ProgressLine() as line:
         moved = move_region(coordinators, region_id, set(store_ids), Waiter(wait_s), current_tls(), line.update)
@@ -168,7 +168,7 @@ def replicate(coordinators: list[str], replicas: int | None, wait_s: float, outp
 
     Without --replicas, each region gets at least three. After an interrupt, the same command resumes.
     """
-    from nokv.maintenance.repair import Goal
+    from nokv.admin.maintenance.repair import Goal
 
     goal = Goal(replicas=replicas or 0)
     repaired = run_repair(coordinators, goal, wait_s)
@@ -186,7 +186,7 @@ def check(coordinators: list[str], region_id: int | None, output: str) -> None:
     Each replica computes a digest at the same position of the region's log, while clients keep working. The exit code
     is 1 if a replica differs or could not be compared.
     """
-    from nokv.maintenance.check import check_regions
+    from nokv.admin.maintenance.check import check_regions
 
     with ProgressLine() as line:
         payload = check_regions(coordinators, region_id or 0, current_tls(), line.update)
@@ -218,7 +218,7 @@ def _check_text(payload: Check) -> str:
 @output_option
 def show(coordinators: list[str], region_id: int, output: str) -> None:
     """Show a region's key range, size, load, leader and replicas, with their peer ids."""
-    from nokv.maintenance import views
+    from nokv.admin.maintenance import views
 
     found = [row for row in views.regions(coordinators, current_tls())["regions"] if row["id"] == region_id]
     if not found:

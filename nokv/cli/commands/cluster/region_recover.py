@@ -1,7 +1,7 @@
 """`nokv region recover`: continue from the directory of one store, after a region has lost its majority.
 
 This is the counterpart of TiKV's unsafe recovery. It gives up writes for good, so the command prints what each region
-keeps and loses, and acts only on the plan that the operator has confirmed. `nokv.maintenance.recovery` makes the plan
+keeps and loses, and acts only on the plan that the operator has confirmed. `nokv.admin.maintenance.recovery` makes the plan
 and carries it out.
 
 If no copy of some keys is left, their range can only be recreated empty. The command then prints the commands that fill
@@ -43,8 +43,8 @@ from nokv.hints import Hint, Needs, Target
 from nokv.region import Region
 
 if TYPE_CHECKING:
+    from nokv.admin.maintenance.recovery import Recovery, RecoveryPlan
     from nokv.cluster.raftstore.offline.recover import RegionLeft
-    from nokv.maintenance.recovery import Recovery, RecoveryPlan
 
 __all__ = ["confirmation", "recover"]
 
@@ -103,12 +103,12 @@ def recover(
     A store that was catching up still has its outdated data, and the plan says how old that is. A region of which no
     copy is left is named, and is recreated only with --recreate-empty.
     """
+    from nokv.admin.maintenance.liveness import with_probe
+    from nokv.admin.maintenance.recovery import Recovery
     from nokv.cluster.raftstore.meta.localmeta import LocalMeta
     from nokv.engine.directory.contents import require_directory
     from nokv.engine.directory.mode import read_mode
     from nokv.env.files import OsFiles
-    from nokv.maintenance.liveness import with_probe
-    from nokv.maintenance.recovery import Recovery
 
     # 1. Open the store's directory, and find its coordinators.
     if every_region and region_ids:

@@ -16,13 +16,13 @@ from typing import Any, TypeVar, cast
 
 import click
 
+from nokv.admin.maintenance.messages import message_values
+from nokv.admin.maintenance.reports import RootEventRow, RootStatus
+from nokv.admin.maintenance.truth import Truth, members, read_stopped_truth, read_truth, root_events, root_state
 from nokv.cli.main import LazyGroup
 from nokv.cli.output import counted, emit, emit_rows, limited, output_option, raw_key_text, table
 from nokv.cli.target import coordinators_of, current_tls, db_option, load_cluster, tls_option
 from nokv.errors import InvariantError, PreconditionFailed, UsageError
-from nokv.maintenance.messages import message_values
-from nokv.maintenance.reports import RootEventRow, RootStatus
-from nokv.maintenance.truth import Truth, members, read_stopped_truth, read_truth, root_events, root_state
 
 __all__ = ["root", "root_options"]
 
@@ -78,7 +78,7 @@ def _addresses(addr: tuple[str, ...], directory: str | None, coordinator: tuple[
     if directory is not None:
         addresses += [record.address for record in load_cluster(directory).role("meta-root")]
     if not addresses and (coordinators := coordinators_of(coordinator, directory)):
-        from nokv.maintenance import views
+        from nokv.admin.maintenance import views
 
         addresses = [member["address"] for member in views.cluster(coordinators, current_tls())["meta_roots"]]
     if not addresses:

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import click
 
+from nokv.admin.maintenance.reports import RootMembers
+from nokv.admin.maintenance.root_members import change_member, members_now
 from nokv.cli.commands.cluster.root import root_options
 from nokv.cli.confirm import ask_name, confirm_option, dry_run_option, wants_name
 from nokv.cli.main import LazyGroup
 from nokv.cli.output import emit, output_option, table
 from nokv.cli.target import POSITIVE, current_folder, current_tls, parse_peers
 from nokv.errors import UsageError
-from nokv.maintenance.reports import RootMembers
-from nokv.maintenance.root_members import change_member, members_now
 
 __all__ = ["add", "list_", "member", "remove", "replace"]
 

@@ -16,7 +16,7 @@ from nokv.errors import UsageError
 from nokv.hints import Hint, Needs
 
 if TYPE_CHECKING:
-    from nokv.maintenance.reports import RootRecovery
+    from nokv.admin.maintenance.reports import RootRecovery
 
 __all__ = ["recover"]
 
@@ -60,9 +60,9 @@ def recover(
     --store for every store, and the metadata is rebuilt from the stores. Afterwards, add further members with `nokv
     root member add`.
     """
+    from nokv.admin.maintenance.lost_truth import plan_from_directory, plan_from_stores
     from nokv.cluster.metaroot import recovery
     from nokv.env.files import OsFiles
-    from nokv.maintenance.lost_truth import plan_from_directory, plan_from_stores
 
     files, now_ms = OsFiles(), time.time_ns() // 1_000_000
     directory_id = secrets.token_hex(8)

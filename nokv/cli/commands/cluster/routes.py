@@ -13,7 +13,7 @@ from nokv.cluster.keyspace import intersection, own_ranges
 from nokv.errors import RetryError, Unavailable
 
 if TYPE_CHECKING:
-    from nokv.maintenance.reports import PeerRow, RegionRow, Regions
+    from nokv.admin.maintenance.reports import PeerRow, RegionRow, Regions
 
 __all__ = ["peer_text", "regions", "regions_text"]
 
@@ -28,7 +28,7 @@ def regions(target: Target, output: str) -> None:
     peer ids of a region. On a cluster, --family lists only the regions that cover that family.
     """
     if target.workdir is not None:
-        from nokv.maintenance.views import hosted_regions
+        from nokv.admin.maintenance.views import hosted_regions
         from nokv.transfer.directory import open_directory
 
         with open_directory(target.workdir, write=False) as db:
@@ -36,7 +36,7 @@ def regions(target: Target, output: str) -> None:
             if db.mode == "cluster":
                 note("warning  this list may be out of date, because it is as of the last flush; use --db CLUSTER")
     else:
-        from nokv.maintenance import views
+        from nokv.admin.maintenance import views
 
         payload = views.regions(target.coordinators, current_tls(), current_processes("store"))
         if target.family is not None:

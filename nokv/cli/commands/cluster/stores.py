@@ -17,8 +17,8 @@ from nokv.cli.target import POSITIVE, cluster_options, current_processes, curren
 from nokv.errors import NotFound
 
 if TYPE_CHECKING:
-    from nokv.maintenance.repair import Goal
-    from nokv.maintenance.reports import Drain, OperationRow, Repaired, Stores
+    from nokv.admin.maintenance.repair import Goal
+    from nokv.admin.maintenance.reports import Drain, OperationRow, Repaired, Stores
 
 __all__ = [
     "drain",
@@ -46,7 +46,7 @@ COMMANDS = {
 @output_option
 def stores(coordinators: list[str], output: str) -> None:
     """List the stores with their address, state (up, silent, unreachable, offline), regions, leaders and size."""
-    from nokv.maintenance import views
+    from nokv.admin.maintenance import views
 
     emit("stores", views.stores(coordinators, current_tls(), current_processes("store")), output, _text)
 
@@ -93,8 +93,8 @@ def drain(store_id: int, coordinators: list[str], undo: bool, follow: bool, outp
 
     The store keeps serving in the meantime. With --follow, the exit code is 1 if the store cannot become empty.
     """
-    from nokv.maintenance.liveness import with_probe
-    from nokv.maintenance.retire import drain_store
+    from nokv.admin.maintenance.liveness import with_probe
+    from nokv.admin.maintenance.retire import drain_store
 
     payload = with_probe(coordinators, current_tls(), lambda probe: drain_store(probe, store_id, undo=undo))
     if follow and not payload["obstacle"]:
@@ -106,7 +106,7 @@ def drain(store_id: int, coordinators: list[str], undo: bool, follow: bool, outp
 
 def _follow_drain(coordinators: list[str], drain: Drain) -> None:
     """Keep `drain` up to date, until the store is empty or another command has undone the drain."""
-    from nokv.maintenance import views
+    from nokv.admin.maintenance import views
 
     total = 0  # the most regions that the store was seen with
     confirmed = False  # the coordinator has shown the store as draining
@@ -174,9 +174,9 @@ def replace(
     Clients keep working meanwhile. Regions that lack a replica for another reason get one too. After an interrupt, the
     same command resumes. A store that still runs gives its replicas away permanently, but is not removed.
     """
-    from nokv.maintenance.liveness import with_probe
-    from nokv.maintenance.repair import Goal, Repair
-    from nokv.maintenance.retire import retire_unless_back
+    from nokv.admin.maintenance.liveness import with_probe
+    from nokv.admin.maintenance.repair import Goal, Repair
+    from nokv.admin.maintenance.retire import retire_unless_back
 
     # 1. Find out what would happen, and have it confirmed. A probe asks the servers for their state.
     goal = Goal(leaving=store_id, successor=successor or 0, replicas=replicas or 0)
@@ -229,8 +229,8 @@ def remove(store_id: int, confirm: str, dry_run: bool, coordinators: list[str], 
 
 def run_repair(coordinators: list[str], goal: Goal, wait_s: float) -> Repaired:
     """Run a repair to its end, and show its progress."""
-    from nokv.maintenance.liveness import with_probe
-    from nokv.maintenance.repair import Repair
+    from nokv.admin.maintenance.liveness import with_probe
+    from nokv.admin.maintenance.repair import Repair
 
     with ProgressLine() as line:
         advance = partial(line.update, "copying", unit="regions")
@@ -240,7 +240,7 @@ def run_repair(coordinators: list[str], goal: Goal, wait_s: float) -> Repaired:
 
 
 def _retire(coordinators: list[str], store_id: int, *, dry_run: bool = False) -> None:
-    from nokv.maintenance.liveness import with_probe
-    from nokv.maintenance.retire import retire_store
+    from nokv.admin.maintenance.liveness import with_probe
+    from nokv.admin.maintenance.retire import retire_store
 
     with_probe(coordinators, current_tls(), lambda probe: retire_store(probe, store_id, dry_run=dry_run))

@@ -18,9 +18,9 @@ from nokv.cluster.control import FORMAT_V5, FORMATS
 from nokv.hints import Hint, Target
 
 if TYPE_CHECKING:
-    from nokv.maintenance.leader import Waiter
-    from nokv.maintenance.reports import UpgradeStatus
-    from nokv.maintenance.upgrade import Upgrade
+    from nokv.admin.maintenance.leader import Waiter
+    from nokv.admin.maintenance.reports import UpgradeStatus
+    from nokv.admin.maintenance.upgrade import Upgrade
 
 __all__ = ["upgrade"]
 
@@ -53,7 +53,7 @@ def waiter_option(function: Callable[..., None]) -> Callable[..., None]:
 
     @functools.wraps(function)
     def collect(wait_s: float, **given: Any) -> None:
-        from nokv.maintenance.leader import Waiter
+        from nokv.admin.maintenance.leader import Waiter
 
         function(waiter=Waiter(wait_s), **given)
 
@@ -61,7 +61,7 @@ def waiter_option(function: Callable[..., None]) -> Callable[..., None]:
 
 
 def _upgrade(coordinators: list[str]) -> Upgrade:
-    from nokv.maintenance.upgrade import Upgrade
+    from nokv.admin.maintenance.upgrade import Upgrade
 
     return Upgrade(coordinators, current_tls())
 
@@ -155,7 +155,7 @@ def enable(name: str, coordinators: list[str], confirm: str, dry_run: bool, wait
     Example:
       nokv upgrade enable cluster-v5 --db 10.0.0.1:2379
     """
-    from nokv.maintenance.boundaries import Boundaries, keep_boundary
+    from nokv.admin.maintenance.boundaries import Boundaries, keep_boundary
 
     cluster = _upgrade(coordinators)
 

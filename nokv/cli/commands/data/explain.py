@@ -42,7 +42,7 @@ def get(key: str, target: Target, timeout_s: float, output: str) -> None:
     if target.workdir is not None:
         steps, size = _in_directory(target.workdir, target.family or "plain", wanted)
     else:
-        from nokv.maintenance.explain import explain_get
+        from nokv.admin.maintenance.explain import explain_get
 
         steps, size = explain_get(target.coordinators, space.wrap(wanted), current_tls(), timeout_s)
     payload = {

@@ -45,7 +45,7 @@ def stats(
     elif expvar is not None:
         payload = {"source": "expvar", "url": expvar, "stats": _fetch(expvar)}
     elif directory is None or not (records := load_cluster(directory).records):
-        from nokv.maintenance import diagnostics
+        from nokv.admin.maintenance import diagnostics
 
         found = diagnostics.survey(coordinators_of(coordinator, directory), current_tls(), diagnostics.stats)
         payload = {"source": "coordinator", **found}

@@ -15,8 +15,8 @@ from nokv.cli.target import Target, current_tls, current_tls_dir, familyless_opt
 from nokv.errors import NoKVError, Unavailable
 
 if TYPE_CHECKING:
+    from nokv.admin.maintenance.reports import RootRow, StoreRow
     from nokv.local.reports import ClusterStatus
-    from nokv.maintenance.reports import RootRow, StoreRow
 
 __all__ = ["cluster_view", "health_text", "status"]
 
@@ -97,8 +97,8 @@ def cluster_view(target: Target) -> ClusterStatus:
         view = cluster_status(load_cluster(target.directory), current_tls_dir())
         # Name the directory as the user did.
         return {**view, "next": [hint.at(hint.target._replace(db=target.directory)) for hint in view["next"]]}
+    from nokv.admin.maintenance import views
     from nokv.local.reports import as_status
-    from nokv.maintenance import views
 
     return as_status(views.cluster(target.coordinators, current_tls()))
 
@@ -125,7 +125,7 @@ def health_text(view: ClusterStatus) -> str:
 
     The planes are truth (the meta-roots), control (the coordinators) and execution (the stores).
     """
-    from nokv.maintenance.health import risks
+    from nokv.admin.maintenance.health import risks
 
     def up(members: Sequence[RootRow | StoreRow], noun: str) -> str:
         return f"{sum(member['state'] == 'up' for member in members)} of {counted(len(members), noun)} up"

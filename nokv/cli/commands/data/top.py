@@ -18,8 +18,8 @@ from nokv.errors import NoKVError
 
 if TYPE_CHECKING:
     from nokv import DB
+    from nokv.admin.maintenance.reports import RegionRow, StoreRow
     from nokv.local.reports import ClusterStatus
-    from nokv.maintenance.reports import RegionRow, StoreRow
 
 __all__ = ["top"]
 

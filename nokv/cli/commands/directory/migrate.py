@@ -4,7 +4,7 @@ The commands here are the single steps of a promotion. `plan` looks for blockers
 store with one region. `expand`, `transfer-leader` and `remove-peer` then change that region's replicas on running
 stores. Each step can be interrupted and repeated, so it passes its own command line down for the hints of errors.
 
-`nokv.promotion` does the work. `migrate_run.py` runs all steps as one command, and `migrate_back.py` has the way back.
+`nokv.admin.promotion` does the work. `migrate_run.py` runs all steps as one command, and `migrate_back.py` has the way back.
 """
 
 from __future__ import annotations
@@ -37,11 +37,11 @@ from nokv.cli.target import (
 from nokv.errors import NoKVError, NotFound, PreconditionFailed, Unavailable, UsageError
 
 if TYPE_CHECKING:
+    from nokv.admin.promotion.failpoints import Failpoints
+    from nokv.admin.promotion.peer_changes import PeerRequest
+    from nokv.admin.promotion.plan import Plan
+    from nokv.admin.promotion.reports import Member, PeerChange
     from nokv.local.cluster import LocalCluster
-    from nokv.promotion.failpoints import Failpoints
-    from nokv.promotion.peer_changes import PeerRequest
-    from nokv.promotion.plan import Plan
-    from nokv.promotion.reports import Member, PeerChange
 
 __all__ = ["migrate"]
 
@@ -83,7 +83,7 @@ def migrate() -> None:
 
 def failpoints() -> Failpoints:
     """Return the points at which a test wants the promotion to fail."""
-    from nokv.promotion.failpoints import parse_failpoints
+    from nokv.admin.promotion.failpoints import parse_failpoints
 
     return parse_failpoints(os.environ.get("NOKV_FAILPOINT", ""))
 
@@ -138,7 +138,7 @@ def plan(workdir: str, leave_behind: tuple[str, ...], output: str) -> int:
 
 def _print_plan(workdir: str, leave_behind: tuple[str, ...], output: str) -> int:
     """Print the plan of a promotion, and return the command's exit code."""
-    from nokv.promotion.plan import plan as make_plan
+    from nokv.admin.promotion.plan import plan as make_plan
 
     with ProgressLine() as line:
         line.update("plan")
@@ -157,7 +157,7 @@ def rename_family(old: str, new: str, workdir: str) -> None:
     A directory with data in a family named default, lock, write or local needs this before its promotion. If the
     command is interrupted, run it again.
     """
-    from nokv.promotion.families import rename_family as rename
+    from nokv.admin.promotion.families import rename_family as rename
 
     click.echo(f"moved {counted(rename(workdir, old, new), 'key')} from the family {old} to {new}")
 
@@ -193,7 +193,7 @@ def init(
     Prefer `nokv migrate run`, which does this step and all others. No data is rewritten. If the command is interrupted,
     run it again.
     """
-    from nokv.promotion.init import init as promote
+    from nokv.admin.promotion.init import init as promote
 
     if dry_run:
         return _print_plan(workdir, leave_behind, output)
@@ -257,7 +257,7 @@ def _store_of(region_id: int, coordinators: list[str]) -> str:
     """Return the address of a running store that hosts the region."""
     if not coordinators:
         raise UsageError("no store to ask", hint="name a cluster with --db, or a store with --addr HOST:PORT")
-    from nokv.maintenance import views
+    from nokv.admin.maintenance import views
 
     view = views.cluster(coordinators, current_tls())
     peers = next((region["peers"] for region in view["regions"] if region["id"] == region_id), None)
@@ -280,8 +280,8 @@ def _rerun(subcommand: str, *options: tuple[str, object]) -> str:
 
 def _rollout_arguments(workdir: str | None, wait_s: float, poll_s: float) -> dict[str, Any]:
     """Return the arguments that every change of replicas takes."""
-    from nokv.maintenance.leader import Waiter
-    from nokv.promotion.rollout import RolloutLog
+    from nokv.admin.maintenance.leader import Waiter
+    from nokv.admin.promotion.rollout import RolloutLog
 
     log = RolloutLog(workdir, failpoints=failpoints())
     return {"waiter": Waiter(wait_s, poll_s), "log": log, "say": note, "tls": current_tls()}
@@ -327,9 +327,9 @@ def expand(
     Each new replica joins as a learner, receives a snapshot, and votes only once its store hosts the region. A large
     promoted directory goes to all targets in parts.
     """
-    from nokv.promotion.expand import expand as run_expand
-    from nokv.promotion.parts import PART_BYTES
-    from nokv.promotion.rollout import parse_target
+    from nokv.admin.promotion.expand import expand as run_expand
+    from nokv.admin.promotion.parts import PART_BYTES
+    from nokv.admin.promotion.rollout import parse_target
 
     # 1. Build the command line that resumes this one. It leaves out --part-size if that has its default.
     parsed = [parse_target(text) for text in targets]
@@ -419,7 +419,7 @@ def _peer_request(
     coordinators: list[str],
 ) -> PeerRequest:
     """Collect the options of `transfer-leader` or `remove-peer`, with the command line that repeats it."""
-    from nokv.promotion.peer_changes import PeerRequest
+    from nokv.admin.promotion.peer_changes import PeerRequest
 
     options = {"--addr": addr, "--region": region_id, "--peer": peer_id, "--workdir": workdir}
     return PeerRequest(
@@ -448,7 +448,7 @@ def _emit_change(subcommand: str, payload: PeerChange, output: str, *shown: str)
 @peer_options("Peer id of the new leader; see `nokv region show`.")
 def transfer_leader(output: str, **given: Any) -> None:
     """Move a region's leadership to --peer."""
-    from nokv.promotion.peer_changes import transfer_leader as act
+    from nokv.admin.promotion.peer_changes import transfer_leader as act
 
     request = _peer_request("transfer-leader", **given)
     with _resumable(request.command):
@@ -464,7 +464,7 @@ def remove_peer(confirm: str, output: str, **given: Any) -> None:
 
     This is refused for the leader, for the only replica, and unless a majority of the remaining replicas is up.
     """
-    from nokv.promotion.peer_changes import remove_peer as act
+    from nokv.admin.promotion.peer_changes import remove_peer as act
 
     request = _peer_request("remove-peer", **given)
     if wants_name(confirm) and not request.dry_run:

@@ -44,8 +44,8 @@ def rollback(workdir: str, confirm: str, dry_run: bool, output: str) -> None:
     Stop its store first. The command is refused, with exit code 4, if the cluster has written data, split the region or
     added replicas on other stores. In that case, use `nokv migrate collapse`.
     """
-    from nokv.promotion.rollback import check_rollback
-    from nokv.promotion.rollback import rollback as go_back
+    from nokv.admin.promotion.rollback import check_rollback
+    from nokv.admin.promotion.rollback import rollback as go_back
 
     command = f"nokv migrate rollback --db {quoted(workdir)}" + (" --dry-run" if dry_run else "")
     with _stopped(workdir, command):

@@ -22,8 +22,8 @@ from nokv.local.processes import sigterm_is_interrupt
 from nokv.local.promote.summary import Summary
 
 if TYPE_CHECKING:
+    from nokv.admin.promotion.plan import Plan
     from nokv.local.cluster import LocalCluster
-    from nokv.promotion.plan import Plan
 
 __all__ = ["grow", "guide"]
 
@@ -154,8 +154,8 @@ def _summarized(artifacts: Path) -> Iterator[Summary]:
 
 def _plan(workdir: str, leave_behind: tuple[str, ...]) -> Plan | None:
     """Return the plan if the directory is still standalone. Raise PreconditionFailed if it cannot be promoted."""
-    from nokv.promotion.plan import plan
-    from nokv.promotion.status import status
+    from nokv.admin.promotion.plan import plan
+    from nokv.admin.promotion.status import status
 
     mode = status(workdir).mode
     if mode != "standalone":

@@ -10,6 +10,7 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
+from nokv.admin.promotion.plan import plan
 from nokv.cli.commands.cluster.local import wait_for_signal
 from nokv.cli.commands.directory.migrate import failpoints, leave_option
 from nokv.cli.options import wait_option
@@ -25,7 +26,6 @@ from nokv.local.promote.destination import Destination
 from nokv.local.promote.goal import MigrationGoal
 from nokv.local.promote.run import MigrationRun
 from nokv.local.promote.summary import Summary
-from nokv.promotion.plan import plan
 
 __all__ = ["run"]
 

@@ -29,8 +29,8 @@ from nokv.cli.target import (
 from nokv.errors import UsageError
 
 if TYPE_CHECKING:
-    from nokv.promotion.live_view import ClusterView
-    from nokv.promotion.status import Status
+    from nokv.admin.promotion.live_view import ClusterView
+    from nokv.admin.promotion.status import Status
 
 __all__ = ["report", "status"]
 
@@ -66,7 +66,7 @@ def status(output: str, **target: Any) -> None:
 @status_options
 def report(output: str, **target: Any) -> None:
     """Print the migration's stage, its readiness, the cluster's view and the next steps as one document."""
-    from nokv.promotion.status import report as make_report
+    from nokv.admin.promotion.status import report as make_report
 
     result = make_report(_runnable_status(**target))
     names = ("mode", "stage", "summary", "ready_for_init", "ready_for_serve")
@@ -91,10 +91,10 @@ def _find_status(
     workdir: str | None, directory: str | None, coordinator: tuple[str, ...], addr: str | None, region_id: int | None
 ) -> Status:
     """Return the status of the target's directory if it has one, with the view of a running store if there is one."""
-    from nokv.promotion.checkpoint import Stage
-    from nokv.promotion.live_view import view_at, view_through
-    from nokv.promotion.status import status as directory_status
-    from nokv.promotion.status import status_of_cluster, with_view
+    from nokv.admin.promotion.checkpoint import Stage
+    from nokv.admin.promotion.live_view import view_at, view_through
+    from nokv.admin.promotion.status import status as directory_status
+    from nokv.admin.promotion.status import status_of_cluster, with_view
 
     # 1. Find the other half of the target: the cluster of a directory, or the promoted directory of a cluster.
     beside = None if workdir is None else described_cluster(workdir)

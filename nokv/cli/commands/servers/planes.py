@@ -644,12 +644,12 @@ def _limits_for_tests(store_names: Collection[str]) -> dict[str, int]:
 
 
 async def _run_store(config: StoreConfig, daemon: DaemonOptions, cluster_id: str) -> None:
+    from nokv.admin.promotion.seed import remove_seed
     from nokv.client.unlocking import Unlocker
     from nokv.cluster.clients.coordinator import CoordinatorClient
     from nokv.cluster.raftstore.control.stalls import report_stall, reporter_command
     from nokv.cluster.raftstore.node import StoreNode, StorePorts
     from nokv.env.processor import BusyClock
-    from nokv.promotion.seed import remove_seed
     from nokv.rpc.callers import dial_with
     from nokv.rpc.client import with_cluster
     from nokv.rpc.cluster import ClusterId

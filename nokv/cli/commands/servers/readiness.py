@@ -48,15 +48,15 @@ async def _own_problems(server: UpgradingCoordinator, tls: Tls | None) -> list[s
 
 def _reach_problems(address: str, reach: Reach, stores: dict[int, str], tls: Tls | None) -> list[str]:
     """Return the problem of a coordinator that stores do not reach. It has none while no store runs, as at a start."""
-    from nokv.maintenance.facts import any_store_runs
-    from nokv.maintenance.health import reach_problem
+    from nokv.admin.maintenance.facts import any_store_runs
+    from nokv.admin.maintenance.health import reach_problem
 
     return [reach_problem(address, reach)] if any_store_runs(stores, tls) else []
 
 
 def _cluster_problems(address: str, tls: Tls | None) -> list[str]:
     """Return the problems of the whole cluster, as the coordinator at `address` sees it. This blocks."""
-    from nokv.maintenance import views
+    from nokv.admin.maintenance import views
 
     try:
         return views.cluster([address], tls)["problems"]

@@ -86,7 +86,7 @@ class UpgradingCoordinator(CoordinatorServer):
 
     async def _finish(self) -> str:
         """Finish the upgrade. Return what prevents that for now, or an empty string."""
-        from nokv.maintenance.upgrade import Upgrade
+        from nokv.admin.maintenance.upgrade import Upgrade
 
         try:
             return await asyncio.to_thread(Upgrade([self.address], self._ports.tls).finish)

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from nokv.admin.maintenance.check import diverging_stores
 from nokv.cluster.raftstore.plans.merge import (
     AbandonedMergeAction,
     Frozen,
@@ -20,7 +21,6 @@ from nokv.cluster.raftstore.plans.merge import (
     renewed,
 )
 from nokv.errors import PreconditionFailed, UsageError
-from nokv.maintenance.check import diverging_stores
 from nokv.region import Peer, PeerRole, Region, RegionEpoch
 
 LEFT = Region(1, b"", b"m", RegionEpoch(5, 2), (Peer(11, 1), Peer(12, 2)))

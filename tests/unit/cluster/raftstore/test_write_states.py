@@ -7,6 +7,7 @@ import pytest
 
 import nokv
 from nokv._ext.cluster.command import pack_puts
+from nokv.admin.maintenance import views
 from nokv.cli.commands.cluster.execution import _text
 from nokv.cluster.mvcc.requests import Prewrite, encode_step
 from nokv.cluster.raftstore.kv import backlog
@@ -15,7 +16,6 @@ from nokv.cluster.raftstore.replica import step_queue
 from nokv.cluster.raftstore.replica.writes import WriteQueue
 from nokv.cluster.raftstore.request import WriteState
 from nokv.errors import DeadlineExceeded
-from nokv.maintenance import views
 from nokv.testing.executor import StepExecutor
 from nokv.testing.files import CrashFiles
 from tests.sim.cluster.stage import A, play

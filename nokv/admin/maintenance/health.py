@@ -1,0 +1,744 @@
+"""Judges a cluster's health for `nokv`, the dashboard and /readyz: what is wrong, and which command to run next.
+
+Pure: it does no IO. `judge` turns the result of `facts.py` into sentences. One dead store affects thousands of regions,
+so causes are listed before their effects, and equal problems are counted in one line.
+
+The verdict is cautious in both directions. A leader counts only if its own process confirms that now and, for a region,
+if it has a majority. The coordinator's view is not enough, because it may be several seconds old. On the other hand, a
+store that has merely timed out, or that still sends heartbeats, is not called lost, because the commands for lost
+stores cannot be undone.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from enum import IntEnum
+from typing import TYPE_CHECKING
+
+from nokv.admin.maintenance.facts import Facts, OperationFacts, RootFacts, StoreFacts, expiring_clients, lease_reporter
+from nokv.cluster.coordinator.repairs import Basis, empty_stores, wanted_replicas
+from nokv.hints import NO_TARGET, Hint, Needs, Target, aimed
+from nokv.region import Peer, PeerRole, Region
+
+if TYPE_CHECKING:
+    from nokv.admin.maintenance.reports import Health, OperationRow, RegionRow, RootRow, StoreRow, Verdict
+    from nokv.cluster.clients.store import RegionStatus
+    from nokv.cluster.control import CatchUpProgress, Reach
+
+__all__ = [
+    "IF_LOST",
+    "NEW_STORE",
+    "RECOVER_REGIONS",
+    "RECOVER_ROOT",
+    "START_IT",
+    "Finding",
+    "Severity",
+    "cluster_findings",
+    "disruptions",
+    "duration",
+    "judge",
+    "next_commands",
+    "reach_problem",
+    "region_json",
+    "risks",
+]
+
+MIB = 1 << 20
+LAG_ENTRIES = 1_000
+"""A replica is reported if it is more than this many entries behind its leader."""
+ALIKE_MAX = 3
+"""Maximum number of problems that differ only in their numbers. More of them are counted in one line."""
+SLOW_MS_MAX = 300_000
+"""A store whose calls time out may be merely slow, until it has sent no heartbeat for this long."""
+
+DEGRADED = {
+    "coordinator-degraded": "no holder of the lease is known to {}",
+    "root-lagging": "the meta-roots are far ahead of {}",
+    "root-unavailable": "no news from the meta-roots reaches {}",
+    "view-only": "no news from the meta-roots has reached {} for longer than a lease lasts",
+}
+"""The message for each degraded state of a coordinator (docs/internals/control_plane.md)."""
+
+_REASONS_FOR_REPLICAS = {
+    Basis.OPTION: "although the coordinators ask for {wanted}",
+    Basis.ROOTED: "although the cluster should have {wanted}",
+    Basis.EMPTY_STORES: "while {idle} empty",
+    Basis.LEAVING_STORE: "while a store leaves",
+    Basis.REMOVED_STORE: "after a store was removed",
+    Basis.OTHER_REGIONS: "while others have {wanted}",
+}
+"""The end of the sentence "region 7 has 2 replicas ...", for each source of the wanted number of replicas."""
+
+START_IT = "start it on its machine"
+"""The note of each hint that starts a server which does not answer."""
+IF_LOST = "if it is lost for good"
+"""The condition of replacing a store that does not answer."""
+NEW_STORE = Hint("serve --store-id NEW_ID ...", needs=Needs.NOTHING, note="start another store")
+RECOVER_REGIONS = Hint(
+    "region recover --all --workdir STOPPED_STORE",
+    needs=Needs.CERTIFICATE,
+    condition="if the missing replicas never come back",
+    loses_data=True,
+)
+RECREATE_REGIONS = Hint(
+    "region recover --all --recreate-empty --workdir STOPPED_STORE",
+    needs=Needs.CERTIFICATE,
+    condition="if no disk with those regions is left",
+    note="their keys are empty afterwards",
+    loses_data=True,
+)
+RECOVER_ROOT = Hint(
+    "root recover --workdir STOPPED_META_ROOT",
+    needs=Needs.NOTHING,
+    condition="if a majority of the meta-roots never comes back with its directories",
+    note="take the one with the highest revision",
+    loses_data=True,
+)
+_READVERTISE = Hint(
+    "coordinator --advertise-addr HOST:PORT ...",
+    needs=Needs.NOTHING,
+    note="restart it with an address that all can reach",
+)
+_SHOW_LOAD = Hint("hot", note="shows the keys and clients that cause the load")
+
+
+class Severity(IntEnum):
+    """The effect of a problem. The worst one sorts first."""
+
+    STOPS = 0  # Some requests fail now.
+    WEAKENS = 1  # Requests succeed, but the cluster tolerates fewer failures.
+    WARNS = 2  # It needs an operator, so waiting does not help. It does not make the restart of a process unsafe.
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """A problem, and the commands that fix it or show its cause."""
+
+    severity: Severity
+    text: str
+    commands: Sequence[Hint]
+    is_cause: bool = False
+    """True if a process is missing or behind, which explains the problems of regions and reads."""
+
+
+@dataclass(frozen=True, slots=True)
+class _RegionFinding:
+    """A problem of one region, in three wordings. `_count_regions` chooses one of them."""
+
+    severity: Severity
+    text: str
+    """The whole sentence about this region."""
+    of_several: str
+    """The words after "N regions", if several have this problem on the same stores."""
+    in_general: str
+    """The words after "N regions", if the stores are too many to name."""
+    remedies: tuple[Hint, ...] = ()
+
+
+def judge(facts: Facts, target: Target = NO_TARGET) -> Health:
+    """Return the health report: "healthy", "problems", "next", and a row for each process, region and operation.
+
+    `target` names the cluster in commands. By default they list the coordinators.
+    """
+    target = target._replace(db=target.db or ",".join(c.address for c in facts.coordinators))
+    regions: list[RegionRow] = []
+    of_regions: list[_RegionFinding] = []
+    ids_by_voter_count: dict[int, list[int]] = {}
+    for region in facts.regions:
+        row, problems = _judge_region(region, facts)
+        regions.append(row)
+        of_regions += problems
+        voter_count = sum(peer["voter"] for peer in row["peers"])
+        ids_by_voter_count.setdefault(voter_count, []).append(region.region_id)
+    counted = _count_regions(of_regions)
+    # A region that is down explains failed reads. One that is only weak is the effect of a store's problem.
+    # The sort is stable, so it keeps this order within each severity.
+    findings = [finding for finding in counted if finding.severity is Severity.STOPS]
+    findings += cluster_findings(facts, ids_by_voter_count)
+    findings += [finding for finding in counted if finding.severity is not Severity.STOPS]
+    findings.sort(key=lambda finding: (not finding.is_cause, finding.severity))
+
+    warnings = [finding.text for finding in findings if finding.severity is Severity.WARNS]
+    operations = [operation for c in facts.coordinators if c.holds for operation in c.operations]
+    replicas = Counter(peer["store_id"] for row in regions for peer in row["peers"])
+    reporter = lease_reporter(facts.coordinators)
+    return {
+        "healthy": not findings,
+        "problems": [finding.text for finding in findings],
+        "warnings": warnings + _zone_risks(regions, facts) + expiring_clients(facts),
+        "next": next_commands(findings, target),
+        "source": "truth" if any(not c.error for c in facts.coordinators) else "stores",
+        "degraded": next((c.degraded for c in facts.coordinators if not c.error), ""),
+        "root_leader": next((_name(root) for root in facts.meta_roots if root.leads), None),
+        "lease_holder": None if reporter is None else reporter.holder,
+        "coordinators": [
+            {"address": c.address, "lease_holder": c.holds, "error": c.error or None} for c in facts.coordinators
+        ],
+        "meta_roots": [_root_json(root) for root in facts.meta_roots],
+        "stores": [_store_json(store, replicas[store.store_id], facts.now_ms) for store in facts.members()],
+        "regions": regions,
+        "operations": [_operation_json(operation, facts.now_ms) for operation in operations],
+    }
+
+
+def cluster_findings(facts: Facts, voters: Mapping[int, Sequence[int]]) -> list[Finding]:
+    """Return all problems except those of single regions, the worst first.
+
+    `voters` maps a number of voters to the ids of the regions that have that many. The work does not grow with the
+    number of regions, so the dashboard can repeat it several times a second.
+    """
+    renew = Hint("cert issue CA NAME --renew", needs=Needs.NOTHING)
+    findings = [
+        *_judge_meta_roots(facts.meta_roots),
+        *_judge_coordinators(facts),
+        *_judge_stores(facts),
+        *_judge_probes(facts),
+        *(Finding(Severity.WARNS, text, [renew]) for text in facts.certificates),
+        *_judge_replicas(facts, voters),
+        *(Finding(Severity.WARNS, text, [Hint("regions"), Hint("root log")]) for text in facts.coverage),
+    ]
+    return sorted(_count_alike(findings), key=lambda finding: finding.severity)
+
+
+def _count_alike(findings: Iterable[Finding]) -> Iterator[Finding]:
+    """Yield the findings. Of many that differ only in their numbers and addresses, yield the first with a count."""
+    groups: dict[tuple[Severity, str], list[Finding]] = {}
+    for finding in findings:
+        wording = re.sub(r"\S*\d\S*", "", finding.text)  # the text without the words that contain a digit
+        groups.setdefault((finding.severity, wording), []).append(finding)
+    for alike in groups.values():
+        if len(alike) <= ALIKE_MAX:
+            yield from alike
+        else:
+            yield replace(alike[0], text=f"{alike[0].text} (and {len(alike) - 1:,} more like this)")
+
+
+def next_commands(findings: Iterable[Finding], target: Target) -> list[Hint]:
+    """Return the commands of the findings in their order, each once."""
+    return aimed((command for finding in findings for command in finding.commands), target)
+
+
+def disruptions(health: Verdict) -> list[str]:
+    """Return the problems that are worth waiting for. Warnings, such as an expiring certificate, need an operator."""
+    return [problem for problem in health["problems"] if problem not in health["warnings"]]
+
+
+def risks(health: Verdict) -> list[str]:
+    """Return the warnings that leave the cluster healthy, because the operator may have chosen that layout."""
+    return [warning for warning in health["warnings"] if warning not in health["problems"]]
+
+
+# -- meta-roots and coordinators --------------------------------------------------------------------------------------
+def _judge_meta_roots(roots: list[RootFacts]) -> Iterator[Finding]:
+    """Yield the problems of the meta-root. All missing members share a sentence, since their number is what matters."""
+    if not roots:
+        return
+    silent = [root for root in roots if root.error]
+    non_voting = [root for root in roots if not root.error and not _votes(root)]
+    causes = [f"{_listed([_name(root) for root in silent])} {_does_or_do(silent)} not answer"] if silent else []
+    causes += [f"{_name(root)} does not vote ({root.reason or root.standing})" for root in non_voting]
+    details = [Hint("root status")]
+    starts = [Hint("meta-root --node-id {} ...", root.node_id, needs=Needs.NOTHING, note=START_IT) for root in silent]
+    spare = _spare(len(roots), len(silent) + len(non_voting))
+    stops = "scans, snapshots and changes of the cluster"
+    if spare < 0:
+        text = f"{' and '.join(causes)}: without a majority of the meta-roots, {stops} fail"
+        # A member that has lost its log votes only after a leader has rebuilt it. Other states end by themselves.
+        gone = len(silent) + sum(root.standing == "lost" for root in non_voting)
+        recover = [RECOVER_ROOT] if _spare(len(roots), gone) < 0 else []
+        yield Finding(Severity.STOPS, text, [*starts, *details, *recover], is_cause=True)
+        return
+    if causes:
+        text = f"{' and '.join(causes)}: {_more_losses(spare + 1)} {stops}"
+        yield Finding(Severity.WEAKENS, text, starts or details, is_cause=True)
+    if not any(root.leads for root in roots):
+        text = "the meta-roots are electing a leader: changes of the cluster wait for it"
+        yield Finding(Severity.WEAKENS, text, details)
+
+
+def _judge_coordinators(facts: Facts) -> Iterator[Finding]:
+    silent = [c.address for c in facts.coordinators if c.error]
+    answering = [c for c in facts.coordinators if not c.error]
+    has_holder = lease_reporter(facts.coordinators) is not None
+    missing = f"{_coordinators(silent)} {_does_or_do(silent)} not answer" if silent else ""
+    starts = [Hint("coordinator --addr {} ...", address, needs=Needs.NOTHING, note=START_IT) for address in silent]
+    if missing and not answering:
+        text = f"{missing}: without one, scans, snapshots and new clients fail"
+        yield Finding(Severity.STOPS, text, starts, is_cause=True)
+        return
+    if answering and not has_holder:
+        text = "no coordinator holds the lease: without ids and timestamps, scans and snapshots wait"
+        yield Finding(Severity.STOPS, text, [Hint("lease")])
+    if missing:
+        others = f"{len(answering)} {'other does' if len(answering) == 1 else 'others do'}"
+        yield Finding(Severity.WEAKENS, f"{missing}: {others} the work", starts, is_cause=True)
+    for state, text in DEGRADED.items():
+        saying = [c.address for c in answering if c.degraded == state]
+        # If no coordinator has the lease, that has been reported above.
+        if saying and (state != "coordinator-degraded" or has_holder):
+            yield Finding(Severity.WEAKENS, text.format(_coordinators(saying)), [Hint("root status")])
+    # Only a running store can reach a coordinator.
+    if any(not store.error for store in facts.members()):
+        for coordinator in answering:
+            if (reach := coordinator.reach) is not None and not reach.is_whole:
+                severity = Severity.STOPS if coordinator.holds and not reach.stores else Severity.WEAKENS
+                yield Finding(severity, reach_problem(coordinator.advertised, reach), [_READVERTISE])
+
+
+def reach_problem(address: str, reach: Reach) -> str:
+    """Describe a coordinator that advertises `address`, and whose reach is not whole."""
+    who = "not every store reaches" if reach.advertised else "no store reaches"
+    return f"{who} the coordinator at {address}: a firewall blocks it, or the stores were given another address"
+
+
+def _coordinators(addresses: list[str]) -> str:
+    return f"the coordinator{'s' if len(addresses) > 1 else ''} at {_listed(addresses)}"
+
+
+def _name(root: RootFacts) -> str:
+    return f"meta-root-{root.node_id}"
+
+
+def _votes(root: RootFacts) -> bool:
+    return root.standing in ("voter", "")  # Release 0.1.0 does not report it.
+
+
+def _root_json(root: RootFacts) -> RootRow:
+    return {
+        "id": root.node_id,
+        "address": root.address,
+        "state": "silent" if root.error else "up",
+        "leads": root.leads,
+        "votes": not root.error and _votes(root),
+    }
+
+
+# -- stores -----------------------------------------------------------------------------------------------------------
+def _answers(facts: Facts, store_id: int) -> bool:
+    return store_id in facts.stores and not facts.stores[store_id].error
+
+
+def _is_coming(region: Region, peer: Peer, facts: Facts) -> bool:
+    """Return True if the peer's store is about to start or to create the replica.
+
+    A store that has lost a replica reports that as a problem, so a store with problems is not expected to create one.
+    """
+    store = facts.stores.get(peer.store_id)
+    if store is None or store.error or store.state != "up":
+        return False
+    return region.region_id in store.waiting or (not store.problems and _has_source(region, facts))
+
+
+def _has_source(region: Region, facts: Facts) -> bool:
+    """Return True if a running store has a replica from which a split or a snapshot can create one of `region`.
+
+    After a recovery that was interrupted, only the rooted log has the region, and waiting does not help.
+    """
+    # The replicas of a store that cannot be asked are unknown, so it may have one.
+    if any(_is_unreachable(facts, peer.store_id) for peer in region.peers):
+        return True
+    hosted = (replica for store in facts.stores.values() if not store.error for replica in store.regions.values())
+    return any(replica.overlaps(region) and not region.epoch.is_recovered_since(replica.epoch) for replica in hosted)
+
+
+def _inspection(store: StoreFacts, note: str = "") -> Hint:
+    return Hint("execution --addr {}", store.address, needs=Needs.CERTIFICATE, note=note)
+
+
+def _judge_stores(facts: Facts) -> Iterator[Finding]:
+    members = facts.members()
+    if not members and any(not c.error for c in facts.coordinators):
+        text = (
+            "the coordinators know no store, so no key can be read: none has joined, or the meta-root has lost its log"
+        )
+        start = Hint("serve --store-id ID ...", needs=Needs.NOTHING, note="start the first store")
+        recover = Hint("root recover --help", needs=Needs.NOTHING, condition="if this cluster has had stores")
+        yield Finding(Severity.WARNS, text, [start, recover])
+    for store in filter(_is_silent, members):
+        yield _judge_silence(store, facts.now_ms)
+    for store in members:
+        if store.catch_up.left_bytes:
+            text = f"store {store.store_id} is catching up: {_progress(store.catch_up)}"
+            yield Finding(Severity.WEAKENS, text, [Hint("regions")], is_cause=True)
+        for text in store.problems:
+            yield Finding(Severity.WEAKENS, f"store {store.store_id}: {text}", [_inspection(store)])
+        if store.slow_disk and not store.error:
+            text = f"store {store.store_id} has a slow disk, so other stores take its leaders: {store.slow_disk}"
+            move = Hint("store replace {} --with NEW_ID", store.store_id, condition="if its disk does not recover")
+            yield Finding(Severity.WARNS, text, [NEW_STORE, move])
+        elif store.overloaded:
+            text = f"store {store.store_id} is overloaded: writes wait for their turn, and some may be refused"
+            yield Finding(Severity.WARNS, text, [_SHOW_LOAD])
+        if store.disk.nearly_full and not store.error:
+            free = store.disk.free_bytes // MIB
+            needed = store.disk.reserve_bytes // MIB
+            text = f"store {store.store_id} is nearly full: its disk has {free:,} MiB free, and should have {needed:,}"
+            move = Hint("store replace {} --with NEW_ID", store.store_id, condition="if its disk cannot grow")
+            yield Finding(Severity.WARNS, text, [NEW_STORE, move])
+
+
+def _progress(catch_up: CatchUpProgress) -> str:
+    total_bytes = catch_up.done_bytes + catch_up.left_bytes
+    share = f"{100 * catch_up.done_bytes // total_bytes} % of about {total_bytes / 1e6:,.0f} MB"
+    if not catch_up.left_s:
+        return share
+    minutes = round(catch_up.left_s / 60)
+    left = f"{minutes:,} min" if minutes >= 2 else f"{catch_up.left_s} s"
+    return f"{share}, and about {left} to go"
+
+
+def _may_be_slow(store: StoreFacts | None, now_ms: int) -> bool:
+    """Return True if the call to the store has merely timed out. No advice may then treat the store as lost."""
+    if store is None or not store.timed_out:
+        return False
+    is_long_silent = store.heard_ms > 0 and now_ms - store.heard_ms > SLOW_MS_MAX
+    return not is_long_silent
+
+
+def _is_silent(store: StoreFacts) -> bool:
+    """Return True if the store has not answered, and has not been replaced or removed either."""
+    return bool(store.error) and store.state == "up"
+
+
+def _is_unreachable(facts: Facts, store_id: int) -> bool:
+    """Return True if the store runs, as its heartbeats show, although it has not answered this process."""
+    return store_id in facts.stores and facts.stores[store_id].sends_heartbeats
+
+
+def _judge_silence(store: StoreFacts, now_ms: int) -> Finding:
+    """Return the problem of a store that has not answered."""
+    name = f"store {store.store_id} at {store.address or 'an unknown address'}"
+    inspect = _inspection(store)
+    since = f" for {duration(now_ms - store.heard_ms)}" if store.heard_ms else ""
+    may_be_slow = _may_be_slow(store, now_ms)
+    if store.stall:
+        text = f"{name} stands still: {store.stall}"
+        rebuild = Hint("store replace {}", store.store_id, condition="if it does not recover")
+        commands = [inspect if may_be_slow else rebuild]
+    elif store.slow_disk and may_be_slow:
+        text = f"{name} has a slow disk, and has not answered in time: {store.slow_disk}"
+        commands = [inspect]
+    elif store.sends_heartbeats:
+        text = (
+            f"{name} runs and sends heartbeats, but cannot be reached from here; "
+            f"check the firewall and its --advertise-addr ({store.error})"
+        )
+        commands = [_inspection(store, "try this on another machine")]
+        if store.timed_out:
+            text = (
+                f"{name} runs and sends heartbeats, but has not answered in time: "
+                "it is overloaded, or cannot be reached from here because of a firewall or its --advertise-addr"
+            )
+            commands.append(_SHOW_LOAD)
+    elif may_be_slow:
+        text = f"{name} is silent{since}: it may be overloaded, paused or cut off"
+        commands = [inspect, _SHOW_LOAD]
+    else:
+        text = f"{name} is silent{since}"
+        start = Hint("serve --store-id {} ...", store.store_id, needs=Needs.NOTHING, note=START_IT)
+        commands = [start, Hint("store replace {}", store.store_id, condition=IF_LOST)]
+    return Finding(Severity.WEAKENS, text, commands, is_cause=True)
+
+
+def _store_json(store: StoreFacts, replicas: int, now_ms: int) -> StoreRow:
+    """Return the row of a store. `replicas` is the number of regions that list it, in case it cannot tell itself."""
+    state = store.state
+    if _is_silent(store):
+        state = "unreachable" if store.sends_heartbeats else "silent"
+    return {
+        "id": store.store_id,
+        "address": store.address,
+        "state": state,
+        "silent_s": (now_ms - store.heard_ms) // 1000 if state == "silent" and store.heard_ms else None,
+        "regions": replicas if store.error else len(store.regions),
+        "leaders": len(store.leads),
+        "used_bytes": store.used_bytes,
+        "drains": store.drains,
+        "zone": store.zone,
+        "problems": [store.stall] if store.error and store.stall else list(store.problems),
+    }
+
+
+def _operation_json(operation: OperationFacts, now_ms: int) -> OperationRow:
+    return {
+        "id": operation.operation_id,
+        "kind": operation.kind,
+        "region": operation.region_id,
+        "store": operation.store_id,
+        "reason": operation.reason,
+        "for_s": max(now_ms - operation.since_ms, 0) // 1000,
+    }
+
+
+# -- probes -----------------------------------------------------------------------------------------------------------
+def _judge_probes(facts: Facts) -> Iterator[Finding]:
+    """Yield the failures of the probes. Those of a silent store are left out, because its silence is reported."""
+    probes, reporter = facts.probes, lease_reporter(facts.coordinators)
+    if probes.timestamp_error and reporter is not None and reporter.holder_address == probes.holder_address:
+        text = (
+            f"{reporter.holder} holds the lease, but gives no timestamp at {probes.holder_address}, "
+            f"the address to which clients are sent: {probes.timestamp_error}"
+        )
+        yield Finding(Severity.STOPS, text, [Hint("lease"), _READVERTISE])
+    for store_id, (region_id, error) in sorted(probes.read_errors.items()):
+        if _answers(facts, store_id):
+            text = f"a read of region {region_id} fails on store {store_id}: {error}"
+            yield Finding(Severity.STOPS, text, [_inspection(facts.stores[store_id])])
+    for leader, voter in sorted(probes.unheard):
+        runs = _answers(facts, voter) or _is_unreachable(facts, voter)
+        if _answers(facts, leader) and runs and not facts.stores[voter].problems:
+            text = f"the leaders on store {leader} hear nothing from store {voter}, so its replicas fall behind"
+            yield Finding(Severity.WEAKENS, text, [_inspection(facts.stores[voter])])
+
+
+# -- the number of replicas -------------------------------------------------------------------------------------------
+def _judge_replicas(facts: Facts, ids_by_voter_count: Mapping[int, Sequence[int]]) -> Iterator[Finding]:
+    """Yield a warning for each number of voters that differs from the wanted one."""
+    if not ids_by_voter_count:
+        return
+    wanted, reason = _wanted_replicas(facts, ids_by_voter_count)
+    moving = {operation.region_id for c in facts.coordinators for operation in c.operations}
+    for count, region_ids in sorted(ids_by_voter_count.items()):
+        if count < wanted:
+            commands = [Hint("region replicate --replicas {}", wanted)]
+            if sum(not store.drains for store in facts.members()) < wanted:
+                commands.insert(0, NEW_STORE)
+            yield Finding(Severity.WARNS, f"{_have(region_ids)} only {_replicas(count)} {reason}", commands)
+        elif count > wanted and not moving.issuperset(region_ids):
+            move = Hint("region move {} STORE...", region_ids[0])
+            yield Finding(Severity.WARNS, f"{_have(region_ids)} {_replicas(count)} {reason}", [move])
+
+
+def _wanted_replicas(facts: Facts, ids_by_voter_count: Mapping[int, Sequence[int]]) -> tuple[int, str]:
+    """Return the number of voters that each region should have, and the reason as the end of a sentence."""
+    asked = max((c.replicas for c in facts.coordinators), default=0)
+    if any(c.replicas_up_to for c in facts.coordinators):
+        asked = min(asked, len(facts.stores))
+    candidates = {number: store.candidate(live=not store.error) for number, store in facts.stores.items()}
+    rooted = max((c.rooted_replicas for c in facts.coordinators), default=0)
+    wanted, basis = wanted_replicas(asked, rooted, ids_by_voter_count, candidates)
+    empty = [str(store_id) for store_id in empty_stores(candidates)]
+    idle = f"stores {_listed(empty)} are" if len(empty) > 1 else f"store {''.join(empty)} is"
+    return wanted, _REASONS_FOR_REPLICAS[basis].format(wanted=wanted, idle=idle)
+
+
+def _zone_risks(regions: Iterable[RegionRow], facts: Facts) -> list[str]:
+    """Describe each zone whose loss would stop replicated regions, unless all stores are in one zone."""
+    zones = {store.store_id: store.zone for store in facts.members()}
+    if len(set(zones.values())) < 2:
+        return []
+    exposed: dict[str, list[int]] = {}
+    for region in regions:
+        voters = Counter(zones.get(peer["store_id"], "") for peer in region["peers"] if peer["voter"])
+        for zone, count in voters.items():
+            if zone and count > 1 and _spare(voters.total(), count) < 0:
+                exposed.setdefault(zone, []).append(region["id"])
+    return [
+        f"{_have(region_ids)} too many voters in zone {zone} to survive its loss; nokv region move spreads them"
+        for zone, region_ids in sorted(exposed.items())
+    ]
+
+
+def _have(region_ids: Sequence[int]) -> str:
+    return f"region {region_ids[0]} has" if len(region_ids) == 1 else f"{len(region_ids):,} regions have"
+
+
+def _replicas(count: int) -> str:
+    return "one replica" if count == 1 else f"{count} replicas"
+
+
+# -- regions -----------------------------------------------------------------------------------------------------------
+def region_json(region: Region, leader: Peer | None = None) -> RegionRow:
+    """Return the JSON form of a region, which all commands share."""
+    return {
+        "id": region.region_id,
+        "start_key": region.start_key,
+        "end_key": region.end_key,
+        "boundary": region.boundary.name.lower(),
+        "epoch": {"conf_version": region.epoch.conf_version, "version": region.epoch.version},
+        "state": region.state.value,
+        "leader": None if leader is None else {"peer_id": leader.peer_id, "store_id": leader.store_id},
+        "leader_peer": None if leader is None else leader.peer_id,
+        "peers": [
+            {
+                "peer_id": peer.peer_id,
+                "store_id": peer.store_id,
+                "name": f"store-{peer.store_id}",
+                "role": peer.role.value,
+                "voter": peer.role is PeerRole.VOTER,
+            }
+            for peer in region.peers
+        ],
+    }
+
+
+def _judge_region(region: Region, facts: Facts) -> tuple[RegionRow, list[_RegionFinding]]:
+    """Return the region's row and its problems."""
+    status = facts.leaders.get(region.region_id)
+    region = _newest_descriptor(region, status, facts)
+    voters = [peer for peer in region.peers if region.may_have_voted(peer)]
+    missing = [peer for peer in voters if not _is_there(region, peer, facts)]
+    has_majority = region.has_majority({peer.store_id for peer in voters if peer not in missing})
+    leader = region.peer(status.local_peer_id) if status is not None and has_majority else None
+
+    problem = _judge_voters(region, voters, missing, facts, has_leader=leader is not None)
+    problems = [problem] if problem else []
+    behind = _behind(status) if status is not None and leader is not None else {}
+    for peer in region.peers:
+        entries = behind.get(peer.peer_id, 0)
+        if entries > LAG_ENTRIES and peer not in missing:
+            text = f"region {region.region_id}: {_peers([peer])} is {entries:,} entries behind"
+            lag = f"have a replica that is more than {LAG_ENTRIES:,} entries behind"
+            problems.append(_RegionFinding(Severity.WEAKENS, text, f"{lag}, on store {peer.store_id}", lag))
+
+    row = region_json(region, leader)
+    row["majority"] = has_majority
+    row["term"] = status.term if status is not None and leader is not None else None
+    reported = facts.sizes.get(region.region_id, (0, 0))
+    row["used_bytes"], row["keys"] = reported if status is None else (status.used_bytes, status.keys)
+    # Only a leader reports the load, so the coordinator still has the last one of a region that serves nothing.
+    may_serve = leader is not None or (has_majority and any(_is_unreachable(facts, peer.store_id) for peer in voters))
+    row["reads_per_s"], row["writes_per_s"] = facts.loads.get(region.region_id, (0, 0)) if may_serve else (0, 0)
+    for shown, peer in zip(row["peers"], region.peers, strict=True):
+        shown["there"] = _is_there(region, peer, facts)
+        shown["behind"] = behind.get(peer.peer_id)
+    return row, problems
+
+
+def _newest_descriptor(region: Region, leader_status: RegionStatus | None, facts: Facts) -> Region:
+    """Return the descriptor by which to judge a region. The one from the rooted log, `region`, may be outdated."""
+    if leader_status is not None and leader_status.region is not None:
+        return leader_status.region
+    # A leader may have died before it could publish a swap of voters.
+    hosted = (store.regions.get(region.region_id) for store in facts.stores.values())
+    swapping = [replica for replica in hosted if replica and replica.former_voters]
+    return max([region, *swapping], key=lambda known: known.epoch)
+
+
+def _judge_voters(
+    region: Region, voters: list[Peer], missing: list[Peer], facts: Facts, *, has_leader: bool
+) -> _RegionFinding | None:
+    """Return the problem of a region that lacks its leader or some of its voters, or None if it has them all."""
+    if has_leader and not missing:
+        return None
+    name = f"region {region.region_id}"
+    if has_leader:
+        losses = _more_losses(max(_spare(len(voters), len(missing)), 0) + 1)
+        text = f"{name} works without {_peers(missing)}: {losses} its writes"
+        several = f"work without {_stores(missing)}: {losses} their writes"
+        return _RegionFinding(Severity.WEAKENS, text, several, f"lack replicas: {losses} their writes")
+
+    # These cases may end by themselves. They come first, so that no recovery is suggested for them.
+    present = {peer.store_id for peer in voters if peer not in missing}
+    slow = [peer for peer in missing if _may_be_slow(facts.stores.get(peer.store_id), facts.now_ms)]
+    if slow and region.has_majority(present | {peer.store_id for peer in slow}):
+        doubt = "may be slow or unavailable"
+        several = f"{doubt}: {_stores(slow)} did not answer in time"
+        return _RegionFinding(Severity.STOPS, f"{name} {several}", several, f"{doubt}: stores did not answer")
+    if region.has_majority(present):
+        if any(_is_unreachable(facts, peer.store_id) for peer in voters):
+            lost = "no leader that can be reached from here"
+            return _RegionFinding(Severity.STOPS, f"{name} has {lost}", f"have {lost}", f"have {lost}")
+        several = "have no leader: their voters are electing one"
+        return _RegionFinding(Severity.STOPS, f"{name} has no leader: its voters are electing one", several, several)
+    if region.has_majority(present | {peer.store_id for peer in missing if _is_coming(region, peer, facts)}):
+        several = f"cannot be written yet: the replicas on {_stores(missing)} are not there"
+        return _RegionFinding(Severity.STOPS, f"{name} {several}", several, "cannot be written yet")
+
+    # The majority is gone until an operator starts the stores or recovers the region.
+    absent = f"{_peers(missing)} {'is' if len(missing) == 1 else 'are'} not there"
+    all_absent = f"their replicas on {_stores(missing)} are not there"
+    if not present and _is_nowhere(region, facts):
+        lost = "no majority, and no copy on any store that runs"
+        text, several = f"{name} has {lost}: {absent}", f"have {lost}: {all_absent}"
+        return _RegionFinding(Severity.STOPS, text, several, f"have {lost}", (RECOVER_REGIONS, RECREATE_REGIONS))
+    lost = "no majority and cannot be written"
+    advice = "if they never come back: nokv region recover"
+    text, several = f"{name} has {lost}: {absent}; {advice}", f"have {lost}: {all_absent}; {advice}"
+    in_general = f"have {lost}: replicas are missing; {advice}"
+    return _RegionFinding(Severity.STOPS, text, several, in_general, (RECOVER_REGIONS,))
+
+
+def _count_regions(problems: list[_RegionFinding]) -> list[Finding]:
+    """Count the regions that have the same problem. The stores are named unless there are many combinations of them."""
+    # For each kind of problem, the sentences of its regions, grouped by the stores that they name.
+    kinds: dict[tuple[Severity, str, tuple[Hint, ...]], dict[str, list[str]]] = {}
+    for problem in problems:
+        groups = kinds.setdefault((problem.severity, problem.in_general, problem.remedies), {})
+        groups.setdefault(problem.of_several, []).append(problem.text)
+    findings = []
+    for (severity, in_general, remedies), groups in kinds.items():
+        commands = [Hint("regions"), *remedies]
+        if len(groups) > ALIKE_MAX:
+            findings.append(Finding(severity, f"{sum(map(len, groups.values())):,} regions {in_general}", commands))
+            continue
+        for of_several, texts in groups.items():
+            text = texts[0] if len(texts) == 1 else f"{len(texts):,} regions {of_several}"
+            findings.append(Finding(severity, text, commands))
+    return findings
+
+
+def _is_nowhere(region: Region, facts: Facts) -> bool:
+    """Return True if some stores run, and none of them has any data of the region."""
+    running = [store for store in facts.stores.values() if not store.error]
+    stored = (replica for store in running for replica in (*store.regions.values(), *store.unserved))
+    return bool(running) and not any(map(region.overlaps, stored))
+
+
+def _is_there(region: Region, peer: Peer, facts: Facts) -> bool:
+    """Return True if the peer's replica exists on a running store, and so counts towards a majority."""
+    if _is_unreachable(facts, peer.store_id):
+        return True  # The store runs, so its replicas must not be taken for lost.
+    store = facts.stores.get(peer.store_id)
+    hosted = store.regions.get(region.region_id) if store is not None and not store.error else None
+    # A replica from before a recovery still waits for the lost members, and takes no part in the recovered region.
+    if hosted is None or region.epoch.is_recovered_since(hosted.epoch):
+        return False
+    return hosted.peer(peer.peer_id) is not None
+
+
+def _behind(status: RegionStatus) -> dict[int, int]:
+    """Return the number of entries that each peer lacks, by its id. `status` is the leader's."""
+    matched = {member.peer_id: member.match_index for member in status.progress}
+    last = max(matched.values(), default=0)
+    return {peer_id: 0 if peer_id == status.local_peer_id else last - index for peer_id, index in matched.items()}
+
+
+def _peers(peers: list[Peer]) -> str:
+    return " and ".join(f"peer {peer.peer_id} on store {peer.store_id}" for peer in peers)
+
+
+def _stores(peers: list[Peer]) -> str:
+    numbers = [str(number) for number in sorted(peer.store_id for peer in peers)]
+    return f"store{'s' if len(numbers) > 1 else ''} {_listed(numbers)}"
+
+
+# -- sentences --------------------------------------------------------------------------------------------------------
+def _spare(members: int, missing: int) -> int:
+    """Return how many more members can be lost while keeping a majority. It is negative if the majority is gone."""
+    return members - missing - (members // 2 + 1)
+
+
+def _more_losses(count: int) -> str:
+    return "one more loss stops" if count == 1 else f"{count} more losses stop"
+
+
+def _listed(names: Sequence[str]) -> str:
+    """Return "a", "a and b", "a, b and c", and so on."""
+    *others, last = names
+    return f"{', '.join(others)} and {last}" if others else last
+
+
+def _does_or_do(subjects: Sequence[object]) -> str:
+    return "does" if len(subjects) == 1 else "do"
+
+
+def duration(milliseconds: int) -> str:
+    """Format a time in the largest of the units s, min and h of which it has at least two."""
+    seconds = max(milliseconds, 0) // 1000
+    if seconds < 120:
+        return f"{seconds} s"
+    return f"{seconds // 60} min" if seconds < 7200 else f"{seconds // 3600} h"

@@ -1,0 +1,210 @@
+"""Moves the replicas of a region to the given stores, for `nokv region move`, `region merge` and `migrate expand`.
+
+Each step is chosen from the region's current state, so repeating an interrupted move continues it. With
+cluster-v4 the coordinator takes the same steps, so it finishes the move even without the command.
+
+The leader divides a large region for the copy. Its parts inherit the move, and the command merges them again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Set
+from dataclasses import replace
+from itertools import dropwhile, takewhile
+
+from nokv.admin.maintenance.facts import Facts, gather
+from nokv.admin.maintenance.leader import Waiter, leader_among, route_of
+from nokv.admin.maintenance.meter import CopyMeter, ShowProgress
+from nokv.cluster.clients.blocking import AdminClient, ask_coordinators
+from nokv.cluster.clients.store import RegionStatus
+from nokv.cluster.coordinator.disks import Disk
+from nokv.cluster.coordinator.moves import (
+    ADD_LEARNER,
+    PROMOTE,
+    REMOVE_PEER,
+    SWAP_VOTERS,
+    TRANSFER_LEADER,
+    WAIT,
+    ReplicaStep,
+    next_step,
+)
+from nokv.errors import Busy, EpochNotMatch, NotFound, NotLeader, PreconditionFailed, RegionNotFound, UsageError
+from nokv.region import Boundary, PeerRole, Region
+from nokv.rpc.tls import Tls
+
+__all__ = ["ELECTION_S", "check_room", "disk_of", "gather_led", "led_region", "move_region", "take_next_step"]
+
+ELECTION_S = 10.0
+"""How long a command waits for its regions to elect leaders before it begins."""
+
+
+def move_region(
+    coordinators: list[str],
+    region_id: int,
+    stores: Set[int],
+    waiter: Waiter,
+    tls: Tls | None = None,
+    show: ShowProgress = lambda *_: None,
+) -> Region:
+    """Move the region until it has a voter on each of `stores` and no other replica, and return it."""
+    facts = gather_led(coordinators, {region_id}, waiter, tls)
+    region = led_region(facts, region_id)
+    whole = _with_earlier_parts(region, stores, facts)
+    address = facts.leaders[region_id].address
+    _check_stores(facts, region, stores, tls)
+    addresses = {number: store.address for number, store in facts.stores.items()}
+
+    def new_peer(store_id: int) -> tuple[int, str]:
+        return ask_coordinators(coordinators, lambda coordinator: coordinator.alloc_id(), tls), addresses[store_id]
+
+    def waits_for() -> str:
+        nonlocal region, address
+        members = [addresses[one] for one in sorted(region.stores() | stores) if one in addresses]
+        try:
+            leader, status = leader_among([address, *members], region_id, tls)
+            assert status.region is not None
+            region, address = status.region, status.address
+            with leader:
+                step = take_next_step(leader, status, stores, waiter.left(), new_peer)
+                return step.reason if step is not None else finish_parts(leader)
+        except (NotLeader, Busy, EpochNotMatch, RegionNotFound) as error:
+            return str(error)
+
+    def finish_parts(leader: AdminClient) -> str:
+        """Merge the parts into the region once they have all moved. Return what is still missing, or ""."""
+        nonlocal region
+        parts = [region]
+        while parts[-1].end_key and whole.contains(parts[-1].end_key):
+            part, _ = route_of(coordinators, parts[-1].end_key, tls)
+            if part.start_key != parts[-1].end_key or part.destination or part.former_voters:
+                return f"the part in region {part.region_id} is still moving"
+            if part.stores() != stores:
+                raise PreconditionFailed(f"the part in region {part.region_id} has not moved", hint="move it too")
+            parts.append(part)
+        try:
+            for part in takewhile(lambda part: part.boundary is Boundary.AUTOMATIC, parts[1:]):
+                region = leader.merge_regions(region_id, part.region_id, waiter.left())
+        except PreconditionFailed as error:  # A member may lag for a moment.
+            return f"the data has moved, but its parts are not merged yet: {error}"
+        return ""
+
+    targets = [addresses[number] for number in stores - region.voter_stores()]
+    meter = CopyMeter(targets, len(targets) * facts.leaders[region_id].used_bytes, show, tls)
+    replace(waiter, progress=meter.arrived).until(waits_for)
+    return region
+
+
+def _with_earlier_parts(region: Region, stores: Set[int], facts: Facts) -> Region:
+    """Return the region with its range from before an interrupted move, so that the parts of that are merged too."""
+    whole = region
+    for part in dropwhile(lambda one: one.start_key <= region.start_key, facts.regions):
+        has_same_goal = stores in (part.voter_stores(), set(part.destination))
+        if part.boundary is not Boundary.AUTOMATIC or not has_same_goal:
+            break
+        if part.destination:  # An interrupted call has left this part.
+            whole = replace(whole, end_key=part.end_key)
+    return whole
+
+
+def take_next_step(
+    leader: AdminClient,
+    status: RegionStatus,
+    stores: Set[int],
+    timeout_s: float,
+    new_peer: Callable[[int], tuple[int, str]],
+    *,
+    keeps_learners: bool = False,
+) -> ReplicaStep | None:
+    """Make the leader take the next step towards a voter on each of `stores`, and return it. None means finished.
+
+    `new_peer` returns the peer id and the address for a store that has no replica yet. With `keeps_learners`, those on
+    other stores stay. Raises Busy if the step has to wait, or if the members have changed since `status`.
+    """
+    region = status.region
+    assert region is not None
+    region_id = region.region_id
+    inactive = {member.peer_id for member in status.progress if not member.active}
+    if keeps_learners:
+        considered = stores | region.voter_stores()
+        region = replace(region, peers=tuple(peer for peer in region.peers if peer.store_id in considered))
+    silent = {peer.store_id for peer in region.peers if peer.peer_id in inactive}
+    step = next_step(region, status.leader_store_id, stores, can_swap=status.format_v4, silent=silent)
+    if step is None:
+        return None
+    if step.kind == WAIT:
+        raise Busy(step.reason)
+    try:
+        if step.kind == ADD_LEARNER:
+            peer_id, address = new_peer(step.store_id)
+            leader.add_learner(region_id, peer_id, step.store_id, address, timeout_s, destination=step.destination)
+        elif step.kind == SWAP_VOTERS:
+            leader.swap_voters(region, step.destination, timeout_s)
+        elif step.kind == PROMOTE:
+            leader.promote(region_id, step.peer_id, timeout_s)
+        elif step.kind == REMOVE_PEER:
+            leader.remove_peer(region_id, step.peer_id, timeout_s)
+        elif step.kind == TRANSFER_LEADER:
+            leader.transfer_leader(region_id, step.peer_id, timeout_s, reason="an operator moves the region")
+    except PreconditionFailed as error:
+        if leader.region_status(region_id).region == status.region:
+            raise
+        raise Busy(str(error)) from error  # A coordinator has changed the members since the step was chosen.
+    return step
+
+
+def disk_of(store: AdminClient) -> Disk:
+    """Return the present state of a store's disk."""
+    figures = store.execution_status(brief=True).figures
+    return Disk(figures.disk_free_bytes, figures.disk_size_bytes, figures.disk_bytes)
+
+
+def check_room(store: AdminClient, store_id: int, size: int) -> None:
+    """Raise PreconditionFailed if the store would refuse replicas of `size` bytes."""
+    disk = disk_of(store)
+    if not disk.holds(size):
+        raise PreconditionFailed(
+            f"store {store_id} has no room: it needs {(size + disk.working_bytes) / 1e6:,.0f} MB, and its disk has "
+            f"{disk.free_bytes / 1e6:,.0f} MB free",
+            hint="give it a larger disk, or choose another store",
+        )
+
+
+def gather_led(coordinators: list[str], region_ids: Set[int] | None, waiter: Waiter, tls: Tls | None) -> Facts:
+    """Return the cluster's status once these regions, or all if None, have leaders, or after ELECTION_S."""
+    deadline = waiter.monotonic() + min(waiter.wait_s, ELECTION_S)
+    while True:
+        facts = gather(coordinators, tls=tls)
+        leaderless = {region.region_id for region in facts.regions} - facts.leaders.keys()
+        if region_ids is not None:
+            leaderless &= region_ids
+        if not leaderless or waiter.monotonic() >= deadline:
+            return facts
+        waiter.sleep(waiter.poll_interval_s)
+
+
+def led_region(facts: Facts, region_id: int) -> Region:
+    """Return the region's descriptor as its leader has it. Raises if the region is unknown or has no leader."""
+    if not any(region.region_id == region_id for region in facts.regions):
+        raise NotFound(f"the cluster has no region {region_id}", hint="nokv regions")
+    leader = facts.leaders.get(region_id)
+    if leader is None or leader.region is None:
+        raise PreconditionFailed(f"no leader of region {region_id} answers", hint="nokv regions")
+    return leader.region
+
+
+def _check_stores(facts: Facts, region: Region, stores: Set[int], tls: Tls | None) -> None:
+    if unknown := stores - facts.stores.keys():
+        raise NotFound(f"the cluster has no store {min(unknown)}", hint="nokv stores")
+    voters = sum(peer.role is PeerRole.VOTER for peer in region.peers)
+    # A move without a swap may stop at an even number of voters, and one voter fewer tolerates as many failures.
+    stores_min = voters - 1 if voters > 2 and voters % 2 == 0 else voters
+    if len(stores) < stores_min:
+        raise UsageError(
+            f"region {region.region_id} has {voters} replicas, and would be left with {len(stores)}",
+            hint="name all stores that are to have one; nokv migrate remove-peer takes a replica away",
+        )
+    for number in sorted(stores):  # Do not give up a working replica while a target store is unreachable.
+        with AdminClient(facts.stores[number].address, tls=tls) as store:
+            store.region_status(region.region_id)
+            if region.peer_on(number) is None:
+                check_room(store, number, facts.leaders[region.region_id].used_bytes)

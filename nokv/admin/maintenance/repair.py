@@ -1,0 +1,301 @@
+"""`nokv store replace` and `nokv region replicate`, which record an operator's decision and show its progress.
+
+The rooted log records that a store leaves, and the coordinator that holds the lease plans the moves
+(`nokv/cluster/coordinator/replicas.py`). A command first checks that the repair is possible, because the record is permanent.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+
+from nokv.admin.maintenance.facts import store_facts
+from nokv.admin.maintenance.liveness import ClusterState, LivenessProbe
+from nokv.admin.maintenance.move import ELECTION_S
+from nokv.admin.maintenance.probes import HOLD_MS
+from nokv.admin.maintenance.reports import Repaired
+from nokv.cluster.control import STORE_SILENT_MS
+from nokv.cluster.coordinator.placement import Candidate, best_target
+from nokv.cluster.coordinator.repairs import USUAL_REPLICAS, RepairRequest, voter_counts, wanted_replicas
+from nokv.cluster.coordinator.view import Route
+from nokv.errors import (
+    DeadlineExceeded,
+    KeyLocked,
+    NoKVError,
+    NotTrusted,
+    PreconditionFailed,
+    RetryError,
+    Unavailable,
+    UsageError,
+)
+from nokv.region import PART_BYTES, Region
+
+__all__ = ["Goal", "Progress", "Repair", "assess", "default_replicas"]
+
+RENEW_S = 10.0
+"""A command repeats its request this often, well before the coordinator forgets it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Goal:
+    """The operator's arguments. A field is 0 if it was left open."""
+
+    leaving: int = 0
+    """The store that is to keep no replica."""
+    successor: int = 0
+    """The store that gets the new replicas, unless it has the region already."""
+    replicas: int = 0
+
+
+@dataclass(slots=True)
+class Progress:
+    """The regions that a repair still has to change."""
+
+    possible: list[Route]
+    obstacles: dict[int, PreconditionFailed]
+    """For each of the others, the reason why it cannot be repaired now."""
+
+    @property
+    def region_ids(self) -> set[int]:
+        return {route.region.region_id for route in self.possible} | self.obstacles.keys()
+
+
+def assess(state: ClusterState, leaving: int, request: RepairRequest) -> Progress:
+    """Return the regions that have too few voters, or a replica on the store `leaving`. Pure."""
+    candidates = _candidates(state, leaving)
+    progress = Progress(possible=[], obstacles={})
+    for route in state.routes:
+        region = route.region
+        has_enough_voters = len(region.voters()) >= request.replicas
+        if has_enough_voters and region.peer_on(leaving) is None and not region.former_voters:
+            continue
+        try:
+            used_bytes, _ = route.size
+            parts = used_bytes // PART_BYTES + 1  # A large region is copied in parts, which may go to different stores.
+            for _ in range(parts):
+                _check_possible(region, used_bytes // parts, candidates, request)
+        except PreconditionFailed as error:
+            progress.obstacles[route.region.region_id] = error
+        else:
+            progress.possible.append(route)
+    return progress
+
+
+def default_replicas(state: ClusterState, leaving: int) -> int:
+    """Return the planner's number of replicas once the store `leaving` leaves.
+
+    `leaving` is 0 for `region replicate`, which must not report success merely because too few stores run.
+    """
+    candidates = _candidates(state, leaving)
+    counts = voter_counts((route.region for route in state.routes), candidates)
+    wanted, _ = wanted_replicas(state.status.replicas, state.status.rooted_replicas, counts, candidates)
+    return wanted if leaving or state.status.replicas else max(wanted, USUAL_REPLICAS)
+
+
+def _candidates(state: ClusterState, leaving: int) -> dict[int, Candidate]:
+    """Return the stores as the planner will see them once the store `leaving` leaves."""
+    candidates = {}
+    for store_id, view in state.stores.items():
+        store = store_facts(view)
+        is_heard = store.heard_ms > 0 and view.silent_ms < STORE_SILENT_MS
+        candidates[store_id] = store.candidate(live=is_heard and view.liveness in ("up", "offline"))
+        candidates[store_id].leaves |= store_id == leaving
+    for route in state.routes:
+        used_bytes, _ = route.size
+        for peer in route.region.peers:
+            candidates[peer.store_id].load += used_bytes
+            candidates[peer.store_id].replica_count += 1
+    return candidates
+
+
+def _has_majority(region: Region, candidates: dict[int, Candidate]) -> bool:
+    return region.has_majority({store_id for store_id in region.stores() if candidates[store_id].live})
+
+
+def _check_possible(region: Region, size: int, candidates: dict[int, Candidate], request: RepairRequest) -> None:
+    """Raise PreconditionFailed unless the region can get its replicas. Their room is reserved in `candidates`."""
+    if not _has_majority(region, candidates):
+        raise PreconditionFailed(
+            f"region {region.region_id} has no leader, so its replicas cannot be changed",
+            hint="start a majority of its stores. If that is impossible: nokv region recover --help",
+        )
+    staying = {peer.store_id for peer in region.voters() if not candidates[peer.store_id].leaves}
+    staying |= {peer.store_id for peer in region.peers if candidates[peer.store_id].takes}
+    while len(staying) < request.replicas:
+        target = best_target(staying, candidates, size, successor=request.successor)
+        if target is None:
+            break
+        target.receive(size)
+        staying.add(target.store_id)
+    if len(staying) >= request.replicas:
+        return
+    if not request.successor or request.successor in staying:
+        raise PreconditionFailed(
+            f"region {region.region_id} needs {request.replicas} replicas, and no other running store has room for one",
+            hint="start another store with an empty directory and a new id, and run this again",
+        )
+    named = candidates.get(request.successor)
+    if named is None or not named.takes:
+        raise PreconditionFailed(
+            f"store {request.successor} does not run in this cluster, or is leaving it",
+            hint=f"start it with an empty directory: nokv serve --store-id {request.successor} ...",
+        )
+    raise PreconditionFailed(
+        f"store {named.store_id} has no room for region {region.region_id}: its disk has "
+        f"{named.disk.free_bytes / 1e6:,.0f} MB free",
+        hint="give it a larger disk, or start another store and leave out --with",
+    )
+
+
+class Repair:
+    """One repair command. It gives up if no region finishes for `wait_s`. `say` gets a line for each one that does."""
+
+    def __init__(
+        self,
+        probe: LivenessProbe,
+        goal: Goal,
+        wait_s: float,
+        say: Callable[[str], None],
+        advance: Callable[[int, int], None] = lambda _done, _total: None,
+    ) -> None:
+        if goal.leaving and goal.leaving == goal.successor:
+            raise UsageError(
+                f"store {goal.leaving} cannot replace itself",
+                hint="a store that is started with an empty directory and its old id is rebuilt without a command",
+            )
+        self._probe = probe
+        self._goal = goal
+        self._wait_s = wait_s
+        self._say = say
+        self._show_progress = advance  # It gets the number of finished regions, and the total.
+        self._request = RepairRequest(goal.replicas, goal.successor)
+        self._sent: tuple[int, RepairRequest] | None = None  # the last request, with the era of the lease at the time
+        self._renew_at = 0.0
+        self._pending: set[int] = set()
+        self._repaired: list[int] = []
+        self._readable: set[int] = set()  # the regions from which a read has succeeded
+
+    async def look(self) -> tuple[ClusterState, Progress]:
+        """Return what is left to do. Raises the obstacle if no region can move, even after ELECTION_S."""
+        probe = self._probe
+        leaving = self._goal.leaving
+        deadline = probe.monotonic() + min(self._wait_s, ELECTION_S)
+        while True:
+            state = await probe.state()
+            if not state.status.plans_repairs:
+                raise PreconditionFailed(
+                    f"the coordinator at {state.holder} runs a release that plans no repairs",
+                    hint="upgrade the coordinators first, or use the command of their release",
+                )
+            if leaving:
+                state.store(leaving)  # This raises NotFound for an unknown id.
+            if not self._request.replicas:
+                self._request = RepairRequest(default_replicas(state, leaving), self._goal.successor)
+            progress = assess(state, leaving, self._request)
+            if progress.possible or not progress.obstacles:
+                return state, progress
+            if probe.monotonic() >= deadline:
+                raise next(iter(progress.obstacles.values()))
+            await probe.pause()
+
+    async def run(self) -> Repaired:
+        """Wait until all regions are repaired and have been read. Return the replica count and the changed ids."""
+        probe = self._probe
+        await self.look()
+        deadline = probe.monotonic() + self._wait_s
+        while True:
+            repaired_before = len(self._repaired)
+            try:
+                waits_for = await self._step()
+            except NotTrusted:
+                raise
+            except (Unavailable, RetryError) as error:
+                waits_for = str(error)
+            if not waits_for:
+                return {"replicas": self._request.replicas, "regions": self._repaired}
+            if len(self._repaired) > repaired_before:
+                deadline = probe.monotonic() + self._wait_s
+            elif probe.monotonic() >= deadline:
+                raise DeadlineExceeded(
+                    f"after {self._wait_s:g} s: {waits_for}",
+                    hint="run the same command again to resume, or raise --wait",
+                )
+            await probe.pause()
+
+    async def _step(self) -> str:
+        """Renew the request and report the progress. Return what the repair waits for, or "" if it has finished."""
+        state, progress = await self.look()
+        self._report(state, progress.region_ids)
+        # A request for no replicas withdraws the earlier one.
+        await self._send_request(state, self._request if progress.possible else RepairRequest(replicas=0))
+        await self._record_departure(state)
+        if not progress.possible:
+            return await self._read_regions(state)
+        under_way = [
+            listed.operation for listed in state.status.operations if listed.operation.region_id in self._pending
+        ]
+        if under_way:
+            return f"region {under_way[0].region_id}: {under_way[0].reason}"
+        return f"region {min(self._pending)} waits for its next step"
+
+    async def _send_request(self, state: ClusterState, request: RepairRequest) -> None:
+        """Send the request, unless this lease holder has got the same one recently."""
+        now = self._probe.monotonic()
+        era = state.status.lease.era
+        if self._sent != (era, request) or now >= self._renew_at:
+            with self._probe.connections.coordinator(state.holder) as coordinator:
+                await coordinator.request_repair(request.replicas, request.successor)
+            self._sent = (era, request)
+            self._renew_at = now + RENEW_S
+
+    async def _record_departure(self, state: ClusterState) -> None:
+        """Make the store of the goal give up its replicas, unless it does so already."""
+        store_id = self._goal.leaving
+        if not store_id or state.store(store_id).liveness in ("offline", "tombstone"):
+            return
+        if state.regions_on(store_id):
+            await self._probe.publish_departure(state, store_id)
+        elif not state.store(store_id).drains and await self._probe.runs(state, store_id):
+            # The event would remove an empty store at once, although it runs.
+            with self._probe.connections.store(state.store(store_id).store.address) as store:
+                await store.drain()
+
+    def _report(self, state: ClusterState, pending: set[int]) -> None:
+        finished = self._pending - pending
+        self._pending = pending
+        for region in (route.region for route in state.routes if route.region.region_id in finished):
+            self._repaired.append(region.region_id)
+            stores = ", ".join(map(str, sorted(region.voter_stores())))
+            self._say(f"region {region.region_id} is on stores {stores}; {len(pending)} left")
+        self._show_progress(len(self._repaired), len(self._repaired) + len(pending))
+
+    async def _read_regions(self, state: ClusterState) -> str:
+        """Read from each region as a client would. Return the first failure, or "".
+
+        An earlier run may have repaired any region, so only those that are down for another reason are left out.
+        """
+        candidates = _candidates(state, self._goal.leaving)
+        for route in state.routes:
+            region_id = route.region.region_id
+            should_serve = region_id in self._repaired or _has_majority(route.region, candidates)
+            if region_id in self._readable or not should_serve:
+                continue
+            try:
+                await self._read_region(state, route)
+            except NotTrusted:
+                raise
+            except NoKVError as error:
+                return f"region {region_id} has its replicas, but cannot be read from here: {error}"
+            self._readable.add(region_id)
+        return ""
+
+    async def _read_region(self, state: ClusterState, route: Route) -> None:
+        if route.leader is None:
+            raise Unavailable("it has no leader")
+        connections = self._probe.connections
+        with connections.coordinator(state.holder) as coordinator:
+            timestamp = await coordinator.tso(hold_ms=HOLD_MS)
+        # Only a working leader reports a lock.
+        with connections.store(state.store(route.leader.store_id).store.address) as leader, suppress(KeyLocked):
+            await leader.read_at(route.region.region_id, route.region.start_key, timestamp)

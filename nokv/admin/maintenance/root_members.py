@@ -1,0 +1,88 @@
+"""Lists, adds, replaces and removes the members of the meta-root, of which there are 1, 3 or 5."""
+
+from __future__ import annotations
+
+import itertools
+import time
+from collections.abc import Callable
+from typing import TypeVar, cast
+
+from nokv.admin.maintenance.messages import message_values
+from nokv.admin.maintenance.reports import RootMember, RootMembers
+from nokv.cluster.clients.blocking import RootAdmin
+from nokv.cluster.metaroot.client import CHANGE_S
+from nokv.errors import Busy, Indeterminate, NotLeader, Unavailable
+from nokv.pb import root_pb2
+from nokv.rpc.tls import Tls
+
+__all__ = ["change_member", "enable_format", "members_now"]
+
+WAIT_S = 20.0
+PAUSE_S = 0.2
+T = TypeVar("T")
+
+
+def change_member(
+    addresses: list[str], action: str, node_id: int, address: str = "", *, dry_run: bool = False, tls: Tls | None = None
+) -> str:
+    """Perform `action` ("add", "replace" or "remove") at the leader, and return its description of the result."""
+    return _at_leader(
+        addresses, tls, lambda root: root.change_member(action, node_id, address, dry_run=dry_run, timeout_s=CHANGE_S)
+    )
+
+
+def enable_format(addresses: list[str], name: str, tls: Tls | None = None) -> None:
+    """Turn on a format. The leader checks only the other meta-roots; `upgrade.py` checks coordinators and stores."""
+    _at_leader(addresses, tls, lambda root: root.enable_format(name, timeout_s=CHANGE_S))
+
+
+def members_now(
+    addresses: list[str], tls: Tls | None = None, *, expected: tuple[int, str] | None = None
+) -> RootMembers:
+    """Return the members as their leader sees them.
+
+    `expected` is the (node id, address or "") of a member that was just added. The result's "next" is then the command
+    that starts it.
+    """
+    status = _at_leader(addresses, tls, _leader_status)
+    return {
+        "cluster_id": status.cluster_id,
+        "leader_id": status.leader_id,
+        "members": [cast(RootMember, message_values(member)) for member in status.members],
+        "next": _start_command(status, *expected) if expected is not None else "",
+    }
+
+
+def _leader_status(root: RootAdmin) -> root_pb2.RootStatusResponse:
+    status = root.status()
+    if status.leader_id != status.node_id:
+        raise NotLeader(f"meta-root {status.node_id} does not lead", address=status.leader_address)
+    return status
+
+
+def _start_command(status: root_pb2.RootStatusResponse, node_id: int, address: str) -> str:
+    """Return the command that starts a new member. Without `address`, the address in the rooted log is used."""
+    known = {member.node_id: member.address for member in status.members if member.node_id != node_id}
+    address = address or next((root.address for root in status.roots if root.node_id == node_id), "HOST:PORT")
+    known[node_id] = address
+    peers = " ".join(f"--peer {number}={known[number]}" for number in sorted(known))
+    return f"nokv meta-root --join --node-id {node_id} --addr {address} --workdir EMPTY_DIR {peers}"
+
+
+def _at_leader(addresses: list[str], tls: Tls | None, ask: Callable[[RootAdmin], T]) -> T:
+    """Run `ask` against the leader, waiting out a leader transfer, an election or a change in progress."""
+    deadline = time.monotonic() + WAIT_S
+    address = addresses[0]
+    for attempt in itertools.count(1):
+        try:
+            with RootAdmin(address, tls=tls) as peer:
+                return ask(peer)
+        except (NotLeader, Busy, Unavailable) as error:
+            # A change whose outcome is unknown must not be sent again.
+            if isinstance(error, Indeterminate) or time.monotonic() > deadline:
+                raise
+            # Follow the leader that the member has named, or else try the next address.
+            named = error.address if isinstance(error, NotLeader) else ""
+            address = named if named and named != address else addresses[attempt % len(addresses)]
+        time.sleep(PAUSE_S)
+    raise AssertionError("unreachable")

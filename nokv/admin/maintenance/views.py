@@ -1,0 +1,196 @@
+"""The views of a cluster that operators see, with one function for each.
+
+The `nokv` commands print these values as tables or JSON, and the shell runs the same commands. Keys are bytes, and
+"problems" lists what is wrong in sentences. The views of the meta-root are in `truth.py`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import TYPE_CHECKING, cast
+
+from nokv.admin.maintenance.facts import Facts, gather
+from nokv.admin.maintenance.health import judge, region_json
+from nokv.admin.maintenance.messages import message_values
+from nokv.admin.maintenance.reports import (
+    CoordinatorStatus,
+    Execution,
+    Leases,
+    NamedRegionRow,
+    Overview,
+    RegionRow,
+    Regions,
+    Stores,
+)
+from nokv.admin.maintenance.unfinished import is_moving, move_row
+from nokv.cluster.clients.blocking import AdminClient, CoordinatorAdmin
+from nokv.errors import NoKVError, NotFound, Unavailable
+from nokv.hints import Target
+from nokv.rpc.regions import region_from_pb
+from nokv.rpc.tls import Tls
+
+if TYPE_CHECKING:
+    from nokv.engine.db import DB
+
+__all__ = ["cluster", "execution", "hosted_regions", "leases", "regions", "stores"]
+
+
+def cluster(
+    coordinators: list[str],
+    tls: Tls | None,
+    *,
+    stores: dict[int, str] | None = None,
+    meta_roots: dict[int, str] | None = None,
+    target: Target | None = None,
+    stopped: Collection[int] = (),
+) -> Overview:
+    """Return an overview: health, leaders, meta-roots, stores and regions. Processes are named, as in "store-1".
+
+    `stores` and `meta_roots` map ids to addresses that are queried even if no coordinator knows them. Raises
+    Unavailable if no process answers and `stores` was not given. `target` names the cluster in the suggested
+    commands. `stopped` has the ids of the stores whose processes are known to have ended.
+    """
+    target = target or Target(",".join(coordinators), str(tls.directory or "") if tls else "")
+    health = judge(gather(coordinators, stores, meta_roots, tls=tls, probe=True, stopped=stopped), target)
+    return {
+        "healthy": health["healthy"],
+        "problems": health["problems"],
+        "warnings": health["warnings"],
+        "next": health["next"],
+        "root_leader": health["root_leader"],
+        "lease_holder": health["lease_holder"],
+        "meta_roots": health["meta_roots"],
+        "stores": health["stores"],
+        "regions": [_named(region) for region in health["regions"]],
+        "operations": health["operations"],
+    }
+
+
+def _named(region: RegionRow) -> NamedRegionRow:
+    """Replace a region's leader with its process name, as release 0.1.0 did in this view."""
+    leader = region["leader"]
+    return cast(NamedRegionRow, {**region, "leader": f"store-{leader['store_id']}" if leader else None})
+
+
+def _facts(coordinators: list[str], tls: Tls | None, known_stores: dict[int, str] | None) -> Facts:
+    """Ask the processes that the coordinators name. If no coordinator answers, ask `known_stores`."""
+    try:
+        return gather(coordinators, tls=tls, probe=True)
+    except Unavailable:
+        if known_stores:
+            facts = gather(coordinators, known_stores, tls=tls)
+            if any(not store.error for store in facts.stores.values()):
+                return facts
+        raise
+
+
+def regions(coordinators: list[str], tls: Tls | None, known_stores: dict[int, str] | None = None) -> Regions:
+    """Return the range, epoch, peers and leader of every region."""
+    health = judge(_facts(coordinators, tls, known_stores))
+    return {
+        "source": health["source"],
+        "degraded": health["degraded"],
+        "problems": health["problems"],
+        "regions": health["regions"],
+        "operations": health["operations"],
+    }
+
+
+def hosted_regions(db: DB) -> list[RegionRow]:
+    """Return the regions that are recorded in an open store directory, without contacting a server."""
+    from nokv.cluster.raftstore.meta.localmeta import LocalMeta
+
+    try:
+        db.family("local")
+    except NotFound:
+        return []
+    return [region_json(region) for region in LocalMeta(db).regions()]
+
+
+def stores(coordinators: list[str], tls: Tls | None, known_stores: dict[int, str] | None = None) -> Stores:
+    """Return the address, state (up, silent or offline), region counts and size of every store."""
+    health = judge(_facts(coordinators, tls, known_stores))
+    return {"problems": health["problems"], "stores": health["stores"], "operations": health["operations"]}
+
+
+def leases(coordinators: list[str], tls: Tls | None) -> Leases:
+    """Return each coordinator's lease, view and counters. Raises an error if none answers."""
+    rows: list[CoordinatorStatus] = []
+    last: NoKVError | None = None
+    for address in coordinators:
+        try:
+            with CoordinatorAdmin(address, tls=tls) as coordinator:
+                answer = coordinator.status()
+                row = {"address": address, "lease_holder": answer.lease_holder, **message_values(answer)}
+                rows.append(cast(CoordinatorStatus, row))
+        except NoKVError as error:
+            last = error
+            rows.append({"address": address, "error": str(error)})
+    if last is not None and all("error" in status for status in rows):
+        raise last
+    return {"problems": judge(gather(coordinators, tls=tls, probe=True))["problems"], "coordinators": rows}
+
+
+def execution(
+    address: str, tls: Tls | None, *, region_id: int = 0, transition: str = "", timeout_s: float = 5.0
+) -> Execution:
+    """Return one store's recent admissions and refusals, topology changes, unfinished moves and restart state."""
+    with AdminClient(address, timeout_s=timeout_s, tls=tls) as store:
+        answer = store.execution_status(region_id, transition)
+        hosted, leads = list(map(region_from_pb, answer.regions)), list(answer.leader_region_ids)
+        moves = [
+            move_row(
+                region,
+                store.region_status(region.region_id).progress if region.region_id in leads else (),
+                has_leader=region.region_id not in answer.leaderless_region_ids,
+            )
+            for region in hosted
+            if is_moving(region) and region_id in (0, region.region_id)
+        ]
+    leaderless = [f"region {one} has no leader" for one in answer.leaderless_region_ids]
+    return {
+        "address": address,
+        "store_id": answer.store_id,
+        "mode": answer.mode,
+        "problems": [*answer.problems, *leaderless, *(move["text"] for move in moves if move["stuck"])],
+        "last_admission": [
+            {
+                "kind": each.kind,
+                "outcome": each.outcome,
+                "region_id": each.region_id,
+                "time_ms": each.time_ms,
+                "detail": each.detail,
+            }
+            for each in answer.last_admission
+        ],
+        "waiting_writes": [
+            {"region_id": each.region_id, "state": each.state, "requests": each.requests}
+            for each in answer.waiting_writes
+        ],
+        "topology": [
+            {
+                "transition_id": each.transition_id,
+                "kind": each.kind,
+                "region_id": each.region_id,
+                "outcome": each.outcome,
+                "publish": each.publish,
+                "publish_attempts": each.publish_attempts,
+                "detail": each.detail,
+                "time_ms": each.time_ms,
+            }
+            for each in answer.topology
+        ],
+        "moves": moves,
+        "restart": {
+            "state": answer.restart.state,
+            "region_count": answer.restart.region_count,
+            "raft_group_count": answer.restart.raft_group_count,
+            "missing_raft_pointers": list(answer.restart.missing_raft_pointers),
+            "pending_root_events": answer.restart.pending_root_events,
+        },
+        "regions": [
+            region_json(region, region.peer_on(answer.store_id) if region.region_id in leads else None)
+            for region in hosted
+        ],
+        "leader_region_ids": leads,
+    }
