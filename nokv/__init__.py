@@ -10,11 +10,36 @@ This module is the public API. Importing it loads only the error classes, and ev
 
 from __future__ import annotations
 
+import os
+import sys
+from importlib.machinery import EXTENSION_SUFFIXES, PathFinder
 from typing import TYPE_CHECKING, Any
 
-from nokv._source import package_folder
 
-__path__ = [package_folder(__path__[0])]  # before anything else is loaded from it
+def _is_built(folder: str) -> bool:
+    return any(os.path.exists(f"{folder}/_ext/base/crc32c{suffix}") for suffix in EXTENSION_SUFFIXES)
+
+
+def _package_folder(folder: str) -> str:
+    """Return `folder` if its extensions are built, and otherwise the folder of the installed package.
+
+    If Python starts in a clone, the clone's own `nokv` folder hides the package that `pip install .` has installed.
+    Raise ImportError if neither is built.
+    """
+    if _is_built(folder):
+        return folder
+    source = os.path.realpath(os.path.dirname(folder))
+    spec = PathFinder.find_spec("nokv", [entry for entry in sys.path if os.path.realpath(entry or ".") != source])
+    for installed in (spec.submodule_search_locations or ()) if spec is not None else ():
+        if _is_built(installed):
+            return installed
+    raise ImportError(
+        f"{folder} is NoKV's source, and its extensions are not built for this Python: "
+        f"run `pip install .` or `make build` in {source}"
+    )
+
+
+__path__ = [_package_folder(__path__[0])]  # before anything else is loaded from it
 
 from nokv._version import __version__ as __version__
 from nokv.errors import (

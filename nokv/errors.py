@@ -12,10 +12,7 @@ command line. `get` returns None for a missing key, and does not raise.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, ClassVar
-
-if TYPE_CHECKING:
-    from nokv.region import Peer, Region
+from typing import Any, ClassVar
 
 __all__ = [
     "AmbiguousTimestamp",
@@ -181,9 +178,9 @@ class RetryError(NoKVError):
 
 
 class NotLeader(RetryError):
-    """This peer is not the group's leader. `leader` and `address` identify the leader, if it is known."""
+    """This peer is not the group's leader. `leader` is the leader's `Peer` and `address` its address, if known."""
 
-    def __init__(self, message: str, *, region_id: int = 0, leader: Peer | None = None, address: str = "") -> None:
+    def __init__(self, message: str, *, region_id: int = 0, leader: Any = None, address: str = "") -> None:
         super().__init__(message)
         self.region_id = region_id
         self.leader = leader
@@ -191,9 +188,9 @@ class NotLeader(RetryError):
 
 
 class EpochNotMatch(RetryError):
-    """The region's range or membership changed. `regions` holds the current descriptors this store knows."""
+    """The region's range or membership changed. `regions` holds each current `Region` that this store knows."""
 
-    def __init__(self, message: str, *, regions: tuple[Region, ...] = ()) -> None:
+    def __init__(self, message: str, *, regions: tuple[Any, ...] = ()) -> None:
         super().__init__(message)
         self.regions = regions
 

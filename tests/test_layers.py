@@ -210,7 +210,7 @@ NETWORK_FILES = frozenset(
         "nokv/server/cold_reads.py",
         "nokv/server/daemon.py",
         "nokv/server/cooldowns.py",
-        "nokv/transfer/cluster.py",
+        "nokv/backup/transfer/cluster.py",
     }
 )
 

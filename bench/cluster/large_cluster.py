@@ -51,8 +51,8 @@ from nokv.cluster.keyspace import Keyspace
 from nokv.cluster.raftstore.options import StoreOptions
 from nokv.local.cluster import ProcessRecord
 from nokv.local.processes import sigterm_is_interrupt
-from nokv.region import PeerRole, Region
-from nokv.rpc.regions import region_from_pb
+from nokv.rpc.region import PeerRole, Region
+from nokv.rpc.region_wire import region_from_pb
 
 CALL_PAUSE_S = 0.05
 PROBE_PAUSE_S = 0.05

@@ -35,7 +35,7 @@ from nokv.admin.maintenance.leader import Waiter
 from nokv.client import connect_async
 from nokv.local.cluster import LocalCluster
 from nokv.local.processes import sigterm_is_interrupt
-from nokv.region import PART_BYTES
+from nokv.rpc.region import PART_BYTES
 
 TASKS = 8
 VALUE_BYTES = 230

@@ -10,6 +10,8 @@ from itertools import pairwise
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from nokv.backup.bulk import directory_ids
+from nokv.backup.transfer.cluster import AsyncClusterRows
+from nokv.backup.transfer.digest import ContentDigest
 from nokv.client.hold import HOLD_MS
 from nokv.client.loop_thread import LoopThread
 from nokv.cluster.clients.blocking import RootAdmin, ask_coordinators, first_answer
@@ -17,8 +19,6 @@ from nokv.cluster.keyspace import Keyspace, in_area
 from nokv.cluster.timestamps import physical_ms
 from nokv.errors import NoKVError, PreconditionFailed, UsageError
 from nokv.rpc.tls import load_tls
-from nokv.transfer.cluster import AsyncClusterRows
-from nokv.transfer.digest import ContentDigest
 
 if TYPE_CHECKING:
     from nokv.api.types import Row

@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING
 import nokv
 from nokv.backup.building import building
 from nokv.backup.bulk import FamilyRow, write_database
+from nokv.backup.transfer.bulk import StageProgress
+from nokv.backup.transfer.digest import ALL_EXPIRED_MS, ContentDigest
 from nokv.engine.keyversions import write_origin
 from nokv.env.files import OsFiles
 from nokv.errors import Corruption
-from nokv.transfer.bulk import StageProgress
-from nokv.transfer.digest import ALL_EXPIRED_MS, ContentDigest
 
 if TYPE_CHECKING:
     from nokv.backup.cluster import ClusterReader

@@ -15,11 +15,11 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from nokv.api.literal import format_literal
+from nokv.backup.transfer.bulk import BulkRows, Pair, StageProgress, is_full
+from nokv.backup.transfer.digest import ContentDigest
 from nokv.cluster.keyspace import PLAIN_NAME
 from nokv.errors import NotFound, NotSupported, PreconditionFailed, UsageError
-from nokv.literal import format_literal
-from nokv.transfer.bulk import BulkRows, Pair, StageProgress, is_full
-from nokv.transfer.digest import ContentDigest
 
 if TYPE_CHECKING:
     from nokv.api.types import Row

@@ -23,6 +23,7 @@ from nokv.backup.changes import Page, Source
 from nokv.backup.repository import Repository, open_storage
 from nokv.backup.runs import Row
 from nokv.backup.storage import Storage, list_backups
+from nokv.backup.transfer.directory import DirectoryRows, is_private
 from nokv.backup.upload import Created, Progress, Say, Upload
 from nokv.engine.directory.checks import directory_name
 from nokv.engine.directory.contents import require_directory
@@ -32,7 +33,6 @@ from nokv.engine.tree.versions import FIRST_FREE_FAMILY
 from nokv.env.files import OsFiles
 from nokv.env.ports import Files
 from nokv.errors import Corruption, ModeError, NotFound, NotSupported
-from nokv.transfer.directory import DirectoryRows, is_private
 
 if TYPE_CHECKING:
     from nokv.backup.cluster import ClusterReader

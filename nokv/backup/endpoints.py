@@ -9,13 +9,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import nokv
+from nokv.backup.transfer.bulk import BulkRows
+from nokv.backup.transfer.cluster import ClusterRows
+from nokv.backup.transfer.directory import DirectoryRows, is_private, open_directory, require_readable
 from nokv.client.address import parse_address
 from nokv.engine.directory.checks import directory_name
 from nokv.env.whole import make_private_directory
 from nokv.errors import NotFound
-from nokv.transfer.bulk import BulkRows
-from nokv.transfer.cluster import ClusterRows
-from nokv.transfer.directory import DirectoryRows, is_private, open_directory, require_readable
 
 if TYPE_CHECKING:
     from nokv.api.types import Row

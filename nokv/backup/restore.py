@@ -25,6 +25,7 @@ from nokv.backup.listing import RUNS_FORMAT, Backup, BackupFile
 from nokv.backup.replay import Point, check_chain, locate, replay
 from nokv.backup.repository import Repository, open_storage
 from nokv.backup.storage import Archived, Storage, read_checked, write_new
+from nokv.backup.transfer.bulk import StageProgress
 from nokv.backup.upload import Progress, Say
 from nokv.engine.compaction.values import value_name
 from nokv.engine.directory.checkpoint import FIRST_LOG_NUMBER, new_log, write_manifest
@@ -40,7 +41,6 @@ from nokv.engine.tree.verify import verify as verify_tables
 from nokv.engine.tree.versions import VersionSet
 from nokv.env.files import OsFiles
 from nokv.errors import Corruption, NotFound, UsageError
-from nokv.transfer.bulk import StageProgress
 
 __all__ = ["Verified", "check_backup", "restore", "restore_point", "verify"]
 

@@ -19,6 +19,8 @@ from nokv.admin.promotion.inspect import open_for_reading
 from nokv.admin.promotion.original import has_original, open_original
 from nokv.admin.promotion.plan import family_in_use, named_families
 from nokv.backup.bulk import directory_ids
+from nokv.backup.transfer.digest import ContentDigest
+from nokv.backup.transfer.directory import DirectoryRows
 from nokv.cluster.keyspace import (
     CATALOG_KEY,
     Catalog,
@@ -39,9 +41,7 @@ from nokv.engine.directory.contents import require_directory
 from nokv.engine.directory.mode import CLUSTER, SEEDED, read_mode
 from nokv.env.files import OsFiles
 from nokv.errors import PreconditionFailed
-from nokv.region import Region
-from nokv.transfer.digest import ContentDigest
-from nokv.transfer.directory import DirectoryRows
+from nokv.rpc.region import Region
 
 if TYPE_CHECKING:
     from nokv.api.types import Row

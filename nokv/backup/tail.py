@@ -19,6 +19,7 @@ from typing import NamedTuple, Protocol
 import nokv
 from nokv.backup.chain import Ending, Entry, end_of_ms
 from nokv.backup.create import has_holes, name_of, upload_snapshot
+from nokv.backup.transfer.directory import is_private
 from nokv.backup.upload import Created, Upload
 from nokv.cluster.timestamps import physical_ms
 from nokv.engine.directory.contents import WAL_DIRECTORY, require_directory
@@ -30,7 +31,6 @@ from nokv.engine.wal.tail import LogTail, Stop
 from nokv.env.clock import SystemClock
 from nokv.env.files import OsFiles
 from nokv.errors import Busy, ModeError, NoKVError, NotSupported
-from nokv.transfer.directory import is_private
 
 __all__ = ["Broken", "DirectoryTail", "Reading", "Start", "Tail"]
 

@@ -21,13 +21,13 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Self
 
-from nokv._platform import LINUX
 from nokv.backup.background import has_ended, in_background, result_of
 from nokv.backup.catalog import ABANDONED, COMMITTED, PRUNED, STARTED, Catalog, next_id_ms, read_catalog, source_tag
 from nokv.backup.changes import Run, Source, is_mostly_stale, read_runs, runs_to_keep, store_run
 from nokv.backup.listing import BACKUP_FILE, FORMAT, Backup, BackupFile, encode_backup, id_time, run_file
 from nokv.backup.runs import RunKeys
 from nokv.backup.storage import Archived, Storage, holds, read_checked
+from nokv.env.platform import LINUX
 from nokv.env.ports import Buffer
 from nokv.errors import Corruption, NotAllowed, PreconditionFailed, UsageError
 

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 
 from nokv._ext.shared.sweep import select_victims, take_slice
 from nokv.api.arguments import successor
-from nokv.eviction import Census, Cutoff, Slice
+from nokv.cache.eviction import Census, Cutoff, Slice
 
 if TYPE_CHECKING:
     from nokv.api import Store as Database

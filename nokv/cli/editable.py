@@ -11,10 +11,10 @@ import codecs
 import json
 import re
 
+from nokv.api.literal import parse_literal, quote_bytes
 from nokv.cli.shapes import BYTES, INT, JSON_SHAPES, TEXT, value_shape
 from nokv.cluster.keytext import parse_typed, typed_text
 from nokv.errors import UsageError
-from nokv.literal import parse_literal, quote_bytes
 
 __all__ = ["from_editable", "to_editable"]
 

@@ -14,9 +14,9 @@ from itertools import pairwise
 
 import click
 
+from nokv.api.hints import Hint, Needs
 from nokv.cli.locations import resolve_target
 from nokv.errors import NoKVError
-from nokv.hints import Hint, Needs
 
 __all__ = ["COMMAND", "completed", "parse"]
 

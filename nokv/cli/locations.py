@@ -8,10 +8,10 @@ from typing import Literal, NamedTuple
 
 import click
 
+from nokv.api.literal import printable
 from nokv.cli.connections import connection_of, is_connection_name
 from nokv.env.paths import expand_home
 from nokv.errors import NotFound
-from nokv.literal import printable
 
 __all__ = ["NAMED_TLS_DIR", "Location", "resolve_target", "use_target"]
 

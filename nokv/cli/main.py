@@ -475,7 +475,7 @@ def explained(error: BaseException, words: list[str]) -> tuple[NoKVError, str]:
     _print_traceback_if_debugging()
     full_disk = _full_disk(error)
     if isinstance(error, KeyLocked):
-        from nokv.hints import Hint
+        from nokv.api.hints import Hint
 
         error.hint = error.hint or Hint("blockers", note="names the client that holds the lock")
     if isinstance(error, NoKVError):
@@ -527,7 +527,7 @@ def _why(error: BaseException) -> str:
 
 def report_error(error: NoKVError, why: str) -> None:
     """Print an error to stderr, with one line each for what happened, why, and what to do next."""
-    from nokv.literal import printable
+    from nokv.api.literal import printable
 
     lines = [f"nokv: error: {' '.join(str(error).split())}"]
     if why:
@@ -542,7 +542,7 @@ def _print_traceback_if_debugging() -> None:
     if os.environ.get("NOKV_DEBUG", "") not in ("", "0"):
         import traceback
 
-        from nokv.literal import printable
+        from nokv.api.literal import printable
 
         sys.stderr.write("\n".join(map(printable, traceback.format_exc().split("\n"))))
 

@@ -16,13 +16,13 @@ from typing import Any, NamedTuple, TypeVar
 import click
 
 from nokv.api.keys import begins_with_tag
+from nokv.api.literal import format_literal, parse_literal
 from nokv.cli.host import at_prompt
 from nokv.cli.target import parse_bytes
 from nokv.cli.words import on_screen
 from nokv.cluster.keyspace import PLAIN_NAME
 from nokv.cluster.keytext import format_key, is_text, is_uuid, parse_typed, typed_end, typed_text
 from nokv.errors import UsageError
-from nokv.literal import format_literal, parse_literal
 
 __all__ = [
     "Word",

@@ -1,6 +1,6 @@
 """Prints results: tables for people, and JSON or JSON Lines for programs.
 
-Every JSON document has `schema_version` and `kind`. Bytes are formatted by `nokv.literal`: as `{"b64": "...", "text":
+Every JSON document has `schema_version` and `kind`. Bytes are formatted by `nokv.api.literal`: as `{"b64": "...", "text":
 "..."}` in JSON and as literals in tables, so that no control character reaches a terminal. Results go to stdout and
 everything else to stderr. On a terminal, text is coloured (`theme.py`) and fitted to the width (`layout.py`).
 
@@ -18,8 +18,8 @@ from typing import Any, TextIO, TypeVar
 
 import click
 
+from nokv.api.literal import json_bytes, printable, printable_json
 from nokv.cli.host import current_host
-from nokv.literal import json_bytes, printable, printable_json
 
 __all__ = [
     "SCHEMA_VERSION",
@@ -87,7 +87,7 @@ def json_text(kind: str, payload: Mapping[str, object], indent: int | None = Non
     If "next" is a list of hints, "hints" repeats them with their parts.
     """
     if isinstance(steps := payload.get("next"), list):
-        from nokv.hints import Hint
+        from nokv.api.hints import Hint
 
         if all(isinstance(step, Hint) for step in steps):
             payload = {**payload, "hints": [step.as_json() for step in steps]}

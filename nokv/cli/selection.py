@@ -22,6 +22,7 @@ from itertools import filterfalse, islice
 from typing import Any, TypeVar
 
 from nokv.api.arguments import successor
+from nokv.api.literal import quote_text
 from nokv.cli.host import at_prompt, current_host
 from nokv.cli.neighbours import Neighbours
 from nokv.cli.notation import Word, key_text, key_word, typed_choice, typed_reading
@@ -31,7 +32,6 @@ from nokv.cli.target import Target, open_data
 from nokv.cluster.keyspace import FIRST_PROMOTED_ID, PLAIN, PLAIN_NAME, Keyspace
 from nokv.cluster.keytext import CACHE_MARK, REDIS_MARK, format_key, is_text, is_uuid, owner_of, typed_text
 from nokv.errors import Corruption, NoKVError, NotFound, NotSupported, PreconditionFailed, UsageError
-from nokv.literal import quote_text
 
 __all__ = ["COUNTED_MAX", "Selection", "common_prefix", "every_family", "families_of", "is_pattern", "locate", "select"]
 

@@ -11,9 +11,9 @@ from collections import Counter
 from collections.abc import Sequence
 
 from nokv.api.keys import leading_parts
+from nokv.api.literal import quote_text
 from nokv.cluster.keytext import format_key, is_text, parse_typed
 from nokv.errors import UsageError
-from nokv.literal import quote_text
 
 __all__ = ["BYTES", "INT", "JSON_SHAPES", "TEXT", "key_shape", "respelled", "shared_shape", "value_shape"]
 

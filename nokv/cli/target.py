@@ -25,16 +25,16 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
 import click
 
+from nokv.api.literal import parse_literal
 from nokv.cli.connections import is_connection_name
 from nokv.cli.locations import NAMED_TLS_DIR, use_target
 from nokv.cli.paths import TargetPath, complete_connections
 from nokv.errors import UsageError
-from nokv.literal import parse_literal
 
 if TYPE_CHECKING:
+    from nokv.backup.transfer.bulk import BulkRows
     from nokv.local.cluster import LocalCluster
     from nokv.rpc.tls import Tls
-    from nokv.transfer.bulk import BulkRows
 
 __all__ = [
     "POSITIVE",
@@ -365,7 +365,7 @@ def open_target(
     With `at`, a cluster's rows are all read at this timestamp, or at the present one if it is 0.
     """
     if target.workdir is not None:
-        from nokv.transfer.directory import DirectoryRows, open_directory, require_readable
+        from nokv.backup.transfer.directory import DirectoryRows, open_directory, require_readable
 
         require_readable(target.workdir, write=write)
         db = open_directory(target.workdir, write=write, create=create, join=True)
@@ -375,8 +375,8 @@ def open_target(
             db.close()
             raise
 
+    from nokv.backup.transfer.cluster import ClusterRows
     from nokv.client.hold import HOLD_MS
-    from nokv.transfer.cluster import ClusterRows
 
     store = ClusterRows.connect(target.coordinators, timeout_s=timeout_s, tls_dir=current_tls_dir())
     try:
@@ -399,7 +399,7 @@ def open_data(target: Target, *, write: bool, timeout_s: float) -> Iterator[Any]
         with connect(target.coordinators, timeout_s=timeout_s, tls_dir=current_tls_dir()) as client:
             yield client if target.family is None else client.family(target.family)
         return
-    from nokv.transfer.directory import open_directory, require_readable
+    from nokv.backup.transfer.directory import open_directory, require_readable
 
     require_readable(target.workdir, write=write)
     with open_directory(target.workdir, write=write, join=True) as db:

@@ -10,11 +10,11 @@ from contextlib import redirect_stderr, redirect_stdout
 
 import click
 
+from nokv.api.literal import printable
 from nokv.cli.live import interval_option, show_live, times_option
 from nokv.cli.main import Interrupted, cli, report_error, run_command
 from nokv.cli.output import harmless
 from nokv.errors import DeadlineExceeded, NoKVError, UsageError
-from nokv.literal import printable
 
 __all__ = ["watch"]
 

@@ -1,6 +1,6 @@
 """Splits a line into words, for the shell and for the operations of `nokv txn`.
 
-    word := --option | 'any text' | {JSON} | [JSON] | a typed key of `nokv.cluster.keytext` | a literal of `nokv.literal`
+    word := --option | 'any text' | {JSON} | [JSON] | a typed key of `nokv.cluster.keytext` | a literal of `nokv.api.literal`
 
 JSON is a single word, including its spaces and quotes, exactly as it was typed. A `|`, `>` or `>>` between spaces
 starts a redirection, which takes the rest of the line.
@@ -13,10 +13,10 @@ import os
 import re
 from typing import NamedTuple
 
+from nokv.api.literal import format_literal, has_form, parse_literal
 from nokv.cli.target import parse_bytes
 from nokv.cluster.keytext import format_key, is_text, is_uuid, parse_typed, typed_end
 from nokv.errors import UsageError
-from nokv.literal import format_literal, has_form, parse_literal
 
 __all__ = [
     "Token",

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from nokv.errors import MemberRefused
-from nokv.region import Peer, Region, Store
+from nokv.rpc.region import Peer, Region, Store
 
 __all__ = [
     "FORMATS",

@@ -26,7 +26,7 @@ from nokv.cluster.keytext import format_raw_key
 from nokv.dashboard.responses import Process, Responses, Route
 from nokv.errors import DeadlineExceeded, NoKVError
 from nokv.pb import coordinator_pb2, meta_pb2
-from nokv.region import Region
+from nokv.rpc.region import Region
 from nokv.rpc.tls import Tls
 
 __all__ = ["Watcher"]

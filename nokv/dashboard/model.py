@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from itertools import takewhile
 from typing import NamedTuple
 
+from nokv.api.hints import NO_TARGET, Target
 from nokv.dashboard import events
 from nokv.dashboard.events import Event
 from nokv.dashboard.migration import Migration
@@ -25,7 +26,6 @@ from nokv.dashboard.regions import RegionTable, Row, changes
 from nokv.dashboard.responses import Json, Responses
 from nokv.dashboard.samples import Sampler
 from nokv.errors import NotFound
-from nokv.hints import NO_TARGET, Target
 from nokv.local.reports import DrillReport
 
 __all__ = ["Cursor", "Model"]

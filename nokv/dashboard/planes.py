@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from nokv.admin.maintenance.facts import Facts, RootFacts, StoreFacts, roots_out_of_reach, store_facts
 from nokv.admin.maintenance.health import LAG_ENTRIES, Finding, Severity, cluster_findings, next_commands
+from nokv.api.hints import Hint, Needs, Target, aimed
 from nokv.cluster.coordinator.disks import Disk
 from nokv.dashboard.regions import RegionTable
 from nokv.dashboard.responses import Json, Process, Responses
-from nokv.hints import Hint, Needs, Target, aimed
 
 __all__ = ["planes"]
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 
 import uvicorn
 
+from nokv.api.hints import Target
 from nokv.backup.catalog import newest
 from nokv.dashboard.client import Watcher
 from nokv.dashboard.drills import DrillRunner
@@ -23,7 +24,6 @@ from nokv.dashboard.responses import Responses
 from nokv.dashboard.service import DashboardService
 from nokv.dashboard.tokens import Token
 from nokv.errors import NoKVError, Unavailable, UsageError
-from nokv.hints import Target
 from nokv.local.cluster import LocalCluster
 from nokv.rpc.listeners import open_listeners
 from nokv.rpc.tls import Tls, server_context, split_address

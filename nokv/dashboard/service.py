@@ -20,11 +20,11 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response, StreamingResponse
 from starlette.routing import Route
 
+from nokv.api.hints import Hint
 from nokv.dashboard.drills import DrillRunner
 from nokv.dashboard.model import Cursor, Model
 from nokv.dashboard.tokens import Token, find_token
 from nokv.errors import NoKVError, NotFound, PreconditionFailed, Unavailable, UsageError
-from nokv.hints import Hint
 from nokv.local.drills import HOLD_S, Drill
 from nokv.rpc.roles import Role, Rule
 

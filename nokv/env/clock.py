@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 
-from nokv._platform import LINUX
+from nokv.env.platform import LINUX
 
 __all__ = ["SystemClock", "elapsed_ns"]
 

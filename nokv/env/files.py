@@ -46,8 +46,8 @@ from nokv._ext.base.disk import (
     write_all,
     zero,
 )
-from nokv._platform import LINUX
 from nokv.env.descriptors import fill_standard_descriptors
+from nokv.env.platform import LINUX
 from nokv.env.ports import Buffer, Files, WritableFile
 
 __all__ = [

@@ -8,7 +8,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
 
-from nokv._platform import LINUX
+from nokv.env.platform import LINUX
 
 __all__ = ["BusyClock", "usable_processors"]
 

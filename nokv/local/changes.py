@@ -16,10 +16,10 @@ from pathlib import Path
 from nokv.admin.maintenance.liveness import POLL_S, ClusterState, LivenessProbe, with_probe
 from nokv.admin.maintenance.repair import Goal, Repair
 from nokv.admin.maintenance.root_members import change_member, members_now
+from nokv.api.hints import Hint, Needs
 from nokv.client.routing.coordinators import REFRESH_S
 from nokv.cluster.clients.blocking import CoordinatorAdmin, RootAdmin
 from nokv.errors import DeadlineExceeded, NoKVError, NotTrusted, PreconditionFailed, Unavailable, UsageError
-from nokv.hints import Hint, Needs
 from nokv.local.cluster import LocalCluster, Machine
 from nokv.local.plan import REPLICAS
 from nokv.local.site import FORMAT, TOPOLOGY_FILE, Node, Site

@@ -23,8 +23,8 @@ from typing import Any, NamedTuple
 import nokv
 from nokv._ext.base.disk import sync_data
 from nokv._ext.threads.scheduling import is_unfiltered
-from nokv._platform import LINUX
 from nokv.cluster.timestamps import physical_ms
+from nokv.env.platform import LINUX
 from nokv.rpc.tls import RENEW_DAYS, Tls, client_context, split_address
 
 __all__ = ["OK", "PROBLEM", "Finding", "certificates", "clock", "cluster_clock", "disk", "limits", "ports", "versions"]

@@ -13,7 +13,7 @@ from nokv.cluster.clients.blocking import RootAdmin
 from nokv.cluster.metaroot.wire import state_from_pb
 from nokv.errors import NoKVError, Unavailable
 from nokv.local.cluster import LocalCluster
-from nokv.region import StoreState
+from nokv.rpc.region import StoreState
 from nokv.rpc.tls import load_tls
 
 __all__ = ["departed", "start_members"]

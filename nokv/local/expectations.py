@@ -16,7 +16,7 @@ from nokv.cluster.clients.blocking import AdminClient, CoordinatorAdmin, RootAdm
 from nokv.errors import NoKVError, Unavailable
 from nokv.local.cluster import LocalCluster, ProcessRecord
 from nokv.local.readiness import probe
-from nokv.region import Region
+from nokv.rpc.region import Region
 from nokv.rpc.tls import load_tls
 
 __all__ = ["Expectation", "Observer"]

@@ -17,9 +17,9 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
+from nokv.api.hints import Hint, Needs
 from nokv.env.paths import local_path
 from nokv.errors import PreconditionFailed, UsageError
-from nokv.hints import Hint, Needs
 from nokv.local.cluster import LocalCluster, Machine, Outside, ProcessRecord, ProcessSpec, free_ports
 from nokv.local.leftovers import undo_mistaken_start
 from nokv.local.plan import REPLICAS, is_same_workdir, with_flag, with_server_options

@@ -15,7 +15,7 @@ import threading
 import time
 from collections.abc import Iterator, Mapping
 
-from nokv._platform import LINUX
+from nokv.env.platform import LINUX
 
 __all__ = ["identify", "is_alive", "page_faults", "send_signal", "sigterm_is_interrupt", "uninterrupted", "wait_gone"]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, TypedDict, cast
 
 from nokv.admin.maintenance.reports import NamedRegionRow, OperationRow, Overview, RootRow, StoreRow, Verdict
-from nokv.hints import Hint
+from nokv.api.hints import Hint
 
 if TYPE_CHECKING:
     from nokv.admin.promotion.reports import Member

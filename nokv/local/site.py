@@ -28,10 +28,10 @@ from pathlib import Path
 
 import msgspec
 
+from nokv.api.hints import Hint, Needs
 from nokv.env.files import OsFiles
 from nokv.env.whole import make_private_directory, replace_file
 from nokv.errors import PreconditionFailed, UsageError
-from nokv.hints import Hint, Needs
 from nokv.local.cluster import LocalCluster, Machine, Outside
 from nokv.local.machine import join_address
 from nokv.local.topology import CoordinatorSection, MetaRootSection, RootPeer, StoreSection, Topology

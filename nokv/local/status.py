@@ -18,8 +18,8 @@ from nokv.admin.maintenance.health import (
     disruptions,
 )
 from nokv.admin.maintenance.views import cluster
+from nokv.api.hints import Hint, Needs, Target, aimed
 from nokv.errors import NotTrusted, Unavailable
-from nokv.hints import Hint, Needs, Target, aimed
 from nokv.local.cluster import LocalCluster
 from nokv.local.departures import departed
 from nokv.local.reports import ClusterStatus

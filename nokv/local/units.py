@@ -17,10 +17,10 @@ from contextlib import suppress
 from pathlib import Path
 
 import nokv
+from nokv.api.hints import Hint, Needs
 from nokv.env.files import OsFiles
 from nokv.env.whole import replace_file
 from nokv.errors import NotSupported, PreconditionFailed, Unavailable, UsageError
-from nokv.hints import Hint, Needs
 from nokv.local.cluster import LocalCluster
 
 __all__ = ["PROTECTION", "install_unit", "is_run_by_unit", "refresh_unit"]

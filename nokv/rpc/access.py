@@ -14,8 +14,8 @@ from functools import lru_cache, partial
 from itertools import islice
 from typing import Any, NamedTuple
 
+from nokv.api.literal import printable
 from nokv.errors import NotAllowed
-from nokv.literal import printable
 from nokv.rpc.errors import control_error_form
 from nokv.rpc.http2.calls import Method
 from nokv.rpc.http2.status import StatusCode

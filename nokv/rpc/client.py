@@ -9,10 +9,10 @@ from google.protobuf.message import DecodeError
 
 from nokv.errors import NoKVError, UsageError
 from nokv.pb import meta_pb2
-from nokv.region import Region
 from nokv.rpc.cluster import CLUSTER_KEY, ClusterId
 from nokv.rpc.errors import error_from_name, error_of_status
-from nokv.rpc.regions import current_region
+from nokv.rpc.region import Region
+from nokv.rpc.region_wire import current_region
 from nokv.rpc.transport import Dialer, is_oversize, short_details
 
 __all__ = ["ClusterChannel", "ClusterDialer", "FailedCall", "error_from_rpc", "is_reported", "trailers", "with_cluster"]

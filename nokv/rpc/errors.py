@@ -33,7 +33,7 @@ from nokv.errors import (
     UsageError,
     WrongCluster,
 )
-from nokv.region import Region
+from nokv.rpc.region import Region
 
 __all__ = [
     "NOT_LEASE_HOLDER",

@@ -12,7 +12,7 @@ import time
 from collections.abc import Mapping
 from typing import Any
 
-from nokv.literal import printable
+from nokv.api.literal import printable
 from nokv.rpc.roles import UNIT_PREFIX, Role
 from nokv.rpc.tls import DAY_S, RENEW_DAYS, expiry_text
 

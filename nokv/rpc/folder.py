@@ -182,7 +182,7 @@ class SiteFolder:
 
     @property
     def wrong_cluster_hint(self) -> str:
-        from nokv.hints import Hint, Needs  # A client that meets no failure does not load it.
+        from nokv.api.hints import Hint, Needs  # A client that meets no failure does not load it.
 
         condition = "if the other cluster is meant to take the place of this folder's"
         return Hint("cluster reset --db {}", self.path, needs=Needs.NOTHING, condition=condition)

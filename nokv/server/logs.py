@@ -7,7 +7,7 @@ import sys
 
 import structlog
 
-from nokv.literal import printable
+from nokv.api.literal import printable
 
 __all__ = ["configure_logging"]
 

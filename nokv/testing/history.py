@@ -18,7 +18,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any
 
-from nokv.histories.linearizability import Operation, find_violation, register_step
+from nokv.testing.histories.linearizability import Operation, find_violation, register_step
 
 __all__ = ["Call", "History", "register_step"]
 

@@ -13,13 +13,13 @@ import click
 from prompt_toolkit.completion import CompleteEvent, Completer, Completion, PathCompleter
 from prompt_toolkit.document import Document
 
+from nokv.api.literal import format_literal
 from nokv.cli.selection import Selection, families_of
 from nokv.cli.tree import summaries
 from nokv.cli.words import Token, readable, tokenize
 from nokv.cluster.keyspace import in_area
 from nokv.cluster.keytext import begins_typed, format_key, format_raw_key, unfinished_prefix
 from nokv.errors import UsageError
-from nokv.literal import format_literal
 from nokv_shell.commands import all_commands
 from nokv_shell.grammar import Command, read, takes_bytes
 from nokv_shell.lookup import Offers

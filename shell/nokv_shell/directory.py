@@ -7,12 +7,12 @@ import threading
 
 import nokv
 from nokv.api import Store, Transaction
+from nokv.backup.transfer.directory import open_directory
 from nokv.cli.output import note
 from nokv.engine.directory.contents import require_directory
 from nokv.engine.directory.mode import read_mode
 from nokv.env.files import OsFiles
 from nokv.errors import Corruption, NotFound, NotSupported
-from nokv.transfer.directory import open_directory
 from nokv_shell.grammar import Command
 from nokv_shell.target import target_options
 

@@ -6,13 +6,13 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from nokv.api import Store, Transaction
+from nokv.api.literal import format_literal
+from nokv.backup.transfer.bulk import is_full
 from nokv.cli.layout import columns, cut, padded, width_of
 from nokv.cli.notation import key_formatter
 from nokv.cli.output import json_text, to_json
 from nokv.cli.theme import paint
 from nokv.cli.words import on_screen, readable
-from nokv.literal import format_literal
-from nokv.transfer.bulk import is_full
 from nokv_shell.released import ROW_KINDS, released_document, released_row
 from nokv_shell.sinks import Sink
 from nokv_shell.target import Target

@@ -9,11 +9,11 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import BinaryIO
 
+from nokv.api.literal import printable
 from nokv.cli.output import fitted
 from nokv.cli.theme import paint
 from nokv.env.text import decode_text
 from nokv.errors import Indeterminate, NoKVError, PreconditionFailed, UsageError
-from nokv.literal import printable
 from nokv_shell.grammar import intended_command
 from nokv_shell.session import Session
 

@@ -26,6 +26,7 @@ from typing import Any, TypeVar
 import click
 
 from nokv.api import Transaction
+from nokv.api.literal import format_literal
 from nokv.cli.host import Data
 from nokv.cli.main import explained
 from nokv.cli.output import counted, fitted, note
@@ -35,7 +36,6 @@ from nokv.cli.words import comment_start
 from nokv.cluster.keyspace import PLAIN_NAME
 from nokv.cluster.keytext import owner_of
 from nokv.errors import NoKVError, NotFound, NotSupported, PreconditionFailed, ReadOnly, UsageError
-from nokv.literal import format_literal
 from nokv_shell.commands import DATA, IN_FAMILY, OWN, QUICK, WRITES, is_read_only
 from nokv_shell.grammar import Command, intended_command, parse, takes_bytes
 from nokv_shell.help import help_text

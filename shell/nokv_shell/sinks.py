@@ -13,9 +13,9 @@ from collections.abc import Callable, Collection
 
 import click
 
+from nokv.backup.transfer.destination import check_format
 from nokv.cli.words import require_closed, tokenize
 from nokv.errors import NoKVError, UsageError
-from nokv.transfer.destination import check_format
 
 __all__ = ["Pager", "ReaderGone", "Sink", "onward_sink", "pager_command"]
 

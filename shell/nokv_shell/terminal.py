@@ -20,13 +20,13 @@ from prompt_toolkit.lexers import PygmentsLexer
 from prompt_toolkit.styles import DynamicStyle, Style
 
 import nokv
+from nokv.api.literal import printable
 from nokv.cli.connections import is_connection_name
 from nokv.cli.layout import columns, cut, width_of
 from nokv.cli.output import counted, note
 from nokv.cli.theme import THEMES, paint
 from nokv.cli.words import commands_of, is_complete, tokenize
 from nokv.errors import NoKVError, UsageError
-from nokv.literal import printable
 from nokv_shell.completer import ShellCompleter
 from nokv_shell.grammar import read
 from nokv_shell.lexer import NoKVLexer

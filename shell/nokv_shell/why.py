@@ -6,11 +6,11 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from nokv import errors
+from nokv.api.hints import Hint
+from nokv.api.literal import printable
 from nokv.cli.layout import cut
 from nokv.cli.selection import Selection
 from nokv.cluster.keytext import format_key
-from nokv.hints import Hint
-from nokv.literal import printable
 from nokv_shell.grammar import Command
 from nokv_shell.target import Target, names_target
 

@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 import nokv
-from nokv._platform import LINUX
+from nokv.env.platform import LINUX
 from tests.counts import count
 from tests.crash.stress import Plan, command, draw_options
 from tests.crash.test_engine_sigkill import SEED, Expected, acknowledgements, environment

@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 import nokv
-from nokv._platform import LINUX
+from nokv.env.platform import LINUX
 
 MIB = 1 << 20
 Mount = Callable[[str, int], Path]

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from nokv._platform import LINUX
+from nokv.env.platform import LINUX
 from tests.counts import count, sampled
 from tests.crash.memory_failures import OPERATIONS
 from tests.support.sanitizer import without_leaks

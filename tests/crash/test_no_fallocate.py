@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from nokv._platform import LINUX
+from nokv.env.platform import LINUX
 from tests.support.sanitizer import without_leaks
 
 LIBRARY = "#include <errno.h>\n" + "".join(

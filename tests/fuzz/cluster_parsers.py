@@ -63,7 +63,7 @@ from nokv.cluster.raftstore.plans.split import RegionSplit, decode_split, encode
 from nokv.cluster.raftstore.replica.parts import PartJoiner
 from nokv.cluster.raftstore.topology.snapshots import Staging
 from nokv.errors import Corruption, KeyLocked, NoKVError, UsageError
-from nokv.region import Boundary, Peer, PeerRole, Region, RegionEpoch
+from nokv.rpc.region import Boundary, Peer, PeerRole, Region, RegionEpoch
 from nokv.testing.files import CrashFiles
 from tests.fuzz import backup_lists, etcd_files, etcd_store, family_parsers, http2_parsers, redis_parsers, references
 from tests.fuzz.rdb_parser import rdb

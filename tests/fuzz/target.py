@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from nokv._ext.base.crc32c import crc32c
-from nokv._platform import LINUX
+from nokv.env.platform import LINUX
 
 SAVED = Path(__file__).resolve().parents[1] / "data" / "fuzz"
 Seal = Callable[[bytearray], None]

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from nokv._platform import LINUX
+from nokv.env.platform import LINUX
 from tests.counts import SIZE, SIZES, sampled
 from tests.fuzz.cluster_parsers import CLUSTER
 from tests.fuzz.engine_parsers import ENGINE

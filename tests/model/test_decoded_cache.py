@@ -18,7 +18,7 @@ import nokv
 from nokv._ext.base.crc32c import crc32c
 from nokv._ext.sst.blockcache import BlockCache
 from nokv._ext.sst.table import Table
-from nokv._platform import LINUX
+from nokv.env.platform import LINUX
 from tests.counts import count
 from tests.fuzz.references import Pieces
 from tests.support.knobs import knobs

@@ -11,9 +11,9 @@ from pathlib import Path
 import click
 import pytest
 
+from nokv.api.hints import Hint, Needs, Target
 from nokv.cli.hints import COMMAND, parse
 from nokv.cli.main import COMMANDS, cli
-from nokv.hints import Hint, Needs, Target
 
 ROOT = Path(__file__).parents[2]
 FILLED = "\N{WHITE SQUARE}"

@@ -53,7 +53,7 @@ def _loaded(*arguments: str, environment: str = "") -> tuple[set[str], set[str]]
 def test_import_loads_the_errors_and_no_more() -> None:
     assert (
         _run("import sys, nokv; print(*sorted(m for m in sys.modules if m.startswith('nokv.')))")
-        == "nokv._source nokv._version nokv.errors"
+        == "nokv._version nokv.errors"
     )
     complete = "set(nokv.__all__) <= set(dir(nokv)) and all(hasattr(nokv, name) for name in nokv.__all__)"
     assert _run(f"import nokv; print({complete})") == "True"

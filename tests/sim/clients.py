@@ -11,7 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from nokv.cluster.raft import EntryKind, NodeRole, ProposalDropped, Ready
-from nokv.histories.linearizability import Operation, find_violation, versioned_register_step
+from nokv.testing.histories.linearizability import Operation, find_violation, versioned_register_step
 from nokv.testing.history import History
 from tests.sim.values import ELECTION, KEYS, PLAIN, REQUEST, Machine, Pending, SimNode, Violation
 

@@ -14,8 +14,8 @@ from nokv.cluster.raftstore.options import StoreOptions
 from nokv.cluster.raftstore.topology import exports
 from nokv.errors import DeadlineExceeded
 from nokv.pb import admin_pb2
-from nokv.region import Boundary, Peer, PeerRole
-from nokv.rpc.regions import peer_to_pb
+from nokv.rpc.region import Boundary, Peer, PeerRole
+from nokv.rpc.region_wire import peer_to_pb
 from tests.sim.cluster.checks import covers_all
 from tests.sim.cluster.clients import connect
 from tests.sim.cluster.world import JOINING_FROM, ClusterSim

@@ -15,7 +15,7 @@ from nokv.admin.maintenance.recovery import Recovery, RecoveryPlan
 from nokv.admin.maintenance.repair import Goal, Repair
 from nokv.cluster.keyspace import family_prefix
 from nokv.errors import PreconditionFailed
-from nokv.region import Region
+from nokv.rpc.region import Region
 from nokv.testing.executor import StepExecutor
 from tests.sim.cluster.last_copy import LAST_COPY_MUTANTS, PROCEDURES, SILENCE_S, LastCopySim
 from tests.sim.cluster.node import StoreProcess

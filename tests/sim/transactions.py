@@ -47,7 +47,7 @@ from nokv.errors import (
     Unavailable,
 )
 from nokv.pb import kv_pb2
-from nokv.region import Peer, Region, RegionEpoch
+from nokv.rpc.region import Peer, Region, RegionEpoch
 from tests.sim.control.host import VirtualLoop
 from tests.unit.cluster.mvcc.test_mvcc import DictView
 

@@ -13,7 +13,7 @@ from nokv.backup.follow import follow_directory
 from nokv.backup.replay import joined_spans, summarise
 from nokv.backup.repository import open_storage
 from nokv.backup.restore import restore
-from nokv.transfer.directory import DirectoryRows
+from nokv.backup.transfer.directory import DirectoryRows
 from tests.support.waiting import until
 
 QUICK = {

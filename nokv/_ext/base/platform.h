@@ -2,7 +2,7 @@
  *
  * Code that needs Linux stands under `#if NOKV_LINUX`, and has a portable branch for all other systems. A test build
  * defines NOKV_PORTABLE to take those branches on Linux. Keep `#if NOKV_DARWIN` to single calls that only macOS has,
- * because such a build cannot run them. nokv/_platform.py is the counterpart for Python. */
+ * because such a build cannot run them. nokv/env/platform.py is the counterpart for Python. */
 #ifndef NOKV_PLATFORM_H
 #define NOKV_PLATFORM_H
 

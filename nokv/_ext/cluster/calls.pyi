@@ -4,7 +4,7 @@ from typing import Any, Final, final
 
 from nokv._ext.cluster.protowire import RegionCommands, RegionReply
 from nokv.client.routing.routes import Route
-from nokv.region import Region
+from nokv.rpc.region import Region
 
 CALLS_MAX: int
 SCANS_MAX: int

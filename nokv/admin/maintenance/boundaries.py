@@ -25,7 +25,7 @@ from nokv.cluster.metaroot.events import (
 )
 from nokv.cluster.raftstore.operations.publisher import ON_REQUEST
 from nokv.errors import NotFound, PreconditionFailed, RetryError, UsageError
-from nokv.region import Boundary, Region
+from nokv.rpc.region import Boundary, Region
 from nokv.rpc.tls import Tls
 
 __all__ = ["Boundaries", "keep_boundary", "unrecorded_boundaries"]

@@ -25,7 +25,7 @@ from nokv.cluster.clients.blocking import AdminClient
 from nokv.cluster.clients.store import RegionDigest
 from nokv.errors import NoKVError, NotFound
 from nokv.pb.admin_pb2 import RangeChecksumRequest
-from nokv.region import Region
+from nokv.rpc.region import Region
 from nokv.rpc.tls import Tls
 
 __all__ = ["check_regions", "diverging_stores"]

@@ -28,8 +28,8 @@ from nokv.errors import DeadlineExceeded, NoKVError, Unavailable, WrongCluster
 from nokv.pb.admin_pb2 import ExecutionStatusResponse
 from nokv.pb.coordinator_pb2 import CoordinatorStatusResponse, OperationUnderWay, Route, StoreView
 from nokv.pb.root_pb2 import RootStatusResponse
-from nokv.region import Region
-from nokv.rpc.regions import region_from_pb
+from nokv.rpc.region import Region
+from nokv.rpc.region_wire import region_from_pb
 from nokv.rpc.tls import RENEW_DAYS, URGENT_DAYS, Tls, expiry_text, served_expiry_s, split_address
 
 __all__ = [

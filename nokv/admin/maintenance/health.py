@@ -19,9 +19,9 @@ from enum import IntEnum
 from typing import TYPE_CHECKING
 
 from nokv.admin.maintenance.facts import Facts, OperationFacts, RootFacts, StoreFacts, expiring_clients, lease_reporter
+from nokv.api.hints import NO_TARGET, Hint, Needs, Target, aimed
 from nokv.cluster.coordinator.repairs import Basis, empty_stores, wanted_replicas
-from nokv.hints import NO_TARGET, Hint, Needs, Target, aimed
-from nokv.region import Peer, PeerRole, Region
+from nokv.rpc.region import Peer, PeerRole, Region
 
 if TYPE_CHECKING:
     from nokv.admin.maintenance.reports import Health, OperationRow, RegionRow, RootRow, StoreRow, Verdict

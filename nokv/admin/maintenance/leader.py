@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from nokv.cluster.clients.blocking import AdminClient, ask_coordinators, first_answer
 from nokv.cluster.clients.store import RegionStatus
 from nokv.errors import Busy, DeadlineExceeded, EpochNotMatch, NotLeader, NotTrusted, PreconditionFailed, Unavailable
-from nokv.region import Region
+from nokv.rpc.region import Region
 from nokv.rpc.tls import Tls
 
 __all__ = [

@@ -20,7 +20,7 @@ from nokv.cluster.metaroot.events import StoreLeft
 from nokv.errors import NotFound, NotTrusted, Unavailable
 from nokv.pb.admin_pb2 import ExecutionStatusResponse
 from nokv.pb.coordinator_pb2 import CoordinatorStatusResponse, StoreView
-from nokv.region import Region
+from nokv.rpc.region import Region
 from nokv.rpc.tls import Tls
 
 __all__ = ["CALL_S", "ClusterState", "LivenessProbe", "has_new_heartbeat", "with_probe"]

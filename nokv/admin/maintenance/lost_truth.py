@@ -12,8 +12,8 @@ from nokv.cluster.metaroot.directory import read_stopped
 from nokv.cluster.metaroot.recovery import StoreReport, survey
 from nokv.env.files import OsFiles
 from nokv.errors import NoKVError, PreconditionFailed, Unavailable, UsageError
-from nokv.region import Store
-from nokv.rpc.regions import region_from_pb
+from nokv.rpc.region import Store
+from nokv.rpc.region_wire import region_from_pb
 from nokv.rpc.tls import Tls
 
 __all__ = ["plan_from_directory", "plan_from_stores"]

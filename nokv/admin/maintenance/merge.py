@@ -13,7 +13,7 @@ from nokv.cluster.clients.blocking import AdminClient
 from nokv.cluster.clients.store import RegionStatus
 from nokv.cluster.raftstore.plans.merge import MergePlan
 from nokv.errors import UsageError
-from nokv.region import Region
+from nokv.rpc.region import Region
 from nokv.rpc.tls import Tls
 
 __all__ = ["merge_regions", "regions_at"]

@@ -29,7 +29,7 @@ from nokv.cluster.coordinator.moves import (
     next_step,
 )
 from nokv.errors import Busy, EpochNotMatch, NotFound, NotLeader, PreconditionFailed, RegionNotFound, UsageError
-from nokv.region import Boundary, PeerRole, Region
+from nokv.rpc.region import Boundary, PeerRole, Region
 from nokv.rpc.tls import Tls
 
 __all__ = ["ELECTION_S", "check_room", "disk_of", "gather_led", "led_region", "move_region", "take_next_step"]

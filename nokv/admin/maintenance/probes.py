@@ -23,7 +23,7 @@ from nokv.errors import (
     RegionNotFound,
     Unavailable,
 )
-from nokv.region import PeerRole
+from nokv.rpc.region import PeerRole
 
 __all__ = ["LedRegion", "Probes", "run_probes"]
 

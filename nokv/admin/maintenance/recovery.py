@@ -20,6 +20,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from nokv.admin.maintenance.liveness import ClusterState, LivenessProbe, has_new_heartbeat
+from nokv.api.hints import Hint, Needs
 from nokv.cluster.coordinator.repairs import USUAL_REPLICAS
 from nokv.cluster.coordinator.wire import PROBLEMS_MAX
 from nokv.cluster.keyspace import KeyRange
@@ -28,9 +29,8 @@ from nokv.cluster.raftstore.data.outdated import key_ranges, without
 from nokv.cluster.raftstore.meta.localmeta import LocalMeta
 from nokv.cluster.raftstore.offline.recover import RegionLeft, adopt_regions, regions_left
 from nokv.errors import NotSupported, PreconditionFailed, UsageError, WrongCluster
-from nokv.hints import Hint, Needs
-from nokv.region import EPOCH_JUMP, Peer, PeerRole, Region, RegionEpoch
-from nokv.rpc.regions import region_from_pb
+from nokv.rpc.region import EPOCH_JUMP, Peer, PeerRole, Region, RegionEpoch
+from nokv.rpc.region_wire import region_from_pb
 
 if TYPE_CHECKING:
     from nokv.engine.db import DB

@@ -29,7 +29,7 @@ from nokv.errors import (
     Unavailable,
     UsageError,
 )
-from nokv.region import PART_BYTES, Region
+from nokv.rpc.region import PART_BYTES, Region
 
 __all__ = ["Goal", "Progress", "Repair", "assess", "default_replicas"]
 

@@ -7,7 +7,7 @@ private one holds the keys that several records share.
 
 from typing import Literal, NotRequired, Required, TypedDict
 
-from nokv.hints import Hint
+from nokv.api.hints import Hint
 
 
 # -- regions ----------------------------------------------------------------------------------------------------------

@@ -9,7 +9,7 @@ from nokv.admin.maintenance.reports import Split
 from nokv.cluster.clients.blocking import AdminClient
 from nokv.cluster.clients.store import RegionStatus
 from nokv.errors import Busy, NotFound, PreconditionFailed
-from nokv.region import Region
+from nokv.rpc.region import Region
 from nokv.rpc.tls import Tls
 
 __all__ = ["split_region"]

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 
 from nokv.admin.maintenance.reports import MoveRow
 from nokv.cluster.clients.store import Progress
-from nokv.region import PeerRole, Region
+from nokv.rpc.region import PeerRole, Region
 
 __all__ = ["is_moving", "move_row"]
 

@@ -23,7 +23,7 @@ from nokv.cluster.control import FORMAT_V2, FORMAT_V3, FORMATS, Release, no_roll
 from nokv.cluster.release import release_from_pb
 from nokv.errors import NoKVError, NotFound, PreconditionFailed, RetryError, Unavailable, UsageError
 from nokv.pb import meta_pb2
-from nokv.region import PeerRole
+from nokv.rpc.region import PeerRole
 from nokv.rpc.tls import Tls
 
 __all__ = ["Upgrade"]

@@ -23,10 +23,10 @@ from nokv.admin.maintenance.reports import (
     Stores,
 )
 from nokv.admin.maintenance.unfinished import is_moving, move_row
+from nokv.api.hints import Target
 from nokv.cluster.clients.blocking import AdminClient, CoordinatorAdmin
 from nokv.errors import NoKVError, NotFound, Unavailable
-from nokv.hints import Target
-from nokv.rpc.regions import region_from_pb
+from nokv.rpc.region_wire import region_from_pb
 from nokv.rpc.tls import Tls
 
 if TYPE_CHECKING:

@@ -42,7 +42,7 @@ from nokv.admin.promotion.rollout import RolloutLog, Target, checked_status, dis
 from nokv.cluster.clients.blocking import AdminClient
 from nokv.cluster.clients.store import RegionStatus
 from nokv.errors import NotTrusted, PreconditionFailed, Unavailable, UsageError
-from nokv.region import PeerRole, Region
+from nokv.rpc.region import PeerRole, Region
 from nokv.rpc.tls import Tls
 
 __all__ = ["ExpandResult", "expand"]

@@ -44,7 +44,7 @@ from nokv.engine.directory.mode import (
 from nokv.env.files import OsFiles
 from nokv.env.ports import Executor, Files
 from nokv.errors import Corruption, ModeError, PreconditionFailed
-from nokv.region import Peer, Region
+from nokv.rpc.region import Peer, Region
 
 if TYPE_CHECKING:
     from nokv.engine.db import DB

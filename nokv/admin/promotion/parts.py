@@ -18,8 +18,8 @@ from nokv.admin.promotion.rollout import Target
 from nokv.cluster.clients.blocking import AdminClient
 from nokv.cluster.clients.store import RegionStatus
 from nokv.errors import DeadlineExceeded, NotSupported, PreconditionFailed
-from nokv.region import PART_BYTES as WHOLE_BYTES_MAX
-from nokv.region import Region
+from nokv.rpc.region import PART_BYTES as WHOLE_BYTES_MAX
+from nokv.rpc.region import Region
 from nokv.rpc.tls import Tls
 
 __all__ = ["PART_BYTES", "Parts", "progress", "targets_in"]

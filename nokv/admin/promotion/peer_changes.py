@@ -19,7 +19,7 @@ from nokv.cluster.clients.blocking import AdminClient
 from nokv.cluster.clients.store import RegionStatus
 from nokv.cluster.raftstore.plans.membership import MembersMissing, check_majority, plan_removal, successor
 from nokv.errors import PreconditionFailed, Unavailable
-from nokv.region import PeerRole
+from nokv.rpc.region import PeerRole
 from nokv.rpc.tls import Tls
 
 __all__ = ["PeerRequest", "remove_peer", "transfer_leader"]

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from nokv.errors import Unavailable
-from nokv.region import Peer, Region
+from nokv.rpc.region import Peer, Region
 
 if TYPE_CHECKING:
     from nokv.cluster.clients.blocking import AdminClient

@@ -2,7 +2,7 @@
 
 from typing import Literal, TypedDict
 
-from nokv.region import Region
+from nokv.rpc.region import Region
 
 
 class Member(TypedDict):

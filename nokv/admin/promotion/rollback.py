@@ -34,7 +34,7 @@ from nokv.engine.directory.mode import (
 from nokv.env.files import OsFiles
 from nokv.env.ports import Executor, Files
 from nokv.errors import PreconditionFailed
-from nokv.region import Peer
+from nokv.rpc.region import Peer
 
 if TYPE_CHECKING:
     from nokv.engine.db import DB

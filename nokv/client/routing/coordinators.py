@@ -29,7 +29,7 @@ from nokv.rpc.cluster import ClusterId
 from nokv.rpc.folder import SiteFolder, read_members
 from nokv.rpc.http2.status import RpcError, StatusCode
 from nokv.rpc.methods import method
-from nokv.rpc.regions import peer_from_pb, region_from_pb
+from nokv.rpc.region_wire import peer_from_pb, region_from_pb
 from nokv.rpc.tls import Tls
 from nokv.rpc.transport import Channels, Dialer, short_details
 

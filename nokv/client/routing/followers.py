@@ -12,7 +12,7 @@ from nokv.client.routing.attempt import error_of
 from nokv.client.routing.routes import Route
 from nokv.client.transport import Reply, Silent, StorePool, StreamBroken
 from nokv.errors import Busy
-from nokv.region import PeerRole
+from nokv.rpc.region import PeerRole
 
 __all__ = ["FollowerReads", "Replica"]
 

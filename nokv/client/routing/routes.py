@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from itertools import chain, pairwise
 
 from nokv._ext.cluster.routing import SortedRoutes
-from nokv.region import Peer, PeerRole, Region
+from nokv.rpc.region import Peer, PeerRole, Region
 
 __all__ = ["Route", "RouteCache", "known_parts"]
 

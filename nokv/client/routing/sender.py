@@ -49,7 +49,7 @@ from nokv.client.routing.throttle import BEHIND_MS, STALLED_S, Throttle, is_exem
 from nokv.client.transport import Overdue, Reply, Silent, StorePool, StoreStream, StreamBroken
 from nokv.errors import AmbiguousTimestamp, Busy, Corruption, DeadlineExceeded, Indeterminate, KeyLocked, Unavailable
 from nokv.pb import kv_pb2
-from nokv.rpc.regions import peer_from_pb, region_from_pb
+from nokv.rpc.region_wire import peer_from_pb, region_from_pb
 
 __all__ = ["ANSWER_BYTES", "SILENCE_S", "LockResolver", "Sender"]
 

@@ -20,8 +20,8 @@ from nokv.client.routing.routes import Route, RouteCache
 from nokv.client.transport import Reply, Silent, StorePool, StreamBroken
 from nokv.errors import Busy, NoKVError
 from nokv.pb import kv_pb2
-from nokv.region import Peer
-from nokv.rpc.regions import peer_from_pb
+from nokv.rpc.region import Peer
+from nokv.rpc.region_wire import peer_from_pb
 
 __all__ = ["READ_DOUBT_S", "WRITE_DOUBT_S", "Succession"]
 

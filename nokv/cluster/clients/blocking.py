@@ -23,11 +23,11 @@ from nokv.cluster.clients.store import StoreCalls
 from nokv.cluster.metaroot.client import RootCalls
 from nokv.errors import DeadlineExceeded, InvariantError, NoKVError, NotLeader, Unavailable, WrongCluster
 from nokv.pb import admin_pb2_grpc, coordinator_pb2, coordinator_pb2_grpc, root_pb2_grpc
-from nokv.region import Region
 from nokv.rpc.callers import MESSAGE_BYTES_MAX, Failover, NoAnswer, Send
 from nokv.rpc.client import error_from_rpc, is_reported
 from nokv.rpc.folder import SiteFolder
 from nokv.rpc.http2.metadata import user_agent
+from nokv.rpc.region import Region
 from nokv.rpc.tls import Tls, refusal
 from nokv.rpc.transport import short_details
 

@@ -37,9 +37,9 @@ from nokv.cluster.metaroot.wire import Assessment, assessment_from_pb, event_to_
 from nokv.errors import MemberRefused, NoKVError, NotFound, PreconditionFailed, Unavailable, WrongCluster
 from nokv.pb import coordinator_pb2 as pb
 from nokv.pb import coordinator_pb2_grpc, diagnostics_pb2, root_pb2
-from nokv.region import Region, Store
 from nokv.rpc.callers import Dial, Dispatcher, Redirector, dial_plain, unary
-from nokv.rpc.regions import peer_to_pb, region_to_pb, store_from_pb, store_to_pb
+from nokv.rpc.region import Region, Store
+from nokv.rpc.region_wire import peer_to_pb, region_to_pb, store_from_pb, store_to_pb
 
 __all__ = ["CoordinatorCalls", "CoordinatorClient", "RoutedView"]
 

@@ -8,9 +8,9 @@ from typing import TypeVar
 
 from nokv.env.stopwatch import Passed
 from nokv.pb import admin_pb2, diagnostics_pb2, meta_pb2
-from nokv.region import Peer, PeerRole, Region
 from nokv.rpc.callers import Dispatcher, unary
-from nokv.rpc.regions import peer_to_pb, region_from_pb, region_to_pb
+from nokv.rpc.region import Peer, PeerRole, Region
+from nokv.rpc.region_wire import peer_to_pb, region_from_pb, region_to_pb
 
 __all__ = ["Progress", "RegionDigest", "RegionStatus", "StoreCalls"]
 

@@ -17,10 +17,10 @@ from nokv.cluster.coordinator.node import CatchUp, CoordinatorNode
 from nokv.cluster.coordinator.placement import host_of
 from nokv.errors import NoKVError
 from nokv.pb import coordinator_pb2 as pb
-from nokv.region import StoreState
 from nokv.rpc.folder import SiteFolder
 from nokv.rpc.http2.status import RpcError
 from nokv.rpc.methods import method
+from nokv.rpc.region import StoreState
 from nokv.rpc.transport import Channels
 
 __all__ = ["Discovery"]

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from nokv.cluster.coordinator.moves import TRANSFER_LEADER, ReplicaStep
-from nokv.region import Peer, PeerRole, Region
+from nokv.rpc.region import Peer, PeerRole, Region
 
 __all__ = ["Handover", "Led", "handover", "load_steps", "voter_on"]
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Container, Set
 from dataclasses import dataclass
 
-from nokv.region import Peer, PeerRole, Region
+from nokv.rpc.region import Peer, PeerRole, Region
 
 __all__ = [
     "ADD_LEARNER",

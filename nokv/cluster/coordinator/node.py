@@ -84,8 +84,8 @@ from nokv.errors import (
     Unavailable,
     UsageError,
 )
-from nokv.region import Region, StoreState
 from nokv.rpc.cluster import ClusterId, founded_ms
+from nokv.rpc.region import Region, StoreState
 
 __all__ = ["CatchUp", "CoordinatorNode", "CoordinatorStats", "Degraded", "Freshness", "NotLeaseHolder", "Published"]
 

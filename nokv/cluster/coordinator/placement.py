@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from itertools import product
 
 from nokv.cluster.coordinator.disks import Disk
-from nokv.region import Region, RegionEpoch
+from nokv.rpc.region import Region, RegionEpoch
 
 __all__ = [
     "Candidate",

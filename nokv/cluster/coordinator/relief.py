@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from nokv.cluster.coordinator.gathering import GATHERED_PERCENT, SATURATED_PERCENT
 from nokv.cluster.coordinator.placement import Candidate, Move, may_replace
 from nokv.cluster.coordinator.view import ClusterView
-from nokv.region import PeerRole, Region
+from nokv.rpc.region import PeerRole, Region
 
 __all__ = ["BusyRegion", "Relief", "Relocation", "plan_relief"]
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 
 from nokv.cluster.coordinator.placement import Candidate
-from nokv.region import Region
+from nokv.rpc.region import Region
 
 __all__ = [
     "USUAL_REPLICAS",

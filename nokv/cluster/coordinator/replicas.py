@@ -35,7 +35,7 @@ from nokv.cluster.coordinator.placement import (
 from nokv.cluster.coordinator.relief import Relief
 from nokv.cluster.coordinator.repairs import RepairRequest, ReplicaCount, voter_counts, wanted_replicas
 from nokv.cluster.coordinator.view import DISCONNECTED_AFTER_NS, ClusterView
-from nokv.region import SMALL_REGION_BYTES, Boundary, Region, RegionEpoch, StoreState
+from nokv.rpc.region import SMALL_REGION_BYTES, Boundary, Region, RegionEpoch, StoreState
 
 __all__ = ["PlannedStep", "ReplicaPlanner"]
 

@@ -34,7 +34,7 @@ from nokv.cluster.coordinator.repairs import RepairRequest
 from nokv.cluster.coordinator.replicas import ReplicaPlanner
 from nokv.cluster.coordinator.trial import SpreadTrial
 from nokv.cluster.coordinator.view import ClusterView
-from nokv.region import PeerRole, Region, Store, StoreState
+from nokv.rpc.region import PeerRole, Region, Store, StoreState
 
 __all__ = ["TRANSFER_LEADER", "Operation", "Scheduler"]
 

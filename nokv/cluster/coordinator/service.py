@@ -55,7 +55,7 @@ from nokv.rpc.errors import NOT_LEASE_HOLDER
 from nokv.rpc.expiries import client_expiries
 from nokv.rpc.http2.status import RpcError
 from nokv.rpc.methods import method
-from nokv.rpc.regions import peer_from_pb, region_from_pb, store_from_pb, store_to_pb
+from nokv.rpc.region_wire import peer_from_pb, region_from_pb, store_from_pb, store_to_pb
 from nokv.rpc.roles import Role
 from nokv.rpc.service import reports_errors, stats_to_pb
 from nokv.rpc.transport import Channels

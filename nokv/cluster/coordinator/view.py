@@ -33,7 +33,7 @@ from nokv.cluster.metaroot.events import (
     TransitionPhase,
 )
 from nokv.cluster.metaroot.state import RootState
-from nokv.region import Peer, Region, RegionEpoch, Store, StoreState
+from nokv.rpc.region import Peer, Region, RegionEpoch, Store, StoreState
 
 __all__ = [
     "DISCONNECTED_AFTER_NS",

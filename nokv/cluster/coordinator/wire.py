@@ -1,6 +1,6 @@
 """Converts the control plane's protobuf messages to plain values and back.
 
-Events and tokens are converted in `nokv.cluster.metaroot.wire`, and regions, peers and stores in `nokv.rpc.regions`.
+Events and tokens are converted in `nokv.cluster.metaroot.wire`, and regions, peers and stores in `nokv.rpc.region_wire`.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ from nokv.cluster.metaroot.events import TransitionPhase
 from nokv.cluster.metaroot.state import Incarnation
 from nokv.errors import UsageError
 from nokv.pb import coordinator_pb2
-from nokv.region import Store
-from nokv.rpc.regions import peer_from_pb, peer_to_pb, region_from_pb, region_to_pb, store_from_pb, store_to_pb
+from nokv.rpc.region import Store
+from nokv.rpc.region_wire import peer_from_pb, peer_to_pb, region_from_pb, region_to_pb, store_from_pb, store_to_pb
 
 __all__ = [
     "PROBLEM_CHARS_MAX",

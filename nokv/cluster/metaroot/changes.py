@@ -9,7 +9,7 @@ from typing import Protocol, TypeVar
 from nokv.cluster.metaroot.events import TransitionPhase
 from nokv.cluster.metaroot.ranges import RangeIndex
 from nokv.errors import UsageError
-from nokv.region import Peer, Region, Store
+from nokv.rpc.region import Peer, Region, Store
 
 __all__ = [
     "FINISHED_MAX",

@@ -16,7 +16,7 @@ from enum import Enum, IntEnum
 from typing import ClassVar, NamedTuple, TypeVar, dataclass_transform
 
 from nokv.cluster.multiraft.membership.decide import MemberEntry
-from nokv.region import Peer, Region, Store
+from nokv.rpc.region import Peer, Region, Store
 
 __all__ = [
     "EVENT_CLASSES",

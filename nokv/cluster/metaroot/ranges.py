@@ -10,7 +10,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Mapping
 
-from nokv.region import Region
+from nokv.rpc.region import Region
 
 __all__ = ["RangeIndex"]
 

@@ -37,7 +37,7 @@ from nokv.cluster.timestamps import compose
 from nokv.engine.directory.mode import CLUSTER, STANDALONE, ModeRecord, read_mode, write_mode
 from nokv.env.ports import Files
 from nokv.errors import Locked, PreconditionFailed
-from nokv.region import Region, RegionState, Store
+from nokv.rpc.region import Region, RegionState, Store
 
 __all__ = ["StoreReport", "Survey", "rebuild", "recover", "survey"]
 

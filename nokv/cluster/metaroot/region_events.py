@@ -35,7 +35,7 @@ from nokv.cluster.metaroot.events import (
     TransitionPhase,
 )
 from nokv.errors import EpochNotMatch, NotFound, PreconditionFailed, UsageError
-from nokv.region import Peer, Region, RegionState, StoreState
+from nokv.rpc.region import Peer, Region, RegionState, StoreState
 
 __all__ = ["ALREADY", "NEW", "apply_to_regions"]
 

@@ -30,7 +30,7 @@ from nokv.errors import EpochNotMatch, NoKVError, NotLeader
 from nokv.pb import diagnostics_pb2, root_pb2, root_pb2_grpc
 from nokv.rpc.access import caller_of
 from nokv.rpc.errors import ErrorForm, control_error_form
-from nokv.rpc.regions import region_to_pb
+from nokv.rpc.region_wire import region_to_pb
 from nokv.rpc.roles import Role
 from nokv.rpc.service import reports_errors, stats_to_pb
 

@@ -79,7 +79,7 @@ from nokv.cluster.metaroot.events import (
 from nokv.cluster.metaroot.ranges import RangeIndex
 from nokv.cluster.metaroot.region_events import ALREADY, NEW, apply_to_regions
 from nokv.errors import EpochNotMatch, InvariantError, MemberRefused, NotFound, PreconditionFailed, UsageError
-from nokv.region import Region, RegionState, Store, StoreState
+from nokv.rpc.region import Region, RegionState, Store, StoreState
 
 __all__ = ["Incarnation", "Lease", "RootState", "SealedEra", "fold"]
 

@@ -37,9 +37,9 @@ from nokv.cluster.multiraft.membership.decide import Report
 from nokv.cluster.raft.types import ConfState
 from nokv.errors import Corruption, EpochNotMatch, NoKVError, UsageError
 from nokv.pb import meta_pb2, root_pb2
-from nokv.region import Region, RegionEpoch
 from nokv.rpc.errors import control_error_form, error_from_name
-from nokv.rpc.regions import (
+from nokv.rpc.region import Region, RegionEpoch
+from nokv.rpc.region_wire import (
     checked_text,
     current_region,
     peer_from_pb,

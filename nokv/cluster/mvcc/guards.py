@@ -18,7 +18,7 @@ from nokv.cluster.mvcc.requests import CommitLocks, Prewrite, Resolve, Step
 from nokv.cluster.mvcc.steps import Answer, Outcome, lock_of, locks_of, pending_outcome
 from nokv.cluster.mvcc.view import FAMILY_DEFAULT, RegionView
 from nokv.errors import PreconditionFailed, UsageError
-from nokv.region import Region
+from nokv.rpc.region import Region
 
 __all__ = [
     "Guard",

@@ -23,12 +23,12 @@ import enum
 import zlib
 from dataclasses import dataclass
 
+from nokv._ext.base.varint import varint
 from nokv.cluster.raft.errors import ConfChangeError
 from nokv.cluster.raft.progress import Inflights, Progress, ProgressMap
 from nokv.cluster.raft.quorum import Configuration
 from nokv.cluster.raft.types import NO_NODE, ConfState, EntryKind
 from nokv.errors import Corruption
-from nokv.varint import varint
 
 __all__ = [
     "Changer",

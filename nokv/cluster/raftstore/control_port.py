@@ -18,7 +18,7 @@ from nokv.cluster.control import LeaderReport, RangeSafePoints, StoreOperation, 
 from nokv.cluster.metaroot.changes import Transition
 from nokv.cluster.metaroot.events import RootEvent
 from nokv.cluster.raftstore.replica.timestamp_gate import OraclePort
-from nokv.region import Region, Store
+from nokv.rpc.region import Region, Store
 
 __all__ = ["CONTROL_TIMEOUT_S", "ControlPort"]
 

@@ -33,7 +33,7 @@ from nokv.cluster.raftstore.topology.snapshots import RegionSnapshots
 from nokv.cluster.raftstore.topology.swaps import Swaps
 from nokv.cluster.raftstore.watch.watchers import Watchers
 from nokv.errors import Busy, ReadOnly
-from nokv.region import Region, RegionState
+from nokv.rpc.region import Region, RegionState
 
 __all__ = ["ReplicaEvents"]
 

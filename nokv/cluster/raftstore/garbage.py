@@ -46,7 +46,7 @@ from nokv.cluster.raftstore.runtime import Runtime
 from nokv.cluster.raftstore.storage import Storage
 from nokv.cluster.timestamps import physical_ms
 from nokv.errors import Busy, ReadOnly
-from nokv.region import Region
+from nokv.rpc.region import Region
 
 __all__ = ["GarbageCollector"]
 

@@ -56,9 +56,9 @@ from nokv.env.clock import SystemClock, elapsed_ns
 from nokv.env.files import OsFiles
 from nokv.errors import InvariantError, MemberRefused, ModeError, NoKVError, PreconditionFailed, ReadOnly, WrongCluster
 from nokv.pb import admin_pb2, admin_pb2_grpc, kv_pb2
-from nokv.region import Region
 from nokv.rpc.cluster import ClusterId
 from nokv.rpc.http2.server import Server
+from nokv.rpc.region import Region
 from nokv.rpc.server import open_server
 from nokv.rpc.service import add_common_services
 from nokv.rpc.tls import Tls

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from nokv.region import PART_BYTES
+from nokv.rpc.region import PART_BYTES
 
 __all__ = ["SizeLimits", "StoreOptions"]
 

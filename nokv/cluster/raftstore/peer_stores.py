@@ -10,11 +10,11 @@ from typing import Any
 from nokv.cluster.clients.store import StoreCalls
 from nokv.errors import NoKVError, PreconditionFailed, Unavailable, UsageError
 from nokv.pb import admin_pb2_grpc, kv_pb2, kv_pb2_grpc
-from nokv.region import Region
 from nokv.rpc.callers import Endpoint
 from nokv.rpc.errors import error_of_status
 from nokv.rpc.http2.status import RpcError
-from nokv.rpc.regions import region_from_pb
+from nokv.rpc.region import Region
+from nokv.rpc.region_wire import region_from_pb
 from nokv.rpc.tls import Tls, split_address
 from nokv.rpc.transport import open_channel, short_details
 

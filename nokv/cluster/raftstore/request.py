@@ -25,7 +25,7 @@ from nokv.cluster.mvcc.guards import Guard
 from nokv.cluster.mvcc.requests import Step
 from nokv.cluster.raft import ReadState
 from nokv.errors import DeadlineExceeded, NoKVError
-from nokv.region import Region
+from nokv.rpc.region import Region
 
 __all__ = [
     "KvRequest",

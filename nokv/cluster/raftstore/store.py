@@ -38,7 +38,7 @@ from nokv.cluster.raftstore.topology.swaps import Swaps
 from nokv.cluster.raftstore.watch.indexes import CommitIndexes
 from nokv.cluster.raftstore.watch.watchers import Watchers
 from nokv.errors import ReadOnly
-from nokv.region import Region
+from nokv.rpc.region import Region
 
 __all__ = ["RegionStore"]
 

@@ -11,9 +11,9 @@ import fcntl
 import os
 from time import sleep
 
-from nokv._platform import LINUX
 from nokv.engine.directory.contents import SHARED_DIRECTORY, SHARED_FILES
 from nokv.env.descriptors import fill_standard_descriptors
+from nokv.env.platform import LINUX
 from nokv.errors import Locked
 
 __all__ = ["DYING_S", "has_shared_lock", "is_shared", "owner_of", "refusal", "wait_for_helper"]

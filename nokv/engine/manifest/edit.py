@@ -9,8 +9,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from nokv._ext.base.fields import FieldReader
+from nokv._ext.base.varint import varint
 from nokv.errors import Corruption, NotSupported
-from nokv.varint import varint
 
 __all__ = ["FileMeta", "ValueFileMeta", "VersionEdit", "decode_edit", "encode_edit", "touching"]
 

@@ -15,10 +15,10 @@ import struct
 from typing import Any
 
 from nokv._ext.shared.controlpage import ControlPage
-from nokv._platform import LINUX
 from nokv.engine.shared.folder import STOPPED_S, Folder, Word
 from nokv.engine.shared.requests import HEARTBEAT_S, connect, read_message
 from nokv.env.descriptors import fill_standard_descriptors
+from nokv.env.platform import LINUX
 from nokv.errors import Busy, Indeterminate
 
 __all__ = ["StallTimer", "continue_helper", "send"]

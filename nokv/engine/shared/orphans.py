@@ -7,7 +7,7 @@ import contextlib
 import os
 import time
 
-from nokv._platform import LINUX
+from nokv.env.platform import LINUX
 
 __all__ = ["name_helper", "reap_helpers"]
 

@@ -23,9 +23,9 @@ from typing import Any
 from nokv import errors
 from nokv._ext.base.crc32c import crc32c
 from nokv._ext.threads import gilhandoff
-from nokv._platform import LINUX, path_of_descriptor
 from nokv.engine.shared.folder import SOCKET, TIMEOUT_S, Folder
 from nokv.env.descriptors import fill_standard_descriptors
+from nokv.env.platform import LINUX, path_of_descriptor
 from nokv.errors import Corruption, InvariantError, NoKVError, UsageError
 
 __all__ = ["Server", "connect", "encode", "encode_error", "outcome", "read_message"]

@@ -38,6 +38,7 @@ from nokv._ext.sst.valuefile import (
     resolve_reference,
 )
 from nokv._ext.sst.versionfilter import VersionFilter
+from nokv.api.literal import format_literal
 from nokv.engine.compaction.values import value_name, value_number
 from nokv.engine.directory.checkpoint import FIRST_LOG_NUMBER, new_log, write_manifest
 from nokv.engine.directory.checks import directory_name, typed_os_errors
@@ -60,7 +61,6 @@ from nokv.env.files import OsFiles, file_mode
 from nokv.env.ownership import in_the_way
 from nokv.env.ports import Files
 from nokv.errors import Corruption
-from nokv.literal import format_literal
 
 __all__ = ["CheckReport", "LostRange", "RepairReport", "check", "destroy", "repair"]
 

@@ -14,7 +14,7 @@ from nokv.cluster.clients.blocking import CoordinatorAdmin, run_blocking
 from nokv.cluster.clients.coordinator import CoordinatorCalls
 from nokv.cluster.clients.store import RegionStatus
 from nokv.errors import NoKVError
-from nokv.region import Region
+from nokv.rpc.region import Region
 from nokv.rpc.tls import Tls
 
 __all__ = ["HOLD_MS", "ControlPlane"]

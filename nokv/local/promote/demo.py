@@ -23,6 +23,7 @@ import nokv
 from nokv.admin.maintenance.leader import leader_soon
 from nokv.admin.maintenance.split import split_region
 from nokv.admin.promotion.init import DEFAULT_IDS
+from nokv.backup.transfer.digest import ContentDigest
 from nokv.env.files import OsFiles
 from nokv.env.ownership import read_part
 from nokv.errors import Indeterminate, NoKVError, PreconditionFailed
@@ -31,7 +32,6 @@ from nokv.local.processes import uninterrupted
 from nokv.local.promote.demo_data import Counts, read_entries
 from nokv.local.promote.run import MigrationRun
 from nokv.local.supervisor import Supervisor
-from nokv.transfer.digest import ContentDigest
 
 __all__ = ["Ledger", "Writer", "clear", "demo", "load", "swap_across", "verify_entries"]
 

@@ -14,9 +14,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from nokv.backup.transfer.rows import ENDINGS, NotRows, kind_of, read_rows
 from nokv.env.text import beginning, open_text, packed_errors
 from nokv.errors import NotFound, UsageError
-from nokv.transfer.rows import ENDINGS, NotRows, kind_of, read_rows
 
 __all__ = ["Counts", "default_source", "read_entries"]
 

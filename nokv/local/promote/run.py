@@ -47,6 +47,7 @@ from nokv.admin.promotion.reports import Member, membership
 from nokv.admin.promotion.rollback import rollback_command
 from nokv.admin.promotion.rollout import RolloutLog, Target
 from nokv.admin.promotion.status import status
+from nokv.backup.transfer.digest import ALL_EXPIRED_MS, ContentDigest
 from nokv.cluster.clients.store import RegionStatus
 from nokv.cluster.coordinator.repairs import USUAL_REPLICAS
 from nokv.cluster.metaroot.events import StoreLeft
@@ -73,9 +74,8 @@ from nokv.local.promote.summary import Summary
 from nokv.local.promote.verify import Verification
 from nokv.local.readiness import awaited_format
 from nokv.local.supervisor import Supervisor
-from nokv.region import Region
+from nokv.rpc.region import Region
 from nokv.rpc.tls import load_tls
-from nokv.transfer.digest import ALL_EXPIRED_MS, ContentDigest
 
 __all__ = ["MigrationRun"]
 

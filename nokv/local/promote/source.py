@@ -17,6 +17,7 @@ from nokv.admin.maintenance.liveness import ClusterState
 from nokv.admin.promotion.init import DEFAULT_IDS, seed_region
 from nokv.admin.promotion.rollback import rollback_command
 from nokv.admin.promotion.status import status
+from nokv.backup.transfer.directory import open_directory
 from nokv.cluster.coordinator.repairs import USUAL_REPLICAS
 from nokv.cluster.raftstore.meta.localmeta import LocalMeta
 from nokv.engine.directory.mode import SEEDED, STANDALONE, ModeRecord
@@ -28,7 +29,6 @@ from nokv.local.promote.control_plane import ControlPlane
 from nokv.local.promote.destination import Destination, check_stores, check_unused, choose_stores, own_host
 from nokv.rpc.tls import load_tls, split_address
 from nokv.server.addresses import advertised_address, check_listen, is_loopback
-from nokv.transfer.directory import open_directory
 
 __all__ = ["Source", "check_destination", "joined_cluster_id"]
 

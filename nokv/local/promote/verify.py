@@ -27,7 +27,7 @@ from nokv.cluster.timestamps import physical_ms
 from nokv.errors import Busy, Closed, EpochNotMatch, PreconditionFailed
 from nokv.local.promote.control_plane import HOLD_MS, ControlPlane
 from nokv.pb.admin_pb2 import RangeChecksumRequest
-from nokv.region import Region
+from nokv.rpc.region import Region
 
 if TYPE_CHECKING:
     from nokv.engine.db import DB

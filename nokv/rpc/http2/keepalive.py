@@ -10,7 +10,7 @@ import socket
 import struct
 from typing import Any
 
-from nokv._platform import LINUX
+from nokv.env.platform import LINUX
 
 __all__ = ["CHECK_S", "has_unacknowledged_data", "is_unreachable", "watch"]
 

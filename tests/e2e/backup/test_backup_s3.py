@@ -23,8 +23,8 @@ from nokv.backup.create import create_from_database
 from nokv.backup.objects import ObjectStorage
 from nokv.backup.prune import prune
 from nokv.backup.restore import restore, verify
+from nokv.backup.transfer.digest import ContentDigest
 from nokv.local.cluster import LocalCluster, free_ports
-from nokv.transfer.digest import ContentDigest
 from tests.e2e.helpers.commands import ok
 from tests.support.bucket import own_aws_settings
 from tests.support.waiting import until

@@ -33,7 +33,7 @@ from nokv.errors import NoKVError
 from nokv.local import processes
 from nokv.local.cluster import LocalCluster, ProcessRecord
 from nokv.local.first_start import first_start
-from nokv.region import Store
+from nokv.rpc.region import Store
 from tests.support.machine_time import MachineTime
 
 BACK_S = 3.0

@@ -24,7 +24,7 @@ from nokv.errors import NoKVError
 from nokv.local.cluster import LocalCluster
 from nokv.local.first_start import first_start
 from nokv.local.processes import sigterm_is_interrupt
-from nokv.region import Region
+from nokv.rpc.region import Region
 
 SPLITTERS = 12
 CALM_S = 35.0

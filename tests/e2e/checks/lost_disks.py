@@ -29,7 +29,7 @@ from nokv.errors import Indeterminate, NoKVError
 from nokv.local import processes
 from nokv.local.cluster import LocalCluster, ProcessRecord, free_ports
 from nokv.local.first_start import first_start
-from nokv.region import PeerRole
+from nokv.rpc.region import PeerRole
 from tests.support.machine_time import MachineTime
 from tests.support.waiting import until
 

@@ -20,9 +20,9 @@ from pathlib import Path
 import pytest
 
 import nokv
-from nokv._platform import LINUX
 from nokv.compat import diskcache
 from nokv.engine.db import _open_databases
+from nokv.env.platform import LINUX
 from nokv.local.etcd import EtcdThread
 from tests.e2e.helpers.commands import ok
 

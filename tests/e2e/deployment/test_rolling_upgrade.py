@@ -24,12 +24,12 @@ from string import Template
 import pytest
 
 import nokv
-from nokv._platform import LINUX
 from nokv.admin.maintenance.check import check_regions
 from nokv.admin.maintenance.leader import Waiter
 from nokv.admin.maintenance.upgrade import Upgrade
 from nokv.cluster.clients.blocking import CoordinatorAdmin
 from nokv.cluster.keyspace import RESERVED
+from nokv.env.platform import LINUX
 from nokv.local.cluster import LocalCluster, free_ports
 from nokv.rpc.tls import load_tls
 from tests.e2e.helpers.commands import ROOT, call, ok

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from nokv._platform import LINUX
+from nokv.env.platform import LINUX
 from nokv.local.cluster import LocalCluster
 from tests.e2e.helpers.commands import ok
 from tests.support.addresses import free_address, free_addresses

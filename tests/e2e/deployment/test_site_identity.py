@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 import nokv
-from nokv._platform import LINUX
+from nokv.env.platform import LINUX
 from nokv.errors import Unavailable, WrongCluster
 from nokv.local.cluster import LocalCluster
 from nokv.rpc.folder import read_members, write_members

@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 
 import nokv
+from nokv.backup.transfer.cluster import ClusterRows
+from nokv.backup.transfer.digest import ContentDigest
+from nokv.backup.transfer.directory import DirectoryRows
 from nokv.local.cluster import LocalCluster
-from nokv.transfer.cluster import ClusterRows
-from nokv.transfer.digest import ContentDigest
-from nokv.transfer.directory import DirectoryRows
 from tests.e2e.engines.servers import ask_etcd, connect
 from tests.e2e.helpers.commands import call, ok
 

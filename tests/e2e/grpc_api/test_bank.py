@@ -16,10 +16,10 @@ import grpc
 import pytest
 
 import nokv
-from nokv import histories
 from nokv.errors import Conflict, KeyLocked, Unavailable
 from nokv.pb import data_pb2, txn_pb2
 from nokv.pb.data_pb2_grpc import DataStub
+from nokv.testing import histories
 from tests.e2e.grpc_api.servers import channel_to, nokv_grpc, promoted, split
 from tests.e2e.grpc_api.txn_client import TxnClient
 from tests.support.waiting import until

@@ -11,7 +11,7 @@ from typing import Any
 
 import nokv
 from nokv.errors import Conflict, Indeterminate, KeyLocked, Unavailable
-from nokv.histories import Finding, check
+from nokv.testing.histories import Finding, check
 
 LISTS = 4
 LIFE_S = 10

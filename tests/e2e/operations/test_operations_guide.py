@@ -21,7 +21,7 @@ from nokv.errors import NoKVError
 from nokv.local import processes
 from nokv.local.cluster import LocalCluster, free_ports
 from nokv.local.first_start import first_start
-from nokv.region import PeerRole
+from nokv.rpc.region import PeerRole
 from tests.e2e.helpers.commands import call, call_alone, ok
 from tests.support.waiting import until
 

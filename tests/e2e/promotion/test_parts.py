@@ -13,7 +13,7 @@ from nokv.cluster.clients.blocking import AdminClient
 from nokv.local.promote.goal import MigrationGoal
 from nokv.local.promote.run import MigrationRun
 from nokv.local.promote.summary import Summary
-from nokv.region import PeerRole
+from nokv.rpc.region import PeerRole
 from tests.e2e.helpers.commands import ok
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]

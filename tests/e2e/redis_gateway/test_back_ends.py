@@ -24,8 +24,8 @@ from bench.harness.redis_servers import Gateway, RealRedis
 from nokv._ext.redis.keyspace import SPACES, Space
 from nokv.cli.main import run
 from nokv.gateways.redis.core.table import UNSUPPORTED
-from nokv.histories import list_append, read_records
 from nokv.local.cluster import LocalCluster
+from nokv.testing.histories import list_append, read_records
 from tests.counts import count, sampled
 from tests.e2e.redis_gateway import load
 from tests.e2e.redis_gateway.programs import PROGRAMS

@@ -16,9 +16,9 @@ from redis.retry import Retry
 
 import nokv
 from bench.harness.redis_servers import Gateway
-from nokv._platform import LINUX
 from nokv.cli.commands.servers.redis import _target
 from nokv.cli.main import run
+from nokv.env.platform import LINUX
 from nokv.gateways.redis.core.table import COMMANDS, UNSUPPORTED
 from nokv.gateways.redis.storage import layout
 from tests.counts import sampled

@@ -31,7 +31,7 @@ from nokv.cluster.metaroot.events import (
 from nokv.cluster.mvcc import FAMILY_WRITE
 from nokv.cluster.mvcc.steps import scan_locks
 from nokv.cluster.raftstore.data.digest import region_digest
-from nokv.region import Region, RegionState
+from nokv.rpc.region import Region, RegionState
 from tests.sim.values import Violation
 
 if TYPE_CHECKING:

@@ -32,7 +32,7 @@ from nokv.cluster.raftstore.data.outdated import OutdatedRanges, key_ranges
 from nokv.cluster.raftstore.data.views import region_ranges
 from nokv.cluster.raftstore.hosting import replicas
 from nokv.errors import NoKVError, PreconditionFailed
-from nokv.region import Region
+from nokv.rpc.region import Region
 from nokv.testing.executor import StepExecutor
 from tests.sim.cluster.node import StoreProcess
 from tests.sim.cluster.repairs import WAIT_S, RepairSim

@@ -27,7 +27,7 @@ from nokv.cli.commands.servers import planes
 from nokv.client import AsyncClusterClient
 from nokv.cluster.coordinator.fitness import Fitness
 from nokv.errors import NoKVError
-from nokv.region import PeerRole
+from nokv.rpc.region import PeerRole
 from tests.sim.cluster.checks import confirmed_leaders
 from tests.sim.cluster.clients import SimClient, connect
 from tests.sim.cluster.node import StoreProcess

@@ -23,7 +23,7 @@ from nokv.cluster.coordinator import replicas
 from nokv.cluster.raftstore.replica.peer import StorePeer
 from nokv.cluster.raftstore.topology.swaps import Swaps
 from nokv.errors import Busy, NoKVError
-from nokv.region import Region
+from nokv.rpc.region import Region
 from tests.sim.cluster.faults import POWER
 from tests.sim.cluster.node import StoreProcess
 from tests.sim.cluster.repairs import RUN_S, TICK_S, WAIT_S, RepairSim

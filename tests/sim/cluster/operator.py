@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Any
 from nokv.cluster.clients.coordinator import CoordinatorClient
 from nokv.errors import Busy, NoKVError
 from nokv.pb import admin_pb2, admin_pb2_grpc
-from nokv.region import Peer, PeerRole, Region
 from nokv.rpc.http2.status import RpcError
-from nokv.rpc.regions import peer_to_pb
+from nokv.rpc.region import Peer, PeerRole, Region
+from nokv.rpc.region_wire import peer_to_pb
 from tests.sim.cluster.node import StoreProcess
 from tests.sim.cluster.streams import StoreChannel
 

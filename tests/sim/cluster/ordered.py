@@ -13,8 +13,8 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
-from nokv import histories
 from nokv.errors import Busy, Conflict, DeadlineExceeded, Indeterminate, KeyLocked, NotLeader, Unavailable
+from nokv.testing import histories
 
 __all__ = ["KEYS", "NOT_NOW", "OrderedLoad"]
 

@@ -19,7 +19,7 @@ from nokv.cluster.mvcc.ranges import RangeDeletes
 from nokv.cluster.raftstore.offline import bootstrap
 from nokv.engine.directory.mode import SEEDED, ModeRecord, write_mode
 from nokv.errors import Indeterminate, NotFound
-from nokv.region import Peer, Region
+from nokv.rpc.region import Peer, Region
 from nokv.testing.executor import StepExecutor
 from tests.sim.cluster.clients import NOT_NOW, PADDING, SimClient
 from tests.sim.cluster.operator import REGIONS_MAX, Operator

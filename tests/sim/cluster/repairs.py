@@ -30,7 +30,7 @@ from nokv.admin.maintenance.retire import drain_store, retire_store, retire_unle
 from nokv.cluster.control import FORMAT_V4
 from nokv.cluster.coordinator.node import CoordinatorNode
 from nokv.errors import AmbiguousTimestamp, NoKVError, PreconditionFailed
-from nokv.region import Region, StoreState
+from nokv.rpc.region import Region, StoreState
 from nokv.testing.executor import StepExecutor
 from tests.sim.cluster.clients import connect
 from tests.sim.cluster.node import StoreProcess

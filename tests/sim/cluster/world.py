@@ -35,8 +35,8 @@ from nokv.cluster.raftstore.offline import bootstrap
 from nokv.cluster.raftstore.options import StoreOptions
 from nokv.engine.directory.mode import SEEDED, ModeRecord, write_mode
 from nokv.errors import NoKVError
-from nokv.region import Peer, Region
 from nokv.rpc.http2.status import RpcError
+from nokv.rpc.region import Peer, Region
 from nokv.testing.executor import StepExecutor
 from nokv.testing.network import SimNetwork
 from tests.sim.cluster.checks import ClusterChecks, checked_commits, confirmed_leaders

@@ -25,7 +25,7 @@ from nokv.cluster.metaroot.events import (
     removal_id,
 )
 from nokv.errors import Busy, DeadlineExceeded, Indeterminate, NotFound, NotLeader, PreconditionFailed, Unavailable
-from nokv.region import Peer, Region, RegionEpoch, Store
+from nokv.rpc.region import Peer, Region, RegionEpoch, Store
 from tests.sim.control.checker import Checker, TailChecker
 from tests.sim.control.host import Life, VirtualLoop
 from tests.sim.values import Violation

@@ -16,9 +16,9 @@ from nokv.cluster.metaroot.client import RootClient
 from nokv.cluster.metaroot.events import StoreJoined
 from nokv.cluster.multiraft.membership.directory import read_incarnations
 from nokv.errors import MemberRefused, NoKVError
-from nokv.region import Store
 from nokv.rpc.client import with_cluster
 from nokv.rpc.cluster import ClusterId
+from nokv.rpc.region import Store
 from nokv.testing.files import CrashFiles
 from tests.sim.control.host import Life, discard
 from tests.sim.control.node import RootProcess

@@ -13,7 +13,7 @@ from nokv.backup.create import create_from_database
 from nokv.backup.prune import prune
 from nokv.backup.restore import restore, verify
 from nokv.backup.storage import FolderStorage
-from nokv.transfer.directory import DirectoryRows
+from nokv.backup.transfer.directory import DirectoryRows
 from tests.counts import count, sampled
 
 

@@ -20,7 +20,7 @@ from nokv.cluster.raftstore.data.views import region_view
 from nokv.cluster.raftstore.meta.localmeta import LocalMeta
 from nokv.engine.directory.mode import CLUSTER, ModeRecord, write_mode
 from nokv.env.files import OsFiles
-from nokv.region import Peer, Region
+from nokv.rpc.region import Peer, Region
 from tests.e2e.helpers.commands import call, ok
 
 LATER_MS = 1 << 45

@@ -21,8 +21,8 @@ import pytest
 
 import nokv
 from nokv.cache import codec, memoize, sweeper
+from nokv.cache.eviction import Census
 from nokv.engine.options import make_options
-from nokv.eviction import Census
 from tests.support.waiting import until
 from tests.unit.cache.test_types import OBJECTS
 from tests.unit.engine.shared.processes import ENVIRONMENT

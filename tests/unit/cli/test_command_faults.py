@@ -11,11 +11,11 @@ import shutil
 import pytest
 
 import nokv
+from nokv.backup.transfer.reading import LONG_LINE_CHARACTERS
+from nokv.backup.transfer.rows import KINDS, Layout, read_rows, write_rows
 from nokv.cli.hints import completed
 from nokv.cli.main import cli
 from nokv.cli.output import fitted, table, to_json
-from nokv.transfer.reading import LONG_LINE_CHARACTERS
-from nokv.transfer.rows import KINDS, Layout, read_rows, write_rows
 from tests.e2e.helpers.commands import call, follow_hint, ok
 
 HOSTILE = "\x1b[2J\x1b]0;title\x07\x9b2J\u202e\x7f"

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 import nokv
+from nokv.api.literal import parse_literal
 from nokv.cli.main import run
-from nokv.literal import parse_literal
 
 ROOT = Path(__file__).resolve().parents[3]
 NASTY = b"\x1b[31m\x00\xff"

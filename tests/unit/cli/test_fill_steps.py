@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from nokv.api.hints import Target
 from nokv.cli.commands.cluster.region_recover import _fill_steps
 from nokv.cluster.keyspace import family_prefix
-from nokv.hints import Target
 
 
 def raw(family_id: int, key: bytes = b"") -> bytes:

@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from nokv.api.literal import format_literal
 from nokv.cli.target import coordinators_of, parse_bytes
 from nokv.errors import UsageError
-from nokv.literal import format_literal
 
 
 @pytest.mark.parametrize(

@@ -49,8 +49,8 @@ from nokv.pb import (
     kv_pb2_grpc,
     meta_pb2,
 )
-from nokv.region import Peer, Region, RegionEpoch
-from nokv.rpc.regions import peer_to_pb, region_to_pb
+from nokv.rpc.region import Peer, Region, RegionEpoch
+from nokv.rpc.region_wire import peer_to_pb, region_to_pb
 from tests.unit.cluster.mvcc.test_mvcc import DictView
 
 ANSWER_ROWS = 3  # a scan stops early after this many

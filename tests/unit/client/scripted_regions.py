@@ -13,7 +13,7 @@ from nokv.client.txn.steps import Steps
 from nokv.cluster.mvcc.requests import CommitLocks, RollBack, decode_step, encode_answer
 from nokv.cluster.mvcc.steps import Answer, Outcome
 from nokv.errors import Indeterminate
-from nokv.region import Peer, Region
+from nokv.rpc.region import Peer, Region
 
 LOCKED_AT = 50
 """The timestamp in the answer to a step that the test has not scripted, unless the step has a commit timestamp."""

@@ -11,7 +11,7 @@ from nokv._ext.cluster.command import pack_done, pack_results, unpack_reads
 from nokv._ext.cluster.protowire import RegionReply, decode_request, encode_response
 from nokv.client.routing.routes import Route, RouteCache
 from nokv.errors import Indeterminate
-from nokv.region import Peer, Region
+from nokv.rpc.region import Peer, Region
 
 BOUNDS = (b"", b"g", b"p", b"")
 

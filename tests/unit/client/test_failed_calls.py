@@ -29,8 +29,8 @@ from nokv.errors import (
     UsageError,
 )
 from nokv.pb import root_pb2, root_pb2_grpc
-from nokv.region import Region, RegionEpoch
 from nokv.rpc.cluster import ClusterId
+from nokv.rpc.region import Region, RegionEpoch
 from nokv.rpc.server import open_server
 from nokv.rpc.transport import bind
 

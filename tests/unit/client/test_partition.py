@@ -7,7 +7,7 @@ import pytest
 
 from nokv._ext.cluster.routing import Partition
 from nokv.client.routing.routes import Route
-from nokv.region import Region
+from nokv.rpc.region import Region
 
 COUNT_MAX, BYTES_MAX = 7, 60
 

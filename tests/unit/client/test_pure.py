@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from nokv.client.routing.retry import Action, Backoff, judge
 from nokv.client.routing.routes import Route, RouteCache
 from nokv.errors import Indeterminate, NotSupported
-from nokv.region import Peer, PeerRole, Region, RegionEpoch
+from nokv.rpc.region import Peer, PeerRole, Region, RegionEpoch
 
 KEYS = st.binary(max_size=2)
 

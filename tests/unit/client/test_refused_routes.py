@@ -13,8 +13,8 @@ from nokv.client.routing.routes import Route
 from nokv.client.routing.sender import Sender
 from nokv.errors import Unavailable
 from nokv.pb import kv_pb2
-from nokv.region import Peer, Region, RegionEpoch
-from nokv.rpc.regions import region_to_pb
+from nokv.rpc.region import Peer, Region, RegionEpoch
+from nokv.rpc.region_wire import region_to_pb
 from tests.sim.control.host import VirtualLoop
 
 CURRENT = Region(1, b"", b"", RegionEpoch(5, 1), (Peer(11, 1), Peer(12, 2), Peer(13, 3)))

@@ -7,6 +7,7 @@ from functools import partial
 
 import pytest
 
+from nokv.backup.transfer import cluster as transfer
 from nokv.client.txn import feed, ordering
 from nokv.client.txn.ordering import ChangeOrder
 from nokv.cluster.mvcc.changes import ChangePage, RawChange, decode_page, encode_page
@@ -18,7 +19,6 @@ from nokv.cluster.raftstore.kv import admission
 from nokv.cluster.raftstore.service import admin, reply_buffer
 from nokv.cluster.raftstore.watch import indexes, watchers
 from nokv.errors import Closed, EpochNotMatch, FellBehind, KeyLocked, NotSupported, UsageError
-from nokv.transfer import cluster as transfer
 from tests.sim.cluster.stage import A, B, Z, play
 from tests.support.steps import decoded_step
 

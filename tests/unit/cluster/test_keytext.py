@@ -9,10 +9,10 @@ from hypothesis import strategies as st
 
 import nokv
 from nokv.api.codecs import key_codec
+from nokv.api.literal import parse_literal
 from nokv.cluster.keyspace import PLAIN, RESERVED, family_prefix
 from nokv.cluster.keytext import CACHE_MARK, REDIS_MARK, format_key, format_raw_key, next_prefix, parse_typed
 from nokv.errors import UsageError
-from nokv.literal import parse_literal
 
 NUMBER = UUID("6f1c1f0e-3a52-4b0e-9d55-0c2f6f0a7a11")
 

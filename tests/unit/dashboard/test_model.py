@@ -9,12 +9,12 @@ import pytest
 import nokv
 from nokv._ext.rpc.metering import bucket_of
 from nokv.admin.promotion.init import init
+from nokv.api.hints import Target
 from nokv.dashboard.events import Event
 from nokv.dashboard.migration import LINGER_MS, Migration
 from nokv.dashboard.model import SNAPSHOTS_MAX, Cursor, Model
 from nokv.dashboard.regions import UNCLAIMED_MS
 from nokv.dashboard.samples import Sampler
-from nokv.hints import Target
 from nokv.pb import admin_pb2, coordinator_pb2
 from tests.unit.dashboard.scenes import healthy
 

@@ -18,9 +18,9 @@ import pytest
 
 import nokv
 from nokv._ext.base.crc32c import crc32c
-from nokv._platform import LINUX
 from nokv.cli.main import run
 from nokv.env.files import OsFiles
+from nokv.env.platform import LINUX
 from nokv.testing.executor import StepExecutor
 from nokv.testing.faults import FaultFiles
 from nokv.testing.files import CrashFiles

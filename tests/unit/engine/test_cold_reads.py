@@ -23,7 +23,7 @@ import pytest
 
 import nokv
 from nokv._ext.sst.residency import NotInMemory, without_waiting
-from nokv._platform import LINUX
+from nokv.env.platform import LINUX
 from tests.support.knobs import knobs
 from tests.support.slow_file import slow_file
 

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 import nokv
-from nokv._platform import LINUX
+from nokv.env.platform import LINUX
 from tests.counts import count
 from tests.support.sanitizer import without_leaks
 from tests.support.waiting import until

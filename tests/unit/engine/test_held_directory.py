@@ -16,8 +16,8 @@ from pathlib import Path
 import pytest
 
 import nokv
-from nokv._platform import LINUX
 from nokv.env.files import OsFiles, hold
+from nokv.env.platform import LINUX
 from nokv.testing.faults import FaultFiles
 from tests.unit.engine.test_processes import run
 

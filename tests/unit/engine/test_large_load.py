@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from nokv._platform import LINUX
+from nokv.env.platform import LINUX
 
 RECORDS = 10_000_000  # Their keys and values have 1.16 GB.
 

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from nokv._ext.base.arena import ARENA_CHUNK_BYTES, ArenaPool
 from nokv._ext.memtable.memtable import MemTable
-from nokv._platform import LINUX
+from nokv.env.platform import LINUX
 from nokv.errors import InvariantError
 from tests.support.sanitizer import own_allocator
 

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 import nokv
-from nokv._platform import LINUX
+from nokv.env.platform import LINUX
 from tests.counts import count
 from tests.support.sanitizer import own_allocator
 

@@ -15,9 +15,9 @@ import pytest
 import nokv
 from nokv._ext.base.arena import ArenaPool
 from nokv._ext.base.prefault import Prefaulter
-from nokv._platform import LINUX
 from nokv.engine.wal import Wal
 from nokv.env.files import OsFiles
+from nokv.env.platform import LINUX
 from nokv.testing.files import CrashFiles
 from tests.support.sanitizer import own_allocator
 from tests.support.waiting import until

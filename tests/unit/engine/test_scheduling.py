@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from nokv._ext.threads.scheduling import let_pass
-from nokv._platform import LINUX
+from nokv.env.platform import LINUX
 
 linux_only = pytest.mark.skipif(not LINUX, reason="these are system calls of Linux")
 

@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 import nokv
-from nokv._platform import LINUX
 from nokv.engine.access import is_held
 from nokv.engine.shared.folder import Word
 from nokv.env.clock import SystemClock
 from nokv.env.files import OsFiles
+from nokv.env.platform import LINUX
 from nokv.testing.clock import FakeClock
 from nokv.testing.executor import StepExecutor
 from nokv.testing.faults import FaultFiles

@@ -21,8 +21,8 @@ from nokv._ext.sst.blockcache import BlockCache
 from nokv._ext.sst.table import MAGIC, Table
 from nokv._ext.sst.tablebuilder import TableBuilder
 from nokv._ext.sst.versionfilter import VersionFilter
-from nokv._platform import LINUX
 from nokv.env.files import OsFiles
+from nokv.env.platform import LINUX
 from nokv.env.ports import Buffer
 from nokv.errors import Corruption, InvariantError, NotSupported, UsageError
 

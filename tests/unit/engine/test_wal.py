@@ -25,11 +25,11 @@ import nokv
 from nokv._ext.base.batch import WriteBatch
 from nokv._ext.base.crc32c import crc32c
 from nokv._ext.wal.segment import DATA_START, HEADER_SIZE, TYPE_BATCH, SegmentWriter
-from nokv._platform import LINUX
 from nokv.engine.wal import Wal
 from nokv.engine.wal.end import END_NAME
 from nokv.engine.wal.recovery import recover, segment_name
 from nokv.env.files import OsFiles
+from nokv.env.platform import LINUX
 from nokv.env.ports import Files, LogFile
 from nokv.testing.executor import StepExecutor
 from nokv.testing.faults import FaultFiles

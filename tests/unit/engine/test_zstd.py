@@ -10,7 +10,7 @@ import sys
 
 import pytest
 
-from nokv._platform import LINUX
+from nokv.env.platform import LINUX
 
 pytestmark = pytest.mark.skipif(not ctypes.util.find_library("zstd"), reason="the system has no libzstd")
 

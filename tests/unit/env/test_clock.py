@@ -6,8 +6,8 @@ import time
 
 import pytest
 
-from nokv._platform import LINUX
 from nokv.env.clock import elapsed_ns
+from nokv.env.platform import LINUX
 
 
 @pytest.mark.skipif(not LINUX, reason="other systems have no clock of this name")

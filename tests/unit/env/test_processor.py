@@ -8,8 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from nokv._platform import LINUX
 from nokv.env import processor
+from nokv.env.platform import LINUX
 from nokv.env.processor import QUOTA_READINGS, BusyClock, usable_processors
 
 pytestmark = pytest.mark.skipif(not LINUX, reason="needs Linux")

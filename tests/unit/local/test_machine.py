@@ -15,9 +15,9 @@ from pathlib import Path
 import pytest
 
 from nokv.admin.maintenance.health import IF_LOST, NEW_STORE, START_IT
+from nokv.api.hints import Hint
 from nokv.client.address import locate
 from nokv.errors import PreconditionFailed, UsageError
-from nokv.hints import Hint
 from nokv.local import processes
 from nokv.local.cluster import LocalCluster
 from nokv.local.machine import plan_machine

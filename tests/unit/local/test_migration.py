@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from nokv.backup.transfer.digest import ContentDigest
 from nokv.cli.summary import write_summary
 from nokv.local.promote.summary import Summary
-from nokv.transfer.digest import ContentDigest
 
 
 def test_summary(tmp_path: Path) -> None:

@@ -15,8 +15,8 @@ import pytest
 
 from nokv.admin.maintenance.facts import CoordinatorFacts, Facts, expiring_clients
 from nokv.admin.maintenance.health import RECOVER_REGIONS, RECOVER_ROOT, RECREATE_REGIONS
+from nokv.api.hints import Target, aimed
 from nokv.errors import UsageError, WrongCluster
-from nokv.hints import Target, aimed
 from nokv.local import status, units
 from nokv.local.cluster import LocalCluster, ProcessRecord
 from nokv.local.machine import plan_machine

@@ -18,7 +18,7 @@ import hpack
 import pytest
 import uvloop
 
-from nokv._platform import LINUX
+from nokv.env.platform import LINUX
 from nokv.rpc.cluster import ClusterId
 from nokv.rpc.http2 import channel as channels
 from nokv.rpc.http2 import connection as connection_module

@@ -23,12 +23,12 @@ from nokv.cluster.metaroot.events import StoreJoined
 from nokv.cluster.metaroot.server import RootConfig, RootServer, ServerPorts
 from nokv.errors import Indeterminate, NotFound, NotTrusted, PreconditionFailed, Unavailable, UsageError
 from nokv.pb import root_pb2, root_pb2_grpc
-from nokv.region import Store
 from nokv.rpc.blocking import open_blocking_channel
 from nokv.rpc.callers import dial_with
 from nokv.rpc.certificates import init_ca, issue
 from nokv.rpc.cluster import ClusterId
 from nokv.rpc.http2.status import RpcError, StatusCode
+from nokv.rpc.region import Store
 from nokv.rpc.server import open_server
 from nokv.rpc.tls import Tls, load_tls, refusal
 from nokv.rpc.transport import bind, open_channel, peer_name

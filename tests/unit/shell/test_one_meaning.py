@@ -17,6 +17,7 @@ from hypothesis import strategies as st
 
 import nokv
 from nokv.api.codecs import key_codec
+from nokv.api.literal import quote_text
 from nokv.cli.host import PROMPT_VARIABLE
 from nokv.cli.selection import Selection
 from nokv.cli.shapes import value_shape
@@ -24,7 +25,6 @@ from nokv.cli.tree import context_of, every_command
 from nokv.cli.words import on_screen
 from nokv.cluster.keytext import format_key, is_text, owner_of, typed_text
 from nokv.errors import NoKVError, UsageError
-from nokv.literal import quote_text
 from nokv_shell.grammar import takes_bytes
 from tests.e2e.helpers.commands import call
 from tests.support.addresses import free_addresses

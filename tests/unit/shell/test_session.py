@@ -21,12 +21,12 @@ from prompt_toolkit.input import create_pipe_input
 from prompt_toolkit.output import DummyOutput
 
 import nokv
+from nokv.api.literal import format_literal
 from nokv.cli.main import COMMANDS, run
 from nokv.cli.target import parse_bytes
 from nokv.cli.tree import every_command
 from nokv.cli.words import commands_of, is_complete, readable
 from nokv.errors import NoKVError, NotFound, NotSupported, PreconditionFailed, ReadOnly, UsageError
-from nokv.literal import format_literal
 from nokv_shell.commands import OWN, all_commands
 from nokv_shell.completer import ShellCompleter
 from nokv_shell.grammar import parse

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from nokv._platform import LINUX
+from nokv.env.platform import LINUX
 from nokv.env.ports import Files
 from nokv.testing.faults import FaultFiles
 from nokv.testing.files import CRASH_MODES, CrashFiles, CrashMode, CrashPoint

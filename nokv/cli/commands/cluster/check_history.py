@@ -24,7 +24,7 @@ def check_history(file: str, model: str, output: str) -> int:
     If there is one, print the impossible operation with those around it, and exit with code 1. docs/reference/cli.md
     describes the file format and what each model detects.
     """
-    from nokv.histories import check
+    from nokv.testing.histories import check
 
     with click.open_file(file, encoding="utf-8", errors="replace") as lines:
         count, finding = check(lines, model)

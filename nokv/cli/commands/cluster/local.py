@@ -27,13 +27,13 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 import click
 from click.core import ParameterSource
 
+from nokv.api.hints import Hint, Needs
 from nokv.cli.locations import use_target
 from nokv.cli.main import LazyGroup
 from nokv.cli.output import bound, emit, note, output_option, quoted, table
 from nokv.cli.paths import TargetPath
 from nokv.cli.target import coordinators_of, current_tls, current_tls_dir, db_option, load_cluster, tls_option
 from nokv.errors import NotFound, Unavailable, UsageError
-from nokv.hints import Hint, Needs
 from nokv.local.cluster import DASHBOARD, READY_TIMEOUT_S, LocalCluster
 from nokv.local.processes import sigterm_is_interrupt, uninterrupted
 

@@ -19,12 +19,12 @@ from typing import Any, NamedTuple
 
 import click
 
+from nokv.api.hints import Hint, Needs
 from nokv.cli.commands.cluster.local import dir_option
 from nokv.cli.confirm import ask_name, confirm_option, dry_run_option, name_of
 from nokv.cli.output import emit, note, output_option
 from nokv.env.files import OsFiles
 from nokv.errors import PreconditionFailed, UsageError
-from nokv.hints import Hint, Needs
 from nokv.local.cluster import LocalCluster, ProcessRecord
 from nokv.rpc.folder import MEMBERS_FILE, SITE_FILE, Members, write_members
 from nokv.rpc.tls import load_tls

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import click
 
 import nokv
+from nokv.api.hints import Hint, Needs, Target
 from nokv.cli.confirm import ask_name
 from nokv.cli.output import bound, emit, note, output_option, quoted, time_text
 from nokv.cli.paths import complete_connections
@@ -39,8 +40,7 @@ from nokv.cluster.keyspace import (
 from nokv.cluster.keytext import format_key
 from nokv.cluster.timestamps import physical_ms
 from nokv.errors import PreconditionFailed, UsageError
-from nokv.hints import Hint, Needs, Target
-from nokv.region import Region
+from nokv.rpc.region import Region
 
 if TYPE_CHECKING:
     from nokv.admin.maintenance.recovery import Recovery, RecoveryPlan

@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from nokv.api.hints import Hint, Needs
 from nokv.cli.confirm import ask_name
 from nokv.cli.output import emit, output_option
 from nokv.cli.target import POSITIVE, current_tls, parse_peers, tls_option
 from nokv.errors import UsageError
-from nokv.hints import Hint, Needs
 
 if TYPE_CHECKING:
     from nokv.admin.maintenance.reports import RootRecovery

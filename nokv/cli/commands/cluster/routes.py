@@ -29,7 +29,7 @@ def regions(target: Target, output: str) -> None:
     """
     if target.workdir is not None:
         from nokv.admin.maintenance.views import hosted_regions
-        from nokv.transfer.directory import open_directory
+        from nokv.backup.transfer.directory import open_directory
 
         with open_directory(target.workdir, write=False) as db:
             payload: Regions = {"source": "store-local", "workdir": target.workdir, "regions": hosted_regions(db)}

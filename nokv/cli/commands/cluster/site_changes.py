@@ -13,13 +13,13 @@ from pathlib import Path
 
 import click
 
+from nokv.api.hints import Hint, Needs
 from nokv.cli.confirm import ask_name, confirm_option, dry_run_option, wants_name
 from nokv.cli.options import wait_option
 from nokv.cli.output import emit, note, output_option
 from nokv.cli.progress import ProgressLine
 from nokv.env.paths import local_path
 from nokv.errors import NotFound, NotTrusted, Unavailable
-from nokv.hints import Hint, Needs
 from nokv.local.changes import SiteCluster, has_store
 from nokv.local.cluster import Machine
 from nokv.local.site import Node, Site, edit_site, load_site, parse_machine, write_site

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from nokv.api.hints import Hint, Target
 from nokv.cli.commands.cluster.local import dir_option
 from nokv.cli.confirm import ask_name, confirm_option, dry_run_option
 from nokv.cli.main import LazyGroup
@@ -15,7 +16,6 @@ from nokv.cli.options import wait_option
 from nokv.cli.output import emit, note, output_option, raw_key_text, table
 from nokv.cli.target import cluster_options, current_tls, current_tls_dir, load_cluster
 from nokv.cluster.control import FORMAT_V5, FORMATS
-from nokv.hints import Hint, Target
 
 if TYPE_CHECKING:
     from nokv.admin.maintenance.leader import Waiter

@@ -463,8 +463,8 @@ def digest(target: Target, timestamp: int | None, output: str) -> None:
 
     Equal contents have equal digests, in a directory and in a cluster.
     """
-    from nokv.transfer.bulk import pages_of
-    from nokv.transfer.digest import ContentDigest
+    from nokv.backup.transfer.bulk import pages_of
+    from nokv.backup.transfer.digest import ContentDigest
 
     content = ContentDigest()
     if timestamp is not None and target.workdir is not None:

@@ -9,10 +9,10 @@ from contextlib import redirect_stdout
 
 import click
 
+from nokv.api.hints import Hint, Needs
 from nokv.cli.commands.cluster.local import dir_option
 from nokv.cli.output import output_option
 from nokv.errors import PreconditionFailed, UsageError
-from nokv.hints import Hint, Needs
 from nokv.local.cluster import LocalCluster
 
 __all__ = ["restore"]

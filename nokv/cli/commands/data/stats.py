@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from nokv.api.hints import Hint
 from nokv.cli.output import emit, note, output_option, table
 from nokv.cli.target import coordinators_of, current_tls, db_option, load_cluster, tls_option
 from nokv.errors import Unavailable, UsageError
-from nokv.hints import Hint
 
 if TYPE_CHECKING:
     from nokv.local.cluster import ProcessRecord
@@ -38,7 +38,7 @@ def stats(
         raise UsageError("stats needs one target", hint="give exactly one of --db and --expvar")
     payload: dict[str, Any]
     if workdir is not None:
-        from nokv.transfer.directory import open_directory
+        from nokv.backup.transfer.directory import open_directory
 
         with open_directory(workdir, write=False) as db:
             payload = {"source": "workdir", "workdir": workdir, "mode": db.mode, "stats": dict(db.stats())}

@@ -1,6 +1,6 @@
 """`nokv import | export`: move keys and values between files and a directory or a cluster.
 
-The formats and the file handling are in `nokv.transfer`. Export writes exactly what import reads back.
+The formats and the file handling are in `nokv.backup.transfer`. Export writes exactly what import reads back.
 
 An import checks its options and its source first, so that a mistake creates no directory. A reader for the format
 then yields batches of rows, and `_Loader` stores each batch as it arrives. The import is not atomic, because a file may
@@ -23,22 +23,14 @@ from typing import TYPE_CHECKING, Any, BinaryIO, cast
 
 import click
 
-from nokv.cli.confirm import ask_name, confirm_option, dry_run_option, name_of, wants_name
-from nokv.cli.notation import typed_option
-from nokv.cli.output import counted, emit, note, output_option, quoted
-from nokv.cli.progress import ProgressLine
-from nokv.cli.selection import select
-from nokv.cli.target import Target, open_data, open_target, target_options, timeout_option
-from nokv.env.text import beginning, open_text, packed_errors
-from nokv.errors import NotFound, UsageError
-from nokv.literal import format_literal
-from nokv.transfer.bad_rows import MEMORY_HINT, shown
-from nokv.transfer.destination import check_format, promised_format, writing
-from nokv.transfer.directory import is_private, require_readable
-from nokv.transfer.foreign import KINDS as FOREIGN
-from nokv.transfer.foreign import foreign_kind, open_foreign
-from nokv.transfer.odd_rows import OddRows
-from nokv.transfer.partitions import (
+from nokv.api.literal import format_literal
+from nokv.backup.transfer.bad_rows import MEMORY_HINT, shown
+from nokv.backup.transfer.destination import check_format, promised_format, writing
+from nokv.backup.transfer.directory import is_private, require_readable
+from nokv.backup.transfer.foreign import KINDS as FOREIGN
+from nokv.backup.transfer.foreign import foreign_kind, open_foreign
+from nokv.backup.transfer.odd_rows import OddRows
+from nokv.backup.transfer.partitions import (
     PARQUET_MAGIC,
     TYPES,
     Folder,
@@ -47,8 +39,8 @@ from nokv.transfer.partitions import (
     list_folder,
     partition_of,
 )
-from nokv.transfer.repeats import RepeatedKeys
-from nokv.transfer.rows import (
+from nokv.backup.transfer.repeats import RepeatedKeys
+from nokv.backup.transfer.rows import (
     CELL_CHARACTERS_MAX,
     COLUMNS,
     FORMATS,
@@ -61,10 +53,18 @@ from nokv.transfer.rows import (
     read_rows,
     write_rows,
 )
+from nokv.cli.confirm import ask_name, confirm_option, dry_run_option, name_of, wants_name
+from nokv.cli.notation import typed_option
+from nokv.cli.output import counted, emit, note, output_option, quoted
+from nokv.cli.progress import ProgressLine
+from nokv.cli.selection import select
+from nokv.cli.target import Target, open_data, open_target, target_options, timeout_option
+from nokv.env.text import beginning, open_text, packed_errors
+from nokv.errors import NotFound, UsageError
 
 if TYPE_CHECKING:
     from nokv.api import Reader
-    from nokv.transfer.bulk import BulkRows
+    from nokv.backup.transfer.bulk import BulkRows
 
 __all__ = ["FORMATS", "export", "import_", "read_rows", "reading", "write_rows"]
 
@@ -526,7 +526,7 @@ def _file_batches(raw: BinaryIO | None, source: _Source, left_out: set[str]) -> 
     head = raw.peek(len(PARQUET_MAGIC)) if isinstance(raw, io.BufferedReader) else b""
     looks_like_parquet = head.startswith(PARQUET_MAGIC) or promised_format(file) == "Parquet"
     if raw is None or kind == "parquet" or (kind is None and looks_like_parquet):
-        from nokv.transfer.parquet import ReadOptions, read_parquet, read_parquet_folder
+        from nokv.backup.transfer.parquet import ReadOptions, read_parquet, read_parquet_folder
 
         if has_csv_options or layout.skip or source.encoding or kind not in (None, "parquet"):
             raise UsageError("this is Parquet: --encoding, --separator, --skip-lines and the like are for text")
@@ -624,7 +624,7 @@ def export(
     if promised_format(name) not in (None, KIND_NAMES[kind]):
         _warn(f"{file} gets {KIND_NAMES[kind]} despite its name; import it with --format {kind}")
     if kind == "parquet":  # A missing extra is reported before the file is created.
-        from nokv.transfer.parquet import text_columns, write_parquet
+        from nokv.backup.transfer.parquet import text_columns, write_parquet
 
     # 3. Write the rows.
     encoder = CellEncoder(verbatim=verbatim)

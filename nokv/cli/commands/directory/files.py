@@ -6,11 +6,11 @@ from typing import TYPE_CHECKING
 
 import click
 
+from nokv.api.literal import format_literal
 from nokv.cli.main import LazyGroup
 from nokv.cli.output import emit, emit_rows, limited, output_option, table
 from nokv.cli.target import db_option
 from nokv.errors import UsageError
-from nokv.literal import format_literal
 
 if TYPE_CHECKING:
     from nokv.engine.tools.reports import EntryRow, ManifestReport, RecordCounts, RecordRow, TableReport, ValueRow
@@ -138,7 +138,7 @@ def _manifest_text(payload: ManifestReport) -> str:
 
 
 def _key(key: bytes) -> str:
-    """Format an internal key as family:key, using the syntax of `nokv.literal`."""
+    """Format an internal key as family:key, using the syntax of `nokv.api.literal`."""
     if not key:
         return "-"
     family_id, user_key = key[0], key[1:]

@@ -215,8 +215,8 @@ def init(
 
 def recorded_coordinators(workdir: str | None) -> str:
     """Return the coordinators that a store's directory records, or a placeholder, for a command in a hint."""
+    from nokv.backup.transfer.directory import open_directory
     from nokv.cluster.raftstore.meta.localmeta import LocalMeta
-    from nokv.transfer.directory import open_directory
 
     if workdir is not None:
         with suppress(NoKVError), open_directory(workdir, write=False) as db:

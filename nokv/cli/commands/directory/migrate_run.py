@@ -11,6 +11,7 @@ import click
 from click.core import ParameterSource
 
 from nokv.admin.promotion.plan import plan
+from nokv.api.literal import printable
 from nokv.cli.commands.cluster.local import wait_for_signal
 from nokv.cli.commands.directory.migrate import failpoints, leave_option
 from nokv.cli.options import wait_option
@@ -20,7 +21,6 @@ from nokv.cli.progress import ProgressLine
 from nokv.cli.summary import KIND, artifacts_option, check_artifacts, summary_text, write_summary
 from nokv.cli.target import coordinators_at, current_folder, current_tls_dir, tls_option, workdir_option
 from nokv.errors import PreconditionFailed, UsageError
-from nokv.literal import printable
 from nokv.local.processes import sigterm_is_interrupt, uninterrupted
 from nokv.local.promote.destination import Destination
 from nokv.local.promote.goal import MigrationGoal

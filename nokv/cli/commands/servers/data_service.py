@@ -102,8 +102,8 @@ def open_store(workdir: str | None, coordinators: list[str], tls_dir: str | Tls 
         return cast("AsyncStore", client)
     from nokv.aio.db import AsyncDB
     from nokv.aio.threads import Host
+    from nokv.backup.transfer.directory import require_readable
     from nokv.engine.opening import open_db
-    from nokv.transfer.directory import require_readable
 
     require_readable(workdir, write=True)
     with private_directory(workdir):

@@ -81,10 +81,10 @@ def export(file: str, workdir: str, output: str) -> None:
     Example:
       nokv etcd export snapshot.db --workdir data
     """
+    from nokv.backup.transfer.destination import check_format
     from nokv.env.whole import replacing
     from nokv.gateways.etcd.files.snapshot import write_snapshot
     from nokv.gateways.etcd.member.directory import dump_directory
-    from nokv.transfer.destination import check_format
 
     check_format(file, ("a database file",), hint="name it .db")
     if os.path.lexists(file):

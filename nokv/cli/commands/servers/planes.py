@@ -52,7 +52,7 @@ if TYPE_CHECKING:
     from nokv.cluster.metaroot.server import RootConfig
     from nokv.cluster.raftstore.node import StoreConfig
     from nokv.local.topology import Topology
-    from nokv.region import Region
+    from nokv.rpc.region import Region
 
 __all__ = ["coordinator", "meta_root", "serve"]
 

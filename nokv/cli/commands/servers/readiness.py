@@ -10,7 +10,7 @@ import asyncio
 from typing import TYPE_CHECKING
 
 from nokv.errors import NoKVError
-from nokv.region import StoreState
+from nokv.rpc.region import StoreState
 
 if TYPE_CHECKING:
     from nokv.cli.commands.servers.upgrading import UpgradingCoordinator

@@ -24,6 +24,8 @@ from typing import IO, Any
 
 import click
 
+from nokv.backup.transfer.destination import check_format, writing
+from nokv.backup.transfer.directory import is_private, open_directory, require_readable
 from nokv.cli.commands.data.transfer import reading
 from nokv.cli.commands.servers.redis import open_database
 from nokv.cli.confirm import ask_name, confirm_option, dry_run_option, name_of
@@ -44,8 +46,6 @@ from nokv.gateways.redis.server.quota import read_usage
 from nokv.gateways.redis.storage.layout import STREAM, TYPE_NAMES
 from nokv.gateways.redis.storage.sizes import Quota
 from nokv.gateways.redis.storage.stream import show
-from nokv.transfer.destination import check_format, writing
-from nokv.transfer.directory import is_private, open_directory, require_readable
 
 __all__ = ["export", "import_"]
 

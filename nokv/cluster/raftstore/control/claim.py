@@ -30,7 +30,7 @@ from nokv.cluster.raftstore.plans.rebuild import LossReason, LostReplica
 from nokv.cluster.raftstore.storage import Storage
 from nokv.engine import server_api
 from nokv.errors import MemberRefused, NotSupported, ReadOnly, Unavailable, WrongCluster
-from nokv.region import Region, StoreState
+from nokv.rpc.region import Region, StoreState
 
 __all__ = ["StoreIdClaim"]
 

@@ -25,7 +25,7 @@ from nokv.cluster.raftstore.replica.timestamps import HeardTimestamps
 from nokv.cluster.raftstore.storage import Storage
 from nokv.cluster.timestamps import compose
 from nokv.errors import MemberRefused, NoKVError
-from nokv.region import Store
+from nokv.rpc.region import Store
 
 __all__ = ["Heartbeats"]
 

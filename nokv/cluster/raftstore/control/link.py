@@ -29,8 +29,8 @@ from nokv.cluster.raftstore.tasks import StoreTasks
 from nokv.engine import server_api
 from nokv.env.files import disk_space
 from nokv.errors import NoKVError, PreconditionFailed, WrongCluster
-from nokv.region import Store
 from nokv.rpc.cluster import ClusterId
+from nokv.rpc.region import Store
 
 __all__ = ["ControlLink"]
 

@@ -22,7 +22,7 @@ from nokv.cluster.raftstore.peer_stores import PeerStores
 from nokv.cluster.raftstore.storage import Storage
 from nokv.cluster.raftstore.topology.snapshots import RegionSnapshots
 from nokv.errors import NoKVError
-from nokv.region import Region
+from nokv.rpc.region import Region
 
 __all__ = ["CatchUpMonitor"]
 

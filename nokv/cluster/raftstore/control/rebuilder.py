@@ -25,7 +25,7 @@ from nokv.cluster.raftstore.peer_stores import PeerStores
 from nokv.cluster.raftstore.plans.rebuild import LostReplica, RebuildStep, is_missed, next_step
 from nokv.cluster.raftstore.storage import Storage
 from nokv.errors import NoKVError, PreconditionFailed, RegionNotFound, Unavailable
-from nokv.region import Peer, PeerRole, Region
+from nokv.rpc.region import Peer, PeerRole, Region
 
 __all__ = ["ReplicaRebuilder"]
 

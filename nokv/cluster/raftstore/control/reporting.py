@@ -15,7 +15,7 @@ from nokv.cluster.control import LeaderReport
 from nokv.cluster.raftstore.data.sizes import RegionSize
 from nokv.cluster.raftstore.hosting.loads import IDLE, RegionLoad
 from nokv.cluster.raftstore.replica.peer import StorePeer
-from nokv.region import Region
+from nokv.rpc.region import Region
 
 __all__ = ["PER_HEARTBEAT", "LeaderReports"]
 

@@ -31,7 +31,7 @@ from nokv.cluster.raftstore.storage import Storage
 from nokv.cluster.raftstore.tasks import StoreTasks
 from nokv.cluster.raftstore.topology.new_replicas import NewReplicas
 from nokv.errors import Busy, NoKVError, ReadOnly
-from nokv.region import Region
+from nokv.rpc.region import Region
 
 __all__ = ["StalePeerChecker"]
 

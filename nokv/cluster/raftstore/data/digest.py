@@ -11,7 +11,7 @@ from nokv.cluster.mvcc.locks import LockedKeys
 from nokv.cluster.mvcc.view import ReadView
 from nokv.cluster.raftstore.data.views import region_view
 from nokv.cluster.timestamps import physical_ms
-from nokv.region import Region
+from nokv.rpc.region import Region
 
 __all__ = ["RegionDigest", "region_digest"]
 

@@ -40,7 +40,7 @@ from nokv.cluster.raftstore.meta.localmeta import (
 )
 from nokv.engine.db import DB
 from nokv.errors import Corruption
-from nokv.region import Region
+from nokv.rpc.region import Region
 
 __all__ = [
     "OutdatedChange",

@@ -26,7 +26,7 @@ from nokv.cluster.raftstore.meta.collected import removed_records
 from nokv.cluster.raftstore.meta.localmeta import LocalMeta
 from nokv.engine import server_api
 from nokv.engine.db import DB
-from nokv.region import Peer, Region, RegionState
+from nokv.rpc.region import Peer, Region, RegionState
 
 __all__ = ["Gaps", "RemovedReplicas"]
 

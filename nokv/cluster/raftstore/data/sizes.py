@@ -19,7 +19,7 @@ from nokv.cluster.raftstore.plans.split import divides
 from nokv.engine import server_api
 from nokv.engine.db import DB
 from nokv.errors import PreconditionFailed
-from nokv.region import Region
+from nokv.rpc.region import Region
 
 __all__ = ["RegionSize", "middle_key", "region_size", "user_key"]
 

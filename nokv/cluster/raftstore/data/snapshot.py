@@ -25,7 +25,7 @@ from nokv.cluster.raftstore.plans.merge import Frozen, decode_frozen, encode_fro
 from nokv.engine import server_api
 from nokv.env import Files
 from nokv.errors import Corruption
-from nokv.region import Boundary, Peer, PeerRole, Region, RegionEpoch
+from nokv.rpc.region import Boundary, Peer, PeerRole, Region, RegionEpoch
 
 __all__ = ["MANIFEST_NAME", "SnapshotFile", "SnapshotManifest", "decode_manifest", "encode_manifest", "export_region"]
 

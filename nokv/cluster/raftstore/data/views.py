@@ -13,7 +13,7 @@ from nokv.cluster.mvcc.promoted import PromotedData
 from nokv.cluster.mvcc.view import FAMILY_DEFAULT, FAMILY_LOCK, FAMILY_WRITE, ReadView, RegionView
 from nokv.cluster.raftstore.meta.localmeta import decode_record, encode_record, stored_record
 from nokv.errors import Corruption
-from nokv.region import Region
+from nokv.rpc.region import Region
 
 __all__ = [
     "EngineRange",

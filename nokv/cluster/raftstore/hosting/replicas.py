@@ -44,7 +44,7 @@ from nokv.cluster.raftstore.runtime import Runtime
 from nokv.cluster.raftstore.storage import Storage
 from nokv.engine import server_api
 from nokv.errors import Corruption
-from nokv.region import Region, RegionState
+from nokv.rpc.region import Region, RegionState
 
 __all__ = ["HostingListener", "Replicas"]
 

@@ -17,7 +17,7 @@ from nokv.cluster.raftstore.replica.peer import StorePeer
 from nokv.cluster.raftstore.request import Reply, StepRequest
 from nokv.cluster.raftstore.runtime import Runtime
 from nokv.errors import EpochNotMatch, KeyNotInRegion, NotLeader, RegionNotFound, StoreNotMatch
-from nokv.region import Region
+from nokv.rpc.region import Region
 
 __all__ = ["Epoch", "Router"]
 

@@ -8,7 +8,7 @@ from nokv.cluster.raftstore.data.sizes import RegionSize, region_size
 from nokv.cluster.raftstore.hosting.leaders import Leaders
 from nokv.cluster.raftstore.runtime import Background
 from nokv.engine.db import DB
-from nokv.region import Region
+from nokv.rpc.region import Region
 
 __all__ = ["RegionSizes"]
 

@@ -27,7 +27,7 @@ from nokv.cluster.raftstore.tasks import outcome_of
 from nokv.cluster.timestamps import physical_ms
 from nokv.engine.db import DB
 from nokv.errors import NoKVError
-from nokv.region import Region
+from nokv.rpc.region import Region
 
 __all__ = ["OutcomeCollector"]
 

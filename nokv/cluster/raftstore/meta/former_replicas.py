@@ -14,7 +14,7 @@ from dataclasses import replace
 from nokv.cluster.raftstore.meta.localmeta import LocalMeta
 from nokv.cluster.raftstore.plans.merge import Frozen
 from nokv.cluster.raftstore.plans.rebuild import LostReplica
-from nokv.region import Region
+from nokv.rpc.region import Region
 
 __all__ = ["LostReplicas", "MergedRegions"]
 

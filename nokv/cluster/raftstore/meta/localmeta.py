@@ -32,8 +32,8 @@ from nokv.engine import server_api
 from nokv.engine.db import DB
 from nokv.errors import Corruption, NotFound, UsageError
 from nokv.pb import meta_pb2, root_pb2
-from nokv.region import Region, RegionEpoch, RegionState
-from nokv.rpc.regions import region_from_pb, region_to_pb
+from nokv.rpc.region import Region, RegionEpoch, RegionState
+from nokv.rpc.region_wire import region_from_pb, region_to_pb
 
 __all__ = [
     "FAMILY_LOCAL",

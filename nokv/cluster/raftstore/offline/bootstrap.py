@@ -22,7 +22,7 @@ from nokv.cluster.raftstore.meta.localmeta import RAFT_INIT_INDEX, RAFT_INIT_TER
 from nokv.engine import server_api
 from nokv.engine.db import DB
 from nokv.errors import PreconditionFailed
-from nokv.region import PeerRole, Region
+from nokv.rpc.region import PeerRole, Region
 
 __all__ = ["SEED_FAMILIES_KEY", "check_raft_seed", "init_raft_seed", "read_seed_catalog", "write_seed_catalog"]
 

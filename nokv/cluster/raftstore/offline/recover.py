@@ -43,7 +43,7 @@ from nokv.cluster.raftstore.replica.applier import Applier
 from nokv.cluster.raftstore.replica.leftover import REPLAY_BYTES, as_outdated, log_end
 from nokv.engine import server_api
 from nokv.engine.db import DB
-from nokv.region import EPOCH_JUMP, Peer, Region, RegionState
+from nokv.rpc.region import EPOCH_JUMP, Peer, Region, RegionState
 
 __all__ = ["RegionLeft", "Replayed", "adopt_regions", "regions_left", "replay_logs"]
 

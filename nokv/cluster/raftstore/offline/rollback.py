@@ -23,7 +23,7 @@ from nokv.cluster.raftstore.plans.split import is_admin
 from nokv.engine import server_api
 from nokv.engine.db import DB
 from nokv.errors import Corruption, NotFound
-from nokv.region import Peer, Region
+from nokv.rpc.region import Peer, Region
 
 __all__ = ["changed_since_seed", "forget_store"]
 

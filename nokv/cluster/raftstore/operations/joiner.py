@@ -28,7 +28,7 @@ from nokv.cluster.raftstore.replica.peer import StorePeer
 from nokv.cluster.raftstore.tasks import StoreTasks
 from nokv.engine.db import DB
 from nokv.errors import Busy, DeadlineExceeded, NoKVError
-from nokv.region import SMALL_REGION_BYTES, Boundary, Region
+from nokv.rpc.region import SMALL_REGION_BYTES, Boundary, Region
 
 __all__ = ["Joiner"]
 

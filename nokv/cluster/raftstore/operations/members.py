@@ -25,7 +25,7 @@ from nokv.cluster.raftstore.peer_stores import PeerStores
 from nokv.cluster.raftstore.plans.membership import HEARD_WITHIN_S, MembershipChange, MembersMissing
 from nokv.cluster.raftstore.topology.changes import RegionTopology
 from nokv.errors import NoKVError, PreconditionFailed, Unavailable
-from nokv.region import Peer, PeerRole, Region
+from nokv.rpc.region import Peer, PeerRole, Region
 
 __all__ = ["MemberChanges"]
 

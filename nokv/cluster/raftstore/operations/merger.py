@@ -26,7 +26,7 @@ from nokv.cluster.raftstore.topology.changes import RegionTopology
 from nokv.cluster.raftstore.topology.merges import Merges
 from nokv.env import Clock
 from nokv.errors import Busy, DeadlineExceeded, Indeterminate, NoKVError, NotLeader, PreconditionFailed
-from nokv.region import Region
+from nokv.rpc.region import Region
 
 __all__ = ["Merger"]
 

@@ -30,7 +30,7 @@ from nokv.cluster.raftstore.tasks import outcome_of, wait_until
 from nokv.cluster.raftstore.topology.changes import Change, RegionTopology
 from nokv.cluster.raftstore.topology.outbox import EventOutbox
 from nokv.errors import Busy, EpochNotMatch, Indeterminate, NoKVError, PreconditionFailed, RetryError, Unavailable
-from nokv.region import Region
+from nokv.rpc.region import Region
 
 __all__ = ["CHANGE_TIMEOUT_S", "ON_REQUEST", "EventPublisher"]
 

@@ -34,7 +34,7 @@ from nokv.cluster.raftstore.tasks import StoreTasks
 from nokv.cluster.raftstore.topology.changes import RegionTopology
 from nokv.engine.db import DB
 from nokv.errors import Busy, Indeterminate, NoKVError, NotSupported, PreconditionFailed
-from nokv.region import Boundary, Region
+from nokv.rpc.region import Boundary, Region
 
 __all__ = ["Splitter"]
 

@@ -33,7 +33,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 
 from nokv.cluster.raft import RaftSnapshot
-from nokv.region import Region, RegionEpoch
+from nokv.rpc.region import Region, RegionEpoch
 
 __all__ = ["CatchUps", "Copy", "CopyState", "Export", "SnapshotRequest"]
 

@@ -25,7 +25,7 @@ from dataclasses import dataclass, replace
 from enum import Enum
 
 from nokv.cluster.control import StoreRecord
-from nokv.region import Region, RegionEpoch
+from nokv.rpc.region import Region, RegionEpoch
 
 __all__ = ["StartVerdict", "StoreIdentity", "in_the_way", "judge", "owner_may_live"]
 

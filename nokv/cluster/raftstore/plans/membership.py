@@ -30,7 +30,7 @@ from nokv.cluster.metaroot.events import (
 )
 from nokv.cluster.raft import ConfChange, ConfChangeKind, ConfChangeTransition, ConfChangeV2, SingleChange
 from nokv.errors import Corruption, PreconditionFailed
-from nokv.region import Peer, PeerRole, Region, RegionState
+from nokv.rpc.region import Peer, PeerRole, Region, RegionState
 
 __all__ = [
     "HEARD_WITHIN_S",

@@ -21,7 +21,7 @@ from nokv._ext.base.crc32c import crc32c
 from nokv.cluster.metaroot.changes import union
 from nokv.cluster.metaroot.events import RegionMergePlanned, merge_id
 from nokv.errors import PreconditionFailed, UsageError
-from nokv.region import PeerRole, Region, RegionEpoch, RegionState
+from nokv.rpc.region import PeerRole, Region, RegionEpoch, RegionState
 
 __all__ = [
     "AbandonedMergeAction",

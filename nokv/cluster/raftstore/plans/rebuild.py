@@ -21,7 +21,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import Enum
 
-from nokv.region import PeerRole, Region
+from nokv.rpc.region import PeerRole, Region
 
 __all__ = ["LossReason", "LostReplica", "RebuildStep", "is_missed", "next_step"]
 

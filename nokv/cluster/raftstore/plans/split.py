@@ -15,7 +15,7 @@ from nokv._ext.cluster.command import WRITE_KEY_MAX
 from nokv.cluster.metaroot.events import RegionSplitCommitted, RegionSplitPlanned, split_id
 from nokv.cluster.raft import ConfState
 from nokv.errors import PreconditionFailed, UsageError
-from nokv.region import Boundary, Peer, PeerRole, Region, RegionEpoch
+from nokv.rpc.region import Boundary, Peer, PeerRole, Region, RegionEpoch
 
 __all__ = ["RegionSplit", "decode_split", "encode_split", "is_admin", "members_of"]
 

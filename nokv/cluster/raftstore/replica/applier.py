@@ -66,7 +66,7 @@ from nokv.cluster.raftstore.plans.split import RegionSplit, decode_split, is_adm
 from nokv.cluster.raftstore.replica.parts import PartJoiner
 from nokv.engine.db import DB
 from nokv.errors import InvariantError
-from nokv.region import Region, RegionState
+from nokv.rpc.region import Region, RegionState
 
 __all__ = ["Applied", "AppliedChange", "AppliedMerge", "AppliedSplit", "AppliedWrites", "Applier"]
 

@@ -12,7 +12,7 @@ from nokv.cluster.raftstore.plans.split import is_admin
 from nokv.cluster.raftstore.replica.applier import Applier
 from nokv.engine.db import DB
 from nokv.errors import Corruption, InvariantError
-from nokv.region import Region
+from nokv.rpc.region import Region
 
 __all__ = ["REPLAY_BYTES", "apply_writes_left", "as_outdated", "log_end"]
 

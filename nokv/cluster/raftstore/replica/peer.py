@@ -54,7 +54,7 @@ from nokv.cluster.raftstore.replica.timestamps import HeardTimestamps
 from nokv.cluster.raftstore.request import ReadRequest, WriteRequest
 from nokv.cluster.raftstore.runtime import Runtime
 from nokv.errors import Busy, EpochNotMatch, Indeterminate, NoKVError, NotLeader, PreconditionFailed, RegionNotFound
-from nokv.region import Peer, Region
+from nokv.rpc.region import Peer, Region
 
 __all__ = ["ChangeDone", "ReplicaListener", "StorePeer"]
 

@@ -64,7 +64,7 @@ from nokv.errors import (
     Unavailable,
     UsageError,
 )
-from nokv.region import Region
+from nokv.rpc.region import Region
 
 if TYPE_CHECKING:
     from nokv._ext.cluster.command import PackedResult

@@ -51,9 +51,9 @@ from nokv.errors import (
     UsageError,
 )
 from nokv.pb import admin_pb2, admin_pb2_grpc, diagnostics_pb2, raft_pb2
-from nokv.region import PeerRole, Region
 from nokv.rpc.access import client_of
-from nokv.rpc.regions import peer_from_pb, region_from_pb, region_to_pb
+from nokv.rpc.region import PeerRole, Region
+from nokv.rpc.region_wire import peer_from_pb, region_from_pb, region_to_pb
 from nokv.rpc.service import reports_errors, stats_to_pb
 from nokv.rpc.tls import Tls
 from nokv.server.stats import ServerStats

@@ -11,7 +11,7 @@ from nokv.cluster.raftstore.runtime import ThreadPool
 from nokv.cluster.raftstore.store import RegionStore
 from nokv.cluster.raftstore.tasks import outcome_of
 from nokv.engine.db import DB
-from nokv.region import Region
+from nokv.rpc.region import Region
 
 __all__ = ["compact"]
 

@@ -9,7 +9,7 @@ import grpc
 from nokv.errors import AmbiguousTimestamp, EpochNotMatch, NoKVError, NotLeader
 from nokv.pb import kv_pb2
 from nokv.rpc.errors import kind_of, store_error_form
-from nokv.rpc.regions import peer_to_pb, region_to_pb
+from nokv.rpc.region_wire import peer_to_pb, region_to_pb
 
 __all__ = ["abort", "error_to_pb"]
 

@@ -12,15 +12,15 @@ from enum import Enum
 from itertools import islice
 from typing import Any
 
-from nokv._platform import resident_bytes
 from nokv.cluster.raftstore.control.link import ControlLink
 from nokv.cluster.raftstore.data.sizes import region_size
 from nokv.cluster.raftstore.operations.runner import OperationRunner
 from nokv.cluster.raftstore.replica.leadership import members_seen_by
 from nokv.cluster.raftstore.store import RegionStore
 from nokv.cluster.release import formats_on, own_release
+from nokv.env.platform import resident_bytes
 from nokv.pb import admin_pb2
-from nokv.rpc.regions import region_to_pb
+from nokv.rpc.region_wire import region_to_pb
 from nokv.rpc.tls import Tls
 from nokv.server.stats import ServerStats
 

@@ -49,11 +49,11 @@ from nokv.cluster.raftstore.tasks import outcome_of
 from nokv.cluster.timestamps import physical_ms
 from nokv.errors import Busy, KeyLocked, NoKVError, NotFound, UsageError
 from nokv.pb import txn_pb2 as pb
-from nokv.region import Region
 from nokv.rpc.access import client_of
 from nokv.rpc.http2.calls import TaskCall
 from nokv.rpc.http2.server import Server
 from nokv.rpc.latencies import REQUESTS
+from nokv.rpc.region import Region
 
 if TYPE_CHECKING:
     from nokv._ext.cluster.command import Result

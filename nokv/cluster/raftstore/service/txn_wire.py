@@ -26,7 +26,7 @@ from nokv.cluster.timestamps import physical_ms
 from nokv.errors import KeyLocked, KeyNotInRegion, UsageError
 from nokv.pb import kv_pb2
 from nokv.pb import txn_pb2 as pb
-from nokv.region import Region
+from nokv.rpc.region import Region
 
 if TYPE_CHECKING:
     from nokv._ext.cluster.command import Result

@@ -23,7 +23,7 @@ from nokv.engine.db import DB
 from nokv.engine.live_sample import Sample, sample_live
 from nokv.errors import UsageError
 from nokv.pb import admin_pb2
-from nokv.region import Region
+from nokv.rpc.region import Region
 
 __all__ = ["estimate_usage"]
 

@@ -30,7 +30,7 @@ from nokv.cluster.raftstore.replica.peer import ChangeDone, StorePeer
 from nokv.cluster.raftstore.runtime import Runtime
 from nokv.cluster.raftstore.topology.merges import Merges
 from nokv.errors import Busy, NoKVError, PreconditionFailed
-from nokv.region import Boundary, Peer, PeerRole, Region
+from nokv.rpc.region import Boundary, Peer, PeerRole, Region
 
 __all__ = ["Change", "RegionTopology"]
 

@@ -44,7 +44,7 @@ from nokv.cluster.raftstore.replica.leadership import hand_over, members_seen_by
 from nokv.cluster.raftstore.replica.peer import ChangeDone, StorePeer
 from nokv.cluster.raftstore.storage import Storage
 from nokv.errors import Busy, DeadlineExceeded, Indeterminate, NoKVError, Unavailable
-from nokv.region import Region
+from nokv.rpc.region import Region
 
 __all__ = ["Merges"]
 

@@ -20,7 +20,7 @@ from nokv.cluster.raftstore.plans.rebuild import LossReason, LostReplica
 from nokv.cluster.raftstore.replica.peer import StorePeer
 from nokv.cluster.raftstore.storage import Storage
 from nokv.errors import Corruption, PreconditionFailed
-from nokv.region import Peer, Region
+from nokv.rpc.region import Peer, Region
 
 __all__ = ["NewReplicas"]
 

@@ -19,7 +19,7 @@ from nokv.cluster.raftstore.meta.localmeta import LocalMeta
 from nokv.cluster.raftstore.replica.peer import StorePeer
 from nokv.engine.db import DB
 from nokv.errors import ReadOnly
-from nokv.region import RegionEpoch
+from nokv.rpc.region import RegionEpoch
 
 __all__ = ["EventOutbox", "PendingEvent"]
 

@@ -36,7 +36,7 @@ from nokv.engine.sst.external import CheckedTable, check_table, open_linked, wri
 from nokv.env.files import disk_space
 from nokv.env.ports import Buffer
 from nokv.errors import Busy, Corruption, PreconditionFailed
-from nokv.region import Region
+from nokv.rpc.region import Region
 
 __all__ = ["RegionSnapshots", "Staging"]
 

@@ -7,7 +7,7 @@ import pytest
 from nokv.admin.maintenance.boundaries import unrecorded_boundaries
 from nokv.cluster.metaroot import events
 from nokv.cluster.raftstore.operations.publisher import ON_REQUEST
-from nokv.region import Boundary, Region
+from nokv.rpc.region import Boundary, Region
 
 LOWER, UPPER, WHOLE = Region(1, b"", b"m"), Region(2, b"m", b""), Region(1)
 ENABLE = [events.ClusterNamed("c", format_v3=True, format_v4=True, format_v5=True)]

@@ -14,7 +14,7 @@ from nokv.admin.maintenance.health import judge
 from nokv.admin.maintenance.probes import LedRegion, Probes, _read
 from nokv.cluster.clients.store import RegionStatus
 from nokv.errors import Busy, NotFound, Unavailable
-from nokv.region import Peer, Region
+from nokv.rpc.region import Peer, Region
 from tests.support.knobs import knobs
 
 LOWER = Region(1, b"", b"m", peers=(Peer(11, 1), Peer(12, 2), Peer(13, 3)))

@@ -12,7 +12,7 @@ from nokv.admin.maintenance import check
 from nokv.admin.maintenance.facts import Facts
 from nokv.cluster.clients.store import RegionDigest
 from nokv.pb import admin_pb2, admin_pb2_grpc
-from nokv.region import Peer, Region
+from nokv.rpc.region import Peer, Region
 
 
 def test_the_last_write_reaches_a_follower_after_the_first_question(monkeypatch: pytest.MonkeyPatch) -> None:

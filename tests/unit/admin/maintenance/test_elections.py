@@ -13,7 +13,7 @@ from nokv.admin.maintenance.leader import NoLeader, Waiter
 from nokv.cluster.clients.store import RegionStatus
 from nokv.cluster.raftstore.plans.split import RegionSplit
 from nokv.errors import Indeterminate, PreconditionFailed, Unavailable
-from nokv.region import Peer, Region
+from nokv.rpc.region import Peer, Region
 
 COORDINATORS = ["coordinator"]
 WHOLE = Region(1, peers=(Peer(101, 1), Peer(201, 2), Peer(301, 3)))

@@ -25,7 +25,7 @@ from nokv.admin.maintenance.probes import Probes
 from nokv.cluster.clients.store import Progress, RegionStatus
 from nokv.cluster.control import CatchUpProgress, Reach
 from nokv.cluster.coordinator.disks import Disk
-from nokv.region import Peer, PeerRole, Region
+from nokv.rpc.region import Peer, PeerRole, Region
 
 REGION = Region(1, peers=(Peer(101, 1), Peer(201, 2), Peer(301, 3)))
 

@@ -9,7 +9,7 @@ from nokv.cluster.coordinator.placement import Candidate, needed_move
 from nokv.cluster.coordinator.repairs import RepairRequest
 from nokv.cluster.coordinator.view import Route
 from nokv.pb.coordinator_pb2 import CoordinatorStatusResponse, StoreView
-from nokv.region import Region
+from nokv.rpc.region import Region
 from tests.unit.cluster.coordinator.test_replicas import region_of
 
 MB = 1_000_000

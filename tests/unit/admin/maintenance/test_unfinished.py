@@ -10,8 +10,8 @@ from nokv.admin.maintenance.unfinished import is_moving, move_row
 from nokv.cli.commands.cluster.execution import _text
 from nokv.cluster.clients.store import Progress
 from nokv.pb.admin_pb2 import ExecutionStatusResponse
-from nokv.region import Peer, PeerRole, Region
-from nokv.rpc.regions import region_to_pb
+from nokv.rpc.region import Peer, PeerRole, Region
+from nokv.rpc.region_wire import region_to_pb
 
 SETTLED = Region(1, peers=(Peer(11, 1), Peer(12, 2), Peer(13, 3)))
 MOVING = replace(SETTLED, peers=(*SETTLED.peers, Peer(14, 4, PeerRole.LEARNER)), destination=(1, 2, 4))

@@ -14,7 +14,7 @@ from nokv.admin.maintenance.leader import Waiter
 from nokv.pb.admin_pb2 import ExecutionStatusResponse, StoreFigures
 from nokv.pb.meta_pb2 import Release
 from nokv.pb.root_pb2 import RootStatusResponse
-from nokv.region import Peer, Region
+from nokv.rpc.region import Peer, Region
 
 REGION = Region(1, b"", b"", peers=(Peer(11, 1), Peer(12, 2)))
 BOTH = ["cluster-v2", "later"]

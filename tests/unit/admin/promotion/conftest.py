@@ -14,7 +14,7 @@ import grpc
 import pytest
 
 from nokv.pb import admin_pb2, admin_pb2_grpc, meta_pb2
-from nokv.region import Peer, PeerRole, Region
+from nokv.rpc.region import Peer, PeerRole, Region
 
 ROLES = {PeerRole.VOTER: meta_pb2.PEER_ROLE_VOTER, PeerRole.LEARNER: meta_pb2.PEER_ROLE_LEARNER}
 

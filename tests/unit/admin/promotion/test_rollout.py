@@ -25,7 +25,7 @@ from nokv.admin.promotion.status import report, status, with_view
 from nokv.engine.directory.mode import ModeRecord, write_mode
 from nokv.env.files import OsFiles
 from nokv.errors import DeadlineExceeded, PreconditionFailed, UsageError
-from nokv.region import Peer, PeerRole, Region
+from nokv.rpc.region import Peer, PeerRole, Region
 
 
 class Clock:

@@ -15,12 +15,12 @@ from nokv.admin.promotion.init import init
 from nokv.admin.promotion.original import keep_original, open_original
 from nokv.admin.promotion.plan import plan
 from nokv.admin.promotion.rollback import rollback
+from nokv.backup.transfer.digest import ContentDigest
 from nokv.cluster.mvcc import walks
 from nokv.cluster.raftstore.data.checksum import Checksum
 from nokv.errors import Busy, DeadlineExceeded, EpochNotMatch
 from nokv.local.promote import verify
 from nokv.local.promote.verify import Reading, difference
-from nokv.transfer.digest import ContentDigest
 
 ALL, FEWER, CHANGED = Checksum(1, 10, 100), Checksum(2, 9, 90), Checksum(3, 10, 100)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from nokv.cluster.coordinator.loads import Led, load_steps
-from nokv.region import Peer, PeerRole, Region
+from nokv.rpc.region import Peer, PeerRole, Region
 
 
 def led(region_id: int, load: int, *members: int, learner: int = 0) -> Led:

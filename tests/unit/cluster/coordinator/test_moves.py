@@ -11,7 +11,7 @@ from nokv.cluster.coordinator import moves
 from nokv.cluster.coordinator.placement import Candidate
 from nokv.cluster.coordinator.repairs import RepairRequest, ReplicaCount, wanted_replicas
 from nokv.cluster.raftstore.plans import membership
-from nokv.region import Peer, Region
+from nokv.rpc.region import Peer, Region
 from tests.unit.cluster.coordinator.test_replicas import region_of
 
 SUBSETS = [frozenset(one) for size in range(1, 6) for one in combinations(range(1, 7), size)]

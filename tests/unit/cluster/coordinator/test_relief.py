@@ -10,7 +10,7 @@ import pytest
 
 from nokv.cluster.control import LeaderReport, StoreReport
 from nokv.cluster.raftstore.hosting.loads import rate_to_report
-from nokv.region import Region
+from nokv.rpc.region import Region
 from tests import counts
 from tests.counts import sampled
 from tests.unit.cluster.coordinator.test_replicas import MB, PlacementWorld

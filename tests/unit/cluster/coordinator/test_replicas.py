@@ -24,7 +24,7 @@ from nokv.cluster.metaroot.events import (
     StoreStarted,
 )
 from nokv.cluster.raftstore.plans import membership
-from nokv.region import EPOCH_JUMP, Peer, PeerRole, Region, RegionEpoch, Store
+from nokv.rpc.region import EPOCH_JUMP, Peer, PeerRole, Region, RegionEpoch, Store
 from tests import counts
 from tests.counts import sampled
 

@@ -11,7 +11,7 @@ import pytest
 from nokv.cluster.control import StoreReport
 from nokv.cluster.coordinator.scheduler import Operation
 from nokv.cluster.raftstore.plans.split import RegionSplit
-from nokv.region import PART_BYTES, Region
+from nokv.rpc.region import PART_BYTES, Region
 from tests.unit.cluster.coordinator.test_replicas import PlacementWorld
 
 GB = 1 << 30

@@ -17,7 +17,7 @@ from nokv.cluster.metaroot.events import (
     StoreJoined,
     StoreLeft,
 )
-from nokv.region import Peer, PeerRole, Region, RegionEpoch, Store
+from nokv.rpc.region import Peer, PeerRole, Region, RegionEpoch, Store
 from tests import counts
 from tests.counts import sampled
 

@@ -41,7 +41,7 @@ from nokv.errors import (
     Unavailable,
     UsageError,
 )
-from nokv.region import Peer, Region, RegionEpoch, Store
+from nokv.rpc.region import Peer, Region, RegionEpoch, Store
 from nokv.testing.clock import FakeClock
 from tests.support.addresses import free_addresses
 from tests.unit.cluster.metaroot.harness import Roots, eventually, healthy_services

@@ -19,7 +19,7 @@ from nokv.cluster.coordinator.wire import (
 from nokv.cluster.metaroot.state import RootState
 from nokv.errors import UsageError
 from nokv.pb import coordinator_pb2
-from nokv.region import Peer, Region, Store
+from nokv.rpc.region import Peer, Region, Store
 
 
 def test_a_report_and_an_operation() -> None:

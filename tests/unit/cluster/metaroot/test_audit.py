@@ -26,7 +26,7 @@ from nokv.cluster.metaroot.events import (
 )
 from nokv.cluster.metaroot.state import RootState
 from nokv.errors import InvariantError
-from nokv.region import Store
+from nokv.rpc.region import Store
 from tests.unit.cluster.metaroot.harness import Roots
 
 

@@ -39,7 +39,7 @@ from nokv.cluster.multiraft.membership.directory import (
 )
 from nokv.env.files import OsFiles
 from nokv.errors import Corruption, MemberRefused, PreconditionFailed
-from nokv.region import Peer, Region, RegionEpoch, Store
+from nokv.rpc.region import Peer, Region, RegionEpoch, Store
 from nokv.testing.files import CrashFiles
 from tests.support.addresses import free_addresses
 from tests.unit.cluster.metaroot.harness import Roots, eventually

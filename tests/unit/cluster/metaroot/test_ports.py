@@ -14,7 +14,7 @@ from nokv.cluster.metaroot.ports import RootLog
 from nokv.cluster.metaroot.server import RootConfig, RootServer
 from nokv.cluster.metaroot.state import RootState
 from nokv.errors import DeadlineExceeded, Indeterminate, PreconditionFailed, Unavailable
-from nokv.region import Peer, Region, Store
+from nokv.rpc.region import Peer, Region, Store
 from tests.unit.cluster.metaroot.harness import Roots, eventually
 
 REGION = Region(1, peers=(Peer(11, 1),))

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from nokv.cluster.metaroot import ranges
 from nokv.cluster.metaroot.ranges import RangeIndex
-from nokv.region import Region
+from nokv.rpc.region import Region
 
 KEYS = [b"%02d" % n for n in range(40)]
 

@@ -14,7 +14,7 @@ from nokv.cluster.metaroot.recovery import recover
 from nokv.cluster.metaroot.server import RootServer, ServerPorts
 from nokv.cluster.raft.errors import LogLost
 from nokv.errors import Corruption, MemberRefused, PreconditionFailed
-from nokv.region import Store
+from nokv.rpc.region import Store
 from nokv.testing.files import CrashFiles
 from tests.support.addresses import free_addresses
 from tests.unit.cluster.metaroot.harness import Roots, eventually

@@ -31,7 +31,7 @@ from nokv.cluster.metaroot.wire import (
     record_to_pb,
 )
 from nokv.errors import InvariantError, NotFound
-from nokv.region import Store
+from nokv.rpc.region import Store
 from tests.unit.cluster.metaroot.test_state import Log, log
 
 __all__ = ["log"]  # the fixture

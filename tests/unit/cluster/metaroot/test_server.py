@@ -35,10 +35,10 @@ from nokv.errors import (
     WrongCluster,
 )
 from nokv.pb import root_pb2, root_pb2_grpc
-from nokv.region import Peer, Region, Store
 from nokv.rpc.callers import dial_plain
 from nokv.rpc.client import with_cluster
 from nokv.rpc.cluster import ClusterId, founded_ms
+from nokv.rpc.region import Peer, Region, Store
 from tests.support.addresses import free_addresses
 from tests.unit.cluster.metaroot.harness import Roots, eventually
 

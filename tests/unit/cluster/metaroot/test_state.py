@@ -55,7 +55,7 @@ from nokv.errors import (
     PreconditionFailed,
     UsageError,
 )
-from nokv.region import Peer, PeerRole, Region, RegionEpoch, Store, StoreState
+from nokv.rpc.region import Peer, PeerRole, Region, RegionEpoch, Store, StoreState
 
 S1, S2, S3 = (Store(i, f"127.0.0.1:{20160 + i}") for i in (1, 2, 3))
 P1, P2, P3 = (Peer(100 + i, i) for i in (1, 2, 3))

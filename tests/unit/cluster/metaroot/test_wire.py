@@ -37,7 +37,7 @@ from nokv.cluster.metaroot.wire import (
 )
 from nokv.errors import Corruption, EpochNotMatch, PreconditionFailed, UsageError
 from nokv.pb import root_pb2
-from nokv.region import Region, Store
+from nokv.rpc.region import Region, Store
 from tests.unit.cluster.metaroot.test_state import EVENTS, REGIONS
 
 VALID = EVENTS.filter(lambda e: _travels(e))

@@ -9,8 +9,8 @@ from nokv.cluster.mvcc.requests import CommitLocks, Prewrite, Resolve, RollBack,
 from nokv.cluster.mvcc.steps import Answer, Outcome
 from nokv.cluster.mvcc.view import RegionView
 from nokv.errors import UsageError
-from nokv.region import Region as Descriptor
-from nokv.region import RegionEpoch
+from nokv.rpc.region import Region as Descriptor
+from nokv.rpc.region import RegionEpoch
 from tests.unit.cluster.mvcc.test_transactions import COMMIT_TS, KEY, LONG, OTHER, START, Region
 
 

@@ -27,7 +27,7 @@ from nokv.cluster.raftstore.topology.changes import RegionTopology
 from nokv.engine.directory.mode import CLUSTER, ModeRecord, write_mode
 from nokv.env.files import OsFiles
 from nokv.errors import NoKVError
-from nokv.region import Peer, PeerRole, Region
+from nokv.rpc.region import Peer, PeerRole, Region
 from nokv.testing.executor import StepExecutor
 from nokv.testing.network import SimLoop, SimNetwork
 

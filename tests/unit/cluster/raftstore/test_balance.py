@@ -21,7 +21,7 @@ from nokv.cluster.raftstore.meta.localmeta import RAFT_INIT_INDEX, RAFT_INIT_TER
 from nokv.cluster.raftstore.node import StoreConfig, StoreNode
 from nokv.engine.directory.mode import CLUSTER, ModeRecord, write_mode
 from nokv.env.files import OsFiles
-from nokv.region import Peer, Region
+from nokv.rpc.region import Peer, Region
 from tests.sim.cluster.clients import connect
 from tests.sim.cluster.world import ClusterSim
 from tests.support.addresses import free_addresses

@@ -10,7 +10,7 @@ import pytest
 from nokv.cluster.raft import ConfState, RaftSnapshot, SnapshotMetadata
 from nokv.cluster.raftstore.plans import catch_up
 from nokv.cluster.raftstore.plans.catch_up import CatchUps, CopyState, Export, SnapshotRequest
-from nokv.region import Peer, Region, RegionEpoch
+from nokv.rpc.region import Peer, Region, RegionEpoch
 
 PART_BYTES = 1000
 PEERS = (Peer(101, 1), Peer(201, 2), Peer(301, 3))

@@ -10,7 +10,7 @@ import pytest
 
 from nokv.cluster.control import OperationOutcome, StoreOperation, StoreReport
 from nokv.pb import admin_pb2
-from nokv.region import PeerRole
+from nokv.rpc.region import PeerRole
 from tests.unit.cluster.raftstore.test_node import PLAIN, MemoryControl, NodeCluster, seed
 
 

@@ -21,7 +21,7 @@ from nokv.cluster.raftstore.locks import reaper
 from nokv.cluster.raftstore.locks.cleanup import PIGGYBACK_TICKS, CommitCleanup, LocalCommit
 from nokv.cluster.raftstore.request import ReadRequest, StepRequest
 from nokv.errors import NotLeader, Unavailable
-from nokv.region import Region
+from nokv.rpc.region import Region
 from tests.sim.control.host import VirtualLoop
 from tests.support.steps import decoded_step
 from tests.unit.cluster.mvcc.test_mvcc import DictView

@@ -18,7 +18,7 @@ import pytest
 from nokv._ext.cluster import command
 from nokv.cluster.raftstore.options import StoreOptions
 from nokv.errors import Indeterminate, NoKVError, PreconditionFailed
-from nokv.histories.linearizability import Operation, find_violation, register_step
+from nokv.testing.histories.linearizability import Operation, find_violation, register_step
 from tests.counts import sampled
 from tests.unit.cluster.raftstore.sim import Sim, SimStore
 

@@ -12,7 +12,7 @@ import pytest
 from nokv._ext.cluster import command
 from nokv.cluster.raftstore.replica import reads, request_queue
 from nokv.errors import Busy, DeadlineExceeded, EpochNotMatch, NotLeader
-from nokv.region import Peer, PeerRole, RegionEpoch
+from nokv.rpc.region import Peer, PeerRole, RegionEpoch
 from tests.unit.cluster.raftstore.sim import Sim, SimStore
 
 

@@ -12,7 +12,7 @@ from nokv.cluster.raftstore.plans.identity import StartVerdict, StoreIdentity, j
 from nokv.cluster.raftstore.plans.membership import MemberProgress, check_majority, plan_removal, successor
 from nokv.cluster.raftstore.plans.rebuild import LossReason, LostReplica, RebuildStep, next_step
 from nokv.errors import Corruption, PreconditionFailed
-from nokv.region import Peer, PeerRole, Region
+from nokv.rpc.region import Peer, PeerRole, Region
 
 GO, FORGOT, WRONG = StartVerdict.GO, StartVerdict.FORGOT, StartVerdict.WRONG_CLUSTER
 EMPTY = StoreIdentity()

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import pytest
 
 from nokv.cluster.raftstore.hosting.leaders import Leaders
-from nokv.region import Peer
+from nokv.rpc.region import Peer
 from nokv.testing.clock import FakeClock
 
 

@@ -14,7 +14,7 @@ from nokv.cluster.raftstore.data import changes, digest, expiries, scans, views
 from nokv.cluster.raftstore.meta import collected
 from nokv.cluster.raftstore.meta.localmeta import FAMILY_LOCAL, encode_record
 from nokv.errors import Corruption
-from nokv.region import Region
+from nokv.rpc.region import Region
 from nokv.testing.executor import StepExecutor
 from nokv.testing.files import CrashFiles
 

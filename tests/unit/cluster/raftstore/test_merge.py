@@ -11,7 +11,7 @@ from nokv._ext.cluster import command
 from nokv.cluster.raftstore.plans.membership import MembersMissing
 from nokv.cluster.raftstore.plans.merge import MergeStep, decode_merge_entry
 from nokv.errors import Busy, EpochNotMatch, PreconditionFailed, UsageError
-from nokv.region import Region, RegionEpoch
+from nokv.rpc.region import Region, RegionEpoch
 from tests.counts import sampled
 
 from .sim import Sim, SimStore

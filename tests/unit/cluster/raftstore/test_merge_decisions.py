@@ -21,7 +21,7 @@ from nokv.cluster.raftstore.plans.merge import (
     renewed,
 )
 from nokv.errors import PreconditionFailed, UsageError
-from nokv.region import Peer, PeerRole, Region, RegionEpoch
+from nokv.rpc.region import Peer, PeerRole, Region, RegionEpoch
 
 LEFT = Region(1, b"", b"m", RegionEpoch(5, 2), (Peer(11, 1), Peer(12, 2)))
 RIGHT = Region(2, b"m", b"", RegionEpoch(4, 7), (Peer(21, 1), Peer(22, 2)))

@@ -18,7 +18,7 @@ from nokv.cluster.metaroot.events import (
 )
 from nokv.errors import Unavailable
 from nokv.pb import admin_pb2
-from nokv.region import RegionState
+from nokv.rpc.region import RegionState
 from tests.unit.cluster.raftstore.test_node import PLAIN, Client, NodeCluster, seed
 from tests.unit.cluster.raftstore.test_splitter import MIDDLE, Control, split
 

@@ -47,7 +47,7 @@ from nokv.engine.directory.mode import ModeRecord, read_mode, write_mode
 from nokv.env.files import OsFiles
 from nokv.errors import Busy, InvariantError, ModeError, PreconditionFailed, ReadOnly, Unavailable
 from nokv.pb import admin_pb2, admin_pb2_grpc, kv_pb2, kv_pb2_grpc, meta_pb2, raft_pb2, raft_pb2_grpc
-from nokv.region import Peer, Region, Store
+from nokv.rpc.region import Peer, Region, Store
 from nokv.testing.faults import FaultFiles
 from tests.support.addresses import free_address
 from tests.support.knobs import knobs

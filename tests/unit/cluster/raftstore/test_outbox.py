@@ -14,7 +14,7 @@ from nokv._ext.base.crc32c import crc32c
 from nokv.cluster.metaroot.events import PeerAdded, RegionSplitCommitted, RootEvent
 from nokv.cluster.raftstore.meta.localmeta import decode_event
 from nokv.errors import Corruption
-from nokv.region import Peer, PeerRole, Region, RegionEpoch
+from nokv.rpc.region import Peer, PeerRole, Region, RegionEpoch
 from tests.unit.cluster.raftstore.sim import Sim, SimStore
 
 LEARNER = Peer(201, 2, PeerRole.LEARNER)

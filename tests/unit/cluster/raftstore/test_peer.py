@@ -35,7 +35,7 @@ from nokv.cluster.raftstore.replica.peer import StorePeer
 from nokv.cluster.raftstore.replica.writes import SUCCESSOR_NS
 from nokv.cluster.raftstore.request import KvRequest, ReadRequest, WriteRequest
 from nokv.errors import Busy, DeadlineExceeded, Indeterminate, NoKVError, NotLeader, PreconditionFailed, RegionNotFound
-from nokv.region import Peer, PeerRole, Region, RegionState
+from nokv.rpc.region import Peer, PeerRole, Region, RegionState
 from tests.support.memory_storage import MemoryStorage
 
 FIRST, TERM = 10, 5

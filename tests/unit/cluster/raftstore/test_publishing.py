@@ -8,7 +8,7 @@ from nokv.cluster.raftstore.diagnostics import Diagnostics, TopologyOutcome
 from nokv.cluster.raftstore.operations.publisher import EventPublisher
 from nokv.cluster.raftstore.topology.outbox import EventOutbox
 from nokv.errors import EpochNotMatch
-from nokv.region import Region
+from nokv.rpc.region import Region
 from nokv.testing.clock import FakeClock
 
 

@@ -38,7 +38,7 @@ from nokv.errors import (
     RegionNotFound,
     UsageError,
 )
-from nokv.region import Region
+from nokv.rpc.region import Region
 from nokv.testing.executor import StepExecutor
 from nokv.testing.files import CrashFiles
 from tests.support.steps import decoded_step

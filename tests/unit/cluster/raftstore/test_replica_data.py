@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from nokv.region import Peer, Region, RegionState
+from nokv.rpc.region import Peer, Region, RegionState
 from tests.unit.cluster.raftstore.sim import Sim, SimStore
 
 PLAIN = {b"key-%04d" % number: b"value-%d" % number for number in range(1000)}

@@ -9,7 +9,7 @@ from nokv.cluster.control import LeaderReport
 from nokv.cluster.raftstore.control.reporting import LeaderReports
 from nokv.cluster.raftstore.data.sizes import RegionSize
 from nokv.cluster.raftstore.hosting.loads import RegionLoad
-from nokv.region import Peer, Region, RegionEpoch
+from nokv.rpc.region import Peer, Region, RegionEpoch
 
 MEMBER = Peer(101, 1)
 

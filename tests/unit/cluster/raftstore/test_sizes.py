@@ -11,7 +11,7 @@ import pytest
 import nokv
 from nokv.cluster.raftstore.data.sizes import middle_key, region_size
 from nokv.errors import PreconditionFailed
-from nokv.region import Region
+from nokv.rpc.region import Region
 from tests.unit.cluster.raftstore.sim import Sim
 
 KEYS = [b"key-%05d" % number for number in range(4000)]

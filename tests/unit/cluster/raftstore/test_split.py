@@ -10,7 +10,7 @@ import pytest
 
 from nokv._ext.cluster import command
 from nokv.errors import EpochNotMatch
-from nokv.region import RegionEpoch
+from nokv.rpc.region import RegionEpoch
 
 from .sim import Sim
 

@@ -16,8 +16,8 @@ import pytest
 from nokv._ext.cluster import command
 from nokv.cluster.raftstore.options import StoreOptions
 from nokv.errors import Indeterminate, NoKVError
-from nokv.histories.linearizability import Operation, find_violation
-from nokv.region import Peer, PeerRole
+from nokv.rpc.region import Peer, PeerRole
+from nokv.testing.histories.linearizability import Operation, find_violation
 from tests.counts import sampled
 from tests.unit.cluster.raftstore.sim import Sim, SimStore, submit
 from tests.unit.cluster.raftstore.test_faults import fault

@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 from nokv.cluster.raftstore.control.stale_peers import StalePeerChecker
-from nokv.region import Peer, Region
+from nokv.rpc.region import Peer, Region
 
 
 def test_regions_with_three_voters_are_not_compared_with_each_outdated_range():

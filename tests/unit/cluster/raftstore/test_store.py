@@ -22,7 +22,7 @@ from nokv.errors import (
     StoreNotMatch,
     UsageError,
 )
-from nokv.region import Peer, PeerRole, Region, RegionEpoch, RegionState
+from nokv.rpc.region import Peer, PeerRole, Region, RegionEpoch, RegionState
 from tests.unit.cluster.raftstore.sim import Sim
 
 PLAIN = {b"key-%04d" % i: b"value-%d" % i for i in range(300)}

@@ -11,7 +11,7 @@ import pytest
 
 from nokv.cluster.raftstore.topology.swaps import Swaps
 from nokv.errors import Busy, PreconditionFailed
-from nokv.region import Peer, PeerRole
+from nokv.rpc.region import Peer, PeerRole
 from tests.unit.cluster.raftstore.sim import Sim
 
 CONF_VERSION = 6

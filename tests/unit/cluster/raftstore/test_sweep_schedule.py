@@ -22,7 +22,7 @@ from nokv.cluster.raftstore.replica.timestamps import PIN_NS, HeardTimestamps
 from nokv.cluster.raftstore.service.compaction import compact
 from nokv.cluster.timestamps import compose
 from nokv.errors import Busy
-from nokv.region import Region
+from nokv.rpc.region import Region
 from nokv.testing.clock import FakeClock
 from nokv.testing.executor import StepExecutor
 from nokv.testing.files import CrashFiles

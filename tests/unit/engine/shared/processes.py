@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from nokv._platform import LINUX
+from nokv.env.platform import LINUX
 
 ENVIRONMENT = {**os.environ, "PYTHONPATH": os.pathsep.join(p for p in sys.path if p)}
 SMALL: dict[str, Any] = {"write_buffer_bytes": 128 << 10, "wal_segment_bytes": 64 << 10, "l0_files_trigger": 3}

@@ -28,7 +28,7 @@ def refuse(event, _):
         os._exit(3)
 sys.addaudithook(refuse)
 before = set(sys.modules)
-from nokv._platform import LINUX
+from nokv.env.platform import LINUX
 from nokv.compat.diskcache import Cache
 with Cache(sys.argv[1]) as cache:
     cache["runs"] = cache.get("runs", 0) + 1

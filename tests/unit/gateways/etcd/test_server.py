@@ -13,6 +13,7 @@ import grpc
 import pytest
 
 import nokv
+from nokv.backup.transfer.directory import require_readable
 from nokv.cluster.metaroot.server import ServerPorts
 from nokv.errors import Locked, ModeError, NoKVError, PreconditionFailed
 from nokv.gateways.etcd.core.commands import encode
@@ -29,7 +30,6 @@ from nokv.rpc.etcd import EtcdStub
 from nokv.rpc.http2.status import RpcError
 from nokv.rpc.tls import load_tls
 from nokv.rpc.transport import open_channel
-from nokv.transfer.directory import require_readable
 from tests.e2e.helpers.commands import call
 from tests.support.etcd_peer import connected
 

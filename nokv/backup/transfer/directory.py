@@ -1,0 +1,156 @@
+"""Implements `BulkRows` for a directory, and opens directories for commands.
+
+A directory's *mode* says who owns it. It is "standalone" until it is promoted to a cluster, "seeded" when it is ready
+to become that cluster's first store, and "cluster" once a store has served it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shlex
+import stat
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import nokv
+from nokv.api.arguments import scan_range
+from nokv.backup.transfer.bulk import BulkRows, Pair
+from nokv.cluster.keyspace import FIRST_PROMOTED_ID
+from nokv.engine.directory.contents import require_directory
+from nokv.engine.directory.lock_owner import is_shared
+from nokv.engine.directory.mode import collapse_command, read_mode
+from nokv.env.files import OsFiles
+from nokv.errors import Locked, ModeError
+
+if TYPE_CHECKING:
+    from nokv.api.types import Row
+
+__all__ = ["DirectoryRows", "is_private", "open_directory", "require_readable"]
+
+
+def open_directory(workdir: str, *, write: bool, create: bool = False, join: bool = False) -> nokv.DB:
+    """Open a directory for a command. Only `create` makes a new one, at a path that is missing or empty.
+
+    Reading changes nothing, and works in any mode, even beside a writer. With `join`, a writer joins the processes that
+    have the directory open with shared=True."""
+    files = OsFiles()
+    is_new = create and (not files.exists(workdir) or (os.path.isdir(workdir) and not os.listdir(workdir)))
+    if not is_new:
+        require_directory(files, workdir)
+    mode = read_mode(workdir, files).mode
+    try:
+        if write:
+            return nokv.open(workdir, create=is_new, shared=join and is_shared(workdir))
+        return nokv.open(workdir, create=False, read_only=True, mode=mode)
+    except Locked as error:
+        if mode != "cluster":
+            raise
+        hint = "it is being served: name its cluster with --db, or ask the process (stats --expvar)"
+        raise Locked(str(error), hint=hint) from None
+
+
+def is_private(workdir: str) -> bool:
+    """Return True unless every user of this machine can read the database. A copy of private data is private."""
+    path = Path(os.path.realpath(workdir))
+    # Other users must be able to enter every folder on the way, and to read every file that holds data.
+    if not path.exists() or any(not folder.stat().st_mode & stat.S_IXOTH for folder in (path, *path.parents)):
+        return True
+    for file in (path / "CURRENT", *path.glob("*.sst"), *path.glob("*.val"), *path.glob("wal"), *path.glob("wal/*")):
+        with contextlib.suppress(FileNotFoundError):  # the writer has removed it
+            if not file.stat().st_mode & stat.S_IROTH:
+                return True
+    return False
+
+
+def require_readable(workdir: str, *, write: bool) -> None:
+    """Raise ModeError if the data of this directory can only be read through its cluster."""
+    # A seeded directory that no store has served yet still has all of its data in the original families.
+    readable = ("standalone",) if write else ("standalone", "seeded")
+    if os.path.isdir(workdir) and (mode := read_mode(workdir, OsFiles()).mode) not in readable:
+        if read_mode(workdir, OsFiles()).role == "etcd":
+            hint = f"nokv etcd --workdir {shlex.quote(workdir)}  # then use an etcd client"
+            raise ModeError(f"{workdir} belongs to nokv etcd", mode=mode, hint=hint)
+        hint = f"nokv migrate status --db {shlex.quote(workdir)}  # or name its cluster with --db"
+        if mode == "cluster":
+            hint = f"name its cluster instead. If that is lost: {collapse_command(workdir)}"
+        raise ModeError(f"{workdir} is {mode}: its data is read through its cluster", mode=mode, hint=hint)
+
+
+class DirectoryRows(BulkRows):
+    """The rows of one family of an open directory."""
+
+    def __init__(self, db: nokv.DB, family: str | None = None, *, create_family: bool = False) -> None:
+        self._db = db
+        self._family = db.family(family, create=create_family) if family is not None else None
+        self._data = db if self._family is None else self._family
+
+    def put_many(self, rows: Sequence[Row]) -> None:
+        """Store all rows or none."""
+        if all(expires_at_ms is None for _, _, expires_at_ms in rows):
+            self._data.put_many([(key, value) for key, value, _ in rows])
+            return
+        with self._db.write_batch() as batch:
+            for key, value, expires_at_ms in rows:
+                batch.put(key, value, self._family, expires_at_ms=expires_at_ms)
+
+    def delete_many(self, keys: Sequence[bytes]) -> None:
+        with self._db.write_batch() as batch:
+            for key in keys:
+                batch.delete(key, self._family)
+
+    def sync(self) -> None:
+        self._db.sync()
+
+    def rows(
+        self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None
+    ) -> Iterator[Row]:
+        if not self._db._expiring:  # A scan is faster than an iterator, but does not report expiry times.
+            for key, value in self._data.scan(start, end, prefix=prefix):
+                yield key, value, None
+            return
+        with self._data.iterator(start, end, prefix=prefix) as position:
+            valid = position.seek_first()
+            while valid:
+                yield position.key, position.value, position.expires_at_ms
+                valid = position.next()
+
+    def pairs(self, *, prefix: bytes | None = None, limit: int | None = None) -> Iterator[Pair]:
+        return iter(self._data.scan(prefix=prefix, limit=limit))
+
+    def expiring(self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None) -> bool:
+        """Return True if any value of the directory may expire. The engine does not know that for a range."""
+        return self._db._expiring
+
+    def estimate_bytes(
+        self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None
+    ) -> int:
+        from nokv.engine.live_sample import sample_live
+
+        name = "plain" if self._family is None else self._family.name
+        bounds = name, *scan_range(start, end, prefix)
+        samples = sample_live(self._db, [bounds], lambda _family, _key: None)
+        return round(sum(sample.copies * (len(sample.key) + sample.value_bytes) for sample in samples))
+
+    def families(self) -> list[str]:
+        """List the named families. Those that a store uses internally count only if a program has put data in them."""
+        db, standalone = self._db, self._db.mode == "standalone"
+        return [
+            name
+            for name, number in db.families().items()
+            # Number 0 is the default family. The others below FIRST_PROMOTED_ID are those that a store uses.
+            if number >= FIRST_PROMOTED_ID or (number and standalone and list(db.family(name).scan(limit=1)))
+        ]
+
+    def family(self, name: str, *, create: bool = False) -> DirectoryRows:
+        return DirectoryRows(self._db, name, create_family=create)
+
+    def left_out(self) -> list[str]:
+        others = self.families()
+        if not others or self._family is not None:
+            return []
+        return [f"not exported: the families {', '.join(others)} (--family exports one)"]
+
+    def close(self) -> None:
+        self._db.close()
