@@ -119,7 +119,7 @@ test: build $(VENV)/.test
 
 QUICK_ENGINE := db delete_range iterator manifest mapping put_many ranges scan transaction ttl typed wal
 QUICK_TESTS := $(QUICK_ENGINE:%=tests/unit/engine/test_%.py) \
-  $(addprefix tests/unit/,aio compat env histories mvcc maintenance raft raftstore)
+  $(addprefix tests/unit/,aio compat env testing/histories admin/maintenance cluster/mvcc cluster/raft cluster/raftstore)
 test-quick: build $(VENV)/.test
 	$(PY) $(PYTEST) -n $(JOBS) --dist loadfile -m "not long and not e2e and not counted" --no-processes $(QUICK_TESTS) $(PYTEST_ARGS)
 
@@ -133,7 +133,7 @@ test-full: build $(VENV)/.test
 LOWEST := build/lowest
 LOWEST_TESTS := tests/e2e/cli/test_bad_input.py tests/e2e/promotion/test_main_job.py::test_the_demo_command \
   tests/e2e/redis_gateway/test_server.py \
-  $(addprefix tests/unit/,backup cli client dashboard etcd/test_server.py rpc shell engine/test_table.py)
+  $(addprefix tests/unit/,backup cli client dashboard gateways/etcd/test_server.py rpc shell engine/test_table.py)
 test-lowest: DIST := $(LOWEST)-wheel
 test-lowest: wheel
 	$(PY) -m venv --clear $(LOWEST)
@@ -192,11 +192,11 @@ bench: build $(VENV)/.bench
 # storage there, and the leak check then crashes.
 ASAN_LEAKS ?= 1
 # The recorded syncs test decisions that Python code makes, with hundreds of processes.
-ASAN_TESTS ?= tests/model tests/crash tests/fuzz $(addprefix tests/unit/,engine mvcc raftstore/test_command.py) \
+ASAN_TESTS ?= tests/model tests/crash tests/fuzz $(addprefix tests/unit/,engine cluster/mvcc cluster/raftstore/test_command.py) \
   --ignore=tests/crash/syncs/test_syncs.py --ignore=tests/unit/engine/shared
 # These tests run without leak detection, because they fork or load grpc, OpenSSL or LevelDB, which leak. The tests that
 # use curl are left out, because they hang when ASan is preloaded.
-ASAN_TESTS_BESIDE ?= tests/e2e/redis_gateway $(addprefix tests/unit/,redis engine/shared compat raftstore multiraft rpc)
+ASAN_TESTS_BESIDE ?= tests/e2e/redis_gateway $(addprefix tests/unit/,gateways/redis engine/shared compat cluster/raftstore cluster/multiraft rpc)
 ASAN_ENV = UBSAN_OPTIONS=print_stacktrace=1 LSAN_OPTIONS="suppressions=$(CURDIR)/scripts/dev/lsan.txt:print_suppressions=0" \
   PYTHONMALLOC=malloc PYTHONPATH="$(CURDIR)/build/asan:$(CURDIR)/build/asan/shell" \
   LD_PRELOAD="$$($${CC:-gcc} -print-file-name=libasan.so) $$($${CC:-gcc} -print-file-name=libubsan.so)"

@@ -41,8 +41,8 @@ def _package_folder(folder: str) -> str:
 
 __path__ = [_package_folder(__path__[0])]  # before anything else is loaded from it
 
-from nokv._version import __version__ as __version__
-from nokv.errors import (
+from nokv._version import __version__ as __version__  # noqa: E402
+from nokv.errors import (  # noqa: E402
     AmbiguousTimestamp,
     Busy,
     BytesRequired,

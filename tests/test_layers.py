@@ -16,66 +16,50 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 
-# Bottom row first. Folders of one row are siblings and never import each other. The groups of `_ext` are folders too.
+# Bottom row first. Folders of one row are siblings and never import each other.
 ROWS: tuple[frozenset[str], ...] = (
-    frozenset(
-        {
-            "_platform",
-            "_source",
-            "_version",
-            "errors",
-            "eviction",
-            "region",
-            "_ext.runtime",
-            "hints",
-            "literal",
-            "timestamps",
-            "varint",
-        }
-    ),
-    frozenset({"_ext.threads", "pb", "control", "api"}),
+    frozenset({"_version", "errors", "_ext.runtime"}),
+    frozenset({"_ext.threads", "pb", "api"}),
     frozenset({"_ext.base"}),
-    frozenset({"_ext.memtable", "_ext.wal", "_ext.sst", "keyspace"}),
-    frozenset({"_ext.read", "keytext"}),
+    frozenset({"_ext.memtable", "_ext.wal", "_ext.sst"}),
+    frozenset({"_ext.read"}),
     frozenset({"_ext.db"}),
     frozenset({"_ext.shared"}),
     frozenset({"env", "_ext.rpc", "_ext.redis"}),  # the real files are compiled classes
-    frozenset({"engine", "raft", "rpc"}),
-    frozenset({"_ext.cluster", "aio", "server"}),
-    frozenset({"multiraft", "mvcc"}),
-    frozenset({"metaroot"}),
-    frozenset({"coordinator"}),
-    frozenset({"control_clients"}),
-    frozenset({"raftstore"}),
-    frozenset({"client", "maintenance", "histories"}),
-    frozenset({"cache"}),
-    frozenset({"transfer", "promotion", "testing", "compat"}),
-    frozenset({"dataservice", "redis", "etcd"}),
-    frozenset({"backup", "local"}),  # copies of data; a cluster of processes on this machine
+    frozenset({"engine", "rpc"}),
+    frozenset({"aio", "server", "cluster.raft", "cluster.control", "cluster.keyspace", "cluster.timestamps"}),
+    frozenset({"_ext.cluster", "cluster.keytext", "cluster.release"}),
+    frozenset({"cluster.multiraft", "cluster.mvcc"}),
+    frozenset({"cluster.metaroot"}),
+    frozenset({"cluster.coordinator"}),
+    frozenset({"cluster.clients"}),
+    frozenset({"cluster.raftstore"}),
+    frozenset({"client", "admin.maintenance", "testing"}),
+    frozenset({"cache", "admin.promotion"}),
+    frozenset({"compat", "gateways.grpc", "gateways.redis", "gateways.etcd"}),
+    frozenset({"backup"}),
+    frozenset({"local"}),  # a promotion verifies its data with `backup.transfer`
     frozenset({"dashboard"}),  # starts and stops the processes of `local`
     frozenset({"cli"}),  # the leaf that wires everything together
     frozenset({"nokv_shell"}),  # runs the commands of `cli`, so that both give one answer
 )
+GROUPS = ("_ext", "admin", "cluster", "gateways")  # Each part of these packages has its own place in the rows.
 ROW = {folder: number for number, row in enumerate(ROWS) for folder in row}
 
 # `import nokv` is the engine's public face; `nokv.connect` reaches the client only when it is called.
 PUBLIC = "engine"
-SIDEWAYS = {("literal", "errors")}
 
 # The files that may use asyncio and grpc. Everything else can be driven by a test or a simulator without either.
 NETWORK = frozenset({"grpc", "asyncio"})
 NETWORK_FILES = frozenset(
     {
-        "nokv/cluster/clients/blocking.py",
-        "nokv/cluster/clients/coordinator.py",
-        "nokv/cluster/clients/dating.py",
-        "nokv/cluster/clients/reachability.py",
         "nokv/aio/opening.py",
         "nokv/aio/scan.py",
         "nokv/aio/threads.py",
         "nokv/aio/watch.py",
         "nokv/backup/cluster.py",
         "nokv/backup/cluster_tail.py",
+        "nokv/backup/transfer/cluster.py",
         "nokv/cache/memoize.py",
         "nokv/cli/commands/cluster/locks.py",
         "nokv/cli/commands/data/bench_cluster.py",
@@ -84,6 +68,7 @@ NETWORK_FILES = frozenset(
         "nokv/cli/commands/servers/upgrading.py",
         "nokv/client/bulk.py",
         "nokv/client/cluster_backend.py",
+        "nokv/client/counters.py",
         "nokv/client/direct.py",
         "nokv/client/engines/etcd_members.py",
         "nokv/client/engines/tikv.py",
@@ -95,60 +80,32 @@ NETWORK_FILES = frozenset(
         "nokv/client/routing/deadlines.py",
         "nokv/client/routing/followers.py",
         "nokv/client/routing/locator.py",
+        "nokv/client/routing/pacing.py",
         "nokv/client/routing/sender.py",
         "nokv/client/routing/succession.py",
         "nokv/client/routing/throttle.py",
         "nokv/client/routing/timestamp_stream.py",
         "nokv/client/transport.py",
-        "nokv/client/wait_clock.py",
-        "nokv/client/watch.py",
         "nokv/client/txn/attempts.py",
-        "nokv/client/counters.py",
-        "nokv/env/contention.py",
         "nokv/client/txn/commit.py",
-        "nokv/client/txn/finishing.py",
         "nokv/client/txn/feed.py",
+        "nokv/client/txn/finishing.py",
         "nokv/client/txn/listings.py",
         "nokv/client/txn/oracle.py",
-        "nokv/client/routing/pacing.py",
-        "nokv/client/txn/reads.py",
         "nokv/client/txn/readpoint.py",
+        "nokv/client/txn/reads.py",
         "nokv/client/txn/steps.py",
         "nokv/client/txn/versions.py",
+        "nokv/client/wait_clock.py",
+        "nokv/client/watch.py",
+        "nokv/cluster/clients/blocking.py",
+        "nokv/cluster/clients/coordinator.py",
+        "nokv/cluster/clients/dating.py",
+        "nokv/cluster/clients/reachability.py",
         "nokv/cluster/coordinator/discovery.py",
-        "nokv/compat/langgraph.py",
-        "nokv/compat/zarr.py",
         "nokv/cluster/coordinator/introductions.py",
         "nokv/cluster/coordinator/node.py",
         "nokv/cluster/coordinator/service.py",
-        "nokv/dashboard/client.py",
-        "nokv/dashboard/drills.py",
-        "nokv/dashboard/server.py",
-        "nokv/dashboard/service.py",
-        "nokv/gateways/grpc/cluster.py",
-        "nokv/gateways/grpc/health.py",
-        "nokv/gateways/grpc/server.py",
-        "nokv/gateways/grpc/service.py",
-        "nokv/gateways/etcd/front/json_gateway.py",
-        "nokv/gateways/etcd/front/snapshot.py",
-        "nokv/gateways/etcd/member/bootstrap.py",
-        "nokv/gateways/etcd/member/membership.py",
-        "nokv/gateways/etcd/member/node.py",
-        "nokv/gateways/etcd/member/peers.py",
-        "nokv/gateways/etcd/member/questions.py",
-        "nokv/gateways/etcd/member/renewals.py",
-        "nokv/gateways/etcd/member/snapshots.py",
-        "nokv/gateways/etcd/server.py",
-        "nokv/gateways/etcd/services/auth.py",
-        "nokv/gateways/etcd/services/cluster.py",
-        "nokv/gateways/etcd/services/duplex.py",
-        "nokv/gateways/etcd/services/gate.py",
-        "nokv/gateways/etcd/services/long_reads.py",
-        "nokv/gateways/etcd/services/maintenance.py",
-        "nokv/gateways/etcd/services/watch.py",
-        "nokv/local/etcd.py",
-        "nokv/local/etcd_status.py",
-        "nokv/local/promote/destination.py",
         "nokv/cluster/metaroot/client.py",
         "nokv/cluster/metaroot/membership.py",
         "nokv/cluster/metaroot/node.py",
@@ -168,8 +125,8 @@ NETWORK_FILES = frozenset(
         "nokv/cluster/raftstore/locks/outcomes.py",
         "nokv/cluster/raftstore/locks/reaper.py",
         "nokv/cluster/raftstore/node.py",
-        "nokv/cluster/raftstore/operations/members.py",
         "nokv/cluster/raftstore/operations/joiner.py",
+        "nokv/cluster/raftstore/operations/members.py",
         "nokv/cluster/raftstore/operations/merger.py",
         "nokv/cluster/raftstore/operations/publisher.py",
         "nokv/cluster/raftstore/operations/splitter.py",
@@ -183,6 +140,34 @@ NETWORK_FILES = frozenset(
         "nokv/cluster/raftstore/service/reply_buffer.py",
         "nokv/cluster/raftstore/tasks.py",
         "nokv/cluster/raftstore/upkeep.py",
+        "nokv/compat/langgraph.py",
+        "nokv/compat/zarr.py",
+        "nokv/dashboard/client.py",
+        "nokv/dashboard/drills.py",
+        "nokv/dashboard/server.py",
+        "nokv/dashboard/service.py",
+        "nokv/env/contention.py",
+        "nokv/gateways/etcd/front/json_gateway.py",
+        "nokv/gateways/etcd/front/snapshot.py",
+        "nokv/gateways/etcd/member/bootstrap.py",
+        "nokv/gateways/etcd/member/membership.py",
+        "nokv/gateways/etcd/member/node.py",
+        "nokv/gateways/etcd/member/peers.py",
+        "nokv/gateways/etcd/member/questions.py",
+        "nokv/gateways/etcd/member/renewals.py",
+        "nokv/gateways/etcd/member/snapshots.py",
+        "nokv/gateways/etcd/server.py",
+        "nokv/gateways/etcd/services/auth.py",
+        "nokv/gateways/etcd/services/cluster.py",
+        "nokv/gateways/etcd/services/duplex.py",
+        "nokv/gateways/etcd/services/gate.py",
+        "nokv/gateways/etcd/services/long_reads.py",
+        "nokv/gateways/etcd/services/maintenance.py",
+        "nokv/gateways/etcd/services/watch.py",
+        "nokv/gateways/grpc/cluster.py",
+        "nokv/gateways/grpc/health.py",
+        "nokv/gateways/grpc/server.py",
+        "nokv/gateways/grpc/service.py",
         "nokv/gateways/redis/server/cluster.py",
         "nokv/gateways/redis/server/connection.py",
         "nokv/gateways/redis/server/database.py",
@@ -194,23 +179,25 @@ NETWORK_FILES = frozenset(
         "nokv/gateways/redis/server/space.py",
         "nokv/gateways/redis/server/sweeper.py",
         "nokv/gateways/redis/server/waiting.py",
+        "nokv/local/etcd.py",
+        "nokv/local/etcd_status.py",
+        "nokv/local/promote/destination.py",
         "nokv/rpc/blocking.py",
         "nokv/rpc/callers.py",
         "nokv/rpc/forks.py",
         "nokv/rpc/http2/calls.py",
         "nokv/rpc/http2/channel.py",
+        "nokv/rpc/http2/connection.py",
         "nokv/rpc/http2/dial.py",
         "nokv/rpc/http2/secure.py",
         "nokv/rpc/http2/server.py",
         "nokv/rpc/http2/web.py",
-        "nokv/rpc/http2/connection.py",
         "nokv/rpc/threads.py",
         "nokv/rpc/transport.py",
-        "nokv/server/partition.py",
         "nokv/server/cold_reads.py",
-        "nokv/server/daemon.py",
         "nokv/server/cooldowns.py",
-        "nokv/backup/transfer/cluster.py",
+        "nokv/server/daemon.py",
+        "nokv/server/partition.py",
     }
 )
 
@@ -294,10 +281,12 @@ def _imports() -> list[Import]:
 
 
 def _folder(path: str) -> str:
-    parts = path.removeprefix("shell/").split("/")
+    parts = _module(path).split(".")
     if parts[0] == "nokv_shell":
         return "nokv_shell"
-    return ".".join(parts[1:3]) if parts[1] == "_ext" else parts[1].rsplit(".", 1)[0]
+    if len(parts) == 1:
+        return "__init__"
+    return ".".join(parts[1:3]) if parts[1] in GROUPS else parts[1]
 
 
 def _target(module: str) -> str | None:
@@ -306,7 +295,7 @@ def _target(module: str) -> str | None:
         return "nokv_shell"
     if parts[0] != "nokv":
         return None
-    if parts[1:2] == ["_ext"]:
+    if len(parts) > 2 and parts[1] in GROUPS:
         return ".".join(parts[1:3])
     return parts[1] if len(parts) > 1 and parts[1] in ROW else PUBLIC
 
@@ -316,7 +305,7 @@ def _report(wrong: list[str]) -> None:
 
 
 def test_every_folder_is_in_the_picture() -> None:
-    folders = {_folder(imported.path) for imported in _imports()} - {"__init__", "__main__", "_ext.__init__.py"}
+    folders = {_folder(imported.path) for imported in _imports()} - {"__init__", "__main__", *GROUPS}
     assert folders <= set(ROW), folders - set(ROW)
 
 
@@ -324,7 +313,7 @@ def test_arrows_point_down() -> None:
     wrong = []
     for imported in _imports():
         folder, target = _folder(imported.path), _target(imported.module)
-        if folder in ("__init__", "__main__") or target is None or folder == target or (folder, target) in SIDEWAYS:
+        if folder in ("__init__", "__main__") or target is None or folder == target:
             continue
         if ROW[target] > ROW[folder] or (ROW[target] == ROW[folder] and not imported.typing_only):
             wrong.append(f"{imported}: {target} is not below {folder}")
@@ -332,9 +321,14 @@ def test_arrows_point_down() -> None:
 
 
 def test_the_parts_of_each_package_are_layers() -> None:
-    """No files and folders directly inside a package import each other in a circle, not even under TYPE_CHECKING."""
+    """No files and folders directly inside a package import each other in a circle, not even under TYPE_CHECKING.
+
+    `_ext/cluster` is the compiled part of `cluster`, and has a row between that package's folders.
+    """
     graphs: defaultdict[str, graphlib.TopologicalSorter[str]] = defaultdict(graphlib.TopologicalSorter)
     for imported in _imports():
+        if _folder(imported.path) == "_ext.cluster" and imported.module.startswith("nokv.cluster."):
+            continue
         if imported.module in _modules():
             own, other = _module(imported.path).split("."), imported.module.split(".")
             for depth, (part, used) in enumerate(zip(own, other, strict=False)):
@@ -347,7 +341,7 @@ def test_the_parts_of_each_package_are_layers() -> None:
             graph.prepare()
         except graphlib.CycleError as error:
             wrong.append(f"{package}: {' <- '.join(error.args[1])}")
-    assert {"nokv.raftstore", "nokv.client.txn"} <= graphs.keys()
+    assert {"nokv.cluster.raftstore", "nokv.client.txn"} <= graphs.keys()
     _report(wrong)
 
 
@@ -356,13 +350,13 @@ def test_raftstore_has_the_layers_of_its_picture() -> None:
     picture = (ROOT / "docs/internals/execution.md").read_text().split("## The code", 1)[1].split("```")[1]
     rows = [line.partition("#")[0].split() for line in picture.strip().splitlines()]
     depth = {part.removesuffix(".py").rstrip("/"): number for number, row in enumerate(rows) for part in row}
-    parts = {module.split(".")[2] for module in _modules() if module.startswith("nokv.cluster.raftstore.")}
+    parts = {module.split(".")[3] for module in _modules() if module.startswith("nokv.cluster.raftstore.")}
     assert parts == depth.keys()
     wrong = []
     for imported in _imports():
         own, other = _module(imported.path).split("."), imported.module.split(".")
-        is_inside = own[:2] == other[:2] == ["nokv", "raftstore"] and own[2:3] != other[2:3]
-        if is_inside and depth[other[2]] <= depth[own[2]]:
+        is_inside = own[:3] == other[:3] == ["nokv", "cluster", "raftstore"] and own[3:4] != other[3:4]
+        if is_inside and depth[other[3]] <= depth[own[3]]:
             wrong.append(str(imported))
     _report(wrong)
 
@@ -377,14 +371,10 @@ def test_no_module_imports_itself_through_others() -> None:
     graph.prepare()  # A CycleError names the modules.
 
 
-def test_nothing_but_tests_uses_nokv_testing() -> None:
-    _report(
-        [
-            str(imported)
-            for imported in _imports()
-            if imported.module.startswith("nokv.testing") and _folder(imported.path) != "testing"
-        ]
-    )
+def test_nothing_but_tests_uses_the_fakes() -> None:
+    """The history checkers are no fakes: `nokv check-history` runs them."""
+    users = [imported for imported in _imports() if _folder(imported.path) != "testing"]
+    _report([str(imported) for imported in users if re.match(r"nokv\.testing(?!\.histories)", imported.module)])
 
 
 @functools.cache
@@ -402,7 +392,7 @@ def _is_pure(path: str) -> bool:
 def test_the_protocols_and_the_state_machines_are_pure() -> None:
     """The simulators drive these files. If a docstring lost the word "Pure", the next test would skip the file."""
     for path in ("raft/core.py", "mvcc/reader.py", "metaroot/state.py", "coordinator/lease.py", "coordinator/view.py"):
-        assert (ROOT / "nokv" / path).exists() and _is_pure(f"nokv/{path}"), path
+        assert (ROOT / "nokv/cluster" / path).exists() and _is_pure(f"nokv/cluster/{path}"), path
 
 
 def test_pure_files_touch_nothing_outside() -> None:

@@ -2,8 +2,8 @@
 
 A *chain* belongs to one base and has one writer, which stores its objects in order. The names alone say which times
 the chain covers, so that a listing answers `backup list`. Each object repeats its name under its checksum. All times
-are cluster timestamps (nokv/cluster/timestamps.py), also for a directory. docs/internals/formats/backup_changes.md has the
-format.
+are cluster timestamps (nokv/cluster/timestamps.py), also for a directory. docs/internals/formats/backup_changes.md has
+the format.
 
 A *base* is an ordinary backup. The writer is a *follower*, a process that reads the later changes of the same source.
 """

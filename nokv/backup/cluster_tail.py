@@ -206,8 +206,8 @@ class Translator:
         """Add a delete of the raw range [low, high) to `batch`, for each family that it applies to."""
         if outside_area(low, high):
             batch.delete_range(_plain_bound(low), _plain_bound(high) if high else None)
-            # The catalog and the named families are stored between plain keys (nokv/cluster/keyspace.py). No family's range
-            # includes the catalog, so a range that does is one of plain keys, which skips the families inside it.
+            # The catalog and the named families are stored between plain keys (nokv/cluster/keyspace.py). No family's
+            # range includes the catalog, so a range that does is one of plain keys, which skips the families inside it.
             if intersection(low, high, *_CATALOG_RANGE):
                 return
         for name, family in self._catalog.ids.items():

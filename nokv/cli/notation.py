@@ -1,4 +1,4 @@
-"""Parses the arguments that are keys or values, and decides when they are printed as typed values (`nokv.cluster.keytext`).
+"""Parses the arguments that are keys or values, and decides when they are printed as typed values.
 
 Scripts rely on literals in the output, and on an argument such as `(1, 2)` being text. Typed keys are therefore printed
 only on a terminal, and such an argument is a `Word` with two readings, between which the stored data decides

@@ -1,8 +1,8 @@
 """Prints results: tables for people, and JSON or JSON Lines for programs.
 
-Every JSON document has `schema_version` and `kind`. Bytes are formatted by `nokv.api.literal`: as `{"b64": "...", "text":
-"..."}` in JSON and as literals in tables, so that no control character reaches a terminal. Results go to stdout and
-everything else to stderr. On a terminal, text is coloured (`theme.py`) and fitted to the width (`layout.py`).
+Every JSON document has `schema_version` and `kind`. Bytes are formatted by `nokv.api.literal`: as `{"b64": "...",
+"text": "..."}` in JSON and as literals in tables, so that no control character reaches a terminal. Results go to stdout
+and everything else to stderr. On a terminal, text is coloured (`theme.py`) and fitted to the width (`layout.py`).
 
 A host is a program that runs commands in its own process, such as the shell. It may print results itself (`host.py`).
 """

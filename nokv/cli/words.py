@@ -1,6 +1,6 @@
 """Splits a line into words, for the shell and for the operations of `nokv txn`.
 
-    word := --option | 'any text' | {JSON} | [JSON] | a typed key of `nokv.cluster.keytext` | a literal of `nokv.api.literal`
+    word := --option | 'any text' | {JSON} | [JSON] | a typed key (keytext.py) | a literal (literal.py)
 
 JSON is a single word, including its spaces and quotes, exactly as it was typed. A `|`, `>` or `>>` between spaces
 starts a redirection, which takes the rest of the line.

@@ -7,8 +7,8 @@ these classes.
 In a directory, a scan or a snapshot is fixed at its call. Here its timestamp arrives later, so each write first waits
 for the timestamps that are still missing (`fix_read_points`). Otherwise an earlier scan could see that write.
 
-A raw key is a key as the servers store it, which in a named family begins with the family's id (nokv/cluster/keyspace.py). A
-hold is a timestamp whose versions the cluster keeps (`hold.py`).
+A raw key is a key as the servers store it, which in a named family begins with the family's id
+(nokv/cluster/keyspace.py). A hold is a timestamp whose versions the cluster keeps (`hold.py`).
 """
 
 from __future__ import annotations

@@ -3,10 +3,10 @@
 It deals in raw keys that have been checked already. Transactions, snapshots, typed views and the blocking client are
 built on it, so they behave alike on every kind of server.
 
-A raw key is a key as the servers store it, which in a named family begins with the family's id (nokv/cluster/keyspace.py). A
-`Hold` is a timestamp to read at, whose versions the servers keep. A commit by value has no snapshot: it succeeds if the
-keys that were read still have the same values. A `ReadPoint` is the timestamp of a scan or snapshot, which may still be
-on its way.
+A raw key is a key as the servers store it, which in a named family begins with the family's id
+(nokv/cluster/keyspace.py). A `Hold` is a timestamp to read at, whose versions the servers keep. A commit by value has
+no snapshot: it succeeds if the keys that were read still have the same values. A `ReadPoint` is the timestamp of a scan
+or snapshot, which may still be on its way.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The catalog of a cluster's families. It is one ordinary value, which transactions change (nokv/cluster/keyspace.py)."""
+"""The catalog of a cluster's families. It is one ordinary value, which transactions change."""
 
 from __future__ import annotations
 

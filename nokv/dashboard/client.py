@@ -1,8 +1,8 @@
 """Polls every process of a cluster for its status, four times a second, and stores the responses in `Responses`.
 
 Each process has its own task, connection and thread, so one that hangs does not delay the others. The meta-roots and
-stores are discovered through the coordinators. The requests are those of `nokv.admin.maintenance.facts`, which makes them
-once. All are read-only, and only the event loop touches `Responses`.
+stores are discovered through the coordinators. The requests are those of `nokv.admin.maintenance.facts`, which makes
+them once. All are read-only, and only the event loop touches `Responses`.
 """
 
 from __future__ import annotations

@@ -89,9 +89,7 @@ def test_no_workflow_uploads_the_name_nokv_to_an_index() -> None:
 def test_the_picture_of_the_layers_is_that_of_the_layer_test() -> None:
     text = (ROOT / "docs/internals/architecture.md").read_text().split("\n## Layers\n")[1]
     drawn = [set(line.partition("#")[0].split()) for line in text.split("```\n")[1].splitlines()]
-    packages = {path.stem for path in [*(ROOT / "nokv").iterdir(), *(ROOT / "shell").iterdir()]}
-    packages |= {f"_ext.{path.name}" for path in (ROOT / "nokv" / "_ext").iterdir() if path.is_dir()}
-    assert drawn == [set(row & packages) for row in reversed(ROWS)]
+    assert drawn == [set(row) for row in reversed(ROWS)]
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))

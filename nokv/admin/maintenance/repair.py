@@ -1,7 +1,8 @@
 """`nokv store replace` and `nokv region replicate`, which record an operator's decision and show its progress.
 
 The rooted log records that a store leaves, and the coordinator that holds the lease plans the moves
-(`nokv/cluster/coordinator/replicas.py`). A command first checks that the repair is possible, because the record is permanent.
+(`nokv/cluster/coordinator/replicas.py`). A command first checks that the repair is possible, because the record is
+permanent.
 """
 
 from __future__ import annotations

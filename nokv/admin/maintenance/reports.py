@@ -1,4 +1,4 @@
-"""The records that `nokv.admin.maintenance` returns. They are ordinary dicts, whose keys are the fields of `--json`. Pure.
+"""The records that this package returns. They are ordinary dicts, whose keys are the fields of `--json`. Pure.
 
 Scripts read that output, so a key is never renamed or removed. The classes only let a type checker compare the code
 that builds a record with the code that prints it. A class whose name ends in `Row` is a part of a larger record, and a

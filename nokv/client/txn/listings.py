@@ -104,7 +104,7 @@ class _SharedRequest:
 
 
 class ChangeLister:
-    """Sends the requests of a client's watchers (nokv/cluster/raftstore/watch/watchers.py). Equal ones share a request."""
+    """Sends the requests of a client's watchers to the stores. Equal ones share a request."""
 
     def __init__(self, sender: Sender, *, with_expiries: bool = False) -> None:
         self._sender = sender

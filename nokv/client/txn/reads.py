@@ -1,7 +1,8 @@
 """Reads of several keys or of a range, at one timestamp over all regions.
 
 A scan gets its pairs in *pages*, each of which is one answer of one region. An empty upper bound means the last key.
-The keys of named families lie in one reserved range, the *area* (nokv/cluster/keyspace.py), which other scans jump over.
+The keys of named families lie in one reserved range, the *area* (nokv/cluster/keyspace.py), which other scans jump
+over.
 """
 
 from __future__ import annotations

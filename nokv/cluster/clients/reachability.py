@@ -1,6 +1,7 @@
 """A store's record of the coordinators that it reaches, which it sends with its next heartbeat.
 
-The coordinators use these records to decide which of them should hold the lease (`nokv/cluster/coordinator/fitness.py`).
+The coordinators use these records to decide which of them should hold the lease
+(`nokv/cluster/coordinator/fitness.py`).
 """
 
 from __future__ import annotations

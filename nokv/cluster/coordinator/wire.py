@@ -1,6 +1,7 @@
 """Converts the control plane's protobuf messages to plain values and back.
 
-Events and tokens are converted in `nokv.cluster.metaroot.wire`, and regions, peers and stores in `nokv.rpc.region_wire`.
+Events and tokens are converted in `nokv.cluster.metaroot.wire`, and regions, peers and stores in
+`nokv.rpc.region_wire`.
 """
 
 from __future__ import annotations

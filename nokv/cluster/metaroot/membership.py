@@ -9,7 +9,8 @@
 A member's *incarnation* is a number that rises at least with each start, by which the others recognise an old copy of
 its directory. A vote *floor* makes a member refuse candidates whose logs are behind a given position.
 
-The rules for an empty, outdated or copied directory are in `nokv/cluster/multiraft/membership`, which the etcd server uses too.
+The rules for an empty, outdated or copied directory are in `nokv/cluster/multiraft/membership`, which the etcd server
+uses too.
 """
 
 from __future__ import annotations
@@ -62,7 +63,8 @@ ORPHANED_S = 5.0
 STRANDED_S = 1.0
 """A follower asks for the leadership when it has redirected the appends of one coordinator for this long.
 
-It is shorter than an offer of the lease (nokv/cluster/coordinator/fitness.py), so that this coordinator can still take it."""
+It is shorter than an offer of the lease (nokv/cluster/coordinator/fitness.py), so that this coordinator can still take
+it."""
 STRANDED_APPENDS = 3
 """Minimum number of redirected appends in that time."""
 _NO_ID_HINT = "it gets one once every meta-root and a coordinator have started with this release"

@@ -4,9 +4,9 @@ A start checks the directory's mode, opens the directory and the Raft log, loads
 sets the mode to cluster, and reports that it is ready. A stop ends the tasks and the host, answers the waiting
 requests, closes the transport and the server, and then flushes and closes the directory.
 
-The traffic with the coordinators is in `nokv.cluster.raftstore.control`. The data path does not depend on it, so the store
-keeps serving when the coordinator is down. Everything runs on the asyncio loop's thread, except the work that is given
-to the threads of tasks.py.
+The traffic with the coordinators is in `nokv.cluster.raftstore.control`. The data path does not depend on it, so the
+store keeps serving when the coordinator is down. Everything runs on the asyncio loop's thread, except the work that is
+given to the threads of tasks.py.
 """
 
 from __future__ import annotations

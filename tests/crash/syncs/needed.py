@@ -41,9 +41,9 @@ BY_SCENARIO = {
         "engine/shared/db.py:SharedDB._sync_alone:1",
     ],
     "migrate": [
-        "promotion/checkpoint.py:remove_checkpoint:1",
-        "promotion/rollback.py:_undo:1",
-        "promotion/seed.py:export_seed:1",
+        "admin/promotion/checkpoint.py:remove_checkpoint:1",
+        "admin/promotion/rollback.py:_undo:1",
+        "admin/promotion/seed.py:export_seed:1",
     ],
     "repair": [
         "engine/tools/repair.py:_Repair._keep_damaged_current:1",
@@ -100,14 +100,14 @@ BY_TEST = {
     ),
     "engine/wal/log.py:Wal._sync_nested:1": f"{RARE}::test_a_sync_inside_a_sync_is_durable",
     "engine/wal/log.py:Wal._sync_nested:2": f"{RARE}::test_a_sync_inside_a_sync_is_durable",
-    "etcd/member/directory.py:Directory.leave_cluster:1": (
+    "gateways/etcd/member/directory.py:Directory.leave_cluster:1": (
         f"{RARE}::test_a_member_that_leaves_its_cluster_forgets_its_identity_first"
     ),
-    "metaroot/checkpoints.py:CheckpointFiles.set_aside:1": (
+    "cluster/metaroot/checkpoints.py:CheckpointFiles.set_aside:1": (
         f"{RARE}::test_the_checkpoints_of_a_discarded_log_stay_aside"
     ),
-    "promotion/seed.py:export_seed:2": f"{RARE}::test_a_step_is_durable_before_the_next",
-    "raftstore/topology/snapshots.py:Staging._open_tables:1": (
+    "admin/promotion/seed.py:export_seed:2": f"{RARE}::test_a_step_is_durable_before_the_next",
+    "cluster/raftstore/topology/snapshots.py:Staging._open_tables:1": (
         f"{RARE}::test_a_received_table_is_synced_before_its_ingest"
     ),
 }
@@ -124,11 +124,11 @@ NOT_NEEDED = {
     "engine/tools/repair.py:_Repair._replace_log:2": MOVED,
     "engine/tools/repair.py:_Repair.run:3": MOVED,
     "env/files.py:OsFiles.open_log:1": "The log syncs a recycled file again with its header, before it uses it.",
-    "etcd/member/snapshots.py:_Staging._sync:1": EARLY,
+    "gateways/etcd/member/snapshots.py:_Staging._sync:1": EARLY,
     "local/checkup.py:_sync_times_ms:1": PROBE,
     "local/checkup.py:_sync_times_ms:2": PROBE,
-    "raftstore/topology/snapshots.py:Staging._open_tables:2": TEMPORARY,
-    "raftstore/data/snapshot.py:export_region:1": TEMPORARY,
-    "raftstore/data/snapshot.py:write_file:1": TEMPORARY,
+    "cluster/raftstore/topology/snapshots.py:Staging._open_tables:2": TEMPORARY,
+    "cluster/raftstore/data/snapshot.py:export_region:1": TEMPORARY,
+    "cluster/raftstore/data/snapshot.py:write_file:1": TEMPORARY,
     "server/stalls.py:_write_to_disk:1": PROBE,
 }

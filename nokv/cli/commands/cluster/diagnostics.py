@@ -2,9 +2,9 @@
 
 `nokv release` ends a hold that `blockers` has found.
 
-Each server keeps these records in memory. `nokv.admin.maintenance.diagnostics` asks all of them and merges the answers into
-a report, which is printed as JSON or by the `_..._text` function below its command. A server that does not answer is
-named in a warning, because these commands are needed most when a part of the cluster is down. A directory has no
+Each server keeps these records in memory. `nokv.admin.maintenance.diagnostics` asks all of them and merges the answers
+into a report, which is printed as JSON or by the `_..._text` function below its command. A server that does not answer
+is named in a warning, because these commands are needed most when a part of the cluster is down. A directory has no
 servers, so it gets an empty report that says why.
 """
 

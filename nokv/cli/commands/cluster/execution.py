@@ -143,7 +143,7 @@ def _text(payload: Execution) -> str:
 
 
 def _change_text(change: TopologyRow, regions: list[RegionRow]) -> str:
-    """Describe a transition in words. Its id, made in `nokv.cluster.metaroot.events`, holds peer ids and keys in hex."""
+    """Describe a transition in words. Its id, made by the meta-root, holds peer ids and keys in hex."""
     stores = {str(peer["peer_id"]): f"store-{peer['store_id']}" for region in regions for peer in region["peers"]}
     match change["transition_id"].split("/"):
         case ["split", _, _, key] if re.fullmatch(r"(?:[0-9a-f]{2})+", key):  # whole bytes in hex

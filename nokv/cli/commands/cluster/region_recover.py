@@ -1,8 +1,8 @@
 """`nokv region recover`: continue from the directory of one store, after a region has lost its majority.
 
 This is the counterpart of TiKV's unsafe recovery. It gives up writes for good, so the command prints what each region
-keeps and loses, and acts only on the plan that the operator has confirmed. `nokv.admin.maintenance.recovery` makes the plan
-and carries it out.
+keeps and loses, and acts only on the plan that the operator has confirmed. `nokv.admin.maintenance.recovery` makes the
+plan and carries it out.
 
 If no copy of some keys is left, their range can only be recreated empty. The command then prints the commands that fill
 exactly this range from a backup. The bounds of a region are raw keys, in which each family is a range under a prefix

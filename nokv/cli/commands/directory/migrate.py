@@ -4,7 +4,8 @@ The commands here are the single steps of a promotion. `plan` looks for blockers
 store with one region. `expand`, `transfer-leader` and `remove-peer` then change that region's replicas on running
 stores. Each step can be interrupted and repeated, so it passes its own command line down for the hints of errors.
 
-`nokv.admin.promotion` does the work. `migrate_run.py` runs all steps as one command, and `migrate_back.py` has the way back.
+`nokv.admin.promotion` does the work. `migrate_run.py` runs all steps as one command, and `migrate_back.py` has the way
+back.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """`nokv redis import` and `nokv redis export`: copy data from Redis and back.
 
-Both directions use Redis's RDB format (`nokv.gateways.redis.rdb`). An import reads its source twice. The first pass checks all
-of it, so that a damaged or unsupported file changes nothing. The second stores the keys in many small transactions,
-because the data may be larger than memory. A running Redis is copied as its replicas copy it.
+Both directions use Redis's RDB format (`nokv.gateways.redis.rdb`). An import reads its source twice. The first pass
+checks all of it, so that a damaged or unsupported file changes nothing. The second stores the keys in many small
+transactions, because the data may be larger than memory. A running Redis is copied as its replicas copy it.
 
 An export reads one snapshot. It writes the keys as a file, or sends them to a running Redis with RESTORE.
 """

@@ -1,8 +1,9 @@
 """Checks each client request, gives it the type of its kind (request.py), and queues it at the replica of its region.
 
 A request arrives as a `RegionCommands` *message*, which holds reads, plain puts and deletes, or a *step*. A step is a
-command of a transaction, such as a prewrite, a commit or a rollback (nokv/cluster/mvcc/requests.py). A `StepGroup` packs the
-steps of several transactions into one request. A *spanning* request has keys in several regions of this store.
+command of a transaction, such as a prewrite, a commit or a rollback (nokv/cluster/mvcc/requests.py). A `StepGroup`
+packs the steps of several transactions into one request. A *spanning* request has keys in several regions of this
+store.
 
 The checks run in this order: store id, region, epoch, leader, encoding and keys, and finally the timestamp. A request
 that has passed them may have to wait before it reaches its replica:

@@ -1,11 +1,11 @@
 """Rebuilds a region from a surviving replica, when a majority of its voters is permanently lost.
 
 Raft cannot make this decision, because it is unknown what the lost voters had acknowledged. An operator makes it, and
-the rooted log records it (`nokv/admin/maintenance/recovery.py`). This module then makes the directory match that record. The
-old replicas apply their whole logs, committed or not, so that as little as possible is lost. Each recovered region
-starts a new log on the resulting data. Its range may differ from theirs, because this store may have missed splits and
-merges. Where the store has no replica any more, an *outdated range* may still supply the data. That is the data which a
-former replica has left in the directory (data/outdated.py).
+the rooted log records it (`nokv/admin/maintenance/recovery.py`). This module then makes the directory match that
+record. The old replicas apply their whole logs, committed or not, so that as little as possible is lost. Each recovered
+region starts a new log on the resulting data. Its range may differ from theirs, because this store may have missed
+splits and merges. Where the store has no replica any more, an *outdated range* may still supply the data. That is the
+data which a former replica has left in the directory (data/outdated.py).
 
 The functions are synchronous, and work on the directory of a stopped store.
 """

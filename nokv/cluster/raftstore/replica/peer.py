@@ -1,11 +1,11 @@
 """One replica of one region on this store. It connects Raft, the region's local state and the clients' requests.
 
-Raft (nokv/cluster/raft) only agrees on a sequence of entries. A replica gives them a meaning: it turns requests into entries,
-turns committed entries into data, and answers the requests. `StorePeer` delegates the requests to a `RequestQueue`
-(request_queue.py) and the data to an `Applier` (applier.py). It keeps what concerns both: the replica's role, and the
-changes of the region itself, which are membership changes, splits and merges. TiKV's raftstore has the same division
-into a peer and an apply state machine, but runs them on different threads. Here everything runs on the store's thread,
-so nothing is applied between a check and the action that depends on it.
+Raft (nokv/cluster/raft) only agrees on a sequence of entries. A replica gives them a meaning: it turns requests into
+entries, turns committed entries into data, and answers the requests. `StorePeer` delegates the requests to a
+`RequestQueue` (request_queue.py) and the data to an `Applier` (applier.py). It keeps what concerns both: the replica's
+role, and the changes of the region itself, which are membership changes, splits and merges. TiKV's raftstore has the
+same division into a peer and an apply state machine, but runs them on different threads. Here everything runs on the
+store's thread, so nothing is applied between a check and the action that depends on it.
 
 The replica keeps these invariants:
 

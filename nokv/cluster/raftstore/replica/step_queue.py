@@ -3,9 +3,9 @@
 A *step* is a command of a transaction, such as a prewrite or a commit, and a *plain* write is a put or delete outside
 any transaction. A *flush* is the point at which a region hands its queued requests to Raft.
 
-The leader carries a step out against what it has applied (nokv/cluster/mvcc/steps.py), and the log carries the resulting
-records. Therefore nothing else on the same keys may be in flight, and requests for one key go in the order of their
-arrival. A write that has read nothing cannot conflict, so it queues behind a lock instead of being refused.
+The leader carries a step out against what it has applied (nokv/cluster/mvcc/steps.py), and the log carries the
+resulting records. Therefore nothing else on the same keys may be in flight, and requests for one key go in the order of
+their arrival. A write that has read nothing cannot conflict, so it queues behind a lock instead of being refused.
 
 TiKV's scheduler takes a latch for each key to the same end. Here no latch is kept: each flush collects the keys in
 flight, and goes through the waiting requests in their order. Only the writes behind a lock are *parked* out of its

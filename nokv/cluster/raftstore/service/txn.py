@@ -1,7 +1,7 @@
 """The service `TxnKv`: reads and transaction steps as unary calls with plain protobuf fields (txn.proto).
 
-A *step* is a command of a transaction, such as a prewrite or a commit (nokv/cluster/mvcc/requests.py). Its *guard* is a check
-that the leader runs immediately before it, and that may refuse it.
+A *step* is a command of a transaction, such as a prewrite or a commit (nokv/cluster/mvcc/requests.py). Its *guard* is a
+check that the leader runs immediately before it, and that may refuse it.
 
 Each call becomes the packed commands that `Batch` carries, and takes the same path from the admission on. What this
 service adds is distrust of its callers. It checks their timestamps with a coordinator and their keys with the catalog

@@ -1,9 +1,9 @@
 """Answers `Admin/Usage`: estimates the keys and bytes that a reader finds in a store's regions, by prefix.
 
 The engine's entries are sampled, and an entry counts only if it holds the present value of its key. A *raw* key is a
-key as regions see it (nokv/cluster/keyspace.py). The raw keys of all named families form one range, the *area*, and begin with
-their family's prefix. Those of the plain family are on both sides of it. *Promoted* values are those that the directory
-had before it became a part of a cluster.
+key as regions see it (nokv/cluster/keyspace.py). The raw keys of all named families form one range, the *area*, and
+begin with their family's prefix. Those of the plain family are on both sides of it. *Promoted* values are those that
+the directory had before it became a part of a cluster.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Brings a member into the cluster and, on the leader, keeps Raft's membership in line with the roster.
 
-The rules are in `nokv.cluster.multiraft.membership`. Before it votes, a member compares its directory with the reports of the
-others. If the directory is empty, outdated or a copy, the member gets a new peer id, is rebuilt as a learner, and votes
-again when it has caught up. Its old rows remain until the leader's snapshot replaces them.
+The rules are in `nokv.cluster.multiraft.membership`. Before it votes, a member compares its directory with the reports
+of the others. If the directory is empty, outdated or a copy, the member gets a new peer id, is rebuilt as a learner,
+and votes again when it has caught up. Its old rows remain until the leader's snapshot replaces them.
 
 A member has two ids. Its *member id* is what the operator and the clients see, and never changes. Its *peer id* names
 one Raft log, so a member that has lost its log gets a new one and cannot vote twice in a term.

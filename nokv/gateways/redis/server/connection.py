@@ -62,7 +62,7 @@ ERROR_CODES: tuple[tuple[type[Exception], str], ...] = (
 
 
 class Connection(Session, asyncio.Protocol):
-    """The connection of one client. `nokv.gateways.redis.core.client.Client` and `Session` describe the public attributes."""
+    """The connection of one client. `Client` and `Session` in core/client.py describe the public attributes."""
 
     def __init__(self, server: Gateway) -> None:
         self.server = server

@@ -10,7 +10,7 @@ import time
 from typing import Any
 
 import nokv
-from nokv.env import platform
+from nokv.env import platform as system
 from nokv.gateways.redis.core.settings import REDIS_VERSION
 from nokv.gateways.redis.core.subscriptions import CHANNEL, PATTERN, SHARD
 from nokv.gateways.redis.server.gateway import Gateway
@@ -23,8 +23,8 @@ def sections(server: Gateway, quota: Quota) -> dict[str, dict[str, Any]]:
     state, settings, totals = server.state, server.settings, server.totals
     clients, commands = list(server.clients.values()), server.command_stats()
     usage, uptime_s = resource.getrusage(resource.RUSAGE_SELF), int(time.monotonic() - server.began_s)
-    peak_bytes = usage.ru_maxrss * platform.MAXRSS_UNIT_BYTES
-    resident_bytes = platform.resident_bytes() or peak_bytes
+    peak_bytes = usage.ru_maxrss * system.MAXRSS_UNIT_BYTES
+    resident_bytes = system.resident_bytes() or peak_bytes
 
     # `used_memory` is what `maxmemory` limits: a directory's disk space, or the size of a cluster's keys. A cluster
     # without a limit records no size, so it reports the memory of this process.

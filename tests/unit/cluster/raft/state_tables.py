@@ -1,4 +1,4 @@
-"""Writes Raft's legal state transitions into a page as tables: `python -m tests.unit.cluster.raft.state_tables FILE`."""
+"""Writes Raft's state transitions into a page: `python -m tests.unit.cluster.raft.state_tables FILE`."""
 
 from __future__ import annotations
 

@@ -1,7 +1,9 @@
 """Runs the script files of the data-driven Raft tests, in the format of etcd-io/raft's testdata.
 
-    python -m tests.unit.cluster.raft.datadriven --kind interaction|confchange|quorum FILE            print actual outputs
-    python -m tests.unit.cluster.raft.datadriven --kind interaction|confchange|quorum --check FILE    compare them instead
+    python -m tests.unit.cluster.raft.datadriven --kind KIND FILE            print actual outputs
+    python -m tests.unit.cluster.raft.datadriven --kind KIND --check FILE    compare them instead
+
+KIND is interaction, confchange or quorum.
 
 A case consists of a command line, input lines, `----` and the expected output, which ends at a blank line. Output that
 contains blank lines is enclosed in doubled markers. `interaction` scripts drive RawNodes and control the delivery of
