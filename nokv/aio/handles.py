@@ -224,10 +224,8 @@ class Writes:
 
         `ttl` (a `timedelta`) or `ttl_ms` makes the key expire. With `expect`, raise Conflict unless the key has that
         version (0 for a missing key), and return the new version."""
-        if ttl is not None:
-            ttl_ms = milliseconds(ttl, ttl_ms)
         return await self._host.call(
-            self._target.put, copied(key), copied(value), ttl_ms=ttl_ms, expect=expect, sync=sync
+            self._target.put, copied(key), copied(value), ttl=ttl, ttl_ms=ttl_ms, expect=expect, sync=sync
         )
 
     async def put_many(
@@ -244,10 +242,8 @@ class Writes:
 
         `atomic=False, bulk=True` loads any number of pairs while they are being read, and bypasses the log where that
         is possible. They are durable when the call returns, and a crash keeps only the first ones."""
-        if ttl is not None:
-            ttl_ms = milliseconds(ttl, ttl_ms)
         await self._host.call(
-            self._target.put_many, copied_pairs(pairs), ttl_ms=ttl_ms, atomic=atomic, bulk=bulk, sync=sync
+            self._target.put_many, copied_pairs(pairs), ttl=ttl, ttl_ms=ttl_ms, atomic=atomic, bulk=bulk, sync=sync
         )
 
     async def delete(self, key: Buffer, *, expect: int | None = None, sync: bool | None = None) -> None:
@@ -301,10 +297,8 @@ class Writes:
         sync: bool | None = None,
     ) -> bytes:
         """Return the value of `key`. If it is missing, store `default` with this time to live and return that."""
-        if ttl is not None:
-            ttl_ms = milliseconds(ttl, ttl_ms)
         found: bytes = await self._host.call(
-            self._target.setdefault, copied(key), copied(default), ttl_ms=ttl_ms, sync=sync
+            self._target.setdefault, copied(key), copied(default), ttl=ttl, ttl_ms=ttl_ms, sync=sync
         )
         return found
 
@@ -314,15 +308,11 @@ class Writes:
         """Atomically add `by` to the decimal number at `key`, and return the sum. A missing key counts as 0.
 
         `ttl` or `ttl_ms` applies only to a new counter. One that exists keeps its expiry."""
-        if ttl is not None:
-            ttl_ms = milliseconds(ttl, ttl_ms)
-        return await self._host.call(self._target.increment, copied(key), by, ttl_ms=ttl_ms, sync=sync)
+        return await self._host.call(self._target.increment, copied(key), by, ttl=ttl, ttl_ms=ttl_ms, sync=sync)
 
     async def touch(self, key: Buffer, *, ttl: Ttl = None, ttl_ms: int | None = None, sync: bool | None = None) -> bool:
         """Give `key` a new time to live, or none if neither is given. Return False if it is missing."""
-        if ttl is not None:
-            ttl_ms = milliseconds(ttl, ttl_ms)
-        found: bool = await self._host.call(self._target.touch, copied(key), ttl_ms=ttl_ms, sync=sync)
+        found: bool = await self._host.call(self._target.touch, copied(key), ttl=ttl, ttl_ms=ttl_ms, sync=sync)
         return found
 
     async def delete_many(self, keys: Iterable[Buffer], *, sync: bool | None = None) -> None:

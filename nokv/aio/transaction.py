@@ -13,7 +13,6 @@ from nokv.aio.threads import Host
 from nokv.api.arguments import copied
 from nokv.api.derived import DONE, Done
 from nokv.api.scans import WrappedScan
-from nokv.api.ttl import milliseconds
 from nokv.api.typed_method import async_transaction_typed
 from nokv.api.types import BytesLike, FamilyLike, Ttl
 from nokv.engine.transaction import Transaction
@@ -209,10 +208,14 @@ class AsyncTransaction:
         family: FamilyLike = None,
     ) -> bytes:
         """Return the value of `key`. If it is missing, store `default` with this time to live and return that."""
-        if ttl is not None:
-            ttl_ms = milliseconds(ttl, ttl_ms)
         found: bytes = await self._host.call(
-            self._locked, self._inner.setdefault, copied(key), copied(default), ttl_ms=ttl_ms, family=_plain(family)
+            self._locked,
+            self._inner.setdefault,
+            copied(key),
+            copied(default),
+            ttl=ttl,
+            ttl_ms=ttl_ms,
+            family=_plain(family),
         )
         return found
 
@@ -222,20 +225,16 @@ class AsyncTransaction:
         """Add `by` to the number at `key`, and return the sum. A missing key counts as 0.
 
         `ttl` or `ttl_ms` applies only to a new counter. One that exists keeps its expiry."""
-        if ttl is not None:
-            ttl_ms = milliseconds(ttl, ttl_ms)
         return await self._host.call(
-            self._locked, self._inner.increment, copied(key), by, ttl_ms=ttl_ms, family=_plain(family)
+            self._locked, self._inner.increment, copied(key), by, ttl=ttl, ttl_ms=ttl_ms, family=_plain(family)
         )
 
     async def touch(
         self, key: Buffer, *, ttl: Ttl = None, ttl_ms: int | None = None, family: FamilyLike = None
     ) -> bool:
         """Give `key` a new time to live, or none if neither is given. Return False if it is missing."""
-        if ttl is not None:
-            ttl_ms = milliseconds(ttl, ttl_ms)
         found: bool = await self._host.call(
-            self._locked, self._inner.touch, copied(key), ttl_ms=ttl_ms, family=_plain(family)
+            self._locked, self._inner.touch, copied(key), ttl=ttl, ttl_ms=ttl_ms, family=_plain(family)
         )
         return found
 

@@ -83,6 +83,8 @@ def python_scalar(item: Any) -> Any:
         return shorter if shorter == item else item
     if item.dtype.kind not in "mM":  # neither a timedelta64 nor a datetime64
         return item.item()
+    if numpy.datetime_data(item.dtype)[0] == "generic" and not numpy.isnat(item):  # a number without a unit
+        return item
 
     # Try the time in its own unit, and then in microseconds, which is the resolution of Python's types.
     for time in (item, item.astype(f"{item.dtype.kind}8[us]")):  # `item()` of nanoseconds is an int

@@ -41,8 +41,8 @@ Pairs = Iterable[tuple[Buffer, BytesLike]] | dict[bytes, bytes]
 # `get(key, UNREAD)` is a test of presence. A directory then returns True instead of a copy of the value.
 UNREAD = object()
 
-# A time to live, or None for a value that does not expire. An int means milliseconds, and is deprecated (ttl.py).
-Ttl = int | timedelta | None
+# A time to live, or None for a value that does not expire.
+Ttl = timedelta | None
 
 # A time limit in seconds. None selects the default of the handle, or no limit if it has none.
 Timeout = float | timedelta | None

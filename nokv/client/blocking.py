@@ -339,9 +339,9 @@ class BlockingWrites(BlockingReads, StoredMapping):
 
         `ttl` (a `timedelta`) or `ttl_ms` makes the key expire. With `expect`, raise Conflict unless the key has that
         version (0 for a missing key), and return the new version."""
-        if ttl is not None:
-            ttl_ms = milliseconds(ttl, ttl_ms)
-        return self._here(self._inner.put(key, value, ttl_ms=ttl_ms, expect=expect, sync=sync, timeout_s=timeout_s))  # type: ignore[arg-type, misc]
+        return self._here(
+            self._inner.put(key, value, ttl=ttl, ttl_ms=ttl_ms, expect=expect, sync=sync, timeout_s=timeout_s)
+        )  # type: ignore[arg-type, misc]
 
     delete = blocking(AsyncWrites.delete, here=True)
     delete_range = blocking(AsyncWrites.delete_range)
@@ -357,47 +357,9 @@ class BlockingWrites(BlockingReads, StoredMapping):
         return self._live().run(self._inner.pop(key, default, sync=sync, timeout_s=timeout_s))
 
     popitem = blocking(AsyncWrites.popitem)
-
-    def setdefault(
-        self,
-        key: Buffer,
-        default: Buffer | None = None,
-        *,
-        ttl: Ttl = None,
-        ttl_ms: int | None = None,
-        sync: object = None,
-        timeout_s: Timeout = None,
-    ) -> bytes:
-        """Return the value of `key`. If it is missing, atomically store `default` with `ttl` and return that."""
-        if ttl is not None:
-            ttl_ms = milliseconds(ttl, ttl_ms)
-        return self._live().run(self._inner.setdefault(key, default, ttl_ms=ttl_ms, sync=sync, timeout_s=timeout_s))
-
-    def increment(
-        self,
-        key: Buffer,
-        by: float = 1,
-        *,
-        ttl: Ttl = None,
-        ttl_ms: int | None = None,
-        sync: object = None,
-        timeout_s: Timeout = None,
-    ) -> Any:
-        """Atomically add `by` to the decimal number at `key`, and return the sum. A missing key counts as 0.
-
-        `ttl` or `ttl_ms` applies only to a new counter. One that exists keeps its expiry. A client commits its
-        concurrent increments of one key together, and `timeout_s` bounds each request, as in `run`."""
-        if ttl is not None:
-            ttl_ms = milliseconds(ttl, ttl_ms)
-        return self._live().run(self._inner.increment(key, by, ttl_ms=ttl_ms, sync=sync, timeout_s=timeout_s))
-
-    def touch(
-        self, key: Buffer, *, ttl: Ttl = None, ttl_ms: int | None = None, sync: object = None, timeout_s: Timeout = None
-    ) -> bool:
-        """Give `key` a new time to live, or none if neither is given. Return False if it is missing."""
-        if ttl is not None:
-            ttl_ms = milliseconds(ttl, ttl_ms)
-        return self._live().run(self._inner.touch(key, ttl_ms=ttl_ms, sync=sync, timeout_s=timeout_s))
+    setdefault = blocking(AsyncWrites.setdefault)
+    increment = blocking(AsyncWrites.increment)
+    touch = blocking(AsyncWrites.touch)
 
     def delete_many(self, keys: Iterable[Buffer], *, sync: object = None, timeout_s: Timeout = None) -> None:
         """Delete these keys atomically. They need not exist."""

@@ -164,12 +164,6 @@ def _arguments(definition: Definition, convert: Callable[[str, str], str] = _lis
     return ", ".join(passed + ["**options"] * bool(definition.args.kwarg))
 
 
-def _with_ttl_converted(body: list[str]) -> list[str]:
-    """Convert a `ttl` before another thread gets it, so that the warning for a bare number can name the caller."""
-    converted = [line.replace("ttl=ttl, ", "") for line in body]
-    return body if converted == body else ["if ttl is not None:", "    ttl_ms = milliseconds(ttl, ttl_ms)", *converted]
-
-
 def _call(function: str, *arguments: str) -> str:
     return f"{function}({', '.join(filter(None, arguments))})"
 
@@ -310,7 +304,7 @@ def threaded(declared: Method) -> list[str]:
         body.append("return AsyncScan(self._host, found.fetch, found.close)")
     else:
         call = _call("await self._host.call", function, _arguments(method.whole, _copied))
-        body = _with_ttl_converted(_returning(call, method))
+        body = _returning(call, method)
     return _define(method, body, awaited=not declared.is_scan, retype=_asyncio_types)
 
 
@@ -328,7 +322,7 @@ def threaded_transaction(declared: Method) -> list[str]:
         arguments.args.append(arguments.kwonlyargs.pop(at))
         arguments.defaults.append(arguments.kw_defaults.pop(at) or ast.Constant(None))
     else:
-        body = _with_ttl_converted(_returning(_call("await self._host.call", "self._locked", function, passed), method))
+        body = _returning(_call("await self._host.call", "self._locked", function, passed), method)
     return _define(method, body, awaited=any("await" in line for line in body), retype=_asyncio_types)
 
 
@@ -341,13 +335,13 @@ def blocking(path: str, declared: Method) -> list[str]:
     method, here = _implemented(path, declared.name), declared.name in BEGUN_HERE
     if isinstance(method.whole, ast.FunctionDef):
         wrapper = "_scanning" if declared.is_scan else "_collecting"
-    elif method.overloads or method.takes_iterable or "ttl=" in _arguments(method.whole):
-        # `blocking` would lose overloads, and pass an iterable or a `ttl` on to the event loop's thread.
+    elif method.overloads or method.takes_iterable:
+        # `blocking` would lose overloads, and pass an iterable on to the event loop's thread.
         function, passed = f"self._inner.{method.name}", _arguments(method.whole)
         call = _call("self._here" if here else "self._live().run", _call(function, passed))
         if "expect=" in passed:  # no single overload takes both an int and None
             call += "  # type: ignore[arg-type, misc]"
-        body = _with_ttl_converted(["return " * (method.returns != "None") + call])
+        body = ["return " * (method.returns != "None") + call]
         return ["", *_define(method, body, awaited=False)]
     else:
         wrapper = "blocking"

@@ -199,7 +199,7 @@ def test_a_cluster_starts_and_keeps_its_data(release: Path, name: str, want: dic
             db.put(b"zz", b"1")
             assert db.get(b"zz") == b"1"
             db.family("new", create=True).put(b"k", b"v")
-            db.put(b"zz", b"2", ttl=60)
+            db.put(b"zz", b"2", ttl_ms=60)
         status = json.loads(ok("upgrade", "status", "--json", "--coordinator", coordinators[0]))
         assert {one["role"] for one in status["processes"]} == {"coordinator", "meta-root", "store"}
         for one in status["processes"]:

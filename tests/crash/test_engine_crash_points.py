@@ -86,7 +86,7 @@ def carry_out(db: nokv.DB, number: int) -> None:
     if kind == "put":
         ((key, value),) = changes
         assert value is not None
-        db.put(key, value, ttl=1 << 40 if number % 4 == 0 else None, sync=sync)
+        db.put(key, value, ttl_ms=1 << 40 if number % 4 == 0 else None, sync=sync)
     elif kind == "delete":
         db.delete(changes[0][0], sync=sync)
     elif kind == "delete_range":

@@ -41,11 +41,11 @@ MISUSE = [
     ("get_many", ([b"a", None],), {}, nokv.BytesRequired),
     ("put", (b"a", None), {}, nokv.BytesRequired),
     ("put", (b"a", None), {"expect": 0}, nokv.BytesRequired),
-    ("put", (b"a", b""), {"ttl": 0}, nokv.UsageError),
+    ("put", (b"a", b""), {"ttl_ms": 0}, nokv.UsageError),
     ("put", (b"a", b""), {"ttl": 1.5}, nokv.UsageError),
     ("put", (b"a", b""), {"expect": -1}, nokv.UsageError),
     ("put_many", ([(b"a", b""), (b"b",)],), {}, nokv.UsageError),
-    ("put_many", ([],), {"ttl": 0}, nokv.UsageError),
+    ("put_many", ([],), {"ttl_ms": 0}, nokv.UsageError),
     ("delete", (1,), {}, nokv.BytesRequired),
     ("setdefault", (b"never written",), {}, nokv.BytesRequired),
     ("ttl", (b"never written",), {}, nokv.NotFound),
@@ -74,7 +74,7 @@ class Generator:
 
     def write(self):
         ttl = self.rng.choice([None, HOUR_MS])
-        put = "put", (self.key(), self.value()), {"ttl": ttl}
+        put = "put", (self.key(), self.value()), {"ttl_ms": ttl}
         pairs = [(self.key(), self.value()) for _ in range(self.rng.randrange(7))]
         erase = "delete_range", (), self.range(exclusive=True)
         return self.rng.choice([put, put, ("put_many", (pairs,), {}), ("delete", (self.key(),), {}), erase])
@@ -94,8 +94,8 @@ class Generator:
             ("pop", (self.key(), None), {}),
             ("popitem", (), {}),
             ("ttl", (self.key(),), {}),
-            ("setdefault", (self.key(), self.value()), {"ttl": HOUR_MS}),
-            ("put_many", ({self.key(): self.value() for _ in range(6)},), {"ttl": HOUR_MS}),
+            ("setdefault", (self.key(), self.value()), {"ttl_ms": HOUR_MS}),
+            ("put_many", ({self.key(): self.value() for _ in range(6)},), {"ttl_ms": HOUR_MS}),
         ]
         return self.rng.choice([self.write(), self.read(), self.rng.choice(derived)])
 
@@ -270,16 +270,16 @@ class ModelFamily:
     def iterator(self, **bounds):
         return contextlib.nullcontext(ModelIterator({key: self.rows[key] for key in self.within(**bounds)}))
 
-    def put(self, key, value, ttl=None, expect=None):
+    def put(self, key, value, ttl_ms=None, expect=None):
         if expect not in (None, self.get_versioned(key)[1]):
             raise nokv.Conflict("")
         self.writes += 1
-        self.rows[key] = value, ttl, self.writes
+        self.rows[key] = value, ttl_ms, self.writes
         return None if expect is None else self.writes
 
-    def put_many(self, pairs, ttl=None):
+    def put_many(self, pairs, ttl_ms=None):
         for key, value in dict(pairs).items():
-            self.put(key, value, ttl)
+            self.put(key, value, ttl_ms)
 
     def delete(self, key):
         self.rows.pop(key, None)
@@ -300,9 +300,9 @@ class ModelFamily:
         key = min(self.rows, default=None)
         return key, self.pop(key)
 
-    def setdefault(self, key, default, ttl=None):
+    def setdefault(self, key, default, ttl_ms=None):
         if key not in self.rows:
-            self.put(key, default, ttl)
+            self.put(key, default, ttl_ms)
         return self.get(key)
 
 

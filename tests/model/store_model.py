@@ -59,7 +59,7 @@ def carry_out(target: Any, change: tuple[Any, ...], *family: Any) -> None:
     verb, _, *rest = change
     if verb == "put":
         key, value, ttl = rest
-        target.put(key, value, *family, ttl=ttl)
+        target.put(key, value, *family, ttl_ms=ttl)
     elif verb == "delete":
         target.delete(rest[0], *family)
     else:
@@ -86,7 +86,7 @@ def select(
 def carry_out_in(txn: nokv.Transaction, change: tuple[Any, ...]) -> None:
     verb, family, *rest = change
     if verb == "put":
-        txn.put(rest[0], rest[1], ttl=rest[2], family=family or None)
+        txn.put(rest[0], rest[1], ttl_ms=rest[2], family=family or None)
     elif verb == "delete":
         txn.delete(rest[0], family=family or None)
     else:

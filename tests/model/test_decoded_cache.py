@@ -163,7 +163,7 @@ def test_threads_and_forked_children_read_while_frames_and_files_are_replaced(tm
         readers = [pool.submit(keep_reading, seed) for seed in range(3)]
         for seed in range(count(2, 20, 500)):
             for key in keys[seed % 9 :: len(keys) // 20]:
-                db.put(key, model[key], ttl=1 << 40)  # A get of such a key calls the clock, so other threads run.
+                db.put(key, model[key], ttl_ms=1 << 40)  # A get of such a key calls the clock, so other threads run.
             db.compact()
             read_in_child(seed)
         done.set()
@@ -174,7 +174,7 @@ def test_threads_and_forked_children_read_while_frames_and_files_are_replaced(tm
 
 def test_a_group_stays_valid_if_it_is_evicted_while_a_get_reads_the_clock(tmp_path):
     with nokv.open(tmp_path, block_cache_bytes=CAPACITY, **ZSTD) as db, knobs({ADMIT_EVERY: 1}):
-        db.put(b"", b"expires" * 50, ttl=1 << 40)
+        db.put(b"", b"expires" * 50, ttl_ms=1 << 40)
         model = fill(db, "records")
         assert db.get(b"") == b"expires" * 50
         clock = db._now_ms

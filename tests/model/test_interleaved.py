@@ -78,7 +78,7 @@ class Program:
 
     def put(self, target, _family, held):
         key, value, ttl = self.rng.choice(KEYS), next(self.values), self.rng.choice(self.ttls)
-        target.put(key, value, ttl=ttl)
+        target.put(key, value, ttl_ms=ttl)
         held[key] = value, NEVER if ttl is None else self.clock.time_ms() + ttl
 
     def delete(self, target, _family, held):

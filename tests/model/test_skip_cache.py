@@ -74,7 +74,7 @@ class Queue:
     # -- what people do -----------------------------------------------------------------------------------------------
     def put(self, family: str, number: int, ttl: int | None = None) -> None:
         key, value = key_of(number), b"%d" % self.rng.randrange(10**9) * self.rng.randrange(1, 3)
-        self.target(family).put(key, value, ttl=ttl)
+        self.target(family).put(key, value, ttl_ms=ttl)
         self.held[family][key] = (value, float("inf") if ttl is None else self.clock.time_ms() + ttl)
 
     def delete(self, family: str, number: int) -> None:

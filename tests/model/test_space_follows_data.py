@@ -110,7 +110,7 @@ def run(seed: int, path: Path, shared: bool) -> None:
         family = db.family("doomed", create=True)
         for key, value in rows.items():
             if key in second_of and way == "expiry":
-                db.put(key, value, ttl=TTL_MS + 1000 * second_of[key])
+                db.put(key, value, ttl_ms=TTL_MS + 1000 * second_of[key])
             else:
                 (family if key in second_of and way == "drop_family" else db).put(key, value)
         db.flush()

@@ -57,7 +57,7 @@ class Threads:
                 with self.db.write_batch() as batch:
                     batch.delete_range(b"g", b"h")
                     for key in rng.sample(GROUP, len(GROUP)):
-                        batch.put(key, stamp, ttl=rng.choice([None, 1 << 40]))
+                        batch.put(key, stamp, ttl_ms=rng.choice([None, 1 << 40]))
 
     def add(self, me: int) -> None:
         rng = random.Random(self.seed * 10 + me)

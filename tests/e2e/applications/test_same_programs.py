@@ -105,9 +105,9 @@ def test_the_examples_of_the_reference(
 
 def test_sessions_that_expire(db: Any) -> None:
     db.put(b"session:ada", b"token", ttl=timedelta(hours=1))
-    db.put(b"session:bob", b"token", ttl=400)
+    db.put(b"session:bob", b"token", ttl_ms=400)
     with db.transaction() as txn:
-        txn.put(b"session:eve", b"token", ttl=400)
+        txn.put(b"session:eve", b"token", ttl_ms=400)
         txn.put(b"session:kim", b"token")
     assert db.count(prefix=b"session:") in (2, 3, 4)  # On a slow machine, one or both have expired already.
     until(lambda: db.get(b"session:bob") is None and db.get(b"session:eve") is None, limit_s=10)
@@ -115,7 +115,7 @@ def test_sessions_that_expire(db: Any) -> None:
     assert db.setdefault(b"session:bob", b"new") == b"new"
     db.put(b"session:ada", b"for ever")
     with pytest.raises(nokv.UsageError, match="time to live"):
-        db.put(b"session:ada", b"", ttl=0)
+        db.put(b"session:ada", b"", ttl_ms=0)
     assert db[b"session:ada"] == b"for ever"
 
 
@@ -348,7 +348,7 @@ async def adb(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[A
 @pytest.mark.sample(1)
 async def test_programs_with_asyncio(adb: Any) -> None:
     db = adb
-    await db.put(b"session", b"token", ttl=300)
+    await db.put(b"session", b"token", ttl_ms=300)
     await asyncio.gather(*(db.put(b"item:%02d" % number, b"%d" % number) for number in range(50)))
     assert await db.count(prefix=b"item:") == 50
     assert [key async for key in db.scan(prefix=b"item:", values=False, reverse=True, limit=1)] == [b"item:49"]
@@ -363,7 +363,7 @@ async def test_programs_with_asyncio(adb: Any) -> None:
         await db.delete_range(prefix=b"item:")
         assert await before.count(prefix=b"item:") == 50 and await before.get(b"item:07") == b"7"
     async with db.write_batch() as batch:
-        batch.put(b"a", b"1", ttl=60_000)
+        batch.put(b"a", b"1", ttl_ms=60_000)
         batch.delete(b"a")
     assert [key async for key in db] == [b"Ada"]
 

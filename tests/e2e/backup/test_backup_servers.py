@@ -110,7 +110,7 @@ def test_a_cluster_gets_a_new_base_when_most_of_its_rows_are_gone(tmp_path):
         addresses = LocalCluster.load(tmp_path / "c").coordinator_addresses
         with nokv.connect(addresses, timeout_s=60) as db:
             db.put_many({b"%04d" % number: b"x" * 50 for number in range(3000)})
-            db.family("more", create=True).put(b"a", b"1", ttl=10**6)
+            db.family("more", create=True).put(b"a", b"1", ttl_ms=10**6)
             for end, runs in ((b"0001", 1), (b"0100", 2), (b"2900", 1)):
                 db.delete_range(b"0000", end)
                 made = create_from_cluster(addresses, tmp_path / "place").backup

@@ -44,7 +44,7 @@ def fill(address: str, pairs: dict[bytes, bytes], ttl: int | None = None) -> Non
     with connect(address) as db:
         db.put_many(pairs)
         for key in pairs if ttl else ():
-            db.put(key, pairs[key], ttl=ttl)
+            db.put(key, pairs[key], ttl_ms=ttl)
 
 
 @contextmanager

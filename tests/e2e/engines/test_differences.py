@@ -129,8 +129,8 @@ def test_etcd_with_tls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_what_tikv_cannot_do_is_refused_by_name(tikv: str) -> None:
     with connect(tikv) as db:
         for name, verb in {
-            "ttl": lambda: db.put(b"k", b"", ttl=1000),
-            "ttl is": lambda: db.run(lambda txn: txn.put(b"k", b"", ttl=1000)),
+            "ttl": lambda: db.put(b"k", b"", ttl_ms=1000),
+            "ttl is": lambda: db.run(lambda txn: txn.put(b"k", b"", ttl_ms=1000)),
             "expect": lambda: db.put(b"k", b"", expect=0),
             "get_versioned": lambda: db.get_versioned(b"k"),
             "a value above": lambda: db.put(b"k", bytes(4 << 20)),

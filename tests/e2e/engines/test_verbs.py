@@ -149,12 +149,12 @@ def test_no_increment_is_lost(db: Any) -> None:
 @pytest.mark.parametrize("address", ["directory", "cluster", "etcd"], indirect=True)
 def test_values_expire_and_never_early(db: Any) -> None:
     began = time.time()
-    db.put(b"goes", b"", ttl=200)
-    db.put(b"renewed", b"", ttl=200)
+    db.put(b"goes", b"", ttl_ms=200)
+    db.put(b"renewed", b"", ttl_ms=200)
     db.put(b"renewed", b"")
     with db.transaction() as txn:
-        txn.put(b"goes too", b"", ttl=200)
-        txn.put(b"later", b"", ttl=3_600_000)
+        txn.put(b"goes too", b"", ttl_ms=200)
+        txn.put(b"later", b"", ttl_ms=3_600_000)
     until(lambda: list(db) == [b"later", b"renewed"])
     assert time.time() - began >= 0.19
 

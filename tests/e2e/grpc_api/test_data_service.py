@@ -210,7 +210,7 @@ def test_a_put_keeps_the_time_to_live(served, family):
 
     put = partial(served.Put, family=family.name, key=b"k", keep_ttl=True)
     assert get() == pb.GetResult(ttl_ms=0)
-    family.put(b"k", b"1", ttl=600_000)
+    family.put(b"k", b"1", ttl_ms=600_000)
     first = get(with_version=True)
     put(value=b"2", expected_version=first.version)
     with fails("ABORTED"):
@@ -220,7 +220,7 @@ def test_a_put_keeps_the_time_to_live(served, family):
     family.clear()
     put(value=b"4")
     assert get() == pb.GetResult(found=True, value=b"4", ttl_ms=0)
-    family.put(b"k", b"5", ttl=1)
+    family.put(b"k", b"5", ttl_ms=1)
     until(lambda: not get().found)
     put(value=b"6")
     assert get() == pb.GetResult(found=True, value=b"6", ttl_ms=0)

@@ -150,7 +150,7 @@ SAME = [
     lambda db: (db.put(b"", b"x"), db.put(b"\xff" * 30, b"y"), list(db.scan())),
     lambda db: db.put(bytes(58_232), b""),
     lambda db: db.put(b"a", b"", expect=0),
-    lambda db: db.put(b"a", b"", ttl=1 << 62),
+    lambda db: db.put(b"a", b"", ttl_ms=1 << 62),
     lambda db: db.put("a", b""),
     lambda db: list(db.scan(b"b", b"a")),
     lambda db: list(db.scan(limit=-1)),
@@ -230,5 +230,5 @@ DIFFERENT = {
     ],
     "the class of a handle": [(lambda db: isinstance(db, nokv.DB), True, False)],
     # This comes last, because it causes a flush, across which a directory compares values too.
-    "longest value": [(lambda db: db.put(b"a", bytes((8 << 20) + 1), ttl=1 << 30), None, UsageError)],
+    "longest value": [(lambda db: db.put(b"a", bytes((8 << 20) + 1), ttl_ms=1 << 30), None, UsageError)],
 }

@@ -150,7 +150,7 @@ def test_what_each_role_may_do(directory: Path, cluster: LocalCluster) -> None:
         for write in (
             lambda: reader.put(b"role", b"x"),
             lambda: reader.put(b"role", bytes(5 << 20)),  # is sent in pieces
-            lambda: reader.put(b"role", b"x", ttl=1000),
+            lambda: reader.put(b"role", b"x", ttl_ms=1000),
             lambda: reader.put(b"role", b"x", expect=1),
             lambda: reader.delete(b"role"),
             lambda: reader.pop(b"role"),

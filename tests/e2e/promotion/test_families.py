@@ -54,7 +54,7 @@ def test_three_families_are_promoted_replicated_and_collapsed(tmp_path: Path, mo
         for name in ("plain", *NAMES):
             db.family(name).put_many({b"%03d" % n: name.encode() * n for n in range(300)})
             db.family(name).put_many({b"": b"first", RESERVED + b"\0\0\0\x11": b"reserved", b"\xff" * 30: b"last"})
-        db.family("sessions").put(b"expiring", b"x", ttl=3_600_000)
+        db.family("sessions").put(b"expiring", b"x", ttl_ms=3_600_000)
         orders = db.family("orders").id
     before, wanted = digest("--workdir", "data"), contents(Path("data"))
     assert before != digest("--workdir", "data", "--family", "plain")

@@ -33,7 +33,7 @@ def test_only_a_real_difference_fails_a_run(tmp_path: Path, monkeypatch: pytest.
         for number in range(1000):
             batch.put(b"%04d" % number, b"right", db.family("sessions", create=True), expires_at_ms=LATE_MS)
         for number in range(20_000):
-            db.put(b"%05d" % number, b"cached", ttl=1 + 5 * number)
+            db.put(b"%05d" % number, b"cached", ttl_ms=1 + 5 * number)
     try:
         with monkeypatch.context() as patch:
             patch.setenv("NOKV_FAILPOINT", "expand:error")

@@ -99,7 +99,7 @@ def test_a_grown_cluster_becomes_a_directory_and_a_backup(tmp_path: Path) -> Non
         with nokv.connect(cluster.coordinator_addresses, timeout_s=30) as client:
             client.put_many({b"key %04d" % n: b"from the cluster" for n in range(1000, 3000)})
             client.delete_range(b"key 0100", b"key 0200")
-            client.put(b"session", b"1", ttl=86400)
+            client.put(b"session", b"1", ttl_ms=86400)
             ok("region", "split", "--region", 1, "--key", "key 1500", *at)
             before = json.loads(ok("digest", *at, "--json"))
             moment = client.timestamp()

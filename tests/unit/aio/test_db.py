@@ -73,7 +73,7 @@ async def db(tmp_path: Path) -> AsyncIterator[nokv.aio.AsyncDB]:
 async def test_the_verbs(db: nokv.aio.AsyncDB, tmp_path: Path) -> None:
     await db.put(b"a", b"1")
     await db.put_many({b"b": b"2", b"c": b"3"}, sync=True)
-    await db.put(b"t", b"x", ttl=10**9)
+    await db.put(b"t", b"x", ttl_ms=10**9)
     await db.delete(b"t")
     family = await db.family("f")
     await family.put(b"k", b"v")
@@ -103,7 +103,7 @@ async def test_the_verbs(db: nokv.aio.AsyncDB, tmp_path: Path) -> None:
             assert not it.closed
         assert it.closed
     assert snapshot.closed
-    await db.put(b"t", b"x", ttl=10**9)
+    await db.put(b"t", b"x", ttl_ms=10**9)
     async with await db.iterator() as it:
         assert await it.seek(b"c") and it.expires_at_ms is None
         assert await it.next() and it.key == b"t" and it.expires_at_ms is not None and it.expires_at_ms > 10**9
@@ -369,7 +369,7 @@ async def test_pop_and_setdefault_are_atomic(db: nokv.aio.AsyncDB) -> None:
 
 async def test_a_batch_knows_the_time(db: nokv.aio.AsyncDB) -> None:
     async with db.write_batch() as batch:
-        batch.put(b"k", b"v", ttl=1 << 40)
+        batch.put(b"k", b"v", ttl_ms=1 << 40)
     it = await db.iterator()
     assert await it.seek_first() and it.expires_at_ms is not None
     await it.close()

@@ -22,7 +22,7 @@ async def test_random_moves_match_the_blocking_iterator(tmp_path: Path, monkeypa
     rng = random.Random(ahead_bytes)
     async with nokv.aio.open(tmp_path, shared=shared) as db:
         await db.put_many([(key, key) for key in KEYS[:60:2]])
-        await db.put_many([(key, key) for key in KEYS[:60:3]], ttl=10**9)
+        await db.put_many([(key, key) for key in KEYS[:60:3]], ttl_ms=10**9)
         cursor, expected = await db.iterator(KEYS[5], KEYS[55]), db._target.iterator(KEYS[5], KEYS[55])
         await db.delete_range(KEYS[10], KEYS[30])
         for _ in range(150):

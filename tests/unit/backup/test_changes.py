@@ -42,7 +42,7 @@ def change(db, rng):
             family.put_many([(key(), rng.randbytes(rng.choice([0, 1, 30, 300]))) for _ in range(rng.choice([1, 40]))])
         case "expire":
             for found, value in list(family.scan(key(), limit=5)):  # only the expiry changes
-                family.put(found, value, ttl=rng.choice([None, 10**6, 10**7]))
+                family.put(found, value, ttl_ms=rng.choice([None, 10**6, 10**7]))
         case "delete":
             for _ in range(rng.choice([1, 30])):
                 family.delete(key())

@@ -25,7 +25,7 @@ def fill(path):
     with nokv.open(path) as db:
         db.put_many({b"user:%d" % n: b"x" for n in range(100)})
         db.flush()
-        db.family("more", create=True).put(b"a", b"1", ttl=1 << 30)
+        db.family("more", create=True).put(b"a", b"1", ttl_ms=1 << 30)
         db.family("empty", create=True)
     return str(path)
 

@@ -25,7 +25,7 @@ def workdir(tmp_path: Path) -> Path:
     with nokv.open(path, value_file_threshold=100, compression="none", families=["f"]) as db:
         db.put(b"small", b"1")
         db.put(NASTY, b"x" * 300)
-        db.put(b"expires", b"y" * 200, ttl=10**9)
+        db.put(b"expires", b"y" * 200, ttl_ms=10**9)
         db.family("f").put(b"k", b"z" * 100)
         db.delete(b"gone")
         db.flush()

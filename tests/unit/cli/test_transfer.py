@@ -43,7 +43,7 @@ def test_times_to_live_travel(tmp_path: Path, kind: str) -> None:
     """Expiry times are kept, and expired keys stay absent."""
     file = str(tmp_path / f"rows.{kind}")
     with nokv.open(tmp_path / "a") as db:
-        db.put(b"later", b"1", ttl=1 << 40)
+        db.put(b"later", b"1", ttl_ms=1 << 40)
         db.put(b"never", b"2")
         with db.write_batch() as batch:
             batch.put(b"long ago", b"3", expires_at_ms=1)
@@ -270,7 +270,7 @@ def test_families_travel_one_by_one(tmp_path: Path, kind: str, capfd: pytest.Cap
     source, copy, file = str(tmp_path / "a"), str(tmp_path / "b"), str(tmp_path / f"rows.{kind}")
     with nokv.open(source, families=["f", "g"]) as db:
         db.put(b"plain", b"0")
-        db.family("f").put(b"k", b"1", ttl=1 << 40)
+        db.family("f").put(b"k", b"1", ttl_ms=1 << 40)
         db.family("f").put(b"l", b"2")
     nokv.open(copy).close()
     assert run(["export", file, "--workdir", source]) == 0

@@ -113,7 +113,7 @@ def test_records_that_are_collected_during_the_recovery_prove_nothing(keys, kind
 def test_a_delayed_write_that_expects_no_value_does_not_follow_its_conflict():
     async def script(stage):
         db, late = await stage.client(), []
-        await db.put(A, b"expiring", ttl=4000)
+        await db.put(A, b"expiring", ttl_ms=4000)
         await asyncio.sleep(2.5)  # the next commit ids are newer than the value
 
         async def intercept(steps, send):
@@ -138,7 +138,7 @@ def test_a_delayed_write_that_expects_no_value_does_not_follow_its_conflict():
 def test_a_delayed_write_that_arrives_before_it_is_withdrawn_has_succeeded(value):
     async def script(stage):
         db, late = await stage.client(), []
-        await db.put(A, b"expiring", ttl=4000)
+        await db.put(A, b"expiring", ttl_ms=4000)
         await asyncio.sleep(2.5)
 
         async def intercept(steps, send):

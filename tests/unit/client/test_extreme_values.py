@@ -116,7 +116,7 @@ async def until_not_busy(attempt):
 
 async def refused_arguments(db):
     for number in (2**64, 1e18, math.inf, timedelta.max):
-        for options in ({"ttl": number}, {"expect": number}):
+        for options in ({"ttl_ms": number}, {"expect": number}):
             with pytest.raises(UsageError):
                 await db.put(A, b"", **options)
         with pytest.raises(UsageError):
@@ -156,7 +156,7 @@ def test_a_bad_request_leaves_the_stores_serving():
     async def script(stage):
         db = await stage.client()
         regions = [db.backend.sender.cache.find(key).region.region_id for key in (A, Z)]
-        await db.put(B, b"kept", ttl=3_600_000)
+        await db.put(B, b"kept", ttl_ms=3_600_000)
         await refused_steps(stage, db, regions)
         await refused_arguments(db)
         await records_beyond_an_entry(stage, db)

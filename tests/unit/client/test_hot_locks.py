@@ -36,7 +36,7 @@ async def scanned(db):
 
 async def writing(db):
     await db.put(A, LATEST)
-    await db.put(A, LATEST, ttl=3_600_000)
+    await db.put(A, LATEST, ttl_ms=3_600_000)
     return await db.get(A)
 
 

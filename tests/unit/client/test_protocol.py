@@ -76,8 +76,8 @@ async def one_region(t):
     await once(t, change("", "a"))
     await once(t, change("b", "a"), isolation="snapshot")
     await t.call(t.db.run(change("a", "a"), attempts_max=1))
-    await t.call(t.db.put(b"c", b"1", ttl=60_000))
-    await t.call(t.db.put_many({b"c": b"1", b"d": b"1"}, ttl=60_000))
+    await t.call(t.db.put(b"c", b"1", ttl_ms=60_000))
+    await t.call(t.db.put_many({b"c": b"1", b"d": b"1"}, ttl_ms=60_000))
 
 
 @script
@@ -147,7 +147,7 @@ async def parallel_on_one_store(t):
     await t.call(t.db.run(change("az", "abz")))
     await t.call(t.db.put_many({b"a": b"2", b"z": b"2"}))
     await once(t, change("az", "az"))
-    await t.call(t.db.put_many({b"a": b"3", b"z": b"3"}, ttl=60_000))
+    await t.call(t.db.put_many({b"a": b"3", b"z": b"3"}, ttl_ms=60_000))
     await t.call(t.db.get_many([b"a", b"z"]))
 
 
@@ -316,17 +316,17 @@ async def times_to_live_are_checked(t):
         left_s = round(await txn.ttl(b"z") / 1000)
         if between:
             await between()
-        txn.put(b"a", b"1", ttl=20_000)
+        txn.put(b"a", b"1", ttl_ms=20_000)
         txn.put(b"b", b"1", expires_at_ms=txn.now_ms() + 30_000)
         txn.put(b"c", b"1")
         await asyncio.sleep(2)
         return left_s, round(await txn.ttl(b"a") / 1000), round(await txn.ttl(b"b") / 1000), await txn.ttl(b"c")
 
-    await t.other.put(b"z", b"0", ttl=60_000)
+    await t.other.put(b"z", b"0", ttl_ms=60_000)
     await once(t, function)
     await t.cleaned_up(t.db)
     t.note(f"a has {round(await t.other.ttl(b'a') / 1000)} s left")
-    await once(t, partial(function, between=partial(t.other.put, b"z", b"0", ttl=90_000)))
+    await once(t, partial(function, between=partial(t.other.put, b"z", b"0", ttl_ms=90_000)))
     await t.cleaned_up(t.db)
     await once(t, lambda txn: txn.ttl(b"missing"))
 
@@ -511,7 +511,7 @@ async def locks_are_listed(t):
 async def writes_that_expect_a_version(t):
     await t.call(t.db.get_versioned(b"a"))
     version = await t.call(t.db.put(b"a", b"1", expect=0))
-    await t.call(t.db.put(b"a", b"2", expect=version, ttl=60_000))
+    await t.call(t.db.put(b"a", b"2", expect=version, ttl_ms=60_000))
     t.note(f"a has {round(await t.other.ttl(b'a') / 1000)} s left")
     await t.call(t.db.put(b"a", b"3", expect=version))
     await t.call(t.db.put(b"a", b"3", expect=2))
@@ -562,7 +562,7 @@ async def a_scan_asks_for_more_while_its_transaction_hides_keys(t):
 @script
 async def an_iterator_reads_ahead(t):
     await t.write({b"%02d" % number: b"v" for number in range(90)} | {b"z": b"last"})
-    await t.other.put(b"01", b"expiring", ttl=60_000)
+    await t.other.put(b"01", b"expiring", ttl_ms=60_000)
     async with await t.db.iterator(b"01", b"zz") as rows:
         assert await rows.seek_first() and rows.item == (b"01", b"expiring") and rows.expires_at_ms
         keys = [rows.key]
@@ -693,7 +693,7 @@ async def lazy_reads_and_commits_that_are_not_small(t):
         await txn.get_many([b"a", b"b"])
         write(txn)
 
-    await t.call(t.db.run(partial(function, write=lambda txn: txn.put(b"a", b"1", ttl=60_000))))
+    await t.call(t.db.run(partial(function, write=lambda txn: txn.put(b"a", b"1", ttl_ms=60_000))))
     await t.call(t.db.run(partial(function, write=lambda txn: txn.put(b"b", bytes(40_000)))))
     await t.cleaned_up(t.db)
     await t.call(t.db.run(partial(function, write=lambda txn: txn.delete_range(b"a", b"b"))))

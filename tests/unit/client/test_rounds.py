@@ -58,7 +58,7 @@ async def rows(source, *bounds, **options):
 async def reads(stage):
     db = await stage.client()
     await db.put_many({A: b"1", B: b"1", Z: b"1"})
-    await db.put(B, b"1", ttl=3_600_000)
+    await db.put(B, b"1", ttl_ms=3_600_000)
     await stage.cleaned_up(db)
     await asyncio.sleep(0.5)  # the followers have learnt of the last commit
     costs, before = Costs(stage, db), stage.log_work()
@@ -96,7 +96,7 @@ async def commits(stage):
     for call, *expected in (
         (lambda: db.run(adding(A)), ["read", "COMMIT_AT_ONCE"], 0, 1),
         (lambda: db.run(adding(A, also_read=[B])), ["read", "COMMIT_AT_ONCE"], 0, 1),
-        (lambda: db.put(A, b"1", ttl=60_000), ["COMMIT_AT_ONCE"], 0, 1),
+        (lambda: db.put(A, b"1", ttl_ms=60_000), ["COMMIT_AT_ONCE"], 0, 1),
         (lambda: explicit(adding(A)), ["read at", "COMMIT_AT_ONCE"], 1, 1),
         (lambda: db.run(adding(A, Z)), ["read", "PREWRITE"], 0, 6),
         (lambda: db.put_many({A: b"1", Z: b"1"}), ["PREWRITE"], 0, 6),
@@ -109,7 +109,7 @@ async def commits(stage):
         return lambda: asyncio.gather(*(call(b"%02d" % number) for number in range(30)))
 
     assert await costs.of(together(lambda key: db.run(adding(key)))) == (["read", "COMMIT_AT_ONCE"], 0, 1)
-    assert await costs.of(together(lambda key: db.put(A, key, ttl=60_000))) == (["COMMIT_AT_ONCE"], 0, 1)
+    assert await costs.of(together(lambda key: db.put(A, key, ttl_ms=60_000))) == (["COMMIT_AT_ONCE"], 0, 1)
     assert await db.get(A) == b"29" and 59_000 < await db.ttl(A) <= 60_010
     two = await costs.of(together(lambda key: db.run(adding(key, b"9" + key))))
     assert two == (["read", "PREWRITE"], 0, 6)
@@ -122,7 +122,7 @@ async def commits(stage):
         await db.delete(B, expect=version)
         await db.put(B, b"", expect=0)
         await db.delete(B)
-        assert await db.put(B, b"", expect=0, ttl=60_000) == 1
+        assert await db.put(B, b"", expect=0, ttl_ms=60_000) == 1
 
     requests = ["read", *["PUT_IF_VERSION"] * 4, "write", "PUT_IF_VERSION"]
     assert (await costs.of(written_lately))[:2] == (requests, 2)
@@ -162,7 +162,7 @@ async def own_locks(stage):
         (lambda: rows(db, A, limit=1), ["read"]),
         (lambda: rows(db), ["read at"] * 2),
         (lambda: db.put(A, b"0"), ["write"]),
-        (lambda: db.put(A, b"0", ttl=60_000), ["COMMIT_AT_ONCE"]),
+        (lambda: db.put(A, b"0", ttl_ms=60_000), ["COMMIT_AT_ONCE"]),
         (lambda: db.put_many({A: b"0", Z: b"0"}), ["PREWRITE"]),
         (lambda: db.run(adding(A, Z)), ["read", "PREWRITE"]),
     ):
@@ -229,7 +229,7 @@ async def lazy_reads(stage):
         await asyncio.sleep(0.3)
         txn.put(A, value or b"expired")
 
-    await db.put(B, b"alive", ttl=200)
+    await db.put(B, b"alive", ttl_ms=200)
     await db.run(expiring)
     assert await db.get(A) == b"expired"
 
@@ -476,7 +476,7 @@ async def expect_behind_a_slow_coordinator(stage):
         return await timestamp(*arguments)
 
     db.backend.oracle.timestamp = late
-    await db.put(A, b"", expect=1, ttl=1000)
+    await db.put(A, b"", expect=1, ttl_ms=1000)
     db.backend.oracle.timestamp = timestamp
     assert 900 < await db.ttl(A) <= 1010
 

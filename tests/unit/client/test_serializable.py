@@ -91,7 +91,7 @@ def test_a_version_does_not_match_a_later_life_of_its_key():
 
 def test_a_unique_version_is_a_plain_integer_that_never_comes_back():
     async def lives(db, counting):
-        seen = [await db.put(b"lock", b"A", expect=0, ttl=100)]
+        seen = [await db.put(b"lock", b"A", expect=0, ttl_ms=100)]
         assert await db.get_versioned(b"lock") == (b"A", seen[0])
         for end_its_life in (lambda: asyncio.sleep(0.5), lambda: db.delete(b"lock"), db.clear):
             await end_its_life()
@@ -115,11 +115,11 @@ def test_a_time_to_live_that_was_read_is_checked():
     async def warn(db, meanwhile):
         async with db.transaction() as txn:
             await txn.ttl(b"lease")
-            await db.put(meanwhile, b"mine", ttl=60_000)
+            await db.put(meanwhile, b"mine", ttl_ms=60_000)
             txn.put(b"ends soon", b"")
 
     async def program(db):
-        await db.put(b"lease", b"mine", ttl=30_000)
+        await db.put(b"lease", b"mine", ttl_ms=30_000)
         await warn(db, b"another lease")
         with pytest.raises(Conflict, match="time to live"):
             await warn(db, b"lease")
@@ -133,7 +133,7 @@ def test_a_time_to_live_that_was_read_is_checked():
 def test_when_the_expiry_of_a_key_that_was_read_conflicts(tmp_path, on_cluster):
     async def program(db, wait):
         async def commits(written, *, taken_over=False):
-            await db.put(b"lease", b"mine", ttl=1000)
+            await db.put(b"lease", b"mine", ttl_ms=1000)
             try:
                 async with db.transaction() as txn:
                     assert await txn.get(b"lease") == b"mine"
@@ -149,10 +149,10 @@ def test_when_the_expiry_of_a_key_that_was_read_conflicts(tmp_path, on_cluster):
         assert await commits(b"work") != on_cluster
         assert await commits(b"lease")
         assert not await commits(b"work", taken_over=True) and not await commits(b"lease", taken_over=True)
-        version = await db.put(b"renewed", b"", expect=0, ttl=1000)
+        version = await db.put(b"renewed", b"", expect=0, ttl_ms=1000)
         await wait(2)
         with pytest.raises(Conflict):
-            await db.put(b"renewed", b"", expect=version, ttl=1000)
+            await db.put(b"renewed", b"", expect=version, ttl_ms=1000)
 
     async def in_a_directory(clock):
         async def wait(seconds):

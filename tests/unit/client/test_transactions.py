@@ -331,7 +331,7 @@ async def test_only_who_reads_later_keeps_old_versions_for_long(cluster: FakeClu
     async with connect(cluster) as db:
         async with db.transaction() as txn:
             txn.put_many({b"a": b"1", b"z": b"1"})
-        await db.put(b"a", b"2", ttl=1000)
+        await db.put(b"a", b"2", ttl_ms=1000)
         await db.put(b"b", b"1", expect=0)
         assert await db.pop(b"z") == b"1"
         await db.snapshot()

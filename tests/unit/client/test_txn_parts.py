@@ -293,7 +293,7 @@ async def test_a_transaction_checks_its_arguments_and_its_state(t):
     txn = t.db.transaction()
     for call in (
         txn.snapshot_ms,
-        lambda: txn.put(b"k", b"", ttl=1, expires_at_ms=1),
+        lambda: txn.put(b"k", b"", ttl_ms=1, expires_at_ms=1),
         lambda: txn.put("text", b""),
         lambda: txn.put(b"k", "text"),
         lambda: txn.put(bytes(1 << 17), b""),
@@ -401,8 +401,8 @@ async def test_a_time_to_live_counts_from_its_put(t):
         began_ms = txn.snapshot_ms()
         await asyncio.sleep(3)
         assert 3000 <= txn.now_ms() - began_ms < 3010
-        txn.put(b"a", b"", ttl=10_000)
-        txn.put_many({b"b": b""}, ttl=20_000)
+        txn.put(b"a", b"", ttl_ms=10_000)
+        txn.put_many({b"b": b""}, ttl_ms=20_000)
         await asyncio.sleep(1)
 
     for attempts_max in (1, 2):  # with a timestamp, and without

@@ -101,7 +101,7 @@ async def test_a_commit_by_value_needs_only_a_recent_id_unless_it_is_large_or_de
     for waits_s, write, calls in (
         (IDS_S - 0.125, lambda txn: txn.put(b"a", b""), ["id"]),
         (IDS_S, lambda txn: txn.put(b"a", b""), ["id", "id"]),
-        (0, lambda txn: txn.put(b"a", b"", ttl=5), ["id", "begin"]),
+        (0, lambda txn: txn.put(b"a", b"", ttl_ms=5), ["id", "begin"]),
         (0, lambda txn: txn.delete_range(b"a", b"b"), ["id", "begin"]),
         (0, lambda txn: txn.put_many(dict.fromkeys(numbered(300), b"")), ["id", "begin"]),
     ):
@@ -133,9 +133,9 @@ async def test_a_transaction_tells_the_time_to_live_of_stored_keys_and_of_its_ow
     backend.expiring = {b"stored": began_ms + 9000, b"replaced": began_ms + 9000}
     txn = await begun(backend)
     await asyncio.sleep(2)
-    txn.put(b"relative", b"", ttl=5000)
+    txn.put(b"relative", b"", ttl_ms=5000)
     txn.put(b"absolute", b"", expires_at_ms=began_ms + 8000)
-    txn.put(b"overdue", b"", ttl=10)
+    txn.put(b"overdue", b"", ttl_ms=10)
     txn.put(b"replaced", b"")
     await asyncio.sleep(2)
     expected = {b"stored": 4999, b"lasting": None, b"replaced": None, b"relative": 3001, b"absolute": 3999}
@@ -154,7 +154,7 @@ async def test_a_commit_carries_expiry_times_that_are_never_early():
         txn = AsyncClusterTransaction(backend, None, lazy=lazy)
         await asyncio.sleep(2)
         put_ms = round(now() * 1000)
-        txn.put(b"relative", b"", ttl=5000)
+        txn.put(b"relative", b"", ttl_ms=5000)
         txn.put(b"past", b"", expires_at_ms=1)
         await asyncio.sleep(4)
         await txn.commit()

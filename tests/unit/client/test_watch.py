@@ -255,7 +255,7 @@ async def stores_before_release_0_4_are_refused(stage, patch):
 
 async def a_split_does_not_fail_the_listing_of_expiries(stage, patch):
     db = await stage.client()
-    await db.put(B, b"", ttl=60_000)
+    await db.put(B, b"", ttl_ms=60_000)
     snapshot = await db.snapshot()
     await stage.sim._patiently(B, partial(stage.sim.operator.split, key=b"1"))
     deadline = db.backend.deadlines.deadline(None)
@@ -264,7 +264,7 @@ async def a_split_does_not_fail_the_listing_of_expiries(stage, patch):
 
 async def a_split_during_the_listing_does_not_fail_an_export(stage, patch):
     db = await stage.client()
-    await db.put(B, b"", ttl=60_000)
+    await db.put(B, b"", ttl_ms=60_000)
     patch(transfer, "connect_async", lambda *args, **options: db)
     outcome_of, calls = admin.outcome_of, itertools.count()
 

@@ -433,7 +433,7 @@ def test_large_values_are_requested_exactly_and_together(tmp_path):
     large = {b"%02d" % number: Random(number).randbytes(70_000) for number in range(60)}
     with nokv.open(tmp_path) as db:
         for number, (key, value) in enumerate(large.items()):
-            db.put(key, value, ttl=1 << 40 if number % 2 else None)
+            db.put(key, value, ttl_ms=1 << 40 if number % 2 else None)
         db.flush()
     (path,) = tmp_path.glob("*.val")
     with path.open("r+b") as file:

@@ -54,7 +54,7 @@ def test_each_read_only_copy_shows_the_state_of_its_own_time(tmp_path, opens):
         for number in range(12):
             db.put_many({b"key": b"%d" % number, b"only %d" % number: b""})
             db.delete_range(prefix=b"only %d" % (number - 2)) if number % 2 else db.delete(b"only %d" % (number - 2))
-            db.family(f"f{number}", create=True).put(b"a", b"", ttl=1 << 30)
+            db.family(f"f{number}", create=True).put(b"a", b"", ttl_ms=1 << 30)
             if number % 5 == 4:
                 db.compact()
             made.append((copy.copy(reader), dict(db), db.families()))

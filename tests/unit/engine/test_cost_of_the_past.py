@@ -82,7 +82,7 @@ def worked_off_and_flushed(db: Any) -> None:
 
 def expired(db: Any) -> None:
     for number in range(3000):
-        db.put(job(number), b"x", ttl=5)
+        db.put(job(number), b"x", ttl_ms=5)
     db._clock.advance_ms(10)
 
 

@@ -119,7 +119,7 @@ def test_readers_share_tables(tmp_path, table_format, compression):
         for key in keys[700::701]:
             db.delete(key)
             del model[key]
-        db.put(keys[2500], model[keys[2500]], ttl=1 << 40)
+        db.put(keys[2500], model[keys[2500]], ttl_ms=1 << 40)
         pairs = list(model.items())
 
         def get(me):

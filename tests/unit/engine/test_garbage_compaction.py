@@ -200,7 +200,7 @@ def key(i: int) -> bytes:
 
 def fill(db: nokv.DB, ttl: int | None = None) -> None:
     for i in range(COUNT):
-        db.put(key(i), i.to_bytes(4, "big") * 25, ttl=ttl)
+        db.put(key(i), i.to_bytes(4, "big") * 25, ttl_ms=ttl)
 
 
 def test_space_of_deleted_keys_comes_back_by_itself() -> None:
@@ -308,7 +308,7 @@ def test_half_of_the_values_expire_early() -> None:
     """Values that expire in a hundred years do not prevent the removal of the others."""
     store = SteppedDB(upper_compression="none")
     for i in range(COUNT):
-        store.db.put(key(i), b"v" * 100, ttl=100 * 365 * 24 * HOUR_MS if i % 4 == 0 else HOUR_MS)
+        store.db.put(key(i), b"v" * 100, ttl_ms=100 * 365 * 24 * HOUR_MS if i % 4 == 0 else HOUR_MS)
     store.settle()
     full = store.size()
     store.clock.advance_ms(HOUR_MS)
@@ -393,7 +393,7 @@ def test_picking_ends_and_changes_nothing_that_anyone_reads(
     held: list[Any] = []
     for verb, a, b in changes:
         if verb == "put":
-            store.db.put(key(a), b"v" * a, ttl=b)
+            store.db.put(key(a), b"v" * a, ttl_ms=b)
             expected[key(a)] = b"v" * a
             expiry.pop(key(a), None)
             if b is not None:

@@ -183,7 +183,7 @@ def test_all_kinds_of_work_leave_nothing_behind(tmp_path: Path, compression: str
             db.put(
                 b"%016d" % (n * 7919 % 20_000),
                 os.urandom(3000) if n % 50 == 0 else b"v" * 100,
-                ttl=10**9 if n % 3 else None,
+                ttl_ms=10**9 if n % 3 else None,
             )
         db.delete_range(b"%016d" % 5, b"%016d" % 500)
         db.compact()

@@ -161,7 +161,7 @@ def test_what_an_iterator_stands_on_stays(tmp_path: Path, cache_bytes: int) -> N
     with nokv.open(tmp_path / "db", durability="process", block_cache_bytes=cache_bytes) as db:
         db.put_many(data.items())
         for i in range(0, 3000, 7):
-            db.put(b"soon%05d" % i, b"gone %d" % i, ttl=10_000_000)
+            db.put(b"soon%05d" % i, b"gone %d" % i, ttl_ms=10_000_000)
         db.compact()
         held = [db.iterator() for _ in range(20)]
         for i, it in enumerate(held):

@@ -63,10 +63,10 @@ def test_compare_and_set_loses_no_update(tmp_path, shared):
 def test_remaining_time_to_live(tmp_path):
     clock = FakeClock()
     with nokv.open(tmp_path, clock=clock) as db:
-        db.put_many({b"a": b"", b"b": b""}, ttl=5000)
-        db.setdefault(b"c", b"", ttl=7000)
+        db.put_many({b"a": b"", b"b": b""}, ttl_ms=5000)
+        db.setdefault(b"c", b"", ttl_ms=7000)
         db.put(b"b", b"")
-        lock = db.put(b"lock", b"A", expect=0, ttl=1000)
+        lock = db.put(b"lock", b"A", expect=0, ttl_ms=1000)
         clock.advance_ms(2000)
         assert [db.ttl(key) for key in (b"a", b"b", b"c")] == [3000, None, 5000]
         with pytest.raises(nokv.NotFound):

@@ -349,7 +349,7 @@ def test_range_deletes_and_expiring_values_reach_a_reader(tmp_path: Path) -> Non
         reader = nokv.open(tmp_path / "db", read_only=True, clock=clock)
         before = reader.snapshot()
         writer.delete_range(b"002", b"005")
-        writer.put(b"003", b"new", ttl=100)
+        writer.put(b"003", b"new", ttl_ms=100)
         for flush in (False, True):
             if flush:
                 writer.flush()

@@ -72,7 +72,7 @@ def test_a_key_that_writes_when_it_becomes_bytes(db: nokv.DB) -> None:
 @pytest.mark.parametrize("length", [3, 8, 40])
 def test_the_clock_is_asked_while_a_value_is_overwritten(db: nokv.DB, length: int) -> None:
     """The new value overwrites the old one in memory, so a read must keep what it found until it has returned it."""
-    db.put(b"k", b"o" * 40, ttl=1000)
+    db.put(b"k", b"o" * 40, ttl_ms=1000)
     clock: Any = db._clock
     clock.write = lambda: db.put(b"k", b"n" * length)
     assert db.get(b"k") == b"o" * 40
@@ -114,7 +114,7 @@ def test_a_snapshot_that_is_opened_while_a_compaction_begins(turn: int, backgrou
     """The compaction does not know this snapshot, so it must not merge tables that were flushed after it."""
     executor = StepExecutor()
     with nokv.open("db", files=CrashFiles(), clock=BusyClock(), executor=executor, l0_files_trigger=2) as db:
-        db.put(b"t", b"expires", ttl=1000)
+        db.put(b"t", b"expires", ttl_ms=1000)
         for _ in range(3):
             db.put(b"k", b"old")
             db.flush()

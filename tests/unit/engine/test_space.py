@@ -47,7 +47,7 @@ def with_files(size, ttl=None):
     store.db.put_many((b"%05d" % number, rng.randbytes(60)) for number in range(10_000))
     names = [b"%05d:file" % number for number in range(0, 10_000, 100)]
     for name in names:
-        store.db.put(name, rng.randbytes(size), ttl=ttl)
+        store.db.put(name, rng.randbytes(size), ttl_ms=ttl)
     store.settle()
     return store, names
 

@@ -37,7 +37,7 @@ def test_writes_are_counted_by_kind(db: nokv.DB) -> None:
     db.put_many([(b"k%d" % n, b"1") for n in range(5)])
     with db.write_batch() as batch:
         batch.put(b"x", b"1")
-        batch.put(b"y", b"1", ttl=5)
+        batch.put(b"y", b"1", ttl_ms=5)
         batch.delete(b"x")
         batch.delete_range(b"y", b"z", family="f")
         batch.delete_range(b"y", b"y")  # empty: nothing
@@ -53,7 +53,7 @@ def test_writes_are_counted_by_kind(db: nokv.DB) -> None:
 
 def test_what_compaction_drops_is_counted(db: nokv.DB) -> None:
     for n in range(10):
-        db.put(b"%d" % n, b"v", ttl=5 if n < 4 else None)
+        db.put(b"%d" % n, b"v", ttl_ms=5 if n < 4 else None)
     db.flush()
     assert db.stats()["compaction"]["entries_expired"] == 0
     db._clock.advance_ms(10)  # type: ignore[attr-defined]

@@ -202,7 +202,7 @@ def test_each_view_gets_its_own_version_from_overlapping_tables(tmp_path, shape)
                     model.pop(key, None)
                 else:
                     model[key] = rng.choice(values)
-                    db.put(key, model[key], ttl=rng.choice([None, 1 << 40]))
+                    db.put(key, model[key], ttl_ms=rng.choice([None, 1 << 40]))
             views.append((db.snapshot(), dict(model)))
             if turn < 6:
                 (db.compact if turn == 1 else db.flush)()
@@ -251,7 +251,7 @@ def test_a_compaction_converts_between_all_encodings(tmp_path):
         with nokv.open(tmp_path, value_file_threshold=20_000, **options) as db:
             for words in (1, 1, 30, 700, 3000):
                 key = b"%d-%d" % (words, turn % 7)
-                db.put(key, model.setdefault(key, text(rng, words)), ttl=1 << 40 if turn % 2 else None)
+                db.put(key, model.setdefault(key, text(rng, words)), ttl_ms=1 << 40 if turn % 2 else None)
             db.compact()
             assert dict(db) == model and not db.verify().damaged
             (made,) = tables_of(db)
@@ -267,7 +267,7 @@ def test_an_export_holds_the_values_of_compressed_value_files(tmp_path, compress
     pairs = SHAPES["large values"] | {b"noise": random.Random(1).randbytes(70_000)}
     with nokv.open(tmp_path / "from", compression=compression) as db, nokv.open(tmp_path / "to") as other:
         for number, (key, value) in enumerate(pairs.items()):
-            db.put(key, value, ttl=1 << 40 if number % 2 else None)
+            db.put(key, value, ttl_ms=1 << 40 if number % 2 else None)
         db.flush()
         other.ingest_sst([tmp_path / "out" / made.name for made in db.export_sst(tmp_path / "out")])
         assert dict(other) == pairs

@@ -283,7 +283,7 @@ def test_a_value_file_is_the_same_if_a_writer_has_packed_its_values(tmp_path, mo
         with nokv.open(tmp_path / str(helped), **options) as db:
             for number, value in enumerate(values):
                 db.put(b"%d" % number, value)
-                db.put(b"%d expiring" % number, value, ttl=10**9)
+                db.put(b"%d expiring" % number, value, ttl_ms=10**9)
             if helped:
                 db._writable().flusher.help(0)
             db.flush()
@@ -298,7 +298,7 @@ def test_uniform_values_keep_one_dictionary_and_other_values_get_another(tmp_pat
         for _ in range(2):
             fill(db, model, rng, WORDS[:60])
         (digest,) = {table.properties["dictionary"] for table in tables_of(db)}
-        db.put(b"expires", text(rng, 25, WORDS[:60]), ttl=1 << 40)
+        db.put(b"expires", text(rng, 25, WORDS[:60]), ttl_ms=1 << 40)
         model[b"expires"] = db.get(b"expires")
         db.compact()
         (table,) = tables_of(db)

@@ -75,7 +75,7 @@ def test_with_a_clock_that_cannot_call_back_the_sync_is_submitted_at_once(machin
 def test_expired_values_are_removed_without_a_write(machine):
     with machine.open() as db:
         for number in range(50):
-            db.put(b"%d" % number, Random(number).randbytes(30_000), ttl=20_000)
+            db.put(b"%d" % number, Random(number).randbytes(30_000), ttl_ms=20_000)
         db.flush()
         machine.clock.advance_ms(19_000)
         assert machine.stored_bytes() > 1_500_000

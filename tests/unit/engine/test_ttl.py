@@ -67,14 +67,14 @@ def test_absent_from_its_expiry_time_on(store: SteppedDB, where: str) -> None:
     target.put(b"c", b"3")
     if where == "batch":
         with db.write_batch() as batch:
-            batch.put(b"b", b"2", ttl=100)
+            batch.put(b"b", b"2", ttl_ms=100)
     elif where == "transaction":
         with db.transaction() as txn:
-            txn.put(b"b", b"2", ttl=100)
+            txn.put(b"b", b"2", ttl_ms=100)
             assert txn.get(b"b") == b"2"
             assert list(txn.scan()) == [(b"a", b"1"), (b"b", b"2"), (b"c", b"3")]
     else:
-        target.put(b"b", b"2", ttl=100)
+        target.put(b"b", b"2", ttl_ms=100)
     if where == "table":
         db.flush()
     if where == "replayed":
@@ -94,7 +94,7 @@ def test_absent_from_its_expiry_time_on(store: SteppedDB, where: str) -> None:
 def test_a_view_judges_expiry_at_a_fixed_time(store: SteppedDB) -> None:
     """A value that was alive when a snapshot, scan, iterator or transaction began stays visible across compactions."""
     db = store.db
-    db.put(b"a", b"1", ttl=100)
+    db.put(b"a", b"1", ttl_ms=100)
     db.put(b"b", b"2")
     db.flush()
     snapshot, scan, iterator, txn = db.snapshot(), db.scan(), db.iterator(), db.transaction()
@@ -117,7 +117,7 @@ def test_an_expired_value_hides_what_is_older(store: SteppedDB) -> None:
     db.put(b"k", b"old")
     db.flush()
     db.compact()
-    db.put(b"k", b"new", ttl=10)
+    db.put(b"k", b"new", ttl_ms=10)
     store.clock.advance_ms(10)
     assert db.get(b"k") is None
     db.flush()  # it becomes a delete here
@@ -129,12 +129,12 @@ def test_an_expired_value_hides_what_is_older(store: SteppedDB) -> None:
 
 def test_a_new_put_ends_the_time_to_live(store: SteppedDB) -> None:
     db = store.db
-    db.put(b"k", b"1", ttl=10)
+    db.put(b"k", b"1", ttl_ms=10)
     db.put(b"k", b"2")
     store.clock.advance_ms(1000)
     assert db.get(b"k") == b"2"
-    db.put(b"k", b"3", ttl=10)
-    db.put(b"k", b"4", ttl=20)
+    db.put(b"k", b"3", ttl_ms=10)
+    db.put(b"k", b"4", ttl_ms=20)
     store.clock.advance_ms(15)
     assert db.get(b"k") == b"4"
 
@@ -143,7 +143,7 @@ def test_the_clock_goes_back(store: SteppedDB) -> None:
     """A value that is still stored reappears. One that a compaction dropped does not, and no older value appears."""
     db = store.db
     db.put(b"a", b"older")
-    db.put(b"a", b"1", ttl=100)
+    db.put(b"a", b"1", ttl_ms=100)
     db.flush()
     store.clock.jump_wall_ms(500)
     assert db.get(b"a") is None
@@ -157,7 +157,7 @@ def test_the_clock_goes_back(store: SteppedDB) -> None:
 
 def test_a_transaction_sees_that_an_expiring_key_was_written(store: SteppedDB) -> None:
     db = store.db
-    db.put(b"k", b"1", ttl=10)
+    db.put(b"k", b"1", ttl_ms=10)
     txn = db.transaction()
     store.clock.advance_ms(20)
     assert txn.get(b"k") == b"1"
@@ -166,13 +166,13 @@ def test_a_transaction_sees_that_an_expiring_key_was_written(store: SteppedDB) -
     txn = db.transaction()
     assert txn.get(b"k") is None
     txn.put(b"seen", b"y")
-    db.put(b"k", b"2", ttl=10)
+    db.put(b"k", b"2", ttl_ms=10)
     with pytest.raises(Conflict):
         txn.commit()
     with db.transaction() as txn:
-        txn.put(b"t", b"1", ttl=10)
+        txn.put(b"t", b"1", ttl_ms=10)
         txn.put(b"t", b"2")
-        txn.put(b"u", b"1", ttl=10)
+        txn.put(b"u", b"1", ttl_ms=10)
         txn.delete(b"u")
     store.clock.advance_ms(100)
     assert db.get(b"t") == b"2" and db.get(b"u") is None
@@ -183,27 +183,27 @@ def test_bad_ttl(store: SteppedDB, ttl: Any) -> None:
     db = store.db
     for put in (db.put, db.family("other").put):
         with pytest.raises(UsageError, match="not a valid time to live") as caught:
-            put(b"k", b"v", ttl=ttl)
+            put(b"k", b"v", ttl_ms=ttl)
         assert "milliseconds" in caught.value.hint
     with pytest.raises(UsageError), db.write_batch() as batch:
-        batch.put(b"k", b"v", ttl=ttl)
+        batch.put(b"k", b"v", ttl_ms=ttl)
     with pytest.raises(UsageError), db.transaction() as txn:
-        txn.put(b"k", b"v", ttl=ttl)
+        txn.put(b"k", b"v", ttl_ms=ttl)
     assert list(db.scan()) == []
-    db.put(b"k", b"v", ttl=TTL_MS_LIMIT)
+    db.put(b"k", b"v", ttl_ms=TTL_MS_LIMIT)
     assert db.get(b"k") == b"v"
 
 
 def test_a_batch_of_its_own_has_no_clock(store: SteppedDB) -> None:
     batch = nokv.WriteBatch()
     with pytest.raises(UsageError, match="does not know the time"):
-        batch.put(b"k", b"v", ttl=5)
+        batch.put(b"k", b"v", ttl_ms=5)
     bad_moments: list[Any] = [0, -1, EXPIRY_MS_LIMIT + 1, 1.0]
     for bad in bad_moments:
         with pytest.raises(UsageError, match="not a valid expiry time"):
             batch.put(b"k", b"v", expires_at_ms=bad)
     with pytest.raises(UsageError, match="twice"):
-        batch.put(b"k", b"v", ttl=5, expires_at_ms=5)
+        batch.put(b"k", b"v", ttl_ms=5, expires_at_ms=5)
     assert len(batch) == 0
     batch.put(b"k", b"v", expires_at_ms=store.clock.time_ms() + 5)
     store.db.write(batch)
@@ -214,12 +214,12 @@ def test_a_batch_of_its_own_has_no_clock(store: SteppedDB) -> None:
 
 def test_largest_value_may_expire(store: SteppedDB) -> None:
     with pytest.raises(UsageError, match="1073741824 bytes is too long"):
-        store.db.put(b"k", bytes(1 << 30), ttl=5)
+        store.db.put(b"k", bytes(1 << 30), ttl_ms=5)
 
 
 def test_what_has_expired_does_not_travel(store: SteppedDB) -> None:
     """The export did not see the expired value, so the copy hides nothing in the target."""
-    store.db.put(b"k", b"old", ttl=10)
+    store.db.put(b"k", b"old", ttl_ms=10)
     store.db.put(b"other", b"x")
     store.db.flush()
     store.clock.advance_ms(10)
@@ -232,8 +232,8 @@ def test_what_has_expired_does_not_travel(store: SteppedDB) -> None:
 
 def test_expiry_travels_with_exported_tables(store: SteppedDB, tmp_path: Path) -> None:
     db = store.db
-    db.put(b"a", b"1", ttl=100)
-    db.put(b"b", b"2", ttl=10)
+    db.put(b"a", b"1", ttl_ms=100)
+    db.put(b"b", b"2", ttl_ms=10)
     db.put(b"c", b"3")
     store.clock.advance_ms(50)
     exported = db.export_sst("out", [("plain", None, None)])
@@ -253,7 +253,7 @@ def test_formats(store: SteppedDB) -> None:
     )
     db.put(b"a", b"1")
     db.flush()
-    db.put(b"b", b"2", ttl=5)
+    db.put(b"b", b"2", ttl_ms=5)
     db.flush()
     newer, older = db._versions.current.levels[0]
     assert (older.version, older.properties["expiring"]) == (1, 0)
@@ -275,7 +275,7 @@ def test_batch_records_that_are_too_short(key: bytes, value: bytes) -> None:
 
 
 def test_a_time_to_live_as_a_timedelta(tmp_path: Path) -> None:
-    """A plain number means milliseconds, and every `ttl` argument also accepts a timedelta."""
+    """Every `ttl` argument accepts a timedelta."""
     clock = FakeClock()
     minute = timedelta(minutes=1)
     with nokv.open(tmp_path / "db", clock=clock, executor=StepExecutor(), families=["f"]) as db:

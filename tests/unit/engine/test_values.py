@@ -98,8 +98,8 @@ def test_families_of_the_transaction_layer_keep_their_records_in_tables(path: st
 def test_values_that_expire(path: str) -> None:
     clock = FakeClock()
     with nokv.open(path, clock=clock, **SMALL) as db:
-        db.put(b"short", b"s" * 200, ttl=1000)
-        db.put(b"long", b"l" * 200, ttl=1_000_000)
+        db.put(b"short", b"s" * 200, ttl_ms=1000)
+        db.put(b"long", b"l" * 200, ttl_ms=1_000_000)
         db.flush()
         assert db.stats()["values"]["live_bytes"] == 400
         assert db[b"short"] == b"s" * 200 and db[b"long"] == b"l" * 200
@@ -224,7 +224,7 @@ def test_what_a_reader_walks_stays_readable_though_the_file_goes(path: str) -> N
 def test_checkpoint_export_and_ingest(path: str, tmp_path: Path) -> None:
     with nokv.open(path, **SMALL) as db:
         expected = fill(db)
-        db.put(b"t", b"ttl" * 100, ttl=10**9)
+        db.put(b"t", b"ttl" * 100, ttl_ms=10**9)
         expected[b"t"] = b"ttl" * 100
         db.flush()
         db.checkpoint(tmp_path / "copy")

@@ -39,7 +39,7 @@ def data(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     with nokv.open("data") as db:
-        db.put(b"order:1", ORDER, ttl=3_600_000)
+        db.put(b"order:1", ORDER, ttl_ms=3_600_000)
         db.family("f", create=True)
 
 

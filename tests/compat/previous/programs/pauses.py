@@ -37,7 +37,7 @@ def serve(nokv):
             with db.watch() as changes:
                 positions[db] = changes.sequence
             db.put(b"new", b"1")
-            db.put(b"brief", b"1", ttl=1000)
+            db.put(b"brief", b"1", ttl_ms=1000)
         time.sleep(PAUSE_S)  # The pause is the subject.
         observe("cache", lambda: dict(cache.items()), right={"lasting": 2})
         for name, db in {"plain": plain, "shared": shared}.items():

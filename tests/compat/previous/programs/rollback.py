@@ -24,7 +24,7 @@ def change(mapping):
 
 def directory(folder, shared):
     with nokv.open(folder, shared=shared) as db:
-        db.put(b"large %d" % RUN, rng.randbytes(300_000), ttl=3_600_000)
+        db.put(b"large %d" % RUN, rng.randbytes(300_000), ttl_ms=3_600_000)
         db.flush()
         users = db.family("users", create=True).typed(key=str, value=str)
         return change(users), [(key, value[-8:]) for key, value in db.scan()]

@@ -38,7 +38,7 @@ def test_a_record_has_the_fields_of_its_message(record):
 
 def test_the_properties_of_a_table_have_their_declared_type(tmp_path):
     with nokv.open(tmp_path) as db:
-        db.put(b"key", b"value", ttl=60_000)
+        db.put(b"key", b"value", ttl_ms=60_000)
         db.flush()
     found = table_properties(OsFiles(), str(next(tmp_path.rglob("*.sst"))))
     assert msgspec.convert(found, TableReport).keys() == found.keys()

@@ -31,7 +31,7 @@ def test_values_and_keys_above_the_limits_are_named(
             db.flush()
         assert check_sizes(db) == ("", [])
         db.put(b"video", bytes(LIMIT + 1))
-        db.put(b"expiring", bytes(LIMIT + 1), ttl=3_600_000)
+        db.put(b"expiring", bytes(LIMIT + 1), ttl_ms=3_600_000)
         db.put(b"l" * 58_233, b"")
         if flushed:
             db.flush()

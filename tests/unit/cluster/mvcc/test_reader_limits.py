@@ -132,7 +132,7 @@ def test_a_view_shows_range_records_only_in_their_own_family(db):
 def test_promoted_families_are_segments_of_the_raw_keys(db):
     names = ["empty", "first", "second"]
     empty, first, second = (Keyspace(name, db.family(name, create=True).id) for name in names)
-    db.family("first").put(b"k", b"1", ttl=10**9)
+    db.family("first").put(b"k", b"1", ttl_ms=10**9)
     db.family("second").put_many({b"k": b"2", b"l": b"3"})
     db.put_many({RESERVED + b"x": b"escaped", AREA_END: b"last"})
     promoted = PromotedData(db, names[::-1])

@@ -227,7 +227,7 @@ def test_a_snapshot_and_a_ttl_outlive_their_coordinator():
     async def program(sim, reader, writer):
         await writer.put(b"0-key", b"old")
         began_ns = sim.loop.now_ns
-        await writer.put(b"lease", b"mine", ttl=6000)
+        await writer.put(b"lease", b"mine", ttl_ms=6000)
         await asyncio.sleep(0.3)
         before = await reader.snapshot()
         for coordinator in sim.coordinators:

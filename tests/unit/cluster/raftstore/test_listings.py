@@ -82,7 +82,7 @@ def test_an_answer_of_changes_ends_between_two_keys(db, limit, value, monkeypatc
 
 
 def test_expiry_times_are_those_of_the_values_that_a_reader_sees(db):
-    db.put_many({b"promoted": b"", b"rewritten": b"", b"rewritten later": b""}, ttl=10**12)
+    db.put_many({b"promoted": b"", b"rewritten": b"", b"rewritten later": b""}, ttl_ms=10**12)
     db.put(b"lasting", b"")
     record(db, b"rewritten", 20)
     record(db, b"rewritten later", 21, expires_ms=9)
@@ -99,7 +99,7 @@ def test_expiry_times_are_those_of_the_values_that_a_reader_sees(db):
 @pytest.mark.parametrize("limit", ["ROWS_MAX", "FOUND_MAX"])
 def test_expiry_times_come_in_parts(db, limit, monkeypatch):
     monkeypatch.setattr(expiries, limit, 2)
-    db.put_many(dict.fromkeys([b"a", b"b", b"c", b"z"], b""), ttl=10**12)
+    db.put_many(dict.fromkeys([b"a", b"b", b"c", b"z"], b""), ttl_ms=10**12)
     for key in (b"c", b"d", b"e", b"f"):
         record(db, key, 5, expires_ms=FAR_MS)
     parts, low = [], b""

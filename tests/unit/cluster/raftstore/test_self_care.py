@@ -41,7 +41,7 @@ def test_writes_that_read_nothing_queue_at_the_store():
         values = [b"%d" % number * 2000 for number in range(8)]
         await asyncio.gather(
             *(db.put_many({b"0": value, b"z": value}) for value in values),
-            *(db.put(b"z-ttl", value, ttl=60_000) for value in values),
+            *(db.put(b"z-ttl", value, ttl_ms=60_000) for value in values),
         )
         assert db.backend.stats["retries"] == retries
         first, second, third = await db.get_many([b"0", b"z", b"z-ttl"])

@@ -119,7 +119,7 @@ def test_promoted_values_that_expire_have_no_version(tmp_path: Path) -> None:
     """Each store expires these values by its own clock, so no version may depend on them."""
     sim = Sim(tmp_path)
     with nokv.open(tmp_path / "store-1") as db:
-        db.put(b"session", b"old", ttl=10**9)
+        db.put(b"session", b"old", ttl_ms=10**9)
     sim.seed({b"plain": b"old"})
     assert get_versioned(sim, b"session") == (b"old", 0)
     taken = ask(sim, StepKind.PUT_IF_VERSION, START_MS << 18, b"session", value=b"new", flag=True)  # "if it is missing"

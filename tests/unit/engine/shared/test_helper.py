@@ -244,7 +244,7 @@ def test_a_transaction_keeps_its_snapshot_when_it_leaves_the_compiled_path(join,
     clock = FakeClock()
     db = join(clock=clock, families=["jobs"])
     db.family("jobs")[b"j"] = b"old"
-    db.put(b"a", b"old", ttl=1000)
+    db.put(b"a", b"old", ttl_ms=1000)
     txn = db.transaction()
     assert txn.get(b"a") == b"old"
     clock.advance_ms(2000)

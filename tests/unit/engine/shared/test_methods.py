@@ -166,7 +166,7 @@ def test_families_are_made_and_dropped_for_all(join):
 def test_values_expire_for_all_but_not_in_a_snapshot(join):
     clock = FakeClock()
     one, two = join(clock=clock), join(clock=clock)
-    one.put(b"otp", b"1", ttl=1000)
+    one.put(b"otp", b"1", ttl_ms=1000)
     one.flush()
     before = two.snapshot()
     clock.advance_ms(2000)
@@ -279,7 +279,7 @@ def test_interleaved_transactions_conflict_exactly_when_a_read_key_was_written(j
             reads |= {key} - writes.keys()
         elif action < 0.6:
             writes[key] = b"%d" % number
-            txn.put(key, writes[key], ttl=rng.choice([None] * 9 + [10**9]))
+            txn.put(key, writes[key], ttl_ms=rng.choice([None] * 9 + [10**9]))
         elif action < 0.7:
             writes[key] = None
             txn.delete(key)

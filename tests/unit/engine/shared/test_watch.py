@@ -33,7 +33,7 @@ def test_changes_come_in_order_over_flushes(handles):
             writer.put_many({b"other": bytes(40_000), b"a:%d" % n: b"1"})
             writer.flush()
             assert waiting.result().key == b"a:%d" % n
-        writer.put(b"a:ttl", b"2", ttl=1000)
+        writer.put(b"a:ttl", b"2", ttl_ms=1000)
         writer.delete(b"a:1")
         writer.delete_range(prefix=b"b")
         writer.clear()
