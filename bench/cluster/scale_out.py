@@ -40,8 +40,8 @@ from typing import Any
 
 import nokv
 from bench.cluster.shapes import VALUE, check
-from bench.cluster.throughput import leaders
 from bench.harness.manual import machine, markdown, publish
+from bench.harness.nokv_cluster import leaders
 from bench.harness.processor import process_seconds
 from nokv.admin.maintenance import views
 from nokv.admin.maintenance.leader import Waiter, with_leader

@@ -1,6 +1,6 @@
 """Counts the instructions that a store spends on requests, here and in another built checkout. It needs valgrind.
 
-    python -m bench.cluster.store_instructions ../nokv-0.5.0
+    python -m bench.cluster.store_instructions ../other-checkout
 
 The store has one replica on real files, and runs in virtual time, so that both builds do the same work however slow
 the machine is. Requests enter at the Kv service. HTTP/2 and replication are left out, so a cost for each request has a

@@ -24,7 +24,6 @@ import sys
 import tempfile
 import threading
 import time
-from collections import Counter
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
@@ -36,11 +35,8 @@ import nokv
 from bench.cluster.shapes import ALL_NUMBERS, INCREMENTS, INITIAL, SLOTS, VALUE, Client, EtcdClient, NoKVClient, check
 from bench.harness.etcd import EtcdCluster, find_leader
 from bench.harness.manual import machine, markdown
-from bench.harness.nokv_cluster import local_cluster, promoted_cluster
+from bench.harness.nokv_cluster import leaders, local_cluster, promoted_cluster, split_at
 from bench.harness.processor import process_seconds
-from nokv.admin.maintenance import views
-from nokv.admin.maintenance.leader import Waiter
-from nokv.admin.maintenance.split import split_region
 from nokv.local.cluster import LocalCluster
 
 ONE, TASKS, THREADS, PROCESSES = "1 caller", "32 tasks", "16 threads", "16 processes"
@@ -186,16 +182,10 @@ class System:
         return [(key, rng.randbytes(len(VALUE))) for key in keys]
 
 
-def leaders(cluster: LocalCluster) -> Counter[int]:
-    found = views.regions(cluster.coordinator_addresses, None)["regions"]
-    return Counter(region["leader"]["store_id"] for region in found if region["leader"])
-
-
 def divide(cluster: LocalCluster, have: int, regions: int) -> None:
     """Split `have` regions of equal size into `regions`."""
     slots = [slot for slot in range(0, SLOTS, SLOTS // regions) if slot % (SLOTS // have)]
-    for slot in slots:
-        split_region(cluster.coordinator_addresses, b"s/%02d/" % slot, 0, Waiter(30.0, 0.02))
+    split_at(cluster, [b"s/%02d/" % slot for slot in slots])
 
 
 def compare(
@@ -278,7 +268,10 @@ def compare_spread(directory: Path, workers: Workers, etcd: System, options: arg
     with ExitStack() as stack:
         cluster, ours = start_nokv(stack, directory, workers, "--spread-leaders")
         divide(cluster, 1, 8)
-        Waiter(120.0).until(lambda: "" if sorted(leaders(cluster).values()) == [2, 3, 3] else "the leaders are uneven")
+        deadline = time.monotonic() + 120
+        while sorted(leaders(cluster).values()) != [2, 3, 3]:
+            if time.monotonic() > deadline:
+                raise SystemExit("the leaders are still uneven after two minutes")
         compare((ours, etcd), "8, spread", 8, "put", TASKS, options)
 
 

@@ -1,17 +1,24 @@
-"""A cluster of NoKV on loopback, for the benchmarks that compare it with three members of etcd."""
+"""A cluster of NoKV on loopback, for the benchmarks that compare it with three members of etcd.
+
+`bench.compare` also runs this module on the previous release, so it changes a running cluster only through commands.
+"""
 
 from __future__ import annotations
 
+import json
 import subprocess
 import sys
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from nokv.admin.maintenance.leader import Waiter
-from nokv.admin.maintenance.split import split_region
 from nokv.local.cluster import LocalCluster
 from nokv.local.first_start import first_start
+
+
+def command(*words: object) -> bytes:
+    return subprocess.check_output([sys.executable, "-m", "nokv.cli", *map(str, words)])
 
 
 @contextmanager
@@ -28,10 +35,6 @@ def local_cluster(directory: Path, *, coordinator_flags: Sequence[str] = ()) -> 
 @contextmanager
 def promoted_cluster(directory: Path, seed: Path, part_mib: int) -> Iterator[LocalCluster]:
     """Run the same cluster on the database `seed`, which is copied to two of the stores in parts of that size."""
-
-    def command(*words: object) -> None:
-        subprocess.run([sys.executable, "-m", "nokv.cli", *map(str, words)], stdout=subprocess.DEVNULL, check=True)
-
     command("migrate", "init", "--db", seed, "--store", 1, "--region", 1, "--peer", 101)
     command("cluster", "up", "--db", directory, "--seed", seed, "--detach")
     cluster = LocalCluster.load(directory)
@@ -45,4 +48,10 @@ def promoted_cluster(directory: Path, seed: Path, part_mib: int) -> Iterator[Loc
 
 def split_at(cluster: LocalCluster, keys: Iterable[bytes]) -> None:
     for key in keys:
-        split_region(cluster.coordinator_addresses, key, 0, Waiter(60, 0.01))
+        command("region", "split", "--key", key.decode(), "--db", cluster.directory)
+
+
+def leaders(cluster: LocalCluster) -> Counter[int]:
+    """Return the number of regions that each store leads."""
+    regions = json.loads(command("region", "list", "--json", "--db", cluster.directory))["regions"]
+    return Counter(region["leader"]["store_id"] for region in regions if region["leader"])
