@@ -1,6 +1,6 @@
-"""Collects the public names, parameters and flags. tests/data/released has the same list for each release.
+"""Collects the public names, parameters and flags, and compares two such lists.
 
-python tests/compat/surface.py      prints the current list, in the form that is kept in tests/data/released
+`python -m tests.compat.surface` prints those that the manual documents, which a release keeps as its surface.json.
 """
 
 from __future__ import annotations
@@ -8,11 +8,14 @@ from __future__ import annotations
 import importlib
 import inspect
 import json
+import re
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import click
 
+ROOT = Path(__file__).parents[2]
 MODULES = (
     "nokv",
     "nokv.aio",
@@ -72,6 +75,35 @@ def surface() -> dict[str, Any]:
         names = getattr(module, "__all__", None) or [n for n in dir(module) if not n.startswith("_")]
         modules[name] = {n: _object(getattr(module, n)) for n in names}
     return {"modules": modules, "cli": _command(cli, click.Context(cli))}
+
+
+def manual_words() -> set[str]:
+    """Return the words in the code spans, code blocks and headings of the user's manual, with its generated pages."""
+    from scripts.dev import reference
+
+    files = [ROOT / "README.md", *ROOT.glob("docs/guide/*.md"), *ROOT.glob("docs/reference/*.md")]
+    text = "\n".join([*(file.read_text() for file in files), *reference.pages().values()])
+    return set(re.findall(r"[\w-]+", " ".join(re.findall(r"(?ms)^```.*?^```|`[^`]+`|^#[^\n]*", text))))
+
+
+def documented(found: dict[str, Any], words: set[str]) -> dict[str, Any]:
+    """Return the part of a surface whose names are among `words`."""
+
+    def of_object(entry: Any) -> Any:
+        if not isinstance(entry, dict):
+            return entry
+        members = {name: parameters for name, parameters in entry["members"].items() if name in words}
+        return {**entry, "members": members, "attributes": [name for name in entry["attributes"] if name in words]}
+
+    def of_command(entry: dict[str, Any]) -> dict[str, Any]:
+        commands = {name: of_command(sub) for name, sub in entry.get("commands", {}).items() if name in words}
+        return {**entry, "options": [name for name in entry["options"] if name in words], "commands": commands}
+
+    modules = {
+        module: {name: of_object(entry) for name, entry in names.items() if name in words}
+        for module, names in found["modules"].items()
+    }
+    return {"modules": modules, "cli": of_command(found["cli"])}
 
 
 def broken_calls(old: Parameters | None, new: Parameters | None) -> Iterator[str]:
@@ -145,4 +177,4 @@ def broken(old: dict[str, Any], new: dict[str, Any]) -> list[str]:
 
 
 if __name__ == "__main__":
-    print(json.dumps(surface(), sort_keys=True, separators=(",", ":")))
+    print(json.dumps(documented(surface(), manual_words()), sort_keys=True, separators=(",", ":")))

@@ -1,7 +1,7 @@
-"""Directories of earlier releases open with all their data, and the public interface of each release still exists.
+"""Directories of earlier releases open with all their data.
 
-tests/data/released/COMMIT holds small directories that the release of that commit wrote, the digest of what must be
-read from each (expected.json), and the names, parameters and flags that it offered (surface.json).
+tests/data/released/COMMIT holds small directories that the release of that commit wrote, and the digest of what must be
+read from each (expected.json).
 """
 
 from __future__ import annotations
@@ -30,7 +30,6 @@ from nokv.cluster.control import FORMATS
 from nokv.compat import plyvel
 from nokv.local.cluster import _reserve
 from nokv.local.site import decode_site
-from tests.compat.surface import broken, surface
 from tests.e2e.helpers.commands import ROOT, call, ok
 from tests.support.addresses import free_addresses
 from tests.support.archives import extract
@@ -89,11 +88,6 @@ def test_a_directory_of_plyvels_face(release: Path, tmp_path: Path) -> None:
     db.close()
 
 
-@pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.name)
-def test_every_name_parameter_and_flag_is_still_there(release: Path) -> None:
-    assert broken(json.loads((release / "surface.json").read_text()), surface()) == []
-
-
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.name)
 def test_a_promotion_of_an_earlier_release_is_undone(release: Path, tmp_path: Path) -> None:
@@ -117,6 +111,17 @@ def test_a_backup_is_verified_and_restored(release: Path, name: str, want: dict[
         assert digest(db.scan()) == want["plain"]
         if "users" in want:
             assert digest(db.family("users").scan()) == want["users"]
+
+
+@pytest.mark.parametrize(("release", "name", "want"), [case for case in CASES if case.values[2]["shape"] == "followed"])
+def test_encrypted_changes_are_restored_to_a_second(release, name, want, tmp_path):
+    folder = unpack(release, name, tmp_path)
+    repository = folder / "repository", "--key-file", folder / "key"
+    ok("backup", "verify", *repository)
+    for number, (state, options) in enumerate([(want, ()), (want["earlier"], ("--at", want["earlier"]["at"]))]):
+        ok("backup", "restore", *repository, "--workdir", tmp_path / str(number), *options)
+        with nokv.open(tmp_path / str(number)) as db:
+            assert (digest(db.scan()), digest(db.family("users").scan())) == (state["plain"], state["users"])
 
 
 @pytest.mark.parametrize(("release", "name", "want"), [case for case in CASES if case.values[2]["shape"] == "typed"])

@@ -1,7 +1,7 @@
 """Ordinary programs behave on this checkout as on the previous release.
 
 Each script in `programs` runs on both with the seed NOKV_TEST_SEED. A new exception, another result, or twice the disk
-use, peak memory or cache misses fails, unless corrected.py lists the case. NOKV_COMPARE=0.4.0,0.5.0 compares two
+use, peak memory or cache misses fails, unless `ANNOUNCED` lists the case. NOKV_COMPARE=0.8.0,0.9.0 compares two
 releases instead.
 """
 
@@ -18,11 +18,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.compat.previous import corrected
 from tests.support.releases import PREVIOUS, environment_of
 
 SEED = os.environ.get("NOKV_TEST_SEED", "0")
 PROGRAMS = ["records", "text", "frames", "short_runs", "pauses", "pools", "rollback"]
+
+# Patterns of the cases whose change the changelog announces. Such a case may be refused with UsageError, and a wrong
+# result may become a right one. Empty this list after a release.
+ANNOUNCED: list[str] = []
 
 # A child inherits the peak memory of its parent, so this small process stands between pytest and the program.
 MEASURE = """
@@ -64,13 +67,14 @@ def run(program: str, environments: list[Path], folder: Path) -> dict[str, Outco
 
 
 def regression(old: Outcome, new: Outcome | None, *, listed: bool) -> str | None:
-    """Describe how `new` breaks a program that has seen `old`, or return None. `listed` refers to corrected.py."""
+    """Describe how `new` breaks a program that has seen `old`, or return None. `listed` refers to `ANNOUNCED`."""
     if new is None:
         return "is no longer reached"
     if old.cost is not None:
         return f"costs {new.cost} instead of {old.cost}" if new.cost >= 2 * old.cost else None
     if new.error is not None:
-        return None if new.error == old.error else f"raises {new.error}: {new.message:.300}"
+        is_excused = new.error == old.error or (listed and new.error == "UsageError")
+        return None if is_excused else f"raises {new.error}: {new.message:.300}"
     if old.error is not None:
         return f"returns a wrong result instead of raising: {new.result:.300}" if new.wrong else None
     if new.result == old.result or (listed and old.wrong and not new.wrong):
@@ -90,7 +94,7 @@ def compare(program: str, earlier: Path, later: Path, folder: Path) -> list[str]
     assert len(errors) < len(old) / 2, f"the program hardly works on the earlier release: {errors}"
     found = []
     for case, outcome in old.items():
-        listed = any(fnmatchcase(case, pattern) for pattern in corrected.CASES)
+        listed = any(fnmatchcase(case, pattern) for pattern in ANNOUNCED)
         if problem := regression(outcome, new.get(case), listed=listed):
             found.append(f"{case}: {problem}")
     return found
@@ -114,7 +118,8 @@ def test_a_program_behaves_as_on_the_previous_release(program: str, tmp_path: Pa
     [
         (Outcome("1"), Outcome("1"), False, False),
         (Outcome("1"), Outcome("2"), True, True),
-        (Outcome("1"), Outcome(error="UsageError"), True, True),
+        (Outcome("1"), Outcome(error="UsageError"), True, False),
+        (Outcome("1"), Outcome(error="TypeError"), True, True),
         (Outcome("1"), None, True, True),
         (Outcome("1", wrong=True), Outcome("2"), True, False),
         (Outcome("1", wrong=True), Outcome("2", wrong=True), True, True),
@@ -125,6 +130,8 @@ def test_a_program_behaves_as_on_the_previous_release(program: str, tmp_path: Pa
         (Outcome(cost=10), Outcome(cost=20), True, True),
     ],
 )
-def test_only_a_corrected_result_is_excused(old: Outcome, new: Outcome, fails: bool, fails_if_listed: bool) -> None:
+def test_only_corrections_and_refusals_are_excused(
+    old: Outcome, new: Outcome, fails: bool, fails_if_listed: bool
+) -> None:
     assert bool(regression(old, new, listed=False)) == fails
     assert bool(regression(old, new, listed=True)) == fails_if_listed
