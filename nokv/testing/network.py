@@ -13,7 +13,7 @@ import itertools
 import random
 import zlib
 from collections.abc import Callable, Iterable
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 from nokv.cluster.multiraft.ports import MessageSink, SnapshotOffer, SnapshotPayload, SnapshotReceiver
 from nokv.cluster.multiraft.wire import GroupMessage, decode_messages, encode_messages
@@ -22,8 +22,6 @@ from nokv.errors import NoKVError
 from nokv.testing.clock import FakeClock
 
 __all__ = ["SimEndpoint", "SimHandle", "SimLoop", "SimNetwork"]
-
-_DUE_NS: Final = 0  # the position of the due time in an entry of the loop's queue
 
 
 class SimHandle:
@@ -56,32 +54,34 @@ class SimLoop:
         heapq.heappush(self._queue, (when, next(self._order), handle))
         return handle
 
-    def step(self) -> bool:
-        """Advance to the next callback and run it. Return False if there is none."""
+    def run_for(self, duration_s: float) -> None:
+        """Run everything that is due within `duration_s` of virtual time."""
+        end_ns = self.clock.monotonic_ns() + round(duration_s * 1e9)
+        while self.step(until_ns=end_ns):
+            pass
+        self.clock.advance_ns(max(0, end_ns - self.clock.monotonic_ns()))
+
+    def run_until(self, condition: Callable[[], bool], *, timeout_s: float = 60.0) -> None:
+        """Run until `condition()` is true. Raises AssertionError after `timeout_s` of virtual time."""
+        end_ns = self.clock.monotonic_ns() + round(timeout_s * 1e9)
+        while not condition():
+            if not self.step(until_ns=end_ns):
+                raise AssertionError(f"still false after {timeout_s} s of virtual time")
+
+    def step(self, *, until_ns: int | None = None) -> bool:
+        """Advance to the next callback and run it. Return False if there is none, or if it is due after `until_ns`."""
         while self._queue:
-            when, _, handle = heapq.heappop(self._queue)
+            due_ns, _, handle = self._queue[0]
+            if until_ns is not None and due_ns > until_ns:
+                return False
+            heapq.heappop(self._queue)
             if handle.cancelled:
                 continue
-            self.clock.advance_ns(max(0, when - self.clock.monotonic_ns()))
+            self.clock.advance_ns(max(0, due_ns - self.clock.monotonic_ns()))
             self.events += 1
             handle.callback(*handle.args)
             return True
         return False
-
-    def run_for(self, duration_s: float) -> None:
-        """Run everything that is due within `duration_s` of virtual time."""
-        end = self.clock.monotonic_ns() + round(duration_s * 1e9)
-        while self._queue and self._queue[0][_DUE_NS] <= end:
-            self.step()
-        self.clock.advance_ns(max(0, end - self.clock.monotonic_ns()))
-
-    def run_until(self, condition: Callable[[], bool], *, timeout_s: float = 60.0) -> None:
-        """Run until `condition()` is true. Raises AssertionError after `timeout_s` of virtual time."""
-        end = self.clock.monotonic_ns() + round(timeout_s * 1e9)
-        while not condition():
-            if not self._queue or self._queue[0][_DUE_NS] > end:
-                raise AssertionError(f"still false after {timeout_s} s of virtual time")
-            self.step()
 
 
 class SimEndpoint:
