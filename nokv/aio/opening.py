@@ -14,7 +14,7 @@ from nokv.aio.threads import Host, outcome
 from nokv.engine.db import DB
 from nokv.engine.opening import open_db
 
-__all__ = ["open", "open_now"]
+__all__ = ["async_form_of", "open"]
 
 Path = str | os.PathLike[str]
 
@@ -28,9 +28,9 @@ def open(path: Path, *, threads: int = THREADS, **options: Any) -> Opening:
     return Opening(path, threads, options)
 
 
-def open_now(path: Path, **options: Any) -> AsyncDB:
-    """Open a directory on the calling thread, which needs no event loop."""
-    return AsyncDB(Host(THREADS), open_db(path, **options))
+def async_form_of(db: DB) -> AsyncDB:
+    """Return an asyncio handle that takes over an open database. This needs no event loop."""
+    return AsyncDB(Host(THREADS), db)
 
 
 class Opening:

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from nokv.api.types import timedelta
 from nokv.client.address import Address, AddressLike, locate
-from nokv.client.opening import connect_async
+from nokv.client.opening import connect_async, open_directory
 
 if TYPE_CHECKING:
     from nokv.client.aio import AsyncClusterClient
@@ -45,7 +45,8 @@ def connect(
 
     A cluster is named by the "host:port" of its coordinators, or by the folder of a local cluster. "file:PATH" and
     other paths name a directory, and "etcd://host:port" and "tikv://host:port" those servers
-    (docs/reference/client.md). A malformed address raises UsageError.
+    (docs/reference/client.md). Only "file:PATH" creates a database. A malformed address raises UsageError, and so does
+    any other path that has neither a database nor a cluster.
 
     With `shared=True`, several processes may use a directory at once, as they always may use a server. The handle then
     survives a fork and can be pickled, whatever the address is.
@@ -56,9 +57,7 @@ def connect(
     `versions="unique"`, the versions of keys never come back, as in a directory."""
     address = locate(coordinators)
     if not isinstance(address, Address):
-        from nokv.engine.opening import open_db
-
-        return cast("ClusterClient", open_db(address, shared=shared))
+        return cast("ClusterClient", open_directory(coordinators, address, shared=shared))
     try:
         from nokv.client.blocking import ClusterClient
     except ModuleNotFoundError as error:

@@ -464,7 +464,10 @@ def test_the_table_of_differences(coordinators: tuple[str, ...], tmp_path: Path)
             handles = [db, family, view, view.family("named"), txn, scan, cursor]
             return [{name for name in dir(handle) if not name.startswith("_")} for handle in handles]
 
-    with nokv.connect(tmp_path / "data", shared=True) as directory, nokv.connect(coordinators, timeout_s=60) as cluster:
+    with (
+        nokv.connect(f"file:{tmp_path}/data", shared=True) as directory,
+        nokv.connect(coordinators, timeout_s=60) as cluster,
+    ):
 
         def outcomes(experiment: Callable[[Any], object]) -> list[object]:
             return [differences.outcome(experiment, db) for db in (directory, cluster)]

@@ -46,6 +46,25 @@ def test_a_mistyped_address_does_not_become_a_directory(connect, wrong):
     assert not list(Path().iterdir())
 
 
+@pytest.mark.parametrize("connect", [nokv.connect, connect_async])
+@pytest.mark.parametrize("shared", [False, True])
+def test_a_missing_cluster_does_not_become_a_database(connect, shared):
+    Path("mount").mkdir()
+    for path in ("./c", "site/app", str(Path("c").absolute()), Path("c"), "mount", "./mount/c"):
+        with pytest.raises(nokv.UsageError, match="no database and no cluster") as raised:
+            connect(path, shared=shared)
+        assert "file:" in raised.value.hint
+    assert list(Path().rglob("*")) == [Path("mount")]
+
+
+def test_every_path_opens_a_database_that_exists():
+    with nokv.connect("file:data") as db:
+        db.put(b"a", b"1")
+    for path in ("data", "./data", str(Path("data").absolute()), Path("data")):
+        with nokv.connect(path) as db:
+            assert db[b"a"] == b"1"
+
+
 async def test_a_directory_is_shared_on_request():
     with nokv.connect("file:data", shared=True, timeout_s=1) as db:
         async with connect_async("data", shared=True) as other:
