@@ -39,7 +39,7 @@ def connect(
     timeout_s: float | timedelta = 5.0,
     tls_dir: str | os.PathLike[str] | None = None,
     read: ReadFrom = "leader",
-    versions: Versions = "counted",
+    versions: Versions = "unique",
 ) -> ClusterClient:
     """Return a blocking handle of the store at this address, which is a cluster, a directory, an etcd or a TiKV.
 
@@ -53,8 +53,8 @@ def connect(
 
     A directory ignores the other arguments. A client sends nothing before the first call, so that is where an
     unreachable cluster shows. `timeout_s` bounds each call as a whole. `tls_dir` is the directory of this client's
-    certificate (docs/guide/security.md). With `read="follower"`, followers answer reads by default. With
-    `versions="unique"`, the versions of keys never come back, as in a directory."""
+    certificate (docs/guide/security.md). With `read="follower"`, followers answer reads by default. The version of a
+    key never comes back, as in a directory. With `versions="counted"`, it is the number of the key's writes instead."""
     address = locate(coordinators)
     if not isinstance(address, Address):
         return cast("ClusterClient", open_directory(coordinators, address, shared=shared))

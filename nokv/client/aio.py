@@ -407,7 +407,7 @@ class AsyncClusterFamily(AsyncWrites):
 class AsyncClient(AsyncWrites, AbsentMethods):
     """A client for asyncio. Its own read and write methods work on the plain family. `async with` closes it."""
 
-    def __init__(self, backend: Backend, read: ReadFrom = "leader", versions: Versions = "counted") -> None:
+    def __init__(self, backend: Backend, read: ReadFrom = "leader", versions: Versions = "unique") -> None:
         super().__init__(backend, from_follower(read), backend.plain, None)
         backend.unique_versions = are_unique(versions)
         self.coordinators = backend.deadlines.servers
@@ -598,7 +598,7 @@ class AsyncClusterClient(AsyncClient):
 
     `coordinators` is one "host:port" or several. `timeout_s` bounds each call as a whole. `tls_dir` is a directory with
     ca.crt, tls.crt and tls.key. With `read="follower"`, followers answer reads by default. With
-    `versions="unique"`, the versions of keys never come back, as in a directory.
+    `versions="counted"`, the version of a key is the number of its writes, and begins again after a delete.
 
     A call raises NotTrusted at once if the TLS handshake fails with every coordinator. If it fails with a store, the
     call is retried, and the error at the deadline gives the reason."""
@@ -612,7 +612,7 @@ class AsyncClusterClient(AsyncClient):
         timeout_s: float | timedelta = 5.0,
         tls_dir: str | os.PathLike[str] | Tls | None = None,
         read: ReadFrom = "leader",
-        versions: Versions = "counted",
+        versions: Versions = "unique",
         randrange: Callable[[int], int] = random.randrange,
     ) -> None:
         backend = ClusterBackend(coordinators, timeout_s=timeout_s, tls_dir=tls_dir, randrange=randrange)

@@ -10,6 +10,7 @@ from nokv.api.arguments import is_empty, scan_range
 from nokv.errors import UsageError
 
 __all__ = [
+    "COUNTED_NOTE",
     "SMALL_BYTES_MAX",
     "ReadFrom",
     "Versions",
@@ -28,6 +29,8 @@ SMALL_KEYS_MAX, SMALL_BYTES_MAX = 64, 32 << 10
 """The limits of `is_small`."""
 ReadFrom = Literal["leader", "follower"]
 Versions = Literal["counted", "unique"]
+COUNTED_NOTE = 'versions do not count writes: pass the one that you were given, or connect with versions="counted"'
+"""The note on a Conflict whose caller has expected the number of the key's writes in place of its unique version."""
 Write = tuple[bytes, bytes | None]  # a value of None deletes the key
 
 

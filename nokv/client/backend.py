@@ -119,7 +119,7 @@ class Backend(ABC):
         """The queues in which calls of `run` wait after a conflict: one set for tasks, and one for blocking callers."""
         self.counters: Counters | None = None
         """The increments that wait for a transaction. The first increment creates this object."""
-        self.unique_versions = False
+        self.unique_versions = True
         """True if versions are numbers that never come back, instead of counts that begin again after a delete."""
         self._successors: list[Backend] = []  # see `successor`; a list, so that threads can add one without a lock
         register(self)

@@ -386,7 +386,7 @@ class ClusterClient(BlockingWrites, AbsentMethods):
         timeout_s: float | timedelta = 5.0,
         tls_dir: str | os.PathLike[str] | None = None,
         read: ReadFrom = "leader",
-        versions: Versions = "counted",
+        versions: Versions = "unique",
     ) -> None:
         self._thread: LoopThread | None = None
         servers = parse_address(coordinators).url

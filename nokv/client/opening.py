@@ -26,7 +26,7 @@ def connect_async(
     timeout_s: float | timedelta = 5.0,
     tls_dir: str | os.PathLike[str] | Tls | None = None,
     read: ReadFrom = "leader",
-    versions: Versions = "counted",
+    versions: Versions = "unique",
 ) -> AsyncClient:
     """Return an asyncio handle of the store at this address. The arguments are those of `nokv.connect`.
 

@@ -105,7 +105,8 @@ async def many_versions(stage: Stage, db: Any) -> None:
 async def whole_scans(stage: Stage, db: Any) -> None:
     for reverse in (False, True):
         assert [key async for key, _ in db.scan(b"3-", b"3-a", reverse=reverse)] == sorted(KEYS, reverse=reverse)
-    await db.put(KEYS[5], b"w", expect=1)
+    _, version = await db.get_versioned(KEYS[5])
+    await db.put(KEYS[5], b"w", expect=version)
 
 
 async def topology(stage: Stage, db: Any) -> None:

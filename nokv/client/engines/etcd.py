@@ -1,4 +1,4 @@
-"""The backend for etcd. A timestamp is a revision, a version is etcd's own, and a time to live is a lease."""
+"""The backend for etcd. Timestamps and unique versions are revisions, and a time to live is a lease."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 from nokv._ext.base.batch import expiry_after
 from nokv.api.arguments import wrong_version
 from nokv.client.address import Address
-from nokv.client.arguments import Write
+from nokv.client.arguments import COUNTED_NOTE, Write
 from nokv.client.backend import RUN_AGAIN, Commit, Pair, Scan
 from nokv.client.engines.base import EngineBackend, Entry, now_ms
 from nokv.client.engines.etcd_members import Members
@@ -153,8 +153,11 @@ class EtcdBackend(EngineBackend):
             condition = pb.Compare(key=key, target=pb.Compare.VERSION, version=expected)
         answer = await self._write_if([condition], [(key, value)], expiries, deadline)
         if not answer.succeeded:
-            actual = next(map(self._version, _records_in(answer)), 0)  # A missing key has no record, and version 0.
-            raise wrong_version(key, actual, expected)
+            (record,) = _records_in(answer) or [pb.KeyValue()]  # A missing key has no record, and version 0.
+            error = wrong_version(key, self._version(record), expected)
+            if self.unique_versions and expected == record.version:
+                error.add_note(COUNTED_NOTE)
+            raise error
         if value is None:  # The key is missing now.
             return 0
         return answer.header.revision if self.unique_versions else expected + 1

@@ -1,7 +1,7 @@
 """Reads that return the version of a key, and writes that expect a version (docs/guide/client.md).
 
-A key's *version* counts its writes, and begins again after a delete. Its *token* identifies the last write, and never
-repeats. With `unique`, callers get and pass the token in place of the version. A *step* is one request of the commit
+A store knows two numbers for a key. Its *count* of writes begins again after a delete. Its *token* identifies the last
+write, and never repeats. Callers get the token as the version if `unique` is true, and otherwise a `Version`. A *step* is one request of the commit
 protocol to one region, and a *hold* is a timestamp whose versions the cluster keeps.
 """
 
@@ -14,7 +14,7 @@ from functools import partial
 from nokv._ext.base.batch import expiry_after
 from nokv._ext.cluster.command import pack_scan
 from nokv.api.arguments import VERSION_MAX, wrong_version
-from nokv.client.arguments import check_step_sizes
+from nokv.client.arguments import COUNTED_NOTE, check_step_sizes
 from nokv.client.hold import Hold
 from nokv.client.routing.attempt import Again, Doubt, Overtaking, results_of
 from nokv.client.routing.routes import Route
@@ -32,7 +32,7 @@ VERSION_BYTES = 8
 
 
 class Version(int):
-    """A key's version that also remembers which write it came from, so it never matches a later life of the key.
+    """A counted version that also remembers which write it came from, so it never matches a later life of the key.
 
     It compares and prints as a plain integer. `stamp` is the version token, which identifies the write
     (nokv/cluster/mvcc/counting.py). It is 0 for a missing key. The attribute has this name in pickles too."""
@@ -133,7 +133,7 @@ async def write_expecting(
         wanted = expected if isinstance(expected, Version) else Version(expected)
 
     # 2. A commit id, which is a recent timestamp from a stock, usually saves the request to a coordinator. But without
-    # a version token, and on release 0.3.0, a step is refused if its key was written since its start_ts.
+    # a version token, a step is refused if its key was written since its start_ts.
     hold, began_s = None, 0.0
     if (wanted.stamp or wanted == 0) and steps.ids_are_recent:
         hold, began_s = await oracle.commit_id(deadline)
@@ -160,7 +160,10 @@ async def write_expecting(
             hold.released = True
 
         if answer.outcome is Outcome.CONFLICT:
-            raise wrong_version(key, _version(answer.version, answer.ts, unique=unique), expected)
+            error = wrong_version(key, _version(answer.version, answer.ts, unique=unique), expected)
+            if unique and wanted.stamp == answer.version != 0:
+                error.add_note(COUNTED_NOTE)
+            raise error
         if answer.outcome is not Outcome.TOO_EARLY:  # it has been committed
             sender.seen_ts = answer.ts
             return 0 if value is None else _version(answer.version, answer.ts, unique=unique)

@@ -405,8 +405,8 @@ async def test_random_programs_mean_the_same(place: str, asynchronous: bool, req
 
 
 # -- what only one of them has ----------------------------------------------------------------------------------------
-def test_versions(coordinators: tuple[str, ...]) -> None:
-    with nokv.connect(coordinators, timeout_s=30.0) as db:
+def test_counted_versions(coordinators: tuple[str, ...]) -> None:
+    with nokv.connect(coordinators, timeout_s=30.0, versions="counted") as db:
         db.clear()
         assert db.get_versioned(b"page") == (None, 0)
         assert db.put(b"page", b"a", expect=0) == 1

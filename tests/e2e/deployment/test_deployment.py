@@ -97,7 +97,7 @@ def test_each_write_happens_once_behind_a_proxy_that_retires_connections(etcd: i
     )
     with (
         running(["nginx", "-e", "stderr", "-c", tmp_path / "nginx.conf"], port),
-        nokv.connect(f"etcd://127.0.0.1:{port}", timeout_s=60) as db,
+        nokv.connect(f"etcd://127.0.0.1:{port}", timeout_s=60, versions="counted") as db,
     ):
         for number in range(100):
             db.put(b"counted", b"%d" % number)

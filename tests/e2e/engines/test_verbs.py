@@ -161,19 +161,22 @@ def test_values_expire_and_never_early(db: Any) -> None:
 
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("address", ["cluster", "etcd"], indirect=True)
-def test_versions(db: Any) -> None:
-    assert db.put(b"k", b"1", expect=0) == 1
-    db.put(b"k", b"2")
-    with pytest.raises(nokv.Conflict) as raised:
-        db.put(b"k", b"x", expect=1)
-    assert raised.value.version == 2 and db.get_versioned(b"k") == (b"2", 2)
-    db.delete(b"k", expect=2)
-    assert db.get_versioned(b"k") == (None, 0)
+def test_counted_versions(address: str) -> None:
+    with nokv.connect(address, timeout_s=TIMEOUT_S, versions="counted") as db:
+        assert db.put(b"k", b"1", expect=0) == 1
+        db.put(b"k", b"2")
+        with pytest.raises(nokv.Conflict) as raised:
+            db.put(b"k", b"x", expect=1)
+        assert raised.value.version == 2 and db.get_versioned(b"k") == (b"2", 2)
+        with nokv.connect(address, timeout_s=TIMEOUT_S) as default, pytest.raises(nokv.Conflict, match="counted"):
+            default.delete(b"k", expect=2)
+        db.delete(b"k", expect=2)
+        assert db.get_versioned(b"k") == (None, 0)
 
 
 @pytest.mark.parametrize("address", ["directory", "cluster", "etcd"], indirect=True)
-def test_unique_versions(address: str) -> None:
-    with nokv.connect(address, timeout_s=TIMEOUT_S, versions="unique") as db:
+def test_a_version_never_comes_back(address: str) -> None:
+    with nokv.connect(address, timeout_s=TIMEOUT_S) as db:
         first = db.put(b"k", b"1", expect=0)
         db.delete(b"k", expect=int(first))
         second = db.put(b"k", b"1", expect=0)

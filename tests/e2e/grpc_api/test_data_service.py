@@ -82,7 +82,7 @@ def target(request, tmp_path_factory):
             yield db, (str(path), [])
         return
     nokv.open(path).close()
-    with promoted(path) as cluster, nokv.connect(cluster.coordinator_addresses, timeout_s=30, versions="unique") as db:
+    with promoted(path) as cluster, nokv.connect(cluster.coordinator_addresses, timeout_s=30) as db:
         split(cluster, b"m")
         yield db, (None, cluster.coordinator_addresses)
 

@@ -120,12 +120,6 @@ def changes_of_a_batch(db):
     return b"".join(change.key for change in found), len({change.sequence for change in found})
 
 
-def version_comes_back(db):
-    first = db.put(b"page", b"", expect=0)
-    db.delete(b"page")
-    return int(db.put(b"page", b"", expect=0)) == int(first)
-
-
 def polled(db, **options):
     with db.watch(**options) as changes:
         return changes.poll()
@@ -202,7 +196,6 @@ DIFFERENT = {
         (racing(b"a", [b"2"], b"z", "snapshot"), Conflict, None),
         (racing(b"b", [b"2"], b"a", "snapshot"), None, Conflict),
     ],
-    "numbers of versions": [(version_comes_back, False, True)],
     "the changes of one write": [(changes_of_a_batch, (b"zcz", 3), (b"cz", 1))],
     "`watch(after=)` with a sequence of the future": [
         (lambda db: polled(db, after=1 << 63), FellBehind, FutureSequence)

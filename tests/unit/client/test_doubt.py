@@ -154,7 +154,7 @@ def test_a_delayed_write_that_arrives_before_it_is_withdrawn_has_succeeded(value
         if value is None:
             await db.delete(A, expect=0, timeout_s=20)
         else:
-            assert await db.put(A, value, expect=0, timeout_s=20) == 1
+            assert await db.put(A, value, expect=0, timeout_s=20) == (await db.get_versioned(A))[1]
         assert await db.get(A) == value
 
     play(script)

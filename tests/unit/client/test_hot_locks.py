@@ -14,7 +14,7 @@ LATEST = b"1000000"
 
 async def versioned(db):
     value, version = await db.get_versioned(A)
-    assert version.stamp
+    assert version
     return value
 
 

@@ -509,6 +509,7 @@ async def locks_are_listed(t):
 # -- versions ---------------------------------------------------------------------------------------------------------
 @script
 async def writes_that_expect_a_version(t):
+    t.db.backend.unique_versions = False
     await t.call(t.db.get_versioned(b"a"))
     version = await t.call(t.db.put(b"a", b"1", expect=0))
     await t.call(t.db.put(b"a", b"2", expect=version, ttl_ms=60_000))
@@ -624,6 +625,7 @@ async def results_of_the_wrong_kind(t):
         await t.call(scan_locks(t.db.backend.sender, 9))
     t.once("get", answers(pack_results([7])))
     await t.call(snapshot.get(b"a"))
+    t.db.backend.unique_versions = False
     for result in (7, (PackedPairs([(b"a", bytes(7))]), False), (PackedPairs([(b"a", bytes(7) + b"\3")]), False)):
         t.once("versions", answers(pack_results([result])))
         await t.call(t.db.get_versioned(b"a"))
@@ -631,7 +633,6 @@ async def results_of_the_wrong_kind(t):
 
 @script
 async def unique_versions_are_stamps(t):
-    t.db.backend.unique_versions = True
     first = await t.db.put(b"a", b"1", expect=0)
     second = await t.db.put(b"a", b"2", expect=first)
     assert await t.db.get_versioned(b"a") == (b"2", second) and type(second) is int and second > first > 1 << 40

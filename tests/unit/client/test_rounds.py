@@ -122,7 +122,7 @@ async def commits(stage):
         await db.delete(B, expect=version)
         await db.put(B, b"", expect=0)
         await db.delete(B)
-        assert await db.put(B, b"", expect=0, ttl_ms=60_000) == 1
+        assert await db.put(B, b"", expect=0, ttl_ms=60_000) == db.seen_ts
 
     requests = ["read", *["PUT_IF_VERSION"] * 4, "write", "PUT_IF_VERSION"]
     assert (await costs.of(written_lately))[:2] == (requests, 2)
@@ -468,6 +468,7 @@ async def huge_numbers(stage):
 
 async def expect_behind_a_slow_coordinator(stage):
     db = await stage.client()
+    db.backend.unique_versions = False  # A plain count needs a new timestamp.
     await db.put(A, b"")
     timestamp = db.backend.oracle.timestamp
 

@@ -86,7 +86,8 @@ def test_a_version_does_not_match_a_later_life_of_its_key():
 
     sim = ClusterSim(1)
     with sim.founded():
-        sim.finish("the program", lives(connect(sim.rpc, sim.judge, sim.coordinator_addresses, sim._rng())), 30)
+        db = connect(sim.rpc, sim.judge, sim.coordinator_addresses, sim._rng(), versions="counted")
+        sim.finish("the program", lives(db), 30)
 
 
 def test_a_unique_version_is_a_plain_integer_that_never_comes_back():
@@ -99,6 +100,7 @@ def test_a_unique_version_is_a_plain_integer_that_never_comes_back():
             for stale in json.loads(json.dumps([1, *seen])):
                 with pytest.raises(Conflict) as caught:
                     await db.delete(b"lock", expect=stale)
+                assert ('versions="counted"' in str(getattr(caught.value, "__notes__", ""))) == (stale == 1)
             seen.append(caught.value.version)
         seen.append(await db.put(b"lock", b"B", expect=seen[-1]))
         assert seen == sorted(set(seen)) and {type(version) for version in seen} == {int}
@@ -108,7 +110,7 @@ def test_a_unique_version_is_a_plain_integer_that_never_comes_back():
     sim = ClusterSim(1)
     with sim.founded():
         cluster = sim.rpc, sim.judge, sim.coordinator_addresses, sim._rng()
-        sim.finish("the program", lives(connect(*cluster, versions="unique"), connect(*cluster)), 30)
+        sim.finish("the program", lives(connect(*cluster), connect(*cluster, versions="counted")), 30)
 
 
 def test_a_time_to_live_that_was_read_is_checked():

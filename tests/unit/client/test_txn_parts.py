@@ -537,7 +537,7 @@ async def test_a_commit_in_two_phases_is_later_than_a_snapshot_that_was_taken_be
 @on_a_cluster
 async def test_a_client_has_seen_the_timestamp_of_a_repeated_conditional_write(t):
     t.lose("IF_VERSION", arrives=True)
-    assert (await t.db.put(b"a", b"", expect=0)).stamp == t.db.seen_ts
+    assert await t.db.put(b"a", b"", expect=0) == t.db.seen_ts
 
 
 @on_a_cluster

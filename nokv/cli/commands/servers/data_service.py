@@ -97,7 +97,7 @@ def open_store(workdir: str | None, coordinators: list[str], tls_dir: str | Tls 
     if not workdir:
         from nokv.client import connect_async
 
-        client = connect_async(coordinators, timeout_s=CLUSTER_TIMEOUT_S, tls_dir=tls_dir, versions="unique")
+        client = connect_async(coordinators, timeout_s=CLUSTER_TIMEOUT_S, tls_dir=tls_dir)
         client.backend.orders_calls = False  # The calls come from independent clients, so none waits for another.
         return cast("AsyncStore", client)
     from nokv.aio.db import AsyncDB
