@@ -137,11 +137,11 @@ class EarlierKeys(Adapter):
             )
         self.handle.put(stored, value, ttl_ms=ttl_ms)
 
-    def put_many(self, pairs: list[Row]) -> None:
+    def put_many(self, pairs: list[Row], *, atomic: bool) -> None:
         """Store the pairs whose keys are not the program's. Only the notes of reads come here, and may be left out."""
         found = self.handle.get_many([_unmarked(key) for key, _ in pairs])
         free = [(key, value) for (key, value), old in zip(pairs, found, strict=True) if not self._is_foreign(key, old)]
-        self.handle.put_many([(_unmarked(key), value) for key, value in free])
+        self.handle.put_many([(_unmarked(key), value) for key, value in free], atomic=atomic)
 
     def delete(self, key: bytes) -> None:
         if self.get(key) is not None:

@@ -38,7 +38,7 @@ from nokv.api.types import Buffer, BytesLike, FamilyLike, Isolation, Pairs, Time
 from nokv.api.units import seconds
 from nokv.client.absent import AbsentMethods
 from nokv.client.arguments import ReadFrom, Versions, are_unique, from_follower
-from nokv.client.backend import Backend, Pair
+from nokv.client.backend import Backend
 from nokv.client.bulk import BulkLoad, update_pairs
 from nokv.client.cluster_backend import ClusterBackend
 from nokv.client.hold import Hold
@@ -228,33 +228,30 @@ class AsyncWrites(AsyncReads):
         """Store a dict or (key, value) pairs atomically, all with the same `ttl`.
 
         With `atomic=False` any number of pairs is written in slices, while they are being read. The client's timeout
-        then applies to each slice, and `timeout_s` to the whole call. A server that cannot write the pairs atomically
-        does the same after a RuntimeWarning. `bulk=True` requires `atomic=False`, and has no further effect here."""
+        then applies to each slice, and `timeout_s` to the whole call. `bulk=True` requires `atomic=False`, and has no
+        further effect here."""
         check_bulk(bulk=bulk, atomic=atomic)
         if (ttl_ms := milliseconds(ttl, ttl_ms)) is not None:
             expiry_after(0, ttl_ms)  # raises for an invalid ttl
-        if atomic:
-            pairs = checked_pairs(pairs.items() if isinstance(pairs, Mapping) else pairs)
-            was_written = await self._put_whole(self._space.wrap_pairs(pairs), ttl_ms, timeout_s)
-            if was_written:
-                return
-        await BulkLoad(self.backend, self._space, ttl_ms, timeout_s).run(pairs)
+        if not atomic:
+            await BulkLoad(self.backend, self._space, ttl_ms, timeout_s).run(pairs)
+            return
 
-    async def _put_whole(self, items: list[Pair], ttl_ms: int | None, timeout_s: Timeout) -> bool:
-        """Write raw pairs atomically. Return False, and write nothing, if the server cannot do that."""
+        items = self._space.wrap_pairs(checked_pairs(pairs.items() if isinstance(pairs, Mapping) else pairs))
         backend, deadline = self.backend, self.backend.deadlines.deadline(timeout_s)
         if backend.unfixed:
             await fix_read_points(backend)
         if len(items) > 1:
-            return await backend.put_whole(items, ttl_ms, deadline)
-        # A single pair is atomic on every server.
-        await (backend.write(items, deadline) if ttl_ms is None else backend.put_expiring(items, ttl_ms, deadline))
-        return True
+            await backend.put_whole(items, ttl_ms, deadline)
+        elif ttl_ms is None:  # A single pair is atomic on every server.
+            await backend.write(items, deadline)
+        else:
+            await backend.put_expiring(items, ttl_ms, deadline)
 
     async def update(self, other: Any = (), /) -> None:
         """Store the items of a mapping or an iterable of pairs, in batches. Only `put_many` is atomic as a whole."""
         pairs, is_small = update_pairs(other, {})
-        # etcd and TiKV may need several writes even for a small update, and an atomic `put_many` would then warn.
+        # Even a small update may have more keys than etcd writes atomically.
         await self.put_many(pairs, atomic=is_small and self.backend.small_updates_are_atomic)
 
     async def delete_range(
@@ -266,9 +263,7 @@ class AsyncWrites(AsyncReads):
         sync: object = None,
         timeout_s: Timeout = None,
     ) -> None:
-        """Delete every key with start <= key < end, or with this prefix, atomically. None means no bound.
-
-        On etcd and TiKV the keys are deleted in groups."""
+        """Delete every key with start <= key < end, or with this prefix, atomically. None means no bound."""
         self.backend.deadlines.check_open()
         if (bounds := raw_range(self._space, deleted_range(start, end, prefix))) is not None:
             await fix_read_points(self.backend)
@@ -380,7 +375,8 @@ class AsyncWrites(AsyncReads):
         self, step: Callable[[AsyncClusterTransaction, Keyspace], Awaitable[_T]], timeout_s: Timeout = None
     ) -> _T:
         """Run `step(transaction, family)` in a transaction that is repeated after a conflict."""
-        return await self._run(lambda txn: step(txn, self._space), ATTEMPTS_MAX, timeout_s, isolation=None)
+        isolation = self.backend.one_key_isolation
+        return await self._run(lambda txn: step(txn, self._space), ATTEMPTS_MAX, timeout_s, isolation)
 
     def _run(
         self, function: Callable[[Any], Awaitable[_T]], attempts_max: int, timeout_s: Timeout, isolation: Isolation
@@ -490,7 +486,7 @@ class AsyncClient(AsyncWrites, AbsentMethods):
         """Begin a serializable transaction over all keys and families. An `async with` block commits it.
 
         The commit raises Conflict if something that the transaction read has changed. With `isolation="snapshot"`,
-        which is all that etcd and TiKV have, only the keys that it writes are checked."""
+        only the keys that it writes are checked."""
         from nokv.client.txn.transaction import AsyncClusterTransaction
 
         return AsyncClusterTransaction(self.backend, timeout_s, isolation).start()

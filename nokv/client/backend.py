@@ -11,13 +11,12 @@ or snapshot, which may still be on its way.
 
 from __future__ import annotations
 
-import warnings
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, ClassVar, NamedTuple
 
 from nokv._ext.base.batch import expiry_after
-from nokv.api.types import Timeout
+from nokv.api.types import Isolation, Timeout
 from nokv.client.arguments import Write, check_step_sizes
 from nokv.client.forks import register
 from nokv.client.hold import Hold
@@ -33,12 +32,10 @@ if TYPE_CHECKING:
     from nokv.cluster.mvcc.changes import ChangePage
     from nokv.rpc.tls import Tls
 
-__all__ = ["RUN_AGAIN", "Backend", "Commit", "Pair", "Scan", "conflict_on", "is_too_old", "too_old", "warn_not_atomic"]
+__all__ = ["RUN_AGAIN", "Backend", "Commit", "Pair", "Scan", "conflict_on", "is_too_old", "too_old"]
 
 RUN_AGAIN = "run it again: db.run(function) does"
 """The hint of a Conflict."""
-DELETED_AT_ONCE = 4096
-"""The number of keys in one write of a `delete_range` that deletes key by key."""
 EXPIRING_AT_ONCE = 1024
 EXPIRING_BYTES = 1 << 20
 """One transaction of `put_expiring` ends at this many pairs, or once it has this size."""
@@ -71,7 +68,7 @@ class Commit(NamedTuple):
     reads: ReadSet | None = None
     """The reads that the commit must check, or None under snapshot isolation."""
     cleared: Sequence[KeyRange] = ()
-    """Ranges to delete before `writes`, as `Keyspace.bounds` returns them. Only if the backend `deletes_ranges`."""
+    """Ranges to delete before `writes`, as `Keyspace.bounds` returns them."""
     drops: bool = False
     """True if `cleared` is a family that is being dropped."""
     values: Mapping[bytes, bytes | None] | None = None
@@ -88,12 +85,15 @@ class Backend(ABC):
 
     mode: ClassVar[str] = "cluster"
     keeps_ttl: ClassVar[bool] = True
-    checks_reads: ClassVar[bool] = False
-    """True if `commit` checks `Commit.reads`, which makes transactions serializable."""
+    compares_values: ClassVar[bool] = False
+    """True if `commit` checks reads by their values, so that `Commit.hold` may be later than the snapshot.
+
+    Otherwise it checks that nothing that was read has been written since `Commit.hold`.
+    """
+    one_key_isolation: ClassVar[Isolation] = None
+    """The isolation of methods such as `popitem`. They write the one key that they read, so each level is right."""
     commits_by_value: ClassVar[bool] = False
     """True if `commit` takes `Commit.values`."""
-    deletes_ranges: ClassVar[bool] = False
-    """True if `commit` takes `Commit.cleared`."""
     small_updates_are_atomic: ClassVar[bool] = False
     """True if `update` sends pairs that fit into one batch as an atomic `put_many`, and not in slices."""
     plain: ClassVar[Keyspace] = UNESCAPED
@@ -275,7 +275,7 @@ class Backend(ABC):
 
     @abstractmethod
     async def commit(self, commit: Commit, deadline: float) -> None:
-        """Write atomically. Raise Conflict if one of the keys has been written since the transaction began."""
+        """Write atomically. Raise Conflict if `commit.reads`, or without those a written key, may be out of date."""
 
     @abstractmethod
     async def write_expecting(
@@ -284,11 +284,12 @@ class Backend(ABC):
         """Write a key if it has the expected version, and return its new version."""
 
     @abstractmethod
-    async def put_whole(self, pairs: Sequence[Pair], ttl_ms: int | None, deadline: float) -> bool:
-        """Write all pairs atomically, and return True.
+    async def put_whole(self, pairs: Sequence[Pair], ttl_ms: int | None, deadline: float) -> None:
+        """Write all pairs atomically. Raise NotSupported, and write nothing, if the server cannot do that."""
 
-        If the server cannot do that, call `warn_not_atomic` and return False without writing anything.
-        """
+    @abstractmethod
+    async def delete_range(self, low: bytes, high: bytes, timeout_s: Timeout) -> None:
+        """Delete the keys of [low, high) atomically."""
 
     def pace_transactions(self, keys: Iterable[bytes]) -> None:  # noqa: B027  (only a cluster reports overload)
         """Set `pacing` for the overloaded servers of these keys, whose commit has failed."""
@@ -326,14 +327,6 @@ class Backend(ABC):
             await self.commit(Commit(writes, expiries, hold, began_s, has_read=False), deadline)
 
         await self.deadlines.repeat(attempt, Conflict, deadline)
-
-    async def delete_range(self, low: bytes, high: bytes, timeout_s: Timeout) -> None:
-        """Delete the keys of [low, high). This default finds them with a scan and deletes them in groups."""
-        hold = await self.hold(self.deadlines.deadline(timeout_s))
-        async for page in self.pages(Scan(low, high, values=False), hold, timeout_s):
-            for start in range(0, len(page), DELETED_AT_ONCE):
-                deletes = [(key, None) for key, _ in page[start : start + DELETED_AT_ONCE]]
-                await self.write(deletes, self.deadlines.deadline(timeout_s))
 
     async def compact(self, low: bytes, high: bytes, timeout_s: Timeout) -> None:
         """Ask the servers to compact [low, high)."""
@@ -374,9 +367,3 @@ def too_old(key: bytes) -> Conflict:
 def is_too_old(error: Conflict) -> bool:
     """Return True if the error comes from `too_old`."""
     return error.first == error.end
-
-
-def warn_not_atomic(reason: str) -> None:
-    """Warn that a `put_many` is written in groups. It is not an error, because earlier releases did so silently."""
-    message = f"put_many is not atomic here, because {reason}; pass atomic=False to accept that"
-    warnings.warn(message, RuntimeWarning, stacklevel=2)

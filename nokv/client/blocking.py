@@ -251,8 +251,8 @@ class BlockingWrites(BlockingReads, StoredMapping):
         """Store a dict or (key, value) pairs atomically, all with the same `ttl`.
 
         With `atomic=False` any number of pairs is written in slices, while they are being read. The client's timeout
-        then applies to each slice, and `timeout_s` to the whole call. A server that cannot write the pairs atomically
-        does the same after a RuntimeWarning. `bulk=True` requires `atomic=False`, and has no further effect here."""
+        then applies to each slice, and `timeout_s` to the whole call. `bulk=True` requires `atomic=False`, and has no
+        further effect here."""
         check_bulk(bulk=bulk, atomic=atomic)
         ttl_ms = milliseconds(ttl, ttl_ms)
         if atomic:
@@ -268,7 +268,7 @@ class BlockingWrites(BlockingReads, StoredMapping):
     def update(self, other: Any = (), /, **more: Any) -> None:
         """Store the items of a mapping or an iterable of pairs, in batches. Only `put_many` is atomic as a whole."""
         pairs, is_small = update_pairs(other, more)
-        # etcd and TiKV may need several writes even for a small update, and an atomic `put_many` would then warn.
+        # Even a small update may have more keys than etcd writes atomically.
         self.put_many(pairs, atomic=is_small and self._inner.backend.small_updates_are_atomic)
 
     def watch(self, *, prefix: Buffer = b"", after: int | None = None) -> ClusterWatcher:
@@ -287,7 +287,8 @@ class BlockingWrites(BlockingReads, StoredMapping):
 
     def _atomically(self, step: Callable[[Any, Any], _T], sync: bool | None = None) -> _T:
         """Run `step(transaction, family)` in a transaction that is repeated after a conflict."""
-        return self._run(lambda txn: step(txn, self._inner), ATTEMPTS_MAX, timeout_s=None, isolation=None)
+        isolation = self._inner.backend.one_key_isolation
+        return self._run(lambda txn: step(txn, self._inner), ATTEMPTS_MAX, timeout_s=None, isolation=isolation)
 
     def _begun(self, inner: AsyncClusterTransaction) -> ClusterTransaction:
         """Wait for the snapshot or the commit id of an asyncio transaction, and return its blocking form."""
@@ -470,7 +471,7 @@ class ClusterClient(BlockingWrites, AbsentMethods):
                 txn.put(b"balance", str(int(txn.get(b"balance", b"0")) + 1).encode())
 
         The end of the block commits. That raises Conflict if something that the transaction read has changed. With
-        `isolation="snapshot"`, which is all that etcd and TiKV have, only the keys that it writes are checked."""
+        `isolation="snapshot"`, only the keys that it writes are checked."""
         self._live()
         return self._begun(AsyncClusterTransaction(self._inner.backend, timeout_s, isolation))
 

@@ -87,9 +87,8 @@ class ClusterBackend(Backend):
     The arguments are those of `AsyncClusterClient`. `control` replaces the connection to the coordinators.
     """
 
-    checks_reads = True
+    compares_values = True
     commits_by_value = True
-    deletes_ranges = True
     small_updates_are_atomic = True
     plain = PLAIN
 
@@ -296,11 +295,11 @@ class ClusterBackend(Backend):
             self.sender, self.oracle, self.steps, key, value, expected, ttl_ms, deadline, unique=self.unique_versions
         )
 
-    async def put_whole(self, pairs: Sequence[Pair], ttl_ms: int | None, deadline: float) -> bool:
+    async def put_whole(self, pairs: Sequence[Pair], ttl_ms: int | None, deadline: float) -> None:
         """Use one plain write if a single region has all keys, and otherwise a transaction."""
         check_sizes(pairs)
         if ttl_ms is None and await self._put_plainly(pairs, deadline):
-            return True
+            return
         if any(len(value) > STEP_VALUE_MAX for _, value in pairs):
             raise NotSupported(
                 f"this put_many needs a transaction to be atomic, where a value has at most {STEP_VALUE_MAX >> 20} MiB",
@@ -311,7 +310,6 @@ class ClusterBackend(Backend):
         except DeadlineExceeded as error:
             error.add_note("this put_many was a transaction; for a large load pass atomic=False, or a longer timeout_s")
             raise
-        return True
 
     async def _put_plainly(self, pairs: Sequence[Pair], deadline: float) -> bool:
         """Apply the pairs as one plain write. Return False if they are too many, or belong to several regions."""

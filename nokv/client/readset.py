@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Container
 from hashlib import blake2b
 
-from nokv.cluster.keyspace import in_area
+from nokv.cluster.keyspace import KeyRange, in_area
 
 __all__ = ["RangeRead", "ReadSet"]
 
@@ -21,13 +21,27 @@ class RangeRead:
         """False if only the keys were read."""
         self.count = 0
         self.complete = False
+        self._last_key = b""
         self._hash = blake2b()
 
     def add(self, key: bytes, value: bytes) -> None:
         """Add a pair to the digest. The lengths keep different pairs from giving the same bytes."""
         self.count += 1
+        self._last_key = key
         self._hash.update(b"%d %d " % (len(key), len(value)) + key)
         self._hash.update(value)
+
+    @property
+    def is_empty(self) -> bool:
+        """True if the scan has neither yielded a pair nor ended, so that the program has learnt nothing from it."""
+        return not (self.count or self.complete)
+
+    @property
+    def bounds(self) -> KeyRange:
+        """The part of the range that a scan has gone through, unless it `is_empty`."""
+        if self.complete:
+            return self.low, self.high
+        return (self._last_key, self.high) if self.reverse else (self.low, self._last_key + b"\0")
 
     def same_pairs(self, other: RangeRead) -> bool:
         """Return True if both scans have read the same pairs. Only their digests are kept and compared."""
@@ -46,8 +60,8 @@ class ReadSet:
         self.ranges: list[RangeRead] = []
 
     def __bool__(self) -> bool:
-        """Return True if there is anything to check. A scan counts once it has yielded a pair or has ended."""
-        return bool(self.values) or any(read.count or read.complete for read in self.ranges)
+        """Return True if there is anything to check."""
+        return bool(self.values) or not all(read.is_empty for read in self.ranges)
 
     def without(self, keys: Container[bytes]) -> ReadSet:
         """Return the same reads, except the point reads of `keys`."""

@@ -203,6 +203,7 @@ class Script:
         await self.expect(self.writer, seen, b"mine")
 
     async def expect_matches_a_later_life(self):
+        self.writer.backend.unique_versions = False  # Only a counted version can come back.
         seen = await self.writer.get_versioned(A)
         with self.load.recorded("delete", {A: None}):
             await self.reader.delete(A)

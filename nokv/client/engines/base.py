@@ -16,7 +16,7 @@ from nokv._ext.base.batch import expiry_after
 from nokv.api.types import Timeout
 from nokv.client.address import Address
 from nokv.client.arguments import Write
-from nokv.client.backend import Backend, Pair, Scan, warn_not_atomic
+from nokv.client.backend import Backend, Pair, Scan
 from nokv.client.hold import Hold
 from nokv.client.routing.attempt import Again
 from nokv.client.routing.deadlines import Deadlines
@@ -154,6 +154,11 @@ class EngineBackend(Backend):
             last_key, _, _ = page[-1]
             scan = scan._replace(low=last_key + b"\0")
 
+    async def _keys_in(self, low: bytes, high: bytes, hold: Hold, timeout_s: Timeout = None) -> list[bytes]:
+        """Return the keys of [low, high) at the timestamp of `hold`."""
+        pages = self._forwards(Scan(low, high, values=False), hold.timestamp, timeout_s)
+        return [key async for page in pages for key, _, _ in page]
+
     async def _backwards(self, scan: Scan, timestamp: int, timeout_s: Timeout) -> AsyncIterator[list[Entry]]:
         """Yield pages in reverse key order, by cutting the range into parts in one forward pass and reading those.
 
@@ -172,15 +177,17 @@ class EngineBackend(Backend):
     async def write(self, writes: Sequence[Write], deadline: float) -> None:
         await self._write_groups(writes, {}, deadline)
 
-    async def put_whole(self, pairs: Sequence[Pair], ttl_ms: int | None, deadline: float) -> bool:
-        expiries = {} if ttl_ms is None else dict.fromkeys(dict(pairs), expiry_after(now_ms(), ttl_ms))
+    async def put_whole(self, pairs: Sequence[Pair], ttl_ms: int | None, deadline: float) -> None:
+        """Write the pairs in one transaction, whose limits are those of the server."""
+        values = dict(pairs)
+        expiries = {} if ttl_ms is None else dict.fromkeys(values, expiry_after(now_ms(), ttl_ms))
         self._check(pairs, expiries)
-        group, *others = self._groups(pairs)
-        if others:
-            warn_not_atomic(f"one write to {self.mode} has at most {self.group_keys} keys and {GROUP_BYTES >> 20} MiB")
-            return False
-        await self._write_group(group, expiries, deadline)
-        return True
+        try:
+            await self._write_group(list(values.items()), expiries, deadline)
+        except NoKVError as error:
+            if len(values) > self.group_keys or isinstance(error, NotSupported):
+                error.add_note("this put_many was one transaction; for a large load pass atomic=False")
+            raise
 
     async def put_expiring(self, pairs: Sequence[Pair], ttl_ms: int | None, deadline: float) -> None:
         assert ttl_ms is not None

@@ -9,13 +9,15 @@ from typing import Any
 
 from nokv._ext.base.batch import expiry_after
 from nokv.api.arguments import wrong_version
+from nokv.api.types import Timeout
 from nokv.client.address import Address
 from nokv.client.arguments import COUNTED_NOTE, Write
-from nokv.client.backend import RUN_AGAIN, Commit, Pair, Scan
+from nokv.client.backend import RUN_AGAIN, Commit, Pair, Scan, conflict_on
 from nokv.client.engines.base import EngineBackend, Entry, now_ms
 from nokv.client.engines.etcd_members import Members
 from nokv.client.hold import Hold
 from nokv.client.routing.attempt import Again
+from nokv.cluster.keyspace import KeyRange
 from nokv.errors import Conflict, NotAllowed, NotFound, NotSupported, PreconditionFailed
 from nokv.pb import etcd_pb2 as pb
 from nokv.rpc.tls import Tls, load_tls
@@ -117,30 +119,59 @@ class EtcdBackend(EngineBackend):
     async def _write_group(self, writes: Sequence[Write], expiries: Mapping[bytes, int], deadline: float) -> None:
         await self._write_if([], writes, expiries, deadline)
 
-    async def commit(self, commit: Commit, deadline: float) -> None:
-        """Commit with one etcd transaction, on the condition that the written keys are as they were in the snapshot."""
-        self._check(commit.writes, commit.expiries)
+    async def delete_range(self, low: bytes, high: bytes, timeout_s: Timeout) -> None:
+        await self._write_if([], [], {}, self.deadlines.deadline(timeout_s), cleared=[(low, high)])
 
-        # 1. Read the revision that each key had in the snapshot, which is 0 for a missing key. "Not changed after the
-        #    snapshot" would also hold for a deleted key. A transaction that has read nothing needs no condition.
-        keys = [key for key, _ in commit.writes] if commit.has_read else []
-        before = dict.fromkeys(keys, 0)
+    async def commit(self, commit: Commit, deadline: float) -> None:
+        """Commit with one etcd transaction, on the condition that what was read is as it was in the snapshot."""
+        self._check(commit.writes, commit.expiries)
+        writes, cleared = dict(commit.writes), []
         try:
-            for start in range(0, len(keys), self.group_keys):
-                group = keys[start : start + self.group_keys]
-                records, _ = await self._records(group, commit.hold.timestamp, deadline, keys_only=True)
-                before.update((record.key, record.mod_revision) for record in records)
+            conditions = await self._conditions(commit, deadline)
+            for low, high in commit.cleared:
+                if high != OPEN and any(low <= key and (not high or key < high) for key, _ in commit.writes):
+                    # etcd refuses a put into a range that the same transaction deletes. So the keys of the snapshot
+                    # are deleted one by one, on the condition that the range has got no others.
+                    writes = dict.fromkeys(await self._keys_in(low, high, commit.hold)) | writes
+                    conditions.append(_none_after(low, high, commit.hold, pb.Compare.CREATE))
+                else:
+                    cleared.append((low, high))
         except PreconditionFailed:
             raise Conflict("etcd was compacted since this transaction began", hint=RUN_AGAIN) from None
 
-        # 2. Write if every key still has that revision. Otherwise name the first one that has changed.
-        unchanged = [pb.Compare(key=key, target=pb.Compare.MOD, mod_revision=mod) for key, mod in before.items()]
-        answer = await self._write_if(unchanged, commit.writes, commit.expiries, deadline)
+        try:
+            answer = await self._write_if(conditions, list(writes.items()), commit.expiries, deadline, cleared=cleared)
+        except NotSupported as error:
+            if commit.reads and len(conditions) > self.group_keys:
+                error.add_note(f'{len(conditions):,} reads had to be checked, which isolation="snapshot" leaves out')
+            raise
         if not answer.succeeded:
-            current = {record.key: record.mod_revision for record in _records_in(answer)}
-            key = next(key for key in keys if current.get(key, 0) != before[key])
-            message = f"{key[:64]!r} was written since this transaction began"
-            raise Conflict(message, first=key, end=key + b"\0", hint=RUN_AGAIN)
+            raise _conflict(conditions, answer)
+
+    async def _conditions(self, commit: Commit, deadline: float) -> list[pb.Compare]:
+        """Return conditions which hold while the transaction's reads are unchanged.
+
+        Under snapshot isolation they cover its writes instead, unless it has read nothing."""
+        conditions: list[pb.Compare] = []
+        if commit.reads is None:
+            keys = [key for key, _ in commit.writes] if commit.has_read else []
+        else:
+            keys = [key for key in commit.reads.values if key]  # etcd never has the empty key.
+            # One condition finds every put into a scanned range. A deleted key leaves no trace, so each key that the
+            # range had needs its own.
+            for low, high in (read.bounds for read in commit.reads.ranges if not read.is_empty and read.high != OPEN):
+                conditions.append(_none_after(low, high, commit.hold, pb.Compare.MOD))
+                keys += await self._keys_in(low, high, commit.hold)
+
+        # Each key must still have the revision that it had in the snapshot, which is 0 for a missing key.
+        revisions = dict.fromkeys(keys, 0)
+        keys = list(revisions)
+        for start in range(0, len(keys), self.group_keys):
+            group = keys[start : start + self.group_keys]
+            records, _ = await self._records(group, commit.hold.timestamp, deadline, keys_only=True)
+            revisions.update((record.key, record.mod_revision) for record in records)
+        unchanged = [pb.Compare(key=key, target=pb.Compare.MOD, mod_revision=mod) for key, mod in revisions.items()]
+        return unchanged + conditions
 
     async def write_expecting(
         self, key: bytes, value: bytes | None, expected: int, ttl_ms: int | None, deadline: float
@@ -163,18 +194,30 @@ class EtcdBackend(EngineBackend):
         return answer.header.revision if self.unique_versions else expected + 1
 
     async def _write_if(
-        self, conditions: list[pb.Compare], writes: Sequence[Write], expiries: Mapping[bytes, int], deadline: float
+        self,
+        conditions: list[pb.Compare],
+        writes: Sequence[Write],
+        expiries: Mapping[bytes, int],
+        deadline: float,
+        *,
+        cleared: Sequence[KeyRange] = (),
     ) -> pb.TxnResponse:
-        """Write in one etcd transaction if all conditions hold.
+        """Delete the ranges `cleared` and apply the writes in one etcd transaction, if all conditions hold.
 
-        Otherwise the answer has their keys' current records.
+        Otherwise the answer has the current records of the keys that have conditions of their own.
         """
+        deletes = [
+            pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=low or OPEN, range_end=high or OPEN))
+            for low, high in cleared
+            if high != OPEN  # Only the empty key is below that, and etcd would take it for no bound.
+        ]
 
         async def attempt() -> Any:
+            operations = [await self._operation(key, value, expiries.get(key), deadline) for key, value in writes]
             request = pb.TxnRequest(
                 compare=conditions,
-                success=[await self._operation(key, value, expiries.get(key), deadline) for key, value in writes],
-                failure=[_read(condition.key, keys_only=True) for condition in conditions],
+                success=deletes + operations,
+                failure=[_read(condition.key, keys_only=True) for condition in conditions if not condition.range_end],
             )
             try:
                 return await self._members.attempt("Txn", request, deadline, write=True)
@@ -182,7 +225,7 @@ class EtcdBackend(EngineBackend):
                 self._granted.clear()
                 raise Again(error) from None
             except NotSupported as error:
-                first_key, _ = writes[0]
+                first_key, _ = (writes or cleared)[0]
                 what = f"keys: {len(writes):,}, bytes: {request.ByteSize():,}, first key: {first_key[:64]!r}"
                 raise NotSupported(f"{error} ({what})", hint=error.hint) from None
 
@@ -206,6 +249,28 @@ class EtcdBackend(EngineBackend):
                 self._granted.clear()
             self._granted[second] = answer.ID
         return self._granted[second]
+
+
+def _none_after(low: bytes, high: bytes, hold: Hold, target: pb.Compare.CompareTarget) -> pb.Compare:
+    """Return the condition that no key of [low, high) was created or modified, as `target` says, after `hold`."""
+    condition = pb.Compare(key=low or OPEN, range_end=high or OPEN, target=target, result=pb.Compare.LESS)
+    if target == pb.Compare.CREATE:
+        condition.create_revision = hold.timestamp + 1
+    else:
+        condition.mod_revision = hold.timestamp + 1
+    return condition
+
+
+def _conflict(conditions: list[pb.Compare], answer: pb.TxnResponse) -> Conflict:
+    """Return the error of a commit whose conditions did not hold. It names a key that has changed, or else a range."""
+    revisions = {record.key: record.mod_revision for record in _records_in(answer)}
+    for condition in conditions:
+        if not condition.range_end and revisions.get(condition.key, 0) != condition.mod_revision:
+            return conflict_on(condition.key, "{} was written since this transaction began")
+    ranges = [condition for condition in conditions if condition.range_end]
+    ends = [condition.range_end for condition in ranges]
+    first, end = min(condition.key for condition in ranges), None if OPEN in ends else max(ends)
+    return Conflict("a range was written since this transaction began", first=first, end=end, hint=RUN_AGAIN)
 
 
 def _read(key: bytes, **options: Any) -> pb.RequestOp:

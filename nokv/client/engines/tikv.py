@@ -10,6 +10,7 @@ import asyncio
 import atexit
 import contextlib
 import ctypes
+import math
 import os
 import sys
 import threading
@@ -18,11 +19,13 @@ import weakref
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
 
+from nokv.api.types import Timeout
 from nokv.client.address import Address
 from nokv.client.arguments import Write
 from nokv.client.backend import RUN_AGAIN, Commit, Pair, Scan
 from nokv.client.engines.base import AnswerTooLarge, EngineBackend, Entry
 from nokv.client.hold import Hold
+from nokv.client.readset import ReadSet
 from nokv.client.routing.attempt import Again, unanswered
 from nokv.client.txn.finishing import Finishing
 from nokv.errors import Closed, Conflict, Unavailable, UsageError
@@ -71,6 +74,7 @@ class _Begun(Hold):
 class TikvBackend(EngineBackend):
     mode = "tikv"
     keeps_ttl = False
+    one_key_isolation = "snapshot"  # `popitem` scans, which `commit` cannot check
     group_keys = 1024
 
     def __init__(self, address: Address, timeout_s: float, tls_dir: str | os.PathLike[str] | Tls | None) -> None:
@@ -225,12 +229,34 @@ class TikvBackend(EngineBackend):
 
         await self._repeating(attempt, deadline)
 
+    async def delete_range(self, low: bytes, high: bytes, timeout_s: Timeout) -> None:
+        """Delete the keys that a scan finds, in one transaction. The timeout applies once for each group of keys."""
+        hold = await self.hold(self.deadlines.deadline(timeout_s))
+        if keys := await self._keys_in(low, high, hold, timeout_s):
+            groups = math.ceil(len(keys) / self.group_keys)
+            deadline = self.deadlines.deadline(self.deadlines.timeout(timeout_s) * groups)
+            await self._write_group([(key, None) for key in keys], {}, deadline)
+
     async def commit(self, commit: Commit, deadline: float) -> None:
+        """Commit the writes, and lock the keys that were only read, so that TiKV checks those for conflicts too."""
         assert isinstance(commit.hold, _Begun)
         self._check(commit.writes, commit.expiries)
-        await self._send(commit.hold, commit.writes, deadline)
+        reads = commit.reads or ReadSet()
+        if not all(read.is_empty for read in reads.ranges):
+            raise self._absent(
+                "a serializable transaction that scans and writes",
+                'TiKV cannot check a range: read single keys, or pass isolation="snapshot"',
+            )
+        deleted = [key for low, high in commit.cleared for key in await self._keys_in(low, high, commit.hold)]
+        writes: dict[bytes, bytes | None] = dict.fromkeys(deleted) | dict(commit.writes)
+        if writes:
+            # A key that cannot be written needs no lock.
+            locked = [key for key in reads.values if key not in writes and 0 < len(key) <= KEY_BYTES_MAX]
+            await self._send(commit.hold, list(writes.items()), deadline, locked=locked)
 
-    async def _send(self, begun: _Begun, writes: Sequence[Write], deadline: float) -> None:
+    async def _send(
+        self, begun: _Begun, writes: Sequence[Write], deadline: float, *, locked: Sequence[bytes] = ()
+    ) -> None:
         """Commit the writes in the package's transaction. Raise Conflict or Indeterminate if that fails."""
         transaction = begun.transaction
         self.deadlines.check_open()
@@ -238,6 +264,8 @@ class TikvBackend(EngineBackend):
         try:
             for key, value in writes:  # these only fill the package's buffer
                 await (transaction.delete(key) if value is None else transaction.put(key, value))
+            if locked:
+                await transaction.lock_keys(list(locked))
             self.deadlines.left(deadline)
         except BaseException:
             self._finishing.start(self._roll_back(transaction))
@@ -252,9 +280,8 @@ class TikvBackend(EngineBackend):
                 raise unanswered(_message_of(error)) from None
             self._finishing.start(self._roll_back(transaction))
             message = "one of its keys was written since this transaction began"
-            first_key, _ = writes[0]
-            last_key, _ = writes[-1]
-            raise Conflict(message, first=first_key, end=last_key + b"\0", hint=RUN_AGAIN) from None
+            keys = [*(key for key, _ in writes), *locked]
+            raise Conflict(message, first=min(keys), end=max(keys) + b"\0", hint=RUN_AGAIN) from None
 
 
 def _message_of(error: Exception) -> str:

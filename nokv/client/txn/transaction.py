@@ -46,7 +46,7 @@ from nokv.client.txn.oracle import IDS_S
 from nokv.client.txn.readpoint import ReadPoint, fix_read_points
 from nokv.client.txn.scans import AsyncClusterScan, Pages, selected
 from nokv.cluster.keyspace import PLAIN_NAME, KeyRange, Keyspace
-from nokv.errors import Closed, Conflict, Indeterminate, NotFound, NotSupported, Overloaded, UsageError
+from nokv.errors import Closed, Conflict, Indeterminate, NotFound, Overloaded, UsageError
 
 __all__ = ["AsyncClusterBatch", "AsyncClusterTransaction"]
 
@@ -84,8 +84,6 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         backend.deadlines.timeout(timeout_s)  # raises now for a bad timeout or a closed client
         if isolation is not None:
             check_isolation(isolation)
-            if isolation == "serializable" and not backend.checks_reads:
-                raise NotSupported(f"transactions on {backend.mode} have snapshot isolation")
         self.backend = backend
         self._timeout_s = timeout_s
         self._lazy = lazy  # `_take_snapshot` clears this, and it is never set again
@@ -93,7 +91,7 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         self._point: ReadPoint | None = ReadPoint(backend, timeout_s, take=take)  # None once it has ended
         self._created_s = self._point.clock()
         # The reads that the commit checks, or None under snapshot isolation.
-        self._reads = ReadSet() if backend.checks_reads and isolation != "snapshot" else None
+        self._reads = None if isolation == "snapshot" else ReadSet()
         self._spaces: dict[str, Family] = {PLAIN_NAME: backend.plain}  # by name; a string is not looked up yet
         # The writes by family name. A positive expiry is a Unix time in milliseconds. A time to live is stored as the
         # negated milliseconds from `_created_s` to the expiry, because the cluster's time may not be known yet.
@@ -491,9 +489,10 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         has_read = self._has_read if reads is None else bool(reads)
         if self.gives_way_on and has_read:
             self._give_way(writes, reads)
-        checked = None  # reads of written keys need no check, because the write detects their conflicts
-        if reads is not None and (reads.ranges or not reads.values.keys() <= writes.keys()):
-            checked = reads.without(writes)
+        checked = reads
+        if reads is not None and self.backend.compares_values:  # In a cluster, a write detects its key's conflicts.
+            only_written_keys = not reads.ranges and reads.values.keys() <= writes.keys()
+            checked = None if only_written_keys else reads.without(writes)
 
         # 4. Commit.
         commit = Commit(sorted(writes.items()), expiries, hold, began_s, has_read, checked, cleared, values=values)
@@ -535,13 +534,16 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
 
         for restarts in itertools.count():
             try:
-                sent = await self._with_deletes(commit) if commit.cleared and not backend.deletes_ranges else commit
-                if sent.writes or sent.cleared:
-                    await backend.commit(sent, deadline)
+                if commit.writes or commit.cleared:
+                    await backend.commit(commit, deadline)
                 return
             except Conflict as error:
                 # If the key in conflict was not read, the program would have made the same writes later.
-                may_be_outdated = reads is None or (reads.covers(error.first) and not is_too_old(error))
+                may_be_outdated = (
+                    reads is None
+                    or not backend.compares_values
+                    or (reads.covers(error.first) and not is_too_old(error))
+                )
                 if commit.has_read and (may_be_outdated or restarts == RESTARTS_MAX):
                     self.lost_on = error.first
                     unwrap_conflict(backend, error)
@@ -565,14 +567,6 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
                 self.lost_on = key
                 unwrap_conflict(self.backend, error)
                 raise error
-
-    async def _with_deletes(self, commit: Commit) -> Commit:
-        """Replace the range deletes by a delete of each key, for a server that has none in a transaction."""
-        writes: dict[bytes, bytes | None] = {}
-        for low, high in commit.cleared:
-            async for page in self.backend.pages(Scan(low, high, values=False), commit.hold, self._timeout_s):
-                writes.update((key, None) for key, _ in page)
-        return commit._replace(writes=sorted((writes | dict(commit.writes)).items()), cleared=())
 
     async def rollback(self) -> None:
         """Discard the writes and end the transaction. This does nothing if it has ended already."""

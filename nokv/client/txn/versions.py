@@ -1,8 +1,10 @@
 """Reads that return the version of a key, and writes that expect a version (docs/guide/client.md).
 
 A store knows two numbers for a key. Its *count* of writes begins again after a delete. Its *token* identifies the last
-write, and never repeats. Callers get the token as the version if `unique` is true, and otherwise a `Version`. A *step* is one request of the commit
-protocol to one region, and a *hold* is a timestamp whose versions the cluster keeps.
+write, and never repeats. Callers get the token as the version if `unique` is true, and otherwise a `Version`.
+
+A *step* is one request of the commit protocol to one region, and a *hold* is a timestamp whose versions the cluster
+keeps.
 """
 
 from __future__ import annotations

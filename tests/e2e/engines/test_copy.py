@@ -42,7 +42,7 @@ def content(address: object) -> dict[bytes, bytes]:
 
 def fill(address: str, pairs: dict[bytes, bytes], ttl: int | None = None) -> None:
     with connect(address) as db:
-        db.put_many(pairs)
+        db.put_many(pairs, atomic=False)
         for key in pairs if ttl else ():
             db.put(key, pairs[key], ttl_ms=ttl)
 
@@ -90,7 +90,7 @@ def test_to_tikv_and_back(directory: str, tikv: str, tmp_path: Path) -> None:
 def test_one_moment_while_the_source_is_written(
     address: str, db: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    db.put_many(DATA)
+    db.put_many(DATA, atomic=False)
     monkeypatch.setattr("nokv.backup.copy.SAY_EVERY_S", 0.0)
 
     def write() -> None:
@@ -109,7 +109,7 @@ def test_one_moment_while_the_source_is_written(
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("address", ["cluster", "etcd", "tikv"], indirect=True)
 def test_an_interrupted_copy_goes_on_at_its_moment(address: str, db: Any, tmp_path: Path) -> None:
-    db.put_many(DATA)
+    db.put_many(DATA, atomic=False)
     interrupted_copy(address, tmp_path / "to")
     db.put_many({FIRST: b"new", LAST: b"new"})
     done = copy(address, tmp_path / "to")
@@ -119,7 +119,7 @@ def test_an_interrupted_copy_goes_on_at_its_moment(address: str, db: Any, tmp_pa
 
 def test_a_moment_that_is_gone_is_never_mixed_with_a_newer_one(etcd: str, tmp_path: Path) -> None:
     with connect(etcd) as db:
-        db.put_many(DATA)
+        db.put_many(DATA, atomic=False)
         interrupted_copy(etcd, tmp_path / "to")
         db.delete(FIRST)
         ask_etcd(etcd, "Compact", revision=db.timestamp())

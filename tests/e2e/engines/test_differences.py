@@ -9,6 +9,7 @@ import socket
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -32,6 +33,15 @@ def test_addresses() -> None:
         assert "secret" not in str(raised.value)
 
 
+def read_many_and_write(txn: Any) -> None:
+    txn.get_many([b"%d" % n for n in range(129)])
+    txn.put(b"k", b"")
+
+
+def scan_and_write(txn: Any) -> None:
+    txn.put(b"count", b"%d" % txn.count())
+
+
 def test_what_etcd_cannot_do_is_refused_by_name(etcd: str) -> None:
     with connect(etcd) as db:
         for name, verb in {
@@ -39,6 +49,8 @@ def test_what_etcd_cannot_do_is_refused_by_name(etcd: str) -> None:
             "too large": lambda: db.put(b"k", bytes(1_600_000)),
             "larger than max": lambda: db.put(b"k", bytes(3_000_000)),
             "too many operations": lambda: db.run(lambda txn: txn.put_many({b"%d" % n: b"" for n in range(129)})),
+            "atomic=False": lambda: db.put_many({b"%d" % n: b"" for n in range(129)}),
+            'isolation="snapshot"': lambda: db.run(read_many_and_write),
             "family": lambda: db.family("f"),
         }.items():
             with pytest.raises(nokv.NotSupported, match=name):
@@ -134,11 +146,20 @@ def test_what_tikv_cannot_do_is_refused_by_name(tikv: str) -> None:
             "expect": lambda: db.put(b"k", b"", expect=0),
             "get_versioned": lambda: db.get_versioned(b"k"),
             "a value above": lambda: db.put(b"k", bytes(4 << 20)),
+            'isolation="snapshot"': lambda: db.run(scan_and_write),
             "tls_dir": lambda: connect(tikv, tls_dir="ca/alice"),
         }.items():
             with pytest.raises(nokv.NotSupported, match=name):
                 verb()
         assert not list(db)
+
+
+def test_a_large_put_many_on_tikv_is_one_transaction(tikv: str, stand_in: TikvStandIn) -> None:
+    pairs = {b"%c%03d" % (letter, n): b"" for letter in b"az" for n in range(600)}
+    with connect(tikv) as db:
+        db.put_many(pairs)
+        assert dict(db) == pairs
+    assert len({ts for versions in stand_in._versions.values() for ts, _ in versions}) == 1
 
 
 def test_a_commit_of_tikv_without_an_answer_is_not_rolled_back(tikv: str, stand_in: TikvStandIn) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import random
@@ -74,7 +75,7 @@ def test_random_verbs_agree_with_a_dict(db: Any) -> None:
         with db.snapshot() as snapshot:
             before = dict(model)
             change(db, model, rng)
-            with db.transaction() as txn:
+            with db.transaction(isolation="snapshot" if db.mode == "tikv" else None) as txn:
                 inside = dict(model)
                 change(txn, inside, rng)
                 compare(txn, inside, rng)
@@ -104,7 +105,7 @@ def test_it_is_a_mapping(db: Any) -> None:
 @pytest.mark.long(ci=True)
 def test_long_scans_show_one_moment(db: Any) -> None:
     pairs = [(b"%c%03d" % (letter, n), b"%d" % n) for letter in b"az" for n in range(400)]
-    db.put_many(pairs)
+    db.put_many(pairs, atomic=False)
     assert db.get_many(key for key, _ in pairs) == [value for _, value in pairs]
     forwards, backwards = db.scan(), db.scan(reverse=True)
     assert (next(forwards), next(backwards)) == (pairs[0], pairs[-1])
@@ -115,7 +116,7 @@ def test_long_scans_show_one_moment(db: Any) -> None:
 @pytest.mark.long(ci=True)
 def test_more_large_values_than_one_message_holds(db: Any) -> None:
     pairs = {b"%d" % n: bytes([n]) * 900_000 for n in range(5)}
-    db.put_many(pairs)
+    db.put_many(pairs, atomic=False)
     assert dict(db.scan()) == pairs and db.get_many(pairs) == list(pairs.values())
 
 
@@ -133,6 +134,72 @@ def test_a_write_in_between_is_a_conflict(db: Any, before: bytes | None, between
         batch.put(b"z", b"batch")
         db.put(b"z", b"other")
     assert db[b"z"] == b"batch"
+
+
+def test_a_key_that_was_only_read_is_checked(db: Any) -> None:
+    for before, between in ((b"1", b"2"), (b"1", None), (None, b"1")):
+        db.put(b"z", before) if before else db.delete(b"z")
+        with pytest.raises(nokv.Conflict), db.transaction() as txn:
+            assert txn.get_many([b"", b"z"]) == [None, before]
+            db.put(b"z", between) if between else db.delete(b"z")
+            txn.put(b"a", b"lost")
+        assert b"a" not in db
+    with db.transaction(isolation="serializable") as txn:
+        txn.put(b"a", txn.get(b"z"))
+    assert dict(db) == {b"a": b"1", b"z": b"1"}
+
+
+@pytest.mark.parametrize("address", ["directory", "etcd"], indirect=True)
+@pytest.mark.parametrize(
+    ("options", "key", "value", "conflicts"),
+    [
+        ({}, b"on:b", b"", True),
+        ({}, b"on:c", None, True),
+        ({}, b"on:c", b"other", True),
+        ({}, b"outside", b"", False),
+        ({"limit": 1}, b"on:", b"", True),
+        ({"limit": 1}, b"on:c", None, False),
+        ({"limit": 1, "reverse": True}, b"on:c", None, True),
+        ({"limit": 1, "reverse": True}, b"on:b", b"", False),
+    ],
+)
+def test_a_scanned_range_is_checked(
+    db: Any, options: dict[str, Any], key: bytes, value: bytes | None, conflicts: bool
+) -> None:
+    db.put_many({b"on:a": b"", b"on:c": b""})
+    with pytest.raises(nokv.Conflict) if conflicts else contextlib.nullcontext(), db.transaction() as txn:
+        assert list(txn.scan(prefix=b"on:", **options))
+        db.delete(key) if value is None else db.put(key, value)
+        txn.put(b"result", b"")
+    assert (b"result" in db) != conflicts
+
+
+@pytest.mark.parametrize("address", ["directory", "etcd"], indirect=True)
+@pytest.mark.parametrize("put", [b"in:put", b"outside"])
+def test_a_range_delete_covers_the_keys_that_exist_at_the_commit(db: Any, put: bytes) -> None:
+    db.put_many({b"in:old": b"", b"kept": b""})
+    with db.transaction() as txn:
+        txn.delete_range(prefix=b"in:")
+        db.put(b"in:late", b"")
+        txn.put(put, b"")
+    assert sorted(db) == sorted([put, b"kept"])
+
+
+@pytest.mark.parametrize("address", ["etcd", "tikv"], indirect=True)
+def test_a_range_delete_is_one_write(db: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    backend, counts = db._inner.backend, []
+    db.put_many({b"%c%03d" % (letter, n): b"" for letter in b"az" for n in range(100)}, atomic=False)
+    name = "_write_if" if db.mode == "etcd" else "_send"
+    write = getattr(backend, name)
+
+    async def counting(*arguments: Any, **options: Any) -> Any:
+        answer = await write(*arguments, **options)
+        counts.append(await db._inner.count())
+        return answer
+
+    monkeypatch.setattr(backend, name, counting)
+    db.delete_range(b"a001")
+    assert counts == [1]
 
 
 @pytest.mark.long(ci=True)

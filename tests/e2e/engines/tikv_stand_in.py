@@ -34,7 +34,7 @@ MESSAGES = {  # name=number:type, and * for a repeated field
     "Pairs": "pairs=2:*Pair",
     "BatchGet": "keys=2:*bytes version=3:uint64",
     "Scan": "context=1:Peer start=2:bytes limit=3:uint32 version=4:uint64 key_only=5:bool end=7:bytes",
-    "Mutation": "delete=1:bool key=2:bytes value=3:bytes",
+    "Mutation": "op=1:uint32 key=2:bytes value=3:bytes",
     "Prewrite": "mutations=2:*Mutation primary=3:bytes start_ts=4:uint64 ttl=5:uint64",
     "Finish": "start_ts=2:uint64 keys=3:*bytes commit_ts=4:uint64",
     "Cleanup": "key=2:bytes start_ts=3:uint64",
@@ -54,6 +54,7 @@ CALLS = {
     "KvResolveLock": ("Resolve", "Outcome"),
 }
 HEADER = {"header": {"cluster_id": 1}}
+PUT, DELETE, LOCK = range(3)  # the kinds of mutations
 BORDER = b"m"
 ENCODED_BORDER = BORDER + bytes(7) + b"\xf8"  # PD has keys in groups of eight bytes, each with a byte for its length
 
@@ -80,8 +81,9 @@ class TikvStandIn:
     def __init__(self) -> None:
         self.address = ""
         self.unanswered = ""  # Calls with this name take effect, and then report a failure.
-        self.locks: dict[bytes, tuple[dict[str, Any], bytes | None]] = {}
+        self.locks: dict[bytes, tuple[dict[str, Any], Any]] = {}  # key -> the lock and its mutation
         self._versions: dict[bytes, list[tuple[int, bytes | None]]] = defaultdict(list)
+        self._newest_ts: dict[bytes, int] = {}  # the last commit of each key, even if it has only locked the key
         self._outcomes: dict[tuple[bytes, int], int] = {}  # (key, start_ts) -> commit_ts, or 0 after a rollback
         self._last_ts = 0
 
@@ -156,7 +158,8 @@ class TikvStandIn:
 
     def KvScan(self, request: Any) -> dict[str, Any]:
         start, end, first = request.start, request.end, request.context.id == 1
-        keys = sorted(k for k in self._versions if start <= k and (not end or k < end) and (k < BORDER) == first)
+        known = self._versions.keys() | self.locks.keys()
+        keys = sorted(k for k in known if start <= k and (not end or k < end) and (k < BORDER) == first)
         return {"pairs": self._read(keys, request.version, key_only=request.key_only)[: request.limit]}
 
     def KvPrewrite(self, request: Any) -> dict[str, Any]:
@@ -164,18 +167,20 @@ class TikvStandIn:
         for key in (mutation.key for mutation in request.mutations):
             if key in self.locks and self.locks[key][0]["start_ts"] != start_ts:
                 return {"errors": [{"locked": self.locks[key][0]}]}
-            if (key, start_ts) in self._outcomes or any(ts > start_ts for ts, _ in self._versions[key][-1:]):
+            if (key, start_ts) in self._outcomes or self._newest_ts.get(key, 0) > start_ts:
                 return {"errors": [{"conflict": {}}]}
         for mutation in request.mutations:
             lock = {"primary": request.primary, "start_ts": start_ts, "key": mutation.key, "ttl": request.ttl}
-            self.locks[mutation.key] = lock, None if mutation.delete else mutation.value
+            self.locks[mutation.key] = lock, mutation
         return {}
 
     def _finish(self, key: bytes, start_ts: int, commit_ts: int) -> int:
         if key in self.locks and self.locks[key][0]["start_ts"] == start_ts:
-            _, value = self.locks.pop(key)
+            _, mutation = self.locks.pop(key)
             if commit_ts:
-                self._versions[key].append((commit_ts, value))
+                self._newest_ts[key] = commit_ts
+            if commit_ts and mutation.op != LOCK:
+                self._versions[key].append((commit_ts, None if mutation.op == DELETE else mutation.value))
         return self._outcomes.setdefault((key, start_ts), commit_ts)
 
     def KvCommit(self, request: Any) -> dict[str, Any]:

@@ -117,7 +117,6 @@ CLIENT: Table = {
     "_ext.cluster.calls.TOGETHER_KEYS_MAX": (0, 1),
     "client.arguments.SMALL_BYTES_MAX": (0, 20),
     "client.arguments.SMALL_KEYS_MAX": (0, 1),
-    "client.backend.DELETED_AT_ONCE": (1, 3),
     "client.backend.EXPIRING_AT_ONCE": (1, 3),
     "client.backend.EXPIRING_BYTES": (1,),
     "client.bulk.SLICES_UNDER_WAY_MAX": (1, 2),

@@ -641,6 +641,7 @@ async def unique_versions_are_stamps(t):
 
 @script
 async def a_write_that_is_too_old_without_doubt_has_failed(t):
+    t.db.backend.unique_versions = False
     too_old = answers(encode_answer(Answer(Outcome.TOO_OLD, key=b"a")))
     t.db.backend.steps.divide = lambda mutations: None
     t.once("PUT_IF_VERSION", too_old)

@@ -513,15 +513,6 @@ async def test_what_a_client_remembers_of_other_transactions_is_bounded(t):
 
 
 @on_a_cluster
-async def test_only_some_backends_check_reads(t):
-    t.db.transaction(isolation="serializable").forget()
-    t.db.backend.checks_reads = False
-    t.db.transaction(isolation="snapshot").forget()
-    with pytest.raises(nokv.NotSupported):
-        t.db.transaction(isolation="serializable")
-
-
-@on_a_cluster
 async def test_a_commit_in_two_phases_is_later_than_a_snapshot_that_was_taken_before_it(t):
     await t.write({b"a": b""})
     snapshots = []

@@ -17,7 +17,7 @@ from tests.unit.client.test_txn_parts import now, results, virtual
 class Backend(Stores):
     """Notes each request in `calls` and each commit in `commits`. The cluster's clock is the event loop's."""
 
-    mode, checks_reads, deletes_ranges = "cluster", True, True
+    mode, compares_values = "cluster", True
     expiries_of = backend_module.Backend.expiries_of
 
     def __init__(self, data=()):
@@ -215,21 +215,6 @@ async def test_a_range_delete_that_has_read_nothing_begins_at_its_commit():
             txn.delete_range(b"a", b"c")
         (commit,) = backend.commits
         assert (commit.cleared, commit.hold.timestamp, commit.writes) == ([(b"a", b"c")], holds, [])
-
-
-@virtual
-async def test_a_server_without_range_deletes_gets_a_delete_of_each_key():
-    backend = Backend(dict.fromkeys([b"a", b"b", b"c", b"d", b"x"], b""))
-    backend.deletes_ranges = False
-    async with await begun(backend) as txn:
-        txn.delete_range(b"a", b"d")
-        txn.delete_range(b"x")
-        txn.put(b"b", b"stays")
-    async with await begun(backend) as txn:
-        txn.delete_range(b"e", b"f")
-    (commit,) = backend.commits
-    assert (commit.writes, commit.cleared) == ([(b"a", None), (b"b", b"stays"), (b"c", None), (b"x", None)], ())
-    assert not any(scan.values for scan in backend.scans)
 
 
 @virtual
