@@ -33,11 +33,11 @@ HEAVY = {
     "asyncio", "concurrent", "cryptography", "google", "grpc", "http", "msgspec", "multiprocessing",
     "prometheus_client", "prompt_toolkit", "pygments", "rich", "socket", "ssl", "structlog", "subprocess", "zstandard",
 }  # fmt: skip
-CLUSTER = {"client", "coordinator", "metaroot", "multiraft", "mvcc", "pb", "raft", "raftstore", "rpc", "testing"}
+KEY_NOTATION = {"cluster", "cluster.keyspace", "cluster.keytext"}
 
 
 def _loaded(*arguments: str, environment: str = "") -> tuple[set[str], set[str]]:
-    """Run one command, and return the top-level modules and the nokv subpackages that it loaded."""
+    """Run one command, and return the top-level modules and the parts of nokv and of nokv.cluster that it loaded."""
     names = _run(
         f"import os, sys, io; {environment}\n"
         "from nokv.cli.main import run\n"
@@ -47,7 +47,9 @@ def _loaded(*arguments: str, environment: str = "") -> tuple[set[str], set[str]]
         "except SystemExit as stop: code = stop.code\n"  # completion exits this way
         "sys.stdout = out; assert code == 0, code; print(*sys.modules)"
     ).split()
-    return {n.split(".")[0] for n in names}, {n.split(".")[1] for n in names if n.startswith("nokv.")}
+    parts = {name.split(".")[1] for name in names if name.startswith("nokv.")}
+    parts |= {f"cluster.{name.split('.')[2]}" for name in names if name.startswith("nokv.cluster.")}
+    return {name.split(".")[0] for name in names}, parts
 
 
 def test_import_loads_the_errors_and_no_more() -> None:
@@ -103,14 +105,14 @@ def test_version_help_and_completion_load_no_engine() -> None:
     for arguments, environment in ((["--version"], ""), (["--help"], ""), ([], complete)):
         modules, folders = _loaded(*arguments, environment=environment)
         assert not modules & HEAVY, (arguments, modules & HEAVY)
-        assert folders == {"_moved", "_source", "_version", "errors", "cli", "env"}, arguments
+        assert folders == {"_version", "errors", "cli", "env"}, arguments
 
 
 def test_get_on_a_directory_loads_the_engine_alone(tmp_path: Path) -> None:
     _run(f"import nokv; db = nokv.open({str(tmp_path / 'db')!r}); db.put(b'k', b'v'); db.close()")
     modules, folders = _loaded("get", "k", "--workdir", str(tmp_path / "db"))
     assert not modules & HEAVY, modules & HEAVY
-    assert not folders & CLUSTER, folders & CLUSTER
+    assert folders - KEY_NOTATION == {"_ext", "_version", "api", "cli", "engine", "env", "errors"}
 
 
 async def test_one_call_to_a_cluster_loads_the_client_alone() -> None:
@@ -123,9 +125,8 @@ async def test_one_call_to_a_cluster_loads_the_client_alone() -> None:
                 _loaded, *arguments, "--coordinator", cluster.coordinator_address
             )
             assert "grpc" not in modules, arguments
-            light = {"_ext", "_moved", "_platform", "_source", "_version"}
-            light |= {"cli", "engine", "errors", "literal", "timestamps"}
-            assert folders == light | {"api", "client", "env", "keyspace", "keytext", "pb", "region", "rpc"}, arguments
+            light = {"_ext", "_version", "api", "cli", "engine", "env", "errors"}
+            assert folders == light | KEY_NOTATION | {"client", "cluster.timestamps", "pb", "rpc"}, arguments
     finally:
         await cluster.stop()
 

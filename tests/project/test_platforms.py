@@ -31,7 +31,7 @@ def like_macos(tmp_path_factory):
 def test_only_two_files_ask_which_system_this_is():
     check = re.compile(r"sys\.platform(\.| [=!]=| in | not in )|__linux__|__APPLE__")
     sources = [path for path in (ROOT / "nokv").rglob("*") if path.suffix in (".py", ".pyx", ".pxd", ".h")]
-    assert {path.name for path in sources if check.search(path.read_text())} == {"_platform.py", "platform.h"}
+    assert {path.name for path in sources if check.search(path.read_text())} == {"platform.py", "platform.h"}
 
 
 def test_a_cache_hit_runs_no_python_code_after_the_machine_has_slept(like_macos, tmp_path):
