@@ -271,7 +271,7 @@ def _verified_text(payload: dict[str, Any]) -> str:
     help="For a backup of nokv etcd: raise the revision by N, and mark all earlier ones as compacted.",
 )
 @click.option(
-    "--if-missing", is_flag=True, help="Do nothing if the destination has files, or if the repository holds no backup."
+    "--if-missing", is_flag=True, help="Do nothing if the destination holds a database, or the repository no backup."
 )
 @output_option
 def restore(
@@ -315,7 +315,7 @@ def restore(
     destination = str(workdir or directory)
     data_dir = workdir or os.path.join(destination, "store-1")
     is_resumed = bool(directory) and os.path.isdir(destination) and set(os.listdir(destination)) <= {"store-1.partial"}
-    if if_missing and (why := _reason_to_skip(repository, data_dir if is_resumed else destination)):
+    if if_missing and (why := _reason_to_skip(repository, destination, is_cluster=bool(directory))):
         text = f"nothing was restored: {why}"
         emit("backup-restore", {"restored": False, "workdir": data_dir}, output, lambda _: text)
         return
@@ -355,21 +355,37 @@ def restore(
     emit("backup-restore", payload, output, lambda _: text)
 
 
-def _reason_to_skip(repository: Storage, destination: str) -> str | None:
+def _reason_to_skip(repository: Storage, destination: str, *, is_cluster: bool) -> str | None:
     """Return why --if-missing has nothing to do. A repository that is missing, locked or damaged is not empty."""
-    from nokv.backup.building import check_free
     from nokv.backup.catalog import read_catalog
-    from nokv.env.files import OsFiles
 
-    try:
-        check_free(destination, OsFiles())  # an empty volume is filled, and so is one with an interrupted restore
-    except PreconditionFailed:
-        return f"{destination} exists"
+    if is_cluster and _holds_cluster(destination):
+        return f"{destination} holds a cluster"
+    if not is_cluster and _holds_database(destination):
+        return f"{destination} holds a database"
     try:
         catalog = read_catalog(repository)
     except NotFound as error:
         raise NotFound(str(error), hint="check that it is mounted; create it if this is the first start") from None
     return None if catalog.backups or catalog.damaged or catalog.archived else f"{repository.name} holds no backup"
+
+
+def _holds_database(folder: str) -> bool:
+    """Return True if a folder has a database. Without CURRENT, its files are the remains of one, or half a restore."""
+    from nokv.engine.directory.contents import holds_database
+    from nokv.engine.manifest.log import CURRENT
+    from nokv.env.files import OsFiles
+
+    return os.path.exists(os.path.join(folder, CURRENT)) and holds_database(OsFiles(), folder)
+
+
+def _holds_cluster(folder: str) -> bool:
+    """Return True if a folder describes a local cluster, of which at least one store still has its database."""
+    from nokv.local.cluster import LocalCluster
+
+    if not os.path.exists(os.path.join(folder, "cluster.json")):
+        return False
+    return any(_holds_database(store.workdir) for store in LocalCluster.load(folder).role("store"))
 
 
 @click.command()
