@@ -69,6 +69,10 @@ class BulkRows(ABC):
         """Like `rows`, but without the expiry times, which cost a cluster extra requests."""
 
     @abstractmethod
+    def has_keys(self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None) -> bool:
+        """Return True if this range is not empty."""
+
+    @abstractmethod
     def expiring(self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None) -> bool:
         """Return True if a value of this range may expire."""
 

@@ -71,6 +71,9 @@ class ClusterRows(BulkRows):
     def pairs(self, *, prefix: bytes | None = None, limit: int | None = None) -> Iterator[Pair]:
         return self._items(self.inner.pairs(prefix, limit))
 
+    def has_keys(self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None) -> bool:
+        return self._run(self.inner.has_keys(start, end, prefix))
+
     def expiring(self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None) -> bool:
         return self._run(self.inner.expiring(start, end, prefix=prefix))
 
@@ -218,6 +221,10 @@ class AsyncClusterRows:
         unwrap = self._space.unwrap
         async for page in _pages(self._backend.scan(scan, self._pinned, timeout_s=None)):
             yield [(unwrap(key), value) for key, value in page]
+
+    async def has_keys(self, start: bytes | None, end: bytes | None, prefix: bytes | None) -> bool:
+        scan = Scan(*self._space.bounds(*key_range(start, end, prefix)), limit=1)
+        return bool([pair async for pair in self._backend.scan(scan, self._pinned, timeout_s=None)])
 
     # -- values that expire -------------------------------------------------------------------------------------------
     async def rows(

@@ -23,7 +23,7 @@ from nokv.backup.transfer.long_lines import finish_line
 from nokv.backup.transfer.reading import (
     COLUMNS,
     KEY_COLUMN_HINT,
-    LEFT_OUT_MAX,
+    NAMES_SHOWN_MAX,
     SKIPPED,
     TITLE_LINES_MAX,
     Layout,
@@ -207,7 +207,7 @@ def _find_key_columns(keys: KeyColumns, names: list[str], where: str, otherwise:
         if len(alike) == 1:
             keys.names[at] = alike[0]
         elif column not in names:
-            hint = "--key-column takes one of: " + ", ".join(map(shown, names[:LEFT_OUT_MAX]))
+            hint = "--key-column takes one of: " + ", ".join(map(shown, names[:NAMES_SHOWN_MAX]))
             raise UsageError(f"{where}: there is no column {shown(column)}", hint=hint + otherwise)
 
 

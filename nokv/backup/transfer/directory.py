@@ -119,6 +119,9 @@ class DirectoryRows(BulkRows):
     def pairs(self, *, prefix: bytes | None = None, limit: int | None = None) -> Iterator[Pair]:
         return iter(self._data.scan(prefix=prefix, limit=limit))
 
+    def has_keys(self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None) -> bool:
+        return bool(list(self._data.scan(start, end, prefix=prefix, limit=1, values=False)))
+
     def expiring(self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None) -> bool:
         """Return True if any value of the directory may expire. The engine does not know that for a range."""
         return self._db._expiring

@@ -21,10 +21,11 @@ from nokv.backup.transfer.json_array import JsonArray
 from nokv.backup.transfer.key_columns import KeyColumns
 from nokv.backup.transfer.reading import (
     COLUMNS,
+    DROP_HINT,
     INVALID_BYTE,
     KEY_BYTES_MAX,
     KEY_COLUMN_HINT,
-    LEFT_OUT_MAX,
+    NAMES_SHOWN_MAX,
     TITLE_LINES_MAX,
     NotRows,
     check_sizes,
@@ -37,7 +38,9 @@ from nokv.errors import UsageError
 
 __all__ = ["array_batches", "json_batches", "json_hint", "skip_hint"]
 
-_JSON_FIELDS = frozenset({*COLUMNS, "schema_version", "kind"})  # `nokv scan --output jsonl` adds the last two
+_JSON_FIELDS = frozenset(COLUMNS)
+_SCAN_FIELDS = _JSON_FIELDS | {"schema_version", "kind", "typed_key"}  # `nokv scan --output jsonl` adds these
+_SCAN_KINDS = ("entries", "value", "values")  # the kinds of `scan` and `get`
 # The names of JSON fields that probably hold an expiry. Ignoring one would make its key live forever.
 _EXPIRY_FIELD = re.compile(r"(?:^|_)p?ttl|expir|^exp$|time_?to_?live", re.IGNORECASE)
 # The name of an object's next field, with the punctuation around it.
@@ -100,21 +103,22 @@ def _field_source(text: str, name: str) -> str:
     return text[start : _end_of_value(text, start)]
 
 
-def _json_row(row: dict[str, Any], text: str, left_out: set[str]) -> Row:
+def _json_row(row: dict[str, Any], text: str, *, drop_fields: bool) -> Row:
     """Convert an object with the fields `key` and `value`, which was parsed from `text`."""
     key, value = _as_bytes(row["key"]), _as_bytes(row["value"])
     if key is None:
         raise BadRow('key must be text or {"b64": "..."}', 'put it in quotes: a number 5 is "key": "5"')
     if value is None:  # The source text is stored, because a parsed number can lose digits.
         value = _field_source(text, "value").encode()
-    for field in sorted(row.keys() - _JSON_FIELDS):
+    is_from_scan = "schema_version" in row and row.get("kind") in _SCAN_KINDS
+    for field in sorted(row.keys() - (_SCAN_FIELDS if is_from_scan else _JSON_FIELDS)):
         if _EXPIRY_FIELD.search(field):
             raise BadRow(
                 f"the field {shown(field)} would be ignored, and the key would never expire",
                 "give the expiry as expires_at_ms, in Unix milliseconds, or remove the field",
             )
-        if len(left_out) < LEFT_OUT_MAX:
-            left_out.add(shown(field))
+        if not drop_fields:
+            raise BadRow(f"the field {shown(field)} would not be stored", DROP_HINT)
     return key, value, expiry_of(row.get("expires_at_ms"))
 
 
@@ -124,7 +128,7 @@ def _keyed_json_row(row: Any, text: str, keys: KeyColumns) -> Row:
         raise BadRow("expected an object", json_hint(text))
     for name in keys.names:
         if name not in row:
-            hint = "--key-column takes one of: " + ", ".join(map(shown, islice(row, LEFT_OUT_MAX)))
+            hint = "--key-column takes one of: " + ", ".join(map(shown, islice(row, NAMES_SHOWN_MAX)))
             raise BadRow(f"expected an object with the field {shown(name)}", hint)
     cells = [row[name] for name in keys.names]
     if any(type(cell) is float for cell in cells):  # Take the source text, because a parsed number can lose digits.
@@ -135,12 +139,12 @@ def _keyed_json_row(row: Any, text: str, keys: KeyColumns) -> Row:
     return key or keys.key(cells), text.strip().encode(), None
 
 
-def _any_json_row(row: Any, text: str, keys: KeyColumns | None, left_out: set[str]) -> Row:
+def _any_json_row(row: Any, text: str, keys: KeyColumns | None, *, drop_fields: bool) -> Row:
     """Convert one row, which was parsed from `text`."""
     if keys is not None:
         key, value, expiry = _keyed_json_row(row, text, keys)
     elif type(row) is dict and "key" in row and "value" in row:
-        key, value, expiry = _json_row(row, text, left_out)
+        key, value, expiry = _json_row(row, text, drop_fields=drop_fields)
     else:
         raise _WrongShape(text)
     check_sizes(key, value)
@@ -162,7 +166,7 @@ def _begins_like_a_row(beginning: str, keys: KeyColumns | None) -> bool:
 
 
 def json_batches(
-    stream: TextIO, name: str, keys: KeyColumns | None, left_out: set[str], skipped: int
+    stream: TextIO, name: str, keys: KeyColumns | None, skipped: int, *, drop_fields: bool
 ) -> Iterator[list[Row]]:
     """Read JSON Lines. `skipped` is the number of lines that the caller has read already."""
     lines_before = skipped  # the lines before this part
@@ -184,7 +188,7 @@ def json_batches(
         while lines := next_lines(stream, check_long):
             batch = _json_in_bulk(",".join(lines), len(lines)) if keys is None else None
             if batch is None:
-                batch = _json_by_row(lines, lines_before, name, has_rows, keys, left_out)
+                batch = _json_by_row(lines, lines_before, name, has_rows, keys, drop_fields=drop_fields)
             has_rows = has_rows or bool(batch)
             lines_before += len(lines)
             yield batch
@@ -193,7 +197,7 @@ def json_batches(
 
 
 def array_batches(
-    stream: TextIO, name: str, keys: KeyColumns | None, left_out: set[str], skipped: int
+    stream: TextIO, name: str, keys: KeyColumns | None, skipped: int, *, drop_fields: bool
 ) -> Iterator[list[Row]]:
     """Read one JSON array of rows. `skipped` is the number of lines that the caller has read already."""
     array = JsonArray(stream, _DECODER, skipped)
@@ -209,7 +213,7 @@ def array_batches(
                 row, text = array.take()
                 if "\n" in text:  # indentation would take much of the space
                     text = _STRING_OR_SPACE.sub(r"\1", text)
-                batch.append(_any_json_row(row, text, keys, left_out))
+                batch.append(_any_json_row(row, text, keys, drop_fields=drop_fields))
                 size += len(text)
                 if size >= reading.BATCH_CHARACTERS:
                     yield batch
@@ -247,7 +251,7 @@ def _json_in_bulk(text: str, lines: int | None = None) -> list[Row] | None:
 
 
 def _json_by_row(
-    lines: list[str], lines_before: int, name: str, has_rows: bool, keys: KeyColumns | None, left_out: set[str]
+    lines: list[str], lines_before: int, name: str, has_rows: bool, keys: KeyColumns | None, *, drop_fields: bool
 ) -> list[Row]:
     """Convert JSON Lines one by one. `has_rows` says that an earlier part of the file had a valid row."""
     batch: list[Row] = []
@@ -259,7 +263,7 @@ def _json_by_row(
             if text.isspace():
                 continue
             text = text.removeprefix("\ufeff")  # concatenated files may each have a byte order mark
-            batch.append(_any_json_row(_DECODER.decode(text), text, keys, left_out))
+            batch.append(_any_json_row(_DECODER.decode(text), text, keys, drop_fields=drop_fields))
             has_rows = True
     except json.JSONDecodeError as error:
         if invalid := INVALID_BYTE.search(text):  # the encoding may be the only problem

@@ -36,13 +36,16 @@ class OddRows:
             self._last.extend(batch[-COMPARED_ROWS:])
             yield batch
 
-    def header_notes(self) -> Iterator[str]:
-        """Say which line was taken as the header, as a warning if it holds a number. Nothing proves that it is one."""
-        if self._first:
-            _key, value, _expiry = self._first[0]
-            names = list(json.loads(value))
-            level = "warning  " if any(map(_NUMBER.fullmatch, names)) else ""
-            yield f"{level}the header is {shown(', '.join(names))}; if that is a row, import again with --columns NAMES"
+    def header(self) -> list[str]:
+        """Return the cells of the line that was taken as the header, or an empty list if no row follows it."""
+        return [name for _key, value, _expiry in self._first[:1] for name in json.loads(value)]
+
+    def header_looks_like_a_row(self) -> bool:
+        """Return True if the header has a number above every column of numbers, of which there is at least one."""
+        if not self._first:
+            return False
+        over_numbers = _in_columns_of_numbers(self.header(), list(map(_cells, self._first)))
+        return any(over_numbers) and all(_NUMBER.fullmatch(name.strip()) for name in over_numbers)
 
     def warnings(self) -> Iterator[str]:
         """Yield a warning for a first or last row that does not look like the rows next to it."""

@@ -29,13 +29,15 @@ from nokv.backup.transfer.key_columns import KeyColumns
 from nokv.backup.transfer.partitions import Folder, partition_values
 from nokv.backup.transfer.reading import (
     COLUMNS,
+    DROP_HINT,
     KEY_COLUMN_HINT,
-    LEFT_OUT_MAX,
+    NAMES_SHOWN_MAX,
     SKIPPED,
     check_sizes,
     columns_option,
     expiry_of,
 )
+from nokv.backup.transfer.writing import unexpected_expiry
 from nokv.errors import PreconditionFailed, UsageError
 
 try:
@@ -57,6 +59,7 @@ GROUP_BYTES = 32 << 20
 _TEXT_OR_BYTES = ("NONE", "STRING", "ENUM", "JSON", "BSON")  # the logical types of byte arrays that need no conversion
 _SECONDS_END = len("2026-01-02T03:04:05")
 _VARIANT = re.compile(r"group field_id=\S+ (.*) \(Variant")  # a VARIANT column in the printed schema
+_UNNAMED_INDEX = re.compile(r"__index_level_[0-9]+__")
 _COLUMN_HINT = "the column is damaged, or pyarrow cannot read its type"
 _FOLDER_HINT = "is it complete? Move a table in another format out of the directory, and import it singly"
 _PANDAS_TYPES = {  # the beginnings of pandas' names for each of `partitions.TYPES`
@@ -76,6 +79,7 @@ class ReadOptions:
     columns: tuple[str, ...] | None  # replaces the names of the columns that each file stores
     partition_types: dict[str, str]
     warn: Callable[[str], None]
+    drop_fields: bool = False  # an index of pandas beside `key` and `value` is left out, instead of refused
 
 
 class _Column(NamedTuple):
@@ -98,7 +102,7 @@ def read_parquet(raw: BinaryIO, name: str, options: ReadOptions) -> Iterator[lis
             raw = copy
         with _as_usage_error(name):
             file = _File(raw, name, options.columns)
-            names = _wanted_columns(file.names, file.index_names, name, options)
+            names = _wanted_columns(file.names, file.index_names, file.pandas_types(), name, options)
             yield from file.rows(names, constants={}, keys=options.keys)
 
 
@@ -126,7 +130,7 @@ def read_parquet_folder(folder: Folder, options: ReadOptions) -> Iterator[list[R
                     seen.add(text)
 
     # 2. Choose the columns to read, and one type for each partition column.
-    names = _wanted_columns(list(all_names), index_names, folder.path, options)
+    names = _wanted_columns(list(all_names), index_names, recorded, folder.path, options)
     if unknown := options.partition_types.keys() - partitions.keys():
         hint = "--partition-type is for a column that only subdirectories such as year=2023 hold"
         raise UsageError(f"{folder.path}: there is no partition column {shown(min(unknown))}", hint=hint)
@@ -203,7 +207,7 @@ class _File:
             described = column.get("numpy_type" if column.get("pandas_type") == "object" else "pandas_type")
             for kind, beginnings in _PANDAS_TYPES.items():
                 if str(described).lower().startswith(beginnings):
-                    types[str(column.get("name"))] = kind
+                    types[str(column.get("name") or column.get("field_name"))] = kind
         return types
 
     def rows(self, names: list[str], constants: dict[str, str], keys: KeyColumns | None) -> Iterator[list[Row]]:
@@ -334,9 +338,13 @@ def _with_nanoseconds(coarse: str, fine: str) -> str:
     return '"'.join(finer if finer[:_SECONDS_END] == piece[:_SECONDS_END] else piece for piece, finer in pieces)
 
 
-def _wanted_columns(present: list[str], index_names: set[str], name: str, options: ReadOptions) -> list[str]:
-    """Check the columns of a table, and return those to read. Keys and values leave no room for an index of pandas."""
-    listed = ", ".join(map(shown, present[:LEFT_OUT_MAX]))
+def _wanted_columns(
+    present: list[str], index_names: set[str], recorded: dict[str, str], name: str, options: ReadOptions
+) -> list[str]:
+    """Check the columns of a table, and return those to read. Keys and values leave no room for an index of pandas.
+
+    `recorded` has the types that pandas has recorded."""
+    listed = ", ".join(map(shown, present[:NAMES_SHOWN_MAX]))
 
     # With key columns, any table will do that has them.
     if options.keys is not None:
@@ -352,7 +360,10 @@ def _wanted_columns(present: list[str], index_names: set[str], name: str, option
         hint = f"--columns renames them or leaves some out; {KEY_COLUMN_HINT}"
         raise UsageError(f"{name}: the columns are {listed}, not key and value", hint=hint)
     for column in sorted(others):
-        options.warn(f"the index {shown(column)} of pandas is not stored; --key-column stores whole rows")
+        # Without a name, an index of whole numbers holds only the rows' positions before a filter or a sort.
+        is_position = _UNNAMED_INDEX.fullmatch(column) and recorded.get(column) == "int"
+        if not is_position and not options.drop_fields:
+            raise UsageError(f"{name}: the index {shown(column)} of pandas would not be stored", hint=DROP_HINT)
     return [column for column in present if column in COLUMNS]
 
 
@@ -416,7 +427,9 @@ def write_parquet(rows: Iterable[Row], stream: BinaryIO, text: tuple[bool, bool]
         size = 0
         for row in rows:
             group.append(row)
-            key, value, _ = row
+            key, value, expiry = row
+            if expiry is not None and not expiring:
+                raise unexpected_expiry()
             size += len(key) + len(value)
             if len(group) >= GROUP_ROWS_MAX or size >= GROUP_BYTES:
                 write_group()

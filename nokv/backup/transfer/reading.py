@@ -25,11 +25,12 @@ __all__ = [
     "BATCH_CHARACTERS",
     "CELL_CHARACTERS_MAX",
     "COLUMNS",
+    "DROP_HINT",
     "INVALID_BYTE",
     "KEY_BYTES_MAX",
     "KEY_COLUMN_HINT",
-    "LEFT_OUT_MAX",
     "LONG_LINE_CHARACTERS",
+    "NAMES_SHOWN_MAX",
     "SKIPPED",
     "TITLE_LINES_MAX",
     "VALUE_BYTES_MAX",
@@ -57,7 +58,8 @@ LONG_LINE_CHARACTERS = 1 << 20
 """A longer line is read to its end only if it begins like a row. A header cannot be longer."""
 TITLE_LINES_MAX = 20
 """Maximum number of lines in which a hint looks for the header, if the first line may be a title."""
-LEFT_OUT_MAX = 20  # maximum number of ignored JSON fields whose names are reported
+NAMES_SHOWN_MAX = 20  # maximum number of fields or columns that a message lists
+DROP_HINT = "--key-column key stores whole rows as JSON; --drop-fields stores only the value"
 KEY_COLUMN_HINT = "to store each row as JSON under some of its columns: --key-column NAME; or else: --number-rows"
 # The stream decodes each byte that is invalid in its encoding to one of these surrogates.
 INVALID_BYTE = re.compile("[\udc80-\udcff]")
@@ -80,6 +82,8 @@ class Layout:
     quoted: bool = False  # quotes enclose cells in a tab-separated file, as they always do in CSV
     number_rows: bool = False  # the number of the row is the key, or its last part
     pad_rows: bool = False  # the missing cells at the end of a short row are empty
+    drop_fields: bool = False  # fields beside `key` and `value` are left out, instead of refused
+    has_header: bool = False  # the first line is the header, even if it looks like a row
 
     def keys(self) -> KeyColumns | None:
         """Return a new KeyColumns for these options, or None if the rows are keys and values already."""
@@ -144,7 +148,7 @@ def columns_option(names: list[str]) -> str:
             name += f"_{number}"
         distinct[name] = None
     listed = ",".join(distinct)
-    return f"--columns {shlex.quote(listed) if listed.isprintable() and len(names) <= LEFT_OUT_MAX else 'NAMES'}"
+    return f"--columns {shlex.quote(listed) if listed.isprintable() and len(names) <= NAMES_SHOWN_MAX else 'NAMES'}"
 
 
 def expiry_of(value: Any) -> int | None:

@@ -72,18 +72,15 @@ def read_rows(stream: TextIO, kind: str, name: str, layout: Layout = _NO_OPTIONS
     return chain.from_iterable(read_batches(stream, kind, name, layout))
 
 
-def read_batches(
-    stream: TextIO, kind: str, name: str, layout: Layout = _NO_OPTIONS, left_out: set[str] | None = None
-) -> Iterator[list[Row]]:
+def read_batches(stream: TextIO, kind: str, name: str, layout: Layout = _NO_OPTIONS) -> Iterator[list[Row]]:
     """Like `read_rows`, but yield batches of some thousand short rows or a few long ones.
 
-    No row of a batch is yielded if one of them is bad. The names of JSON fields that are not stored are added to
-    `left_out`.
+    No row of a batch is yielded if one of them is bad.
     """
     if kind in ("jsonl", "json"):
         read = json_batches if kind == "jsonl" else array_batches
         for _ in range(layout.skip):
             while is_cut(stream.readline(LONG_LINE_CHARACTERS)):  # A long line is skipped in pieces.
                 continue
-        return read(stream, name, layout.keys(), set() if left_out is None else left_out, layout.skip)
+        return read(stream, name, layout.keys(), layout.skip, drop_fields=layout.drop_fields)
     return csv_batches(stream, kind, name, layout)

@@ -14,8 +14,9 @@ from nokv.backup.transfer.cells import CellEncoder
 from nokv.backup.transfer.reading import (
     COLUMNS,
 )
+from nokv.errors import PreconditionFailed
 
-__all__ = ["write_rows"]
+__all__ = ["unexpected_expiry", "write_rows"]
 
 
 class Writable(Protocol):
@@ -38,6 +39,11 @@ def write_rows(
     if kind in ("jsonl", "json"):
         return _write_json(rows, stream, as_array=kind == "json", terminal=terminal)
     return _write_csv(rows, stream, kind, encoder or CellEncoder(), expiring=expiring, terminal=terminal)
+
+
+def unexpected_expiry() -> PreconditionFailed:
+    """Return the error for a row that expires, in a table whose header has no column for that."""
+    return PreconditionFailed("the first value that expires was written during the export", hint="run it again")
 
 
 def _write_json(rows: Iterable[Row], stream: Writable, *, as_array: bool, terminal: bool) -> Iterator[Row]:
@@ -79,6 +85,8 @@ def _write_csv(
         cells = [encoder.cell(key, kind, terminal) or encoder.empty_key(), encoder.cell(value, kind, terminal)]
         if expiring:
             cells.append("" if expiry is None else str(expiry))
+        elif expiry is not None:
+            raise unexpected_expiry()
         if "\r" in cells[0] or "\r" in cells[1]:  # not every version of Python quotes a carriage return
             quoting_writer.writerow(cells)
         else:

@@ -60,14 +60,14 @@ REFUSED = {
 def test_every_copy_of_a_readable_directory_is_the_users_data(tmp_path, monkeypatch, state):
     monkeypatch.chdir(tmp_path)
     data = fill("data")
-    digest, rows = ok("digest", "--workdir", data), ok("export", "-", "--workdir", data)
+    digest, rows = ok("digest", "--workdir", data), ok("export", "-", "--family", "plain", "--workdir", data)
     READABLE[state](data)
     assert create_from_open_directory(data, "place").backup.keys == 101
     restore("place", "restored")
     ok("copy", data, "copied")
     for directory in (data, "restored", "copied"):
         assert ok("digest", "--workdir", directory) == digest
-        assert ok("export", "-", "--workdir", directory) == rows
+        assert ok("export", "-", "--family", "plain", "--workdir", directory) == rows
     for directory in ("restored", "copied"):
         with nokv.open(directory) as db:
             assert {"more", "empty"} <= db.families().keys() and db.family("more").ttl(b"a") > 0
@@ -183,8 +183,8 @@ def test_no_copy_is_more_readable_than_the_umask_allows(shared_path, monkeypatch
         ok("backup", "restore", "public", "--workdir", "restored")
         ok("backup", "restore", "public", "--workdir", "prepared")
         ok("copy", "data", "copied")
-        ok("export", "new.csv", "--workdir", "data")
-        ok("export", "old.csv", "--workdir", "data", "--force")
+        ok("export", "new.csv", "--family", "plain", "--workdir", "data")
+        ok("export", "old.csv", "--family", "plain", "--workdir", "data", "--force")
     finally:
         os.umask(old)
     assert [path for path in set(shared_path.rglob("*")) - before if path.stat().st_mode & 0o077] == []

@@ -146,8 +146,8 @@ def test_import_tells_of_fields_and_rows_that_it_does_not_keep(tmp_path):
     with pytest.raises(nokv.UsageError, match="'ttl' would be ignored"):
         rows('{"key": "k", "value": "v", "ttl": 60}', "jsonl")
     (tmp_path / "f.jsonl").write_text('{"key": "k", "value": "v", "owner": 1, "expires_at_ms": 1500000000000}')
-    said = call("import", "f.jsonl", "--workdir", "new").stderr
-    assert "not stored: 'owner'" in said and "1 row had expired" in said
+    assert "'owner' would not be stored" in call("import", "f.jsonl", "--workdir", "new").stderr
+    assert "1 row had expired" in call("import", "f.jsonl", "--drop-fields", "--workdir", "new").stderr
 
 
 @pytest.mark.parametrize("value", ['{"name": "Adé", "value": 1.10}', "[1, 1e400]", "5", "true", '{"b64": "", "n": 1}'])

@@ -64,7 +64,7 @@ def test_every_stage_ends_near_its_total(stages) -> None:
         fill(db)
     check_totals(
         stages,
-        "export rows.csv --db data",
+        "export rows.csv --family plain --db data",
         "import rows.csv --db imported",
         "copy data copied",
         "digest --db data",
@@ -89,7 +89,10 @@ def test_the_totals_on_a_cluster(stages) -> None:
         with nokv.connect(LocalCluster.load("c").coordinator_addresses, timeout_s=60) as db:
             fill(db)
         check_totals(
-            stages, "export rows.csv --db c", "backup create place --db c", "migrate collapse --workdir one --db c"
+            stages,
+            "export rows.csv --family plain --db c",
+            "backup create place --db c",
+            "migrate collapse --workdir one --db c",
         )
         ok("compact", "--db", "c")  # Until now, the data was not in tables.
         check_totals(stages, "count --db c", "count --start 0100 --db c", "compact --db c")

@@ -114,7 +114,7 @@ def test_progress_is_shown_on_a_terminal_only(tmp_path: Path) -> None:
     with nokv.open(tmp_path / "db") as db:
         db.put_many({b"%05d" % i: b"x" * 50 for i in range(5000)})
     file = str(tmp_path / "data.csv")
-    for arguments, says in ((["export"], "exported 5,000 rows"), (["import"], "] 100% imported 5,000 rows")):
+    for arguments, says in ((["export"], "exported 5,000 rows"), (["import"], "] 100% imported: 5,000 of 5,000 rows")):
         command = [sys.executable, "-m", "nokv.cli", *arguments, file, "--workdir", str(tmp_path / "db")]
         seen, code = on_a_terminal(command)
         assert code == 0 and says in seen, seen
@@ -157,7 +157,7 @@ def test_an_error_says_what_is_stored(tmp_path: Path, capsys: pytest.CaptureFixt
     file = tmp_path / "rows.csv"
     for good, says in ((10, "nothing was stored"), (5000, r"the first ([0-9,]+) rows are stored")):
         file.write_text("key,value\n" + "".join(f"{n},{'x' * 100}\n" for n in range(good)) + "bad\n")
-        assert run(["import", str(file), "--workdir", str(tmp_path / "db")]) == 2
+        assert run(["import", str(file), "--keep-last", "--workdir", str(tmp_path / "db")]) == 2
         error = capsys.readouterr().err
         assert f"rows.csv:{good + 2}: 1 columns" in error
         found = re.search(says, error)
@@ -172,7 +172,7 @@ def test_an_interrupt_says_how_far_it_came(tmp_path: Path) -> None:
     nokv.open(tmp_path / "db").close()
     command = [sys.executable, "-m", "nokv.cli", "import", "-", "--workdir", str(tmp_path / "db"), "--format", "jsonl"]
     with subprocess.Popen(
-        command,
+        [*command, "--keep-last"],  # which stores the rows as they arrive
         stdin=subprocess.PIPE,
         stderr=subprocess.PIPE,
         preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
@@ -194,7 +194,7 @@ def test_a_file_for_excel_comes_back(tmp_path: Path) -> None:
     file = tmp_path / "a.csv"
     assert run(["export", str(file), "--workdir", str(tmp_path / "db"), "--bom"]) == 0
     assert file.read_bytes() == b"\xef\xbb\xbfkey,value\nschl\xc3\xbcssel,text:=wert\n"
-    assert run(["import", str(file), "--workdir", str(tmp_path / "copy"), "--create"]) == 0
+    assert run(["import", str(file), "--workdir", str(tmp_path / "copy")]) == 0
     with nokv.open(tmp_path / "copy") as db:
         assert dict(db) == {"schlüssel".encode(): b"=wert"}
 
@@ -214,7 +214,7 @@ def test_import_makes_the_directory_and_says_so(tmp_path: Path, capsys: pytest.C
     capsys.readouterr()
     assert run([*command, str(tmp_path / "db")]) == 0
     assert "db is a new directory" in capsys.readouterr().err
-    assert run([*command, str(tmp_path / "db"), "--create"]) == 0
+    assert run([*command, str(tmp_path / "db")]) == 0
     assert "new directory" not in capsys.readouterr().err
     with nokv.open(tmp_path / "db", create=False) as db:
         assert dict(db) == {b"a": b"1"}
@@ -273,10 +273,9 @@ def test_families_travel_one_by_one(tmp_path: Path, kind: str, capfd: pytest.Cap
         db.family("f").put(b"k", b"1", ttl_ms=1 << 40)
         db.family("f").put(b"l", b"2")
     nokv.open(copy).close()
-    assert run(["export", file, "--workdir", source]) == 0
-    assert "not exported: the families f, g" in capfd.readouterr().err
-    assert run(["export", file, "--force", "--workdir", source, "--family", "f"]) == 0
-    assert "not exported" not in capfd.readouterr().err
+    assert run(["export", file, "--workdir", source]) == 2
+    assert "have keys too: f\n" in capfd.readouterr().err
+    assert run(["export", file, "--workdir", source, "--family", "f"]) == 0
     assert run(["import", file, "--workdir", copy, "--family", "f"]) == 0
     with nokv.open(copy) as db:
         assert dict(db) == {} and list(db.family("f").scan()) == [(b"k", b"1"), (b"l", b"2")]

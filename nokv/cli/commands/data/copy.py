@@ -27,6 +27,7 @@ from nokv.errors import NotSupported, PreconditionFailed, Unavailable, UsageErro
 if TYPE_CHECKING:
     from nokv.backup.copy import Changes
     from nokv.backup.endpoints import Endpoint
+    from nokv.backup.transfer.bulk import BulkRows
 
 __all__ = ["copy"]
 
@@ -155,6 +156,8 @@ def _copy(source: Endpoint, target: Endpoint, options: _Options) -> dict[str, An
         # 1. Open both sides. In a dry run, `writing` is None if the target does not exist.
         if isinstance(source, ServerEndpoint):
             timestamp = source.pin(options.at or 0, prefix)  # fail before the target is created
+            if options.family is not None and not isinstance(target, ServerEndpoint):
+                _refuse_family_of_server(reading, source, options.family)
         if not options.dry_run and not isinstance(target, ServerEndpoint):
             target.prepare_for(source)
         writing = target.preview() if options.dry_run else target.write()
@@ -211,6 +214,15 @@ def _copy(source: Endpoint, target: Endpoint, options: _Options) -> dict[str, An
                 line.say(sentence)
     totals = {"keys": digest.keys, "bytes": digest.bytes, "digest": digest.digest}
     return {"timestamp": timestamp, **asdict(changes), **totals}
+
+
+def _refuse_family_of_server(reading: BulkRows, source: Endpoint, family: str) -> None:
+    """Raise UsageError if the server has the directory's family too. The copy would fill it with the plain keys."""
+    if family in reading.families():
+        raise UsageError(
+            f"{source.name} has a family {family} too, but --family would copy its plain family into the directory's",
+            hint="leave --family out, or pipe `nokv export -` into `nokv import -`, each with its own --family",
+        )
 
 
 def _permit(changes: Changes, target: Endpoint, options: _Options) -> bool:

@@ -3,9 +3,12 @@
 The formats and the file handling are in `nokv.backup.transfer`. Export writes exactly what import reads back.
 
 An import checks its options and its source first, so that a mistake creates no directory. A reader for the format
-then yields batches of rows, and `_Loader` stores each batch as it arrives. The import is not atomic, because a file may
-be larger than memory. An error therefore says how many rows were stored. A dry run takes the same path, with `_DryRun`
-in the place of the target. A foreign source is the directory of another engine: LevelDB or RocksDB.
+then yields batches of rows. Only the whole file shows whether a key is repeated, so all rows are checked before
+`_Loader` stores the first one, and a refused file changes nothing. With --keep-last, each batch is stored as it
+arrives. Storing is not atomic, because a file may be larger than memory, so an error says how many rows were stored.
+
+A dry run has `_DryRun` in the place of the target. A foreign source is the directory of another engine: LevelDB or
+RocksDB.
 """
 
 from __future__ import annotations
@@ -16,10 +19,10 @@ import os
 import stat
 import sys
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager, nullcontext
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, BinaryIO, cast
+from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple, cast
 
 import click
 
@@ -53,14 +56,17 @@ from nokv.backup.transfer.rows import (
     read_rows,
     write_rows,
 )
+from nokv.backup.transfer.spool import Spool
 from nokv.cli.confirm import ask_name, confirm_option, dry_run_option, name_of, wants_name
 from nokv.cli.notation import typed_option
 from nokv.cli.output import counted, emit, note, output_option, quoted
 from nokv.cli.progress import ProgressLine
 from nokv.cli.selection import select
 from nokv.cli.target import Target, open_data, open_target, target_options, timeout_option
+from nokv.cluster.keyspace import PLAIN_NAME
+from nokv.cluster.keytext import format_key
 from nokv.env.text import beginning, open_text, packed_errors
-from nokv.errors import NotFound, UsageError
+from nokv.errors import NotFound, PreconditionFailed, UsageError
 
 if TYPE_CHECKING:
     from nokv.api import Reader
@@ -140,6 +146,7 @@ class _Source:
     encoding: str | None
     layout: Layout
     partition_types: dict[str, str]
+    keep_last: bool  # of several rows with one key the last is kept, instead of refusing the file
 
 
 def _stores_objects(layout: Layout) -> bool:
@@ -218,39 +225,41 @@ class _DryRun:
         """Do nothing, because nothing was written."""
 
 
+class _Extent(NamedTuple):
+    """What is known of the length of a source: the `size` of its open `file`, its number of `rows`, or nothing."""
+
+    file: BinaryIO | None = None
+    size: int | None = None
+    rows: int = 0
+
+    def show(self, line: ProgressLine, label: str, rows_done: int) -> None:
+        if self.file is not None and self.size:
+            line.update(label, self.file.tell(), self.size, rows=rows_done)
+        else:
+            line.update(label, rows_done, self.rows, unit="rows")
+
+
 class _Loader:
-    """Stores batches of rows in order, and counts the rows stored.
+    """Stores batches of rows in order, and counts the rows stored."""
 
-    If the rows come from a `file` of known `size`, the position in it shows the progress."""
-
-    def __init__(
-        self, db: BulkRows | _DryRun, repeats: RepeatedKeys, file: BinaryIO | None = None, size: int | None = None
-    ) -> None:
+    def __init__(self, db: BulkRows | _DryRun) -> None:
         self.rows = 0
         self.expired = 0
+        self.is_dry_run = isinstance(db, _DryRun)
         self._db = db
-        self._file = file
-        self._size = size
-        self._repeats = repeats
 
-    def store(self, batches: Iterable[list[Row]]) -> None:
-        label = "checked" if isinstance(self._db, _DryRun) else "imported"
+    def store(self, batches: Iterable[list[Row]], extent: _Extent) -> None:
         with ProgressLine() as line:
             for batch in filter(None, batches):
                 self._db.put_many(batch)
                 self.rows += len(batch)
                 now_ms = time.time_ns() // 1_000_000
                 self.expired += sum(1 for _, _, expiry_ms in batch if expiry_ms and expiry_ms <= now_ms)
-                self._repeats.add([key for key, _, _ in batch])
-                if self._file is not None and self._size:
-                    line.update(label, self._file.tell(), self._size, rows=self.rows)
-                else:
-                    line.update(label, self.rows, unit="rows")
-        self._repeats.finish()
+                extent.show(line, "checked" if self.is_dry_run else "imported", self.rows)
 
     def so_far(self) -> str:
         """Describe what an import that ends now has stored."""
-        if not self.rows or isinstance(self._db, _DryRun):
+        if not self.rows or self.is_dry_run:
             return "nothing was stored"
         return f"the first {self.rows:,} rows are stored; importing them again does no harm"
 
@@ -275,8 +284,6 @@ def _noting_progress(loader: _Loader) -> Iterator[None]:
     "--from-rocksdb", metavar="DIR", type=click.Path(), help="Import this RocksDB directory instead of a file."
 )
 @click.option("--column-family", help="The RocksDB column family to import.")
-# Scripts for release 0.1.0 give --create. It has no effect, because a missing directory is always created.
-@click.option("--create", is_flag=True, hidden=True, expose_value=False)
 @click.option(
     "--format",
     "kind",
@@ -319,6 +326,9 @@ def _noting_progress(loader: _Loader) -> Iterator[None]:
     is_flag=True,
     help="Store the whole row as a JSON object, with its number, from 0, as the key or as the last part of the key.",
 )
+@click.option("--keep-last", is_flag=True, help="Keep the last of several rows with one key, instead of stopping.")
+@click.option("--drop-fields", is_flag=True, help="Leave out the fields beside key and value, instead of stopping.")
+@click.option("--header", is_flag=True, help="Take the first line of a CSV file as its header, even if it has numbers.")
 @click.option("--pad-rows", is_flag=True, help="Take the missing cells of a short CSV row as empty.")
 @click.option(
     "--cell-mib",
@@ -359,6 +369,9 @@ def import_(
     quoted_cells: bool,
     key_column: tuple[str, ...],
     number_rows: bool,
+    keep_last: bool,
+    drop_fields: bool,
+    header: bool,
     pad_rows: bool,
     cell_mib: int,
     partition_types: dict[str, str],
@@ -379,10 +392,10 @@ def import_(
     A CSV cell b64:... holds bytes. The prefix text: is removed if the rest starts with b64:, text: or a formula
     character (= + - @), which reverses the escaping of `nokv export`.
 
-    Rows are written in order, in batches, and are durable when the command returns. A bad row stops the import, and the
-    error names its line and the number of rows stored. Importing the same file again is harmless. A directory or a
-    column family that does not exist is created. Of several rows with one key the last is kept, and the result says how
-    many rows were replaced in this way.
+    The whole file is checked first. A bad row, a repeated key or a field that would not be stored stops the import
+    before anything is written. With --keep-last, rows are instead stored as they are read. They are durable when the
+    command returns, and importing the same file again is harmless. A directory or a column family that does not exist
+    is created.
     """
     # 1. Check the options and the source, before anything is created.
     foreign_options = {"leveldb": from_leveldb, "rocksdb": from_rocksdb}
@@ -401,7 +414,11 @@ def import_(
         quoted=quoted_cells,
         number_rows=number_rows,
         pad_rows=pad_rows,
+        drop_fields=drop_fields,
+        has_header=header,
     )
+    if header and names is not None:
+        raise UsageError("--header and --columns exclude each other", hint="--skip-lines 1 --columns replaces a header")
     if foreign and _stores_objects(layout):
         raise UsageError("--key-column and --number-rows are for a file", hint="leave them out")
     if foreign and (kind or encoding or layout != Layout()):
@@ -423,7 +440,7 @@ def import_(
             note(f"{target.workdir} is a new directory")
         try:
             if pairs is not None:
-                rows = _import_pairs(db, pairs, repeats)
+                rows = _import_pairs(db, pairs)
             else:
                 assert file is not None
                 source = _Source(
@@ -433,8 +450,9 @@ def import_(
                     encoding=encoding,
                     layout=layout,
                     partition_types=partition_types,
+                    keep_last=keep_last,
                 )
-                rows, kind = _import_file(db, source, repeats)
+                rows, kind = _import_file(db, source, repeats, target.workdir)
         finally:
             db.sync()  # An error reports the rows before it as stored, so they must be durable too.
 
@@ -454,7 +472,7 @@ def _report_import(
     payload |= {"keys": rows - repeats.count, "repeated": repeats.count, "repeated_key": repeats.example}
     if repeats.example is not None:
         text += (
-            f"\nwarning  {counted(repeats.count, 'row')} {'would replace' if dry_run else 'replaced'} an earlier row "
+            f"\n{counted(repeats.count, 'row')} {'would replace' if dry_run else 'replaced'} an earlier row "
             f"with the same key, such as {format_literal(repeats.example, limit=80)}, "
             f"which leaves {counted(rows - repeats.count, 'key')}"
         )
@@ -478,50 +496,126 @@ def _existing_folder(workdir: str) -> str:
     return folder
 
 
-def _import_file(db: BulkRows | _DryRun, source: _Source, repeats: RepeatedKeys) -> tuple[int, str]:
+def _import_file(
+    db: BulkRows | _DryRun, source: _Source, repeats: RepeatedKeys, workdir: str | None
+) -> tuple[int, str]:
     """Import a file or a directory of Parquet files, and return the number of rows and the detected format."""
     file, layout = source.path, source.layout
     is_folder = source.folder is not None
-    # A directory has no single stream, and no size by which to show the progress.
-    with nullcontext((None, None)) if is_folder else reading(file) as (raw, size):
-        loader = _Loader(db, repeats, raw, size)
-        left_out: set[str] = set()
-        odd_rows = OddRows()
+    loader = _Loader(db)
+    odd_rows = OddRows()
+    with _opened(source) as extent:
         try:
             with _noting_progress(loader), packed_errors(file):
-                kind, batches = _file_batches(raw, source, left_out)
+                kind, batches = _file_batches(extent.file, source, _warn)
                 if kind in ("csv", "tsv") and _stores_objects(layout):
                     batches = odd_rows.watch(batches)
-                loader.store(batches)
+                    if _guesses_header(layout):
+                        batches = _with_header_checked(batches, odd_rows, file)
+                batches = _with_keys_counted(batches, repeats, source)
+                if source.keep_last or loader.is_dry_run:
+                    loader.store(batches, extent)
+                else:
+                    _check_then_store(loader, batches, source, extent, workdir)
         except MemoryError:
             refusal = UsageError(f"{file}: there is not enough memory for the next rows", hint=MEMORY_HINT)
             refusal.add_note(loader.so_far())
             raise refusal from None
 
     # The rows are stored. Point out what the user has probably not intended.
-    if not layout.key_column and layout.columns is None:
-        for text in odd_rows.header_notes():
-            note(text)
+    if _guesses_header(layout) and (names := odd_rows.header()):
+        note(f"the header is {shown(', '.join(names))}; if that is a row, import again with --columns NAMES")
     for warning in odd_rows.warnings():
         _warn(warning)
     path_columns = ", ".join(map(shown, partition_of(file if is_folder else os.path.dirname(file))))
     if path_columns and kind == "parquet" and _stores_objects(layout):
         _warn(f"the path names the column {path_columns}; only an import of the whole table stores that")
-    if left_out:
-        _warn(f"these fields are not stored: {', '.join(sorted(left_out))}; --key-column stores whole objects")
     if loader.expired:
         _warn(f"{counted(loader.expired, 'row')} had expired already, so reads do not find them")
     return loader.rows, kind
 
 
-def _file_batches(raw: BinaryIO | None, source: _Source, left_out: set[str]) -> tuple[str, Iterator[list[Row]]]:
-    """Detect the format of a file, and return it with the rows. `raw` is None for a directory.
+@contextmanager
+def _opened(source: _Source) -> Iterator[_Extent]:
+    """Open the file of a source. A directory has no single stream, and no size by which to show the progress."""
+    with nullcontext((None, None)) if source.folder is not None else reading(source.path) as (raw, size):
+        yield _Extent(raw, size)
 
-    While the rows are read, the names of the JSON fields that are not stored are added to `left_out`."""
+
+def _check_then_store(
+    loader: _Loader, batches: Iterable[list[Row]], source: _Source, extent: _Extent, workdir: str | None
+) -> None:
+    """Read all `batches`, which raises the error of any bad row, and only then store them."""
+    # A pipe cannot be read again, so all its rows wait in the spool, on the disk that is meant for the data.
+    can_read_again = source.folder is not None or extent.size is not None
+    with closing(Spool(None if can_read_again else workdir, optional=can_read_again)) as spool:
+        checked = 0
+        with ProgressLine() as line:
+            for batch in batches:
+                try:
+                    spool.add(batch)
+                except OSError as error:
+                    error.add_note(f"the rows of a pipe wait in {workdir or 'TMPDIR'}, unless --keep-last is given")
+                    raise
+                checked += len(batch)
+                extent.show(line, "checked", checked)
+        if spool.is_complete:
+            loader.store(spool.batches(), _Extent(rows=checked))
+            return
+    with _opened(source) as again:
+        _kind, batches = _file_batches(again.file, source, warn=lambda _repeated: None)
+        loader.store(batches, again)
+    if loader.rows != checked:
+        raise PreconditionFailed(f"{source.path} has changed during the import", hint="run it again")
+
+
+def _with_keys_counted(batches: Iterable[list[Row]], repeats: RepeatedKeys, source: _Source) -> Iterator[list[Row]]:
+    """Yield the batches, and count their repeated keys. Raise UsageError if there is one, unless it may be replaced."""
+
+    def check() -> None:
+        if repeats.example is not None and not source.keep_last:
+            unique = "add a --key-column or --number-rows to make the keys unique; " * _stores_objects(source.layout)
+            raise UsageError(
+                f"{source.path}: several rows have the key {format_key(repeats.example, limit=80)}",
+                hint=f"{unique}--keep-last keeps only the last row of each key",
+            )
+
+    for batch in batches:
+        repeats.add([key for key, _, _ in batch])
+        check()
+        yield batch
+    repeats.finish()
+    check()
+
+
+def _guesses_header(layout: Layout) -> bool:
+    """Return True if nothing proves that the first line of a table is its header."""
+    return not (layout.key_column or layout.columns or layout.has_header)
+
+
+def _with_header_checked(batches: Iterable[list[Row]], odd_rows: OddRows, file: str) -> Iterator[list[Row]]:
+    """Yield the batches. Raise UsageError if the first line, which would not be stored, looks like a row."""
+    for number, batch in enumerate(filter(None, batches)):
+        if number == 0 and odd_rows.header_looks_like_a_row():
+            raise UsageError(
+                f"{file}: the first line may be the header or a row: {shown(', '.join(odd_rows.header()))}",
+                hint="if it is a row, name the columns with --columns NAMES; if it is the header, add --header",
+            )
+        yield batch
+
+
+def _file_batches(
+    raw: BinaryIO | None, source: _Source, warn: Callable[[str], None]
+) -> tuple[str, Iterator[list[Row]]]:
+    """Detect the format of a file, and return it with the rows. `raw` is None for a directory."""
     file, kind, layout = source.path, source.kind, source.layout
-    # Parquet or JSON can use the four options below. Any other that differs from its default is only for CSV.
+    # Parquet or JSON can use the options below. Any other that differs from its default is only for CSV.
     has_csv_options = layout != Layout(
-        columns=layout.columns, skip=layout.skip, key_column=layout.key_column, number_rows=layout.number_rows
+        columns=layout.columns,
+        skip=layout.skip,
+        key_column=layout.key_column,
+        number_rows=layout.number_rows,
+        drop_fields=layout.drop_fields,
     )
     head = raw.peek(len(PARQUET_MAGIC)) if isinstance(raw, io.BufferedReader) else b""
     looks_like_parquet = head.startswith(PARQUET_MAGIC) or promised_format(file) == "Parquet"
@@ -530,7 +624,7 @@ def _file_batches(raw: BinaryIO | None, source: _Source, left_out: set[str]) -> 
 
         if has_csv_options or layout.skip or source.encoding or kind not in (None, "parquet"):
             raise UsageError("this is Parquet: --encoding, --separator, --skip-lines and the like are for text")
-        options = ReadOptions(layout.keys(), layout.columns, source.partition_types, _warn)
+        options = ReadOptions(layout.keys(), layout.columns, source.partition_types, warn, layout.drop_fields)
         if raw is not None:
             return "parquet", read_parquet(raw, file, options)
         assert source.folder is not None
@@ -539,9 +633,11 @@ def _file_batches(raw: BinaryIO | None, source: _Source, left_out: set[str]) -> 
     # Anything else is text, whose name or first characters show the format.
     stream = open_text(raw, file, source.encoding)
     kind = kind or kind_of(file, beginning(stream, layout.skip))
+    if layout.drop_fields and kind in ("csv", "tsv"):
+        raise UsageError("--drop-fields is for JSON and Parquet", hint="--columns key,-,value leaves a column out")
     if (has_csv_options or layout.columns) and kind in ("jsonl", "json"):
         raise UsageError(f"this is {KIND_NAMES[kind]}: --separator, --columns and the like are for CSV")
-    return kind, read_batches(stream, kind, file, layout, left_out)
+    return kind, read_batches(stream, kind, file, layout)
 
 
 def _batches(pairs: Iterable[tuple[bytes, bytes]]) -> Iterator[list[Row]]:
@@ -557,11 +653,11 @@ def _batches(pairs: Iterable[tuple[bytes, bytes]]) -> Iterator[list[Row]]:
     yield batch
 
 
-def _import_pairs(db: BulkRows | _DryRun, pairs: Iterable[tuple[bytes, bytes]], repeats: RepeatedKeys) -> int:
+def _import_pairs(db: BulkRows | _DryRun, pairs: Iterable[tuple[bytes, bytes]]) -> int:
     """Import the pairs, and return their number."""
-    loader = _Loader(db, repeats)
+    loader = _Loader(db)
     with _noting_progress(loader):
-        loader.store(_batches(pairs))
+        loader.store(_batches(pairs), _Extent())
     return loader.rows
 
 
@@ -607,7 +703,9 @@ def export(
     use --verbatim, and import such a file with --verbatim too.
 
     A non-empty FILE is refused without --force, and is replaced only once all rows are on disk. A named pipe or a
-    device is written to directly. One export covers one column family (see --family).
+    device is written to directly.
+
+    A file holds one column family. If named families have keys to export, --family must choose one, or "plain".
     """
     # 1. Turn --prefix, --start and --end into bytes. The stored keys decide whether a word is text or a typed key.
     bounds: dict[str, bytes] = {}
@@ -629,6 +727,8 @@ def export(
     # 3. Write the rows.
     encoder = CellEncoder(verbatim=verbatim)
     with open_target(target, write=False, timeout_s=timeout_s) as db:
+        if target.family is None:
+            _refuse_other_families(db, bounds)
         private = target.workdir is None or is_private(target.workdir)
         with writing(file, private=private, force=force) as stream, ProgressLine() as line:
             shows_progress = line.shown and not stream.isatty()
@@ -651,10 +751,9 @@ def export(
                     read("exported"), stream, kind, expiring=expiring, terminal=stream.isatty(), encoder=encoder
                 )
             rows = sum(1 for _ in written)  # The writers are generators, so this does the writing.
-        left_out = db.left_out()
 
     # 4. Report the result, and the cells that were not written as they are stored.
-    note("\n".join([f"{rows} rows exported", *left_out]))
+    note(f"{rows} rows exported")
     if encoder.escaped:
         _warn(
             f"wrote {counted(encoder.escaped, 'cell')} as text:... or b64:..., which a spreadsheet or an import could "
@@ -663,3 +762,13 @@ def export(
     if encoder.binary:
         caveat = ", which a verbatim import does not decode" if verbatim else ""
         _warn(f"wrote {counted(encoder.binary, 'cell')} of binary data as b64:...{caveat}")
+
+
+def _refuse_other_families(db: BulkRows, bounds: dict[str, bytes]) -> None:
+    """Raise UsageError if a named family has keys within `bounds`, which an export of the plain one would lack."""
+    filled = [name for name in db.families() if db.family(name).has_keys(**bounds)]
+    if filled:
+        raise UsageError(
+            f"nothing was exported, because a file holds one family, and these have keys too: {', '.join(filled)}",
+            hint=f"export each with --family NAME, and the default one with --family {PLAIN_NAME}; a backup holds all",
+        )

@@ -62,6 +62,7 @@ GZIP_MAGIC = b"\x1f\x8b"
 @click.argument("file", required=False, type=click.Path(allow_dash=True))
 @click.option("--from", "url", metavar="redis://HOST:PORT", help="Copy a running Redis.  [password: REDISCLI_AUTH]")
 @click.option("--skip-unsupported", is_flag=True, help="Leave out what cannot be stored, such as keys of modules.")
+@click.option("--base-only", is_flag=True, help="Import the base of an append-only log, without the later writes.")
 @click.option("--scratch", type=click.Path(), help="Directory for the temporary copy of --from or a pipe.")
 @dry_run_option
 @confirm_option
@@ -72,6 +73,7 @@ def import_(
     file: str | None,
     url: str | None,
     skip_unsupported: bool,
+    base_only: bool,
     scratch: str | None,
     dry_run: bool,
     confirm: str,
@@ -95,10 +97,11 @@ def import_(
         # 1. Check the whole source.
         reader = source.reader()
         survey = loading.survey(source.with_progress(reader, "checked", line), now_ms)
-        if reader.is_log_base:
-            note(
-                f"warning  {source.name} is the base of an append-only log, and lacks all later writes. "
-                "To get them, let Redis load the log, and import from there with --from."
+        if reader.is_log_base and not base_only:
+            raise PreconditionFailed(
+                f"nothing was imported, because {source.name} is the base of an append-only log, "
+                "and lacks all later writes",
+                hint="let Redis load the log, and import from there with --from; --base-only accepts the loss",
             )
         left_out = _left_out(survey, reader.function_libraries)
         if left_out and not skip_unsupported:

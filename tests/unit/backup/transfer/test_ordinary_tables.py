@@ -85,9 +85,10 @@ def test_a_number_that_an_earlier_release_escaped_reads_back():
 # -- headers ----------------------------------------------------------------------------------------------------------
 def test_a_table_without_a_header():
     Path("f.csv").write_text("5.1,x,setosa\n4.9,y,virginica\n")
-    assert re.search("warning.*5.1, x.*--columns", objects("f.csv")[1])
+    assert re.search("(?s)5.1, x.*--columns", refused("f.csv", "--number-rows"))
     found, said = objects("f.csv", "--columns", "Length,-,kind")
-    assert found == [{"Length": "5.1", "kind": "setosa"}, {"Length": "4.9", "kind": "virginica"}] and not said
+    assert found == [{"Length": "5.1", "kind": "setosa"}, {"Length": "4.9", "kind": "virginica"}]
+    assert "header" not in said
     assert "no column 'id'" in refused("f.csv", "--columns", "a,b,c", "--key-column", "id")
     Path("f.csv").write_text("Ada;London\nGrace;Arlington\n")
     assert "the header is 'Ada, London'" in objects("f.csv")[1]
@@ -224,8 +225,13 @@ def test_keys_and_values_with_any_index_of_pandas():
     shuffled = table.iloc[[2, 0, 1]]
     for number, frame in enumerate([shuffled, table.rename_axis("row"), shuffled.set_index("key", append=True)]):
         frame.to_parquet("f.parquet")
-        found, said = imported("f.parquet", into=f"db{number}")
-        assert found == {b"a": b"1", b"b": b"2", b"c": b"3"} and "is not stored" in said
+        is_named = frame.index.name is not None
+        if is_named:
+            assert "'row' of pandas would not be stored" in refused("f.parquet")
+        found, _ = imported("f.parquet", *["--drop-fields"] * is_named, into=f"db{number}")
+        assert found == {b"a": b"1", b"b": b"2", b"c": b"3"}
+    table.set_axis(["Ada", "Grace", "Alan"]).to_parquet("f.parquet")
+    assert "--drop-fields" in refused("f.parquet")
 
 
 # -- memory -----------------------------------------------------------------------------------------------------------

@@ -255,7 +255,7 @@ def test_a_folder_is_one_table():
         (2, 2023, "007", "x"),
         (3, None, "a/b", None),
     ]
-    assert "'year'" in call("import", "t/year=2023", "--key-column", "zip", "--workdir", "part").stderr
+    assert "'year'" in call("import", "t/year=2023", "--key-column", "n", "--workdir", "part").stderr
     for name, says in (("more.csv", "t/more.csv"), ("_delta_log", "Delta Lake")):
         Path("t", name).write_text("no rows")
         done = call("import", "t", "--number-rows", "--workdir", "none")

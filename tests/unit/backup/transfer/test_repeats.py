@@ -29,6 +29,8 @@ def test_the_result_counts_replaced_rows(tmp_path, name, more):
     text, options = FILES[name]
     (tmp_path / name).write_bytes(gzip.compress(text.encode()) if name.endswith(".gz") else text.encode())
     words = ["import", tmp_path / name, "--workdir", tmp_path / "db", *options, *more]
+    assert "several rows have the key twice" in call(*words).stderr
+    words.append("--keep-last")
     assert "2 rows" in (said := ok(*words)) and "such as twice, which leaves 3 keys" in said
     result = json.loads(ok(*words, "--json"))
     assert (result["rows"], result["keys"], result["repeated"]) == (5, 3, 2) and "twice" in str(result["repeated_key"])

@@ -1,0 +1,56 @@
+"""Keeps the rows of an import in a temporary file, between checking all of them and storing the first."""
+
+from __future__ import annotations
+
+import pickle
+import tempfile
+from collections.abc import Iterator
+from contextlib import suppress
+
+from nokv.api.types import Row
+
+__all__ = ["Spool"]
+
+MEMORY_BYTES_MAX = 1 << 20  # A smaller spool needs no file.
+OPTIONAL_BYTES_MAX = 256 << 20
+"""An optional spool gives up at this size, so that a large file does not need its space twice."""
+
+
+class Spool:
+    """Batches of rows in a file without a name in `folder`, or in the temporary folder if that is None.
+
+    If the source can be read again, the spool is `optional`: it only saves parsing the source twice. It then gives up
+    when it becomes large or cannot be written, and `is_complete` becomes False."""
+
+    def __init__(self, folder: str | None, *, optional: bool) -> None:
+        self.is_complete = True
+        self._optional = optional
+        self._batches = 0
+        self._file = tempfile.SpooledTemporaryFile(MEMORY_BYTES_MAX, prefix="nokv-import-", dir=folder)  # noqa: SIM115
+
+    def add(self, batch: list[Row]) -> None:
+        """Append a batch. Raise OSError if it cannot be written, unless the spool is optional."""
+        if not self.is_complete:
+            return
+        try:
+            pickle.dump(batch, self._file, pickle.HIGHEST_PROTOCOL)  # Unlike marshal, this copies no large value.
+            self._file.flush()
+        except OSError:
+            if not self._optional:
+                raise
+            self.close()
+            return
+        self._batches += 1
+        if self._optional and self._file.tell() > OPTIONAL_BYTES_MAX:
+            self.close()
+
+    def batches(self) -> Iterator[list[Row]]:
+        """Yield the batches of a complete spool in their order."""
+        self._file.seek(0)
+        for _ in range(self._batches):
+            yield pickle.load(self._file)  # noqa: S301  (only `add` can write to this file)
+
+    def close(self) -> None:
+        self.is_complete = False
+        with suppress(OSError):  # It tries again to write what a full disk has refused, which is no longer needed.
+            self._file.close()
