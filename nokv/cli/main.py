@@ -39,6 +39,7 @@ except ImportError:  # no command works without click
 
 from nokv.cli.examples import epilog_of
 from nokv.cli.paths import interpret_paths
+from nokv.cli.streams import discard_output, is_output_unread, protect_standard_error
 from nokv.env.collector import begin_startup
 from nokv.env.descriptors import fill_standard_descriptors
 from nokv.errors import KeyLocked, NoKVError, NotFound, UsageError
@@ -359,6 +360,7 @@ def run_command(
     If `report` is given, `report(error, why)` is called instead of printing the error.
     """
     fill_standard_descriptors()
+    protect_standard_error()
     with _terminating_cleanly():
         return _run_command(command, argv, name, report)
 
@@ -443,19 +445,26 @@ def _run_command(
         click_saw_broken_pipe = "PacifyFlush" in type(sys.stdout).__name__
         if isinstance(stop, SystemExit) and not click_saw_broken_pipe:
             raise
-        # The reader closed the pipe. Exit silently like other filters, and discard the buffered output.
-        stdout_fd = 1 if sys.__stdout__ is None else sys.__stdout__.fileno()
-        os.dup2(os.open(os.devnull, os.O_WRONLY), stdout_fd)
+        if not is_output_unread():  # It was another pipe, such as the FILE of an export, which now lacks rows.
+            return _report_failure(NoKVError("the reader of a pipe has closed it before the end"), argv, report)
+        discard_output()  # The reader has all that it wants, so exit silently like other filters.
         return 0
     except (Exception, KeyboardInterrupt) as error:  # the top level reports every error
-        words = sys.argv[1:] if argv is None else argv
-        ours, why = explained(error, words)
-        if report is None:  # the shell adds its own target to a command
-            from nokv.cli.hints import completed
+        return _report_failure(error, argv, report)
 
-            ours.hint = completed(ours.hint, words, cli)
-        (report or report_error)(ours, why)
-        return ours.exit_code
+
+def _report_failure(
+    error: BaseException, argv: list[str] | None, report: Callable[[NoKVError, str], None] | None
+) -> int:
+    """Report the exception that has ended a command, and return its exit code."""
+    words = sys.argv[1:] if argv is None else argv
+    ours, why = explained(error, words)
+    if report is None:  # the shell adds its own target to a command
+        from nokv.cli.hints import completed
+
+        ours.hint = completed(ours.hint, words, cli)
+    (report or report_error)(ours, why)
+    return ours.exit_code
 
 
 def explained(error: BaseException, words: list[str]) -> tuple[NoKVError, str]:
@@ -534,8 +543,7 @@ def report_error(error: NoKVError, why: str) -> None:
         lines.append(f"  why:  {' '.join(why.split())}")
     if error.hint:
         lines.append(f"  next: {error.hint}")
-    with suppress(OSError):  # If stderr is closed or full, the exit code still reports the error.
-        sys.stderr.write("\n".join(map(printable, lines)) + "\n")
+    sys.stderr.write("\n".join(map(printable, lines)) + "\n")
 
 
 def _print_traceback_if_debugging() -> None:

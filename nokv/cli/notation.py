@@ -17,8 +17,8 @@ import click
 
 from nokv.api.keys import begins_with_tag
 from nokv.api.literal import format_literal, parse_literal
+from nokv.cli.argument_bytes import parse_bytes
 from nokv.cli.host import at_prompt
-from nokv.cli.target import parse_bytes
 from nokv.cli.words import on_screen
 from nokv.cluster.keyspace import PLAIN_NAME
 from nokv.cluster.keytext import format_key, is_text, is_uuid, parse_typed, typed_end, typed_text
@@ -168,6 +168,6 @@ def _word(text: str, what: str, choice: bool | None) -> Word:
         plain = parse_literal(body)
         return Word(plain, is_text=is_text(plain))
 
-    # Anything else is text, or bytes in a form such as hex:... or @file.
+    # Anything else is text, or bytes in a form such as hex:....
     plain = parse_bytes(text, what, stdin=what == "value")
     return Word(plain, is_text=plain == text.removeprefix("text:").encode("utf-8", "surrogateescape"))

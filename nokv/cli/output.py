@@ -32,6 +32,7 @@ __all__ = [
     "harmless",
     "json_text",
     "left_out",
+    "limit_option",
     "limited",
     "note",
     "note_more",
@@ -40,6 +41,7 @@ __all__ = [
     "raw_key_text",
     "size_text",
     "table",
+    "terminal_limit",
     "time_text",
     "to_json",
 ]
@@ -150,6 +152,24 @@ def emit_rows(
     return count
 
 
+def terminal_limit(limit: int) -> int:
+    """Return `limit` if the output goes to a terminal, and otherwise 0, which means no limit.
+
+    Rows, keys and values are left out only to fit a screen. A program could not tell that it has got a part."""
+    return limit if sys.stdout.isatty() else 0
+
+
+def limit_option(noun: str, on_terminal: int) -> Callable[[_F], _F]:
+    """Add `--limit` to a command that lists. Only a terminal has a default limit, and 0 means that there is none."""
+    return click.option(
+        "--limit",
+        metavar="N",
+        type=click.IntRange(0),
+        default=lambda: terminal_limit(on_terminal),
+        help=f"Maximum number of {noun}; 0 means all.  [default: {on_terminal} on a terminal, otherwise all]",
+    )
+
+
 def limited(rows: Iterable[_T], limit: int) -> Iterator[_T]:
     """Yield up to `limit` rows, or all if that is 0. Say on standard error if more follow."""
     for number, row in enumerate(rows):
@@ -159,10 +179,10 @@ def limited(rows: Iterable[_T], limit: int) -> Iterator[_T]:
         yield row
 
 
-def note_more(shown: int, remedy: str = "--limit 0 shows all") -> None:
+def note_more(shown: int) -> None:
     """Say that a list has ended early. This goes to standard error, because a pipe or a file would hide it."""
     sys.stdout.flush()
-    note(f"({shown:,} shown, more follow: {remedy})")
+    note(f"({shown:,} shown, more follow: --limit 0 shows all)")
 
 
 def left_out(text: str) -> str:
@@ -203,7 +223,7 @@ def fitted(text: str, stream: TextIO) -> str:
 
 def bound(key: bytes) -> str:
     """Format a region's start or end key for a table. An unbounded side is shown as "-"."""
-    return raw_key_text(key, limit=30) if key else "-"
+    return raw_key_text(key, limit=terminal_limit(30)) if key else "-"
 
 
 def raw_key_text(raw: bytes, *, limit: int = 0) -> str:

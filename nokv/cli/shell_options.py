@@ -42,7 +42,7 @@ def shell_command(callback: Callable[..., int] | None, kind: type[click.Command]
         option(["--output"], type=formats, default="table", show_default=True, help="Output format."),
         option(["--write"], is_flag=True, help="Allow writes from the start, like \\writemode on."),
         option(["--keep-going"], is_flag=True, help="Continue a script after a command fails."),
-        option(["--decode"], is_flag=True, help="Interpret hex:, b64:, text: and @file in scripts, as at the prompt."),
+        option(["--decode"], is_flag=True, help="Decode bare words such as hex:ff, b64:/w==, 0xff and @file."),
         option(["--theme"], type=click.Choice(list(THEMES)), help="Colour theme.  [env: NOKV_THEME]"),
         option(
             ["--tls-dir"],

@@ -1,4 +1,4 @@
-"""The options that name a command's target, and the syntax of keys and values on the command line.
+"""The options that name a command's target.
 
 A target is a database directory, a local cluster or the address of a coordinator. `--db` accepts all three, and
 `locations.py` detects the kind. `--workdir`, `--dir` and `--coordinator` are hidden aliases that each accept one kind.
@@ -6,26 +6,19 @@ A target is a database directory, a local cluster or the address of a coordinato
 A command declares what it accepts with one of the decorators here, such as `target_options`, and receives the result
 as a parameter. The certificate and the cluster are also recorded in click's context, because code far below the
 command needs them, for example to print a key with the name of its family. The `current_...` functions read them.
-
-A key or value is plain text (UTF-8), `hex:6b6579`, `0x6b6579`, `b64:a2V5`, `@file` (the file's contents) or, for values
-only, `-` (standard input). After the prefix `text:`, the rest is taken literally.
 """
 
 from __future__ import annotations
 
-import base64
 import functools
 import os
 import re
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
 import click
 
-from nokv.api.literal import parse_literal
 from nokv.cli.connections import is_connection_name
 from nokv.cli.locations import NAMED_TLS_DIR, use_target
 from nokv.cli.paths import TargetPath, complete_connections
@@ -56,7 +49,6 @@ __all__ = [
     "load_cluster",
     "open_data",
     "open_target",
-    "parse_bytes",
     "parse_duration_ms",
     "parse_peers",
     "target_options",
@@ -421,30 +413,6 @@ def parse_duration_ms(text: str, option: str) -> int:
     if total < 1 or not re.fullmatch(f"(?:{term})+", with_unit, re.ASCII):
         raise UsageError(f"{option} {text[:40]!r} is not a positive duration", hint="for example 500ms, 90s, 1h30m, 7d")
     return total
-
-
-def parse_bytes(text: str, what: str, *, stdin: bool = False) -> bytes:
-    """Parse a key or value in the syntax of the module docstring. `what` names it in error messages.
-
-    Raise UsageError if it is malformed, and OSError if its @file cannot be read.
-    """
-    try:
-        if text.startswith("hex:"):
-            return bytes.fromhex(text.removeprefix("hex:"))
-        if text.startswith(("0x", "0X")):
-            return bytes.fromhex(text[2:])
-        if text.startswith("b64:"):
-            return base64.b64decode(text.removeprefix("b64:"), validate=True)
-    except ValueError as error:
-        raise UsageError(f"{what} {text!r}: {error}", hint=f"write text:{text} to mean it literally") from None
-    if text.startswith('b"') and text.endswith('"') and len(text) > 2:  # the form in which tables print bytes
-        return parse_literal(text)
-    if text.startswith("@") and len(text) > 1:
-        return Path(text[1:]).read_bytes()
-    if text == "-" and stdin:
-        return sys.stdin.buffer.read()
-    # Python decodes an argument that is not UTF-8 with surrogates, and this restores its bytes.
-    return text.removeprefix("text:").encode("utf-8", "surrogateescape")
 
 
 def parse_peers(texts: tuple[str, ...], option: str) -> dict[int, str]:

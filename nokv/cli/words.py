@@ -3,7 +3,7 @@
     word := --option | 'any text' | {JSON} | [JSON] | a typed key (keytext.py) | a literal (literal.py)
 
 JSON is a single word, including its spaces and quotes, exactly as it was typed. A `|`, `>` or `>>` between spaces
-starts a redirection, which takes the rest of the line.
+starts a redirection, which takes the rest of the line. A `#` between spaces starts a comment.
 """
 
 from __future__ import annotations
@@ -11,22 +11,27 @@ from __future__ import annotations
 import json
 import os
 import re
+from enum import Enum, auto
+from pathlib import Path
 from typing import NamedTuple
 
-from nokv.api.literal import format_literal, has_form, parse_literal
-from nokv.cli.target import parse_bytes
+from nokv.api.literal import format_literal, has_form, parse_literal, quote_bytes, quote_text
+from nokv.cli.argument_bytes import parse_bytes
 from nokv.cluster.keytext import format_key, is_text, is_uuid, parse_typed, typed_end
 from nokv.errors import UsageError
 
 __all__ = [
+    "Forms",
     "Token",
     "commands_of",
     "comment_start",
+    "file_word",
     "is_complete",
     "on_screen",
     "readable",
     "require_closed",
     "tokenize",
+    "words_of",
 ]
 
 _TOKEN = re.compile(
@@ -57,6 +62,17 @@ READABLE_JSON_BYTES_MAX = 1 << 16
 """A longer value is printed as a literal, without a check whether it is JSON."""
 
 
+class Forms(Enum):
+    """Says which bare words stand for other bytes than their own text.
+
+    Account addresses begin with 0x, and handles with @. So unless the user has asked for ALL, a word that could mean
+    either its text or other bytes is refused."""
+
+    NONE = auto()  # in a script
+    NAMED = auto()  # at the prompt and in a step of `txn`: hex:, b64: and text:
+    ALL = auto()  # with --decode: also 0x... and @file
+
+
 class Token(NamedTuple):
     """One word as it was typed, with its offset in the line. `kind` is one of these:
 
@@ -75,21 +91,26 @@ class Token(NamedTuple):
     text: str
     start: int
 
-    def value(self, *, forms: bool = True) -> bytes:
-        """Return the word as a key or value. With `forms`, a bare word may be hex:, b64:, text: or @file."""
+    def value(self, *, forms: Forms = Forms.NAMED) -> bytes:
+        """Return the word as a key or value. Raise UsageError if it is malformed or ambiguous (see `Forms`)."""
         text = self.text
         if self.kind == "single":
             return text[1:-1].encode("utf-8", "surrogateescape")
         if text.startswith('@"'):
-            return parse_bytes("@" + os.path.expanduser(os.fsdecode(parse_literal(text[1:]))), "value")
-        if self.kind == "bare" and forms:
+            return Path(os.path.expanduser(os.fsdecode(parse_literal(text[1:])))).read_bytes()
+        if text.startswith(("0x", "0X")) and forms is not Forms.ALL:
+            is_short_hex = re.fullmatch(r"(?:[0-9a-fA-F]{2}){1,32}", text[2:])
+            raise _ambiguous(text, "bytes", quote_bytes(parse_literal(text) if is_short_hex else b"\x00\xff"))
+        if self.kind == "bare" and forms is not Forms.NONE:
             if has_form(text):
                 return parse_bytes(text, "value")
             if text.startswith("@") and "\0" not in text and os.path.isfile(path := os.path.expanduser(text[1:])):
-                return parse_bytes("@" + path, "value")
+                if forms is not Forms.ALL:
+                    raise _ambiguous(text, "the contents of a file", file_word(text[1:]))
+                return Path(path).read_bytes()
         return parse_literal(text)
 
-    def argument(self, *, is_value: bool = False, forms: bool = True, prompt: bool = False) -> str:
+    def argument(self, *, is_value: bool = False, forms: Forms = Forms.NAMED, prompt: bool = False) -> str:
         """Return the argument of `nokv` that means the same as this key or value.
 
         A word that is certainly typed gets the prefix `typed:`. For any other typed word, the stored data decides,
@@ -105,12 +126,13 @@ class Token(NamedTuple):
         if self.kind == "bare" and is_uuid(text):
             return text
         data = self.value(forms=forms)
-        is_bytes = text.startswith(('b"', "0x", "0X")) or (forms and text.startswith(("hex:", "b64:", "@")))
+        is_decoded = forms is not Forms.NONE and text.startswith(("hex:", "b64:", "@", "0x", "0X"))
+        is_bytes = is_decoded or text.startswith('b"')
         if is_bytes or not is_text(data):
             return f"hex:{data.hex()}"
         return data.decode() if _PLAIN.fullmatch(data) and not is_uuid(data.decode()) else f"text:{data.decode()}"
 
-    def key(self, *, forms: bool = True) -> bytes:
+    def key(self, *, forms: Forms = Forms.NAMED) -> bytes:
         """Return the word as a key. Unlike a value, a key may be typed."""
         typed = parse_typed(self.text) if self.kind == "typed" else None
         return self.value(forms=forms) if typed is None else typed
@@ -121,6 +143,17 @@ class Token(NamedTuple):
         if "\0" in text:
             raise UsageError("only keys and values may hold a zero byte")
         return os.path.expanduser(text) if self.kind == "bare" else text
+
+
+def file_word(path: str) -> str:
+    """Return the word that stands for the contents of a file."""
+    return "@" + (quote_text(path) if path.isprintable() else quote_bytes(os.fsencode(path)).removeprefix("b"))
+
+
+def _ambiguous(word: str, meaning: str, form: str) -> UsageError:
+    """Return the error for a bare word that may be text, or may have this other `meaning`, which `form` spells out."""
+    hint = f"write {format_literal(os.fsencode(word), limit=80)} for the text, or {form} for {meaning}"
+    return UsageError(f"{word[:80]} may mean this text or {meaning}", hint=hint)
 
 
 def tokenize(line: str) -> list[Token]:
@@ -190,10 +223,17 @@ def comment_start(line: str) -> int | None:
     return None
 
 
+def words_of(line: str) -> list[Token]:
+    """Return the tokens of a line without its comment. A line that begins with `#` has none."""
+    if line.lstrip().startswith("#"):
+        return []
+    return tokenize(line[: comment_start(line)] if "#" in line else line)
+
+
 def is_complete(line: str) -> bool:
     """Return False if the line has an open quote or unfinished JSON, so that a prompt should read another line."""
-    tokens = tokenize(line[: comment_start(line)])
-    if not tokens or tokens[0].text.startswith("#"):
+    tokens = words_of(line)
+    if not tokens:
         return True
     begins_json = tokens[0].text.lower() in _PUT and tokens[-1].text in ("{", "[")
     return not begins_json and tokens[-1].kind not in ("open", "unfinished")

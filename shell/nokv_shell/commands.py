@@ -106,7 +106,7 @@ OWN = dict(
             "The same as `root log --addr ADDRESS`.",
             click.Argument(["address"]),
             click.Option(["--from", "first"], default="0", help="Start at this revision."),
-            click.Option(["--limit"], default="20", help="Maximum number of events."),
+            click.Option(["--limit"], help="Maximum number of events.  [default: 20 on a terminal, otherwise all]"),
         ),
         _own("exit", "Exit the shell; quit and Ctrl-D do the same."),
     ]

@@ -6,6 +6,7 @@ one such as `("ada", 450)` or `int(450)`.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Hashable, Iterable
 from itertools import islice
 
@@ -16,7 +17,7 @@ from prompt_toolkit.document import Document
 from nokv.api.literal import format_literal
 from nokv.cli.selection import Selection, families_of
 from nokv.cli.tree import summaries
-from nokv.cli.words import Token, readable, tokenize
+from nokv.cli.words import Token, file_word, readable, tokenize
 from nokv.cluster.keyspace import in_area
 from nokv.cluster.keytext import begins_typed, format_key, format_raw_key, unfinished_prefix
 from nokv.errors import UsageError
@@ -69,7 +70,8 @@ class ShellCompleter(Completer):
                     return names
             if word.startswith("@") or (is_path and not word.startswith("-")):
                 path = word if is_path else word.removeprefix("@")
-                return PathCompleter(expanduser=True).get_completions(Document(path), complete_event)
+                paths = PathCompleter(expanduser=True).get_completions(Document(path), complete_event)
+                return (_as_file_word(path, found) for found in paths) if takes_bytes(expected) else paths
 
             is_redirection = typing.kind == "onward"
             offers = {} if is_redirection else self._offers(command, typing)
@@ -149,3 +151,11 @@ class ShellCompleter(Completer):
             return format_raw_key(key, names, limit=30) if key else "-"
 
         return {str(region["id"]): f"[{bound(region['start_key'])}, {bound(region['end_key'])})" for region in regions}
+
+
+def _as_file_word(typed: str, completion: Completion) -> Completion:
+    """Make the completion of `@typed` quote the name of a file. A folder stays bare, so that the user can go on."""
+    path = typed + completion.text
+    if os.path.isdir(os.path.expanduser(path)):
+        return completion
+    return Completion(file_word(path), -len(f"@{typed}"), display=completion.display)

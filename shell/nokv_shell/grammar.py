@@ -16,7 +16,7 @@ import click
 from nokv.cli.main import cli
 from nokv.cli.suggestions import nearest, suggested_command
 from nokv.cli.tree import subcommand, summaries
-from nokv.cli.words import Token, comment_start, require_closed, tokenize
+from nokv.cli.words import Forms, Token, require_closed, words_of
 from nokv.errors import UsageError
 from nokv_shell.commands import ALIASES, DATA, OWN, all_commands
 
@@ -67,7 +67,7 @@ class Command:
         token = self.given.get(name)
         return default if token is None else token.word()
 
-    def words(self, *, forms: bool = True, prompt: bool = False) -> list[str]:
+    def words(self, *, forms: Forms = Forms.NAMED, prompt: bool = False) -> list[str]:
         """Return the options and arguments in the form that `nokv` accepts on its command line.
 
         `prompt` says that a user has typed the line, so that no script can depend on `int(5)` being text."""
@@ -154,16 +154,14 @@ def _take_option(command: Command, token: Token) -> None:
         raise UsageError(f"{name} takes no value", hint=f"help {command.name}")
 
 
-def parse(line: str, *, prompt: bool = False) -> Command | None:
-    """Parse a complete line. Return None if it is blank or a `#` comment.
-
-    At the `prompt`, a line may end in a comment. In a script those words are arguments, as they have always been."""
-    tokens = tokenize(line[: comment_start(line)] if prompt else line)
-    if not tokens or tokens[0].text.startswith("#"):
+def parse(line: str) -> Command | None:
+    """Parse a complete line. Return None if it is blank or holds only a `#` comment."""
+    tokens = words_of(line)
+    if not tokens:
         return None
     require_closed(tokens)
     command = read(tokens, is_final=True)
-    if prompt and command.name == "del":
+    if command.name == "del":
         _refuse_unspaced_comment(command)
 
     # Check that the command is complete, unless it only asks for help.

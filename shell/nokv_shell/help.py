@@ -25,14 +25,14 @@ TOPICS = {
     "cluster": "regions region stores store lease execution root cluster release",
     "session": "\\writemode \\why \\set \\connect help exit",
 }
-SCAN_LIMIT = "Maximum number of keys; 0 means all.  [default: all for a pager, a pipe or a file, otherwise 20]"
+SCAN_LIMIT = "Maximum number of keys; 0 means all.  [default: 20 on a terminal without a pager, otherwise all]"
 """Replaces the help of --limit, which has another default in the shell."""
 VALUES = """user:1           text
 'two words'      text, taken literally
 "line\\n"         text with escapes
 {"json": 1}      JSON, stored exactly as typed
-b"\\x00\\xff"      bytes; also 0x00ff, hex:00ff, b64:AP8=
-@photo.jpg       the contents of the file
+b"\\x00\\xff"      bytes; also hex:00ff, b64:AP8=
+@"photo.jpg"     the contents of the file
 
 ("ada", 450)     a typed key; ("ada",) is a prefix of it
 UUID("6f1c...")  also int(450), date("2026-03-01"), datetime("...")

@@ -6,6 +6,7 @@ import importlib.util
 import os
 import sys
 
+from nokv.cli.streams import protect_standard_error
 from nokv.env.descriptors import fill_standard_descriptors
 
 __all__ = ["main"]
@@ -14,6 +15,7 @@ __all__ = ["main"]
 def main() -> int:
     """Run the shell and return its exit code, which has the same meaning as that of `nokv`."""
     fill_standard_descriptors()
+    protect_standard_error()
     os.environ.setdefault("GRPC_VERBOSITY", "ERROR")  # silence gRPC's log of failed handshakes; we report the cause
     missing = [name for name in ("click", "prompt_toolkit", "pygments") if importlib.util.find_spec(name) is None]
     if missing:

@@ -12,6 +12,8 @@ import click
 
 from nokv.cli.main import explained
 from nokv.cli.shell_options import shell_command
+from nokv.cli.streams import discard_output
+from nokv.cli.words import Forms, commands_of
 from nokv.errors import NoKVError
 from nokv_shell.opening import open_target
 from nokv_shell.script import piped_lines, read_script, report, run_lines
@@ -37,8 +39,8 @@ def _main(
     try:
         session = Session(open_target(target, tls_dir), _printer(), output=output)
         code = _run(session, **options)
-    except BrokenPipeError:  # the reader closed the pipe, so discard the buffered output
-        os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # 1 is standard output.
+    except BrokenPipeError:  # The reader has closed the pipe, and the script has lines left.
+        discard_output()
         code = 1
     except (NoKVError, OSError, ModuleNotFoundError) as raised:
         error, _ = explained(raised, [])
@@ -75,14 +77,14 @@ def _run(
     """Run the lines of -c, of -f or of standard input, or else prompt for them. Return the exit code."""
     session.terminal = sys.stdout.isatty()
     session.reads_input = bool(commands or script) or sys.stdin.isatty()
-    session.forms = decode  # scripts written for release 0.1.0 use such words as literal text
+    session.forms = Forms.ALL if decode else Forms.NONE
     if write:
         session.allow_writes(writable=True)
 
     # Choose the source of the lines. If it has a `name`, errors are reported with that and their line number.
     lines: Iterable[str]
     if commands:
-        lines, name = commands, ""
+        lines, name = [line for text in commands for line in commands_of(text)], ""
     elif script:
         lines, name = read_script(script), script
     elif not sys.stdin.isatty():
@@ -92,7 +94,7 @@ def _run(
     else:
         from nokv_shell.terminal import interact
 
-        session.forms = True
+        session.forms = Forms.ALL if decode else Forms.NAMED
         return interact(session)
     return run_lines(session, lines, stop_on_error=not keep_going, name=name)
 

@@ -20,6 +20,7 @@ from nokv_shell.target import Target
 __all__ = ["Results"]
 
 Row = dict[str, Any]
+KEY_WIDTH = 60
 
 
 class Results:
@@ -96,17 +97,20 @@ class Results:
         self._sink.write(("" if has_begun else opening) + ending + "\n")
 
     def _lines(self, page: list[Row]) -> Iterable[str]:
-        """Format a page of entries: whole for a pipe, fitted to a terminal, and otherwise with shortened values."""
+        """Format a page of entries: fitted to a terminal, and otherwise whole."""
         formatted = key_formatter()
-        keys = [formatted(row["key"], limit=0 if self._sink.whole else 60) for row in page]
+        keys = [
+            formatted(row["key"], limit=KEY_WIDTH if self._sink.terminal and not self._sink.whole else 0)
+            for row in page
+        ]
         if "value" not in page[0]:
             return keys
         pairs = zip(keys, (row["value"] for row in page), strict=True)
         if self._piped:
             return (f"{key}  {readable(value)}" for key, value in pairs)
         if not self._sink.terminal:
-            width = max(map(len, keys))
-            return (f"{key.ljust(width)}  {format_literal(value, limit=80)}" for key, value in pairs)
+            width = min(max(map(len, keys)), KEY_WIDTH)
+            return (f"{key.ljust(width)}  {format_literal(value)}" for key, value in pairs)
         screen = columns()
         width = min(max(map(width_of, keys)), screen // 2)
         return (_fitted(padded(key, width), value, screen) for key, value in pairs)

@@ -11,7 +11,9 @@ from typing import BinaryIO
 
 from nokv.api.literal import printable
 from nokv.cli.output import fitted
+from nokv.cli.streams import discard_output
 from nokv.cli.theme import paint
+from nokv.cli.words import words_of
 from nokv.env.text import decode_text
 from nokv.errors import Indeterminate, NoKVError, PreconditionFailed, UsageError
 from nokv_shell.grammar import intended_command
@@ -40,10 +42,15 @@ def run_lines(session: Session, lines: Iterable[str], *, stop_on_error: bool = T
     If `name` is given, an error is prefixed with that name and the line number.
     """
     code = 0
-    for number, line in enumerate(lines, 1):
+    remaining = iter(lines)
+    for number, line in enumerate(remaining, 1):
         try:
             if not session.run(line.rstrip("\r\n")):
                 break
+        except BrokenPipeError:
+            if any(map(words_of, remaining)):
+                raise
+            discard_output()  # As after `scan | head`, the reader has all that it wants of the last command.
         except NoKVError as error:
             report(error, f"{name}:{number}: " if name else "", session.failure.cause if session.failure else "")
             code = code or error.exit_code

@@ -32,7 +32,7 @@ from nokv.cli.main import explained
 from nokv.cli.output import counted, fitted, note
 from nokv.cli.selection import Selection
 from nokv.cli.theme import THEMES, current_theme
-from nokv.cli.words import comment_start
+from nokv.cli.words import Forms
 from nokv.cluster.keyspace import PLAIN_NAME
 from nokv.cluster.keytext import owner_of
 from nokv.errors import NoKVError, NotFound, NotSupported, PreconditionFailed, ReadOnly, UsageError
@@ -49,6 +49,7 @@ from nokv_shell.why import Failure, why_text
 __all__ = ["SETTINGS", "Session"]
 
 SCAN_LIMIT = 20
+"""The default number of rows on a terminal without a pager."""
 CLEAR_SCREEN = "\x1b[H\x1b[2J"
 POINT_ARGUMENTS = {"get": 1, "put": 2, "del": 1}
 """The commands that can work on a single key, and their number of arguments when they do."""
@@ -71,7 +72,7 @@ class Session:
         self.terminal = False  # `write` goes to a terminal
         self.interactive = False  # the user sees each result before typing the next line
         self.reads_input = False  # standard input is free for commands, because it is not the script
-        self.forms = True  # the forms hex:, b64:, text: and @file are decoded, instead of being taken literally
+        self.forms = Forms.NAMED  # the bare words that stand for other bytes than their text
         self.family: str | None = None  # selected by `use`; None is the plain one
         self.transaction: Transaction | None = None
         self.writes = 0  # number of writes in the open transaction
@@ -106,9 +107,7 @@ class Session:
                     raise UsageError("clear empties the screen, and only at the prompt", hint="help lists the commands")
                 self._write(CLEAR_SCREEN)
                 return True
-            if not self.interactive and "#" in line and _has_trailing_comment(line):
-                note("warning  in a script, # and the words after it are arguments; put a comment on a line of its own")
-            command = parse(line, prompt=self.interactive)
+            command = parse(line)
             if command is None:
                 return True
             if command.name == "exit" and "--help" not in command.given:
@@ -153,7 +152,8 @@ class Session:
         if command.name == "migrate" and not command.parts and self.interactive and self._is_on_directory:
             return parse("migrate guide") or command
         if command.name == "root-log" and "--help" not in command.given:
-            with command.definition.make_context("root-log", command.words()) as context:
+            defaults = {"limit": SCAN_LIMIT if self.terminal and not command.onward else 0}
+            with command.definition.make_context("root-log", command.words(), default_map=defaults) as context:
                 line = "root log --addr '{address}' --from '{first}' --limit '{limit}'".format(**context.params)
                 if command.given.keys() & {"--json", "--output"}:
                     line += f" --output {context.params['output']}"
@@ -301,7 +301,11 @@ class Session:
             data = store if self.transaction is None else self.transaction
             _point(command.name, data, host, key, *value)
         else:
-            defaults = {"limit": 0 if sink.whole else SCAN_LIMIT} if command.name in ("scan", "keys") else None
+            defaults = (
+                {"limit": SCAN_LIMIT if sink.terminal and not sink.whole else 0}
+                if command.name in ("scan", "keys")
+                else None
+            )
             words = self._words(command)
             with command.definition.make_context(
                 command.name, words, obj={"host": host}, default_map=defaults
@@ -326,11 +330,11 @@ class Session:
                 raise NotSupported(f"{name} is in mode {mode}: its writes go through the cluster", hint=hint)
             if mode == "cluster":
                 note(f"warning  {name} is part of a cluster, whose writes are not shown here: {hint}")
-        if not (writes and self.forms):
+        if not writes or self.forms is Forms.NONE:
             return
         for token, parameter in command.parts:
             has_form = takes_bytes(parameter) and token.kind == "bare" and token.text.startswith(("@", "hex:", "b64:"))
-            if has_form and token.value() == token.value(forms=False):
+            if has_form and token.value(forms=self.forms) == token.value(forms=Forms.NONE):
                 why = "names no file" if token.text[0] == "@" else "is not well-formed"
                 note(f"warning  {token.text[:80]!r} {why}, so it is taken as text")
 
@@ -419,10 +423,6 @@ class Session:
 def _on_thread(sink: Sink, work: Callable[[], _T]) -> _T:
     """Call `work` on a thread that Ctrl-C can abandon, and send its output to `sink`."""
     return run_interruptibly(lambda: routed(sink, work))
-
-
-def _has_trailing_comment(line: str) -> bool:
-    return not line.lstrip().startswith("#") and comment_start(line) is not None
 
 
 def _uses_open_store(command: Command) -> bool:

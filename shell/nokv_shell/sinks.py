@@ -28,7 +28,7 @@ class Sink:
     """Receives a command's output. The command's thread writes to it, and the session's thread closes it."""
 
     whole = False
-    """True if the reader accepts any amount of output. A scan then has no default limit."""
+    """True for a pager and a redirection, which get all rows of a scan even from a session on a terminal."""
 
     def __init__(self, write: Callable[[str], None], *, terminal: bool = False) -> None:
         self._write = write

@@ -10,6 +10,7 @@ from nokv.api.hints import Hint
 from nokv.api.literal import printable
 from nokv.cli.layout import cut
 from nokv.cli.selection import Selection
+from nokv.cli.words import Forms
 from nokv.cluster.keytext import format_key
 from nokv_shell.grammar import Command
 from nokv_shell.target import Target, names_target
@@ -90,7 +91,7 @@ def _findings(
         word = next(token for token, parameter in command.parts if parameter and parameter.name == "key")
         selection = Selection(target.data(), command.option("--family") or family)
         data = selection.data
-        key = selection.key(word.argument())
+        key = selection.key(word.argument(forms=Forms.ALL))
         near = [*(data.scan(None, key, reverse=True, limit=2) if key else ()), *data.scan(key, limit=2)]
         names = ", ".join(format_key(found, limit=60) for found, _ in sorted(near))
         yield "now", f"the nearest keys are {names}" if near else "this family has no keys at all"

@@ -13,16 +13,17 @@ __all__ = ["lock_owners", "scan_locks"]
 
 TS_BYTES = 8  # of a timestamp, big-endian
 _NOT_A_PAGE = "a scan of locks was answered with something else"
+LOCKS_PER_PAGE = 10_000
 
 
-async def scan_locks(sender: Sender, limit: int) -> list[tuple[bytes, Lock]]:
-    """Return the first `limit` locks in key order. The regions are read one after another, not at one timestamp."""
+async def scan_locks(sender: Sender, limit: int | None) -> list[tuple[bytes, Lock]]:
+    """Return the first `limit` locks in key order, or all. The regions are read in turn, not at one timestamp."""
     locks: list[tuple[bytes, Lock]] = []
     low = b""
 
     async def read(route: Route) -> bytes:
         """Collect a page of locks from `low` on. Return the key to continue at, which is empty at the end."""
-        commands = pack_scan(low, b"", limit - len(locks), locks=True)
+        commands = pack_scan(low, b"", LOCKS_PER_PAGE if limit is None else limit - len(locks), locks=True)
         _, packed = await sender.attempt(route, commands, write=False, read_ts=0, deadline=deadline)
         (result,) = results_of(packed, 1)
         if not isinstance(result, tuple):
@@ -40,7 +41,7 @@ async def scan_locks(sender: Sender, limit: int) -> list[tuple[bytes, Lock]]:
     while True:
         deadline = sender.deadlines.deadline(None)
         low = await sender.at(low, read, deadline)
-        if not low or len(locks) >= limit:
+        if not low or (limit is not None and len(locks) >= limit):
             return locks
 
 

@@ -1,13 +1,12 @@
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from nokv.api.literal import format_literal
-from nokv.cli.target import coordinators_of, parse_bytes
+from nokv.cli.argument_bytes import parse_bytes
+from nokv.cli.target import coordinators_of
 from nokv.errors import UsageError
 
 
@@ -17,7 +16,6 @@ from nokv.errors import UsageError
         ("user:1", b"user:1"),
         ("", b""),
         ("é", "é".encode()),
-        ("0xDEAD", b"\xde\xad"),
         ("hex:00ff", b"\x00\xff"),
         ("b64:AP8=", b"\x00\xff"),
         ("text:0xDEAD", b"0xDEAD"),
@@ -29,13 +27,6 @@ from nokv.errors import UsageError
 )
 def test_grammar(text: str, value: bytes) -> None:
     assert parse_bytes(text, "key") == value
-
-
-def test_file(tmp_path: Path) -> None:
-    (tmp_path / "f").write_bytes(b"\x00\x01")
-    assert parse_bytes(f"@{tmp_path}/f", "value") == b"\x00\x01"
-    with pytest.raises(FileNotFoundError):
-        parse_bytes(f"@{tmp_path}/missing", "value")
 
 
 @pytest.mark.parametrize("text", ["0x1", "hex:zz", "b64:*"])

@@ -145,7 +145,7 @@ def run(planes: FakePlanes, *lines: str, write: bool = True, output: str = "tabl
 
 
 def test_data_commands(planes: FakePlanes) -> None:
-    code, shown = run(planes, "put user:1 Ada", 'put "a b" 0x1b5b41', "get user:1", "count", "del user:1", "scan")
+    code, shown = run(planes, "put user:1 Ada", 'put "a b" hex:1b5b41', "get user:1", "count", "del user:1", "scan")
     assert (code, planes.data) == (0, {b"a b": b"\x1b[A"})
     assert "Ada" in shown
     assert "\x1b" not in shown

@@ -15,6 +15,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import nokv
+from nokv.api.literal import quote_bytes
 from nokv.cli import neighbours
 from nokv.cli.commands.data import edit, keys
 from nokv.cli.editable import from_editable, to_editable
@@ -207,7 +208,7 @@ def test_rows_of_redis_and_caches_are_not_written(script, capsys, key, tool):
         with pytest.raises(PreconditionFailed) as refused:
             script(line.format(key))
         assert tool in refused.value.hint
-    script(f"put 0x{parse_typed(key).hex()} v")
+    script(f"put {quote_bytes(parse_typed(key))} v")
     assert tool in capsys.readouterr().err
     script("\\writemode off")
     assert call("txn", f"put {key} v", *AT).returncode == call("txn", f"del {key}", *AT).returncode == 4

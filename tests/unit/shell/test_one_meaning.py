@@ -22,7 +22,7 @@ from nokv.cli.host import PROMPT_VARIABLE
 from nokv.cli.selection import Selection
 from nokv.cli.shapes import value_shape
 from nokv.cli.tree import context_of, every_command
-from nokv.cli.words import on_screen
+from nokv.cli.words import Forms, on_screen
 from nokv.cluster.keytext import format_key, is_text, owner_of, typed_text
 from nokv.errors import NoKVError, UsageError
 from nokv_shell.grammar import takes_bytes
@@ -97,7 +97,8 @@ def running(route, rows):
         with nokv.open("data") as db:
             db.family("f", create=True).put_many(rows)
         shell = Shell()
-        shell.session.interactive = shell.session.forms = route == "prompt"
+        shell.session.interactive = route == "prompt"
+        shell.session.forms = Forms.NAMED if route == "prompt" else Forms.NONE
         shell.session.allow_writes(route != "nokv")
         try:
             yield run

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import signal
 import sys
 import threading
@@ -22,10 +23,10 @@ from prompt_toolkit.output import DummyOutput
 
 import nokv
 from nokv.api.literal import format_literal
+from nokv.cli.argument_bytes import parse_bytes
 from nokv.cli.main import COMMANDS, run
-from nokv.cli.target import parse_bytes
 from nokv.cli.tree import every_command
-from nokv.cli.words import commands_of, is_complete, readable
+from nokv.cli.words import Forms, commands_of, is_complete, readable
 from nokv.errors import NoKVError, NotFound, NotSupported, PreconditionFailed, ReadOnly, UsageError
 from nokv_shell.commands import OWN, all_commands
 from nokv_shell.completer import ShellCompleter
@@ -82,13 +83,24 @@ def test_what_is_printed_can_be_typed(key: bytes, value: bytes) -> None:
         assert [parse_bytes(word, "word") for word in command.words()] == [key, value]
 
 
-@pytest.mark.parametrize(
-    "word", ["0x00ff", "hex:00ff", "b64:AP8=", 'b"\\x00"', "@file", "text:@file", '{"a": [1, "} | b"]}']
-)
+@pytest.mark.parametrize("word", ["hex:00ff", "b64:AP8=", 'b"\\x00"', "text:@file", '{"a": [1, "} | b"]}'])
 def test_both_programs_read_a_value_alike(shell: Shell, word: str) -> None:
     Path("file").write_bytes(b"\xff\n")
     shell(f"put k {word}")
     assert stored() == {b"k": parse_bytes(word, "value")}
+
+
+@pytest.mark.parametrize(("word", "decoded"), [("0x00ff", b"\0\xff"), ("@file", b"\xff\n")])
+def test_an_ambiguous_word_is_decoded_only_on_request(shell: Shell, word: str, decoded: bytes) -> None:
+    Path("file").write_bytes(b"\xff\n")
+    with pytest.raises(UsageError, match="may mean this text or") as refused:
+        shell(f"put k {word}")
+    as_text, as_bytes = re.findall(r"(\S+) for the text, or (\S+) for", refused.value.hint)[0]
+    shell(f"put text {as_text}")
+    shell(f"put bytes {as_bytes}")
+    shell.session.forms = Forms.ALL
+    shell(f"put k {word}")
+    assert stored() == {b"text": word.encode(), b"bytes": decoded, b"k": decoded}
 
 
 def test_words_of_the_first_release_are_still_text(shell: Shell) -> None:
@@ -96,7 +108,7 @@ def test_words_of_the_first_release_are_still_text(shell: Shell) -> None:
         shell(f"put {word} {word}")
         assert stored()[word.encode()] == word.encode()
     shell("put quoted 'hex:00'")
-    shell.session.forms = False
+    shell.session.forms = Forms.NONE
     shell("put verbatim hex:00")
     assert stored()[b"quoted"] == stored()[b"verbatim"] == b"hex:00"
 
@@ -114,7 +126,7 @@ def test_put_get_scan_count_delete(shell: Shell) -> None:
     for i in range(25):
         assert shell(f"put user:{i:02} v{i}") == "ok\n"
     assert shell("get user:03") == "v3\n"
-    assert "more follow" in shell("scan user:")
+    assert "(25 shown)" in shell("scan user:") and "more follow" in shell("scan user: --limit 20")
     assert shell("scan user: --limit 2 --reverse").splitlines()[0].split() == ["user:24", "v24"]
     assert shell("scan --start user:01 --end user:03 --keys").splitlines()[:2] == ["user:01", "user:02"]
     assert shell("count user:") == "25\n"
@@ -123,7 +135,7 @@ def test_put_get_scan_count_delete(shell: Shell) -> None:
         shell("get user:03")
 
 
-def test_the_words_of_a_comment_are_no_keys_at_the_prompt(shell: Shell, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_words_of_a_comment_are_no_keys(shell: Shell) -> None:
     shell("\\writemode on")
     for key in ("user", "admin", "a#b", "#tag", "#other", "#"):
         shell(f'put "{key}" 1')
@@ -136,9 +148,8 @@ def test_the_words_of_a_comment_are_no_keys_at_the_prompt(shell: Shell, capsys: 
     assert shell("count") == "2\n" and shell("clear").startswith("\x1b[")
 
     shell.session.interactive = False
-    capsys.readouterr()
-    shell("del # admin")
-    assert "words after it are arguments" in capsys.readouterr().err and shell("count") == "0\n"
+    shell('del "#" # admin')
+    assert shell("keys") == "admin\n(1 shown)\n"
     with pytest.raises(UsageError, match="empties the screen"):
         shell("clear")
 
@@ -230,7 +241,7 @@ def test_a_new_command_works_in_the_shell(shell: Shell, monkeypatch: pytest.Monk
 
 
 def test_commands_answer_as_nokv_does(shell: Shell, capsys: pytest.CaptureFixture[str]) -> None:
-    shell("put a 0xff")
+    shell("put a hex:ff")
     for line in ("get a", "scan", "count", "status", "regions", "digest"):
         assert run([*line.split(), "--workdir", "data", "--json"]) == 0
         assert shell(f"{line} --json") == capsys.readouterr().out
@@ -265,7 +276,7 @@ def test_scans_stream_into_programs_and_files(shell: Shell) -> None:
     shell.session.target.data().put_many([(b"%05d" % n, b"v" * 200) for n in range(5000)])
     shell("scan | head -1 > first")
     shell("scan --keys > 'all keys'")
-    shell("put raw 0xff00")
+    shell("put raw hex:ff00")
     shell("get raw --raw > raw")
     with pytest.raises(NotFound):
         shell("get missing > raw")

@@ -25,11 +25,13 @@ from nokv.cli.output import (
     duration_text,
     emit,
     left_out,
+    limit_option,
     note,
     output_option,
     quoted,
     raw_key_text,
     table,
+    terminal_limit,
     time_text,
 )
 from nokv.cli.target import POSITIVE, Target, cluster_options, current_processes, current_tls, database_options
@@ -41,6 +43,8 @@ if TYPE_CHECKING:
 __all__ = ["blockers", "elections", "hot", "release", "slow"]
 
 KEY_CHARS_MAX = 60
+HOT_KEYS_MAX = 1000
+"""`hot` ranks at most this many keys of each kind."""
 TOGETHER_MS = 5000
 """Equal leader changes of several regions within this time share one line."""
 OLD_SNAPSHOT_MS = 120_000
@@ -70,20 +74,13 @@ def _survey(target: Target, collect: Callable[[Survey], Awaitable[_Report]]) -> 
     show_default=True,
     help="Count keys for this long.",
 )
-@click.option(
-    "--limit",
-    metavar="N",
-    type=click.IntRange(1, 1000),
-    default=5,
-    show_default=True,
-    help="Maximum number of keys of each kind.",
-)
+@limit_option("keys of each kind", 5)
 @output_option
 def hot(target: Target, seconds: float, limit: int, output: str) -> None:
     """List the keys with the most reads, writes and conflicts, and the clients that use the most rows.
 
     The stores count keys only while this command runs. A scan counts as one read of its start key, and with all its
-    rows for its client.
+    rows for its client. At most the 1,000 busiest keys of each kind are ranked.
     """
     if math.isnan(seconds):
         raise click.BadParameter("it must be a number", param_hint="--seconds")
@@ -96,7 +93,7 @@ def hot(target: Target, seconds: float, limit: int, output: str) -> None:
 
     if output == "table" and sys.stderr.isatty():
         note(f"counting keys for {seconds:g} s")
-    collect = functools.partial(diagnostics.hot, seconds=seconds, limit=limit)
+    collect = functools.partial(diagnostics.hot, seconds=seconds, limit=min(limit or HOT_KEYS_MAX, HOT_KEYS_MAX))
     _emit("hot", _survey(target, collect), output, _hot_text)
 
 
@@ -126,7 +123,7 @@ def _rate(per_s: float) -> str:
 # -- slow requests ----------------------------------------------------------------------------------------------------
 @click.command()
 @database_options
-@click.option("--limit", metavar="N", type=POSITIVE, default=20, show_default=True, help="Maximum number of requests.")
+@limit_option("requests", 20)
 @output_option
 def slow(target: Target, limit: int, output: str) -> None:
     """List the latest requests that took a store 50 ms or more, with their keys, regions and clients.
@@ -139,7 +136,7 @@ def slow(target: Target, limit: int, output: str) -> None:
         return
     from nokv.admin.maintenance import diagnostics
 
-    collect = functools.partial(diagnostics.slow, limit=limit)
+    collect = functools.partial(diagnostics.slow, limit=limit or sys.maxsize)
     _emit("slow", _survey(target, collect), output, _slow_text)
 
 
@@ -160,14 +157,7 @@ def _slow_text(report: Slow) -> str:
 # -- locks, snapshots and watchers ------------------------------------------------------------------------------------
 @click.command()
 @database_options
-@click.option(
-    "--limit",
-    metavar="N",
-    type=POSITIVE,
-    default=6,
-    show_default=True,
-    help="Maximum number of lines of each kind. JSON has all.",
-)
+@limit_option("lines of each kind in a table", 6)
 @output_option
 def blockers(target: Target, limit: int, output: str) -> None:
     """List the locks, snapshots and watchers with their clients and ages, and say who holds the safe point back.
@@ -183,7 +173,7 @@ def blockers(target: Target, limit: int, output: str) -> None:
     from nokv.admin.maintenance import diagnostics
 
     report = _survey(target, diagnostics.blockers)
-    _emit("blockers", report, output, functools.partial(_blockers_text, limit=limit))
+    _emit("blockers", report, output, functools.partial(_blockers_text, limit=limit or sys.maxsize))
 
 
 def _writer_of(workdir: str) -> tuple[str, int | None]:
@@ -268,9 +258,7 @@ def release(client: str, coordinators: list[str], watchers: bool, dry_run: bool,
 @click.command()
 @database_options
 @click.option("--region", "region_id", metavar="ID", type=POSITIVE, help="Show only this region.")
-@click.option(
-    "--limit", metavar="N", type=POSITIVE, default=20, show_default=True, help="Maximum number of lines. JSON has all."
-)
+@limit_option("lines in a table", 20)
 @output_option
 def elections(target: Target, region_id: int | None, limit: int, output: str) -> None:
     """List the latest elections and leader transfers of the regions and the meta-root, each with its reason.
@@ -284,7 +272,7 @@ def elections(target: Target, region_id: int | None, limit: int, output: str) ->
 
     collect = functools.partial(diagnostics.elections, region_id=region_id)
     report = _survey(target, collect)
-    _emit("elections", report, output, functools.partial(_elections_text, limit=limit))
+    _emit("elections", report, output, functools.partial(_elections_text, limit=limit or sys.maxsize))
 
 
 class _ElectionLine(NamedTuple):
@@ -352,7 +340,7 @@ def _with_family(row: object) -> object:
 
 def _keys(first: bytes, count: int = 1) -> str:
     """Format the first of `count` raw keys, and the number of the others."""
-    return raw_key_text(first, limit=KEY_CHARS_MAX) + (f" and {count - 1:,} more" if count > 1 else "")
+    return raw_key_text(first, limit=terminal_limit(KEY_CHARS_MAX)) + (f" and {count - 1:,} more" if count > 1 else "")
 
 
 def _emit_for_directory(kind: str, workdir: str, why: str, output: str, **fields: object) -> None:

@@ -6,17 +6,15 @@ from typing import Any
 
 import click
 
-from nokv.cli.output import bound, emit, note_more, output_option, table
-from nokv.cli.target import POSITIVE, cluster_options, current_tls_dir
+from nokv.cli.output import bound, emit, limit_option, note_more, output_option, table
+from nokv.cli.target import cluster_options, current_tls_dir
 
 __all__ = ["locks"]
 
 
 @click.command()
 @cluster_options
-@click.option(
-    "--limit", type=POSITIVE, default=100, show_default=True, help="Maximum number of locks to list, in key order."
-)
+@limit_option("locks, in key order", 100)
 @output_option
 def locks(coordinators: list[str], limit: int, output: str) -> None:
     """List the keys that transactions have locked.
@@ -26,13 +24,13 @@ def locks(coordinators: list[str], limit: int, output: str) -> None:
     """
     import asyncio
 
-    rows = asyncio.run(_find(coordinators, limit + 1))  # One more shows whether the list is complete.
-    emit("region-locks", {"locks": rows[:limit]}, output, _text)
-    if len(rows) > limit:
-        note_more(limit, "--limit shows more")
+    rows = asyncio.run(_find(coordinators, limit + 1 if limit else None))  # One more shows whether there are more.
+    emit("region-locks", {"locks": rows[: limit or None]}, output, _text)
+    if 0 < limit < len(rows):
+        note_more(limit)
 
 
-async def _find(coordinators: list[str], limit: int) -> list[dict[str, Any]]:
+async def _find(coordinators: list[str], limit: int | None) -> list[dict[str, Any]]:
     from nokv.client.aio import AsyncClusterClient
     from nokv.client.txn.locks import scan_locks
     from nokv.cluster.timestamps import physical_ms

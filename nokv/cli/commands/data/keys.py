@@ -4,7 +4,8 @@ Each command opens a `Selection` (`nokv.cli.selection`), which turns its argumen
 shell runs these same functions on its open database or transaction, and is then their host (`nokv.cli.host`).
 
 The commands serve both people and scripts. On a terminal they format values, count what they delete, and guess why a
-key was not found. In a pipe, `get` prints the stored bytes and `del` prints nothing, because scripts rely on that.
+key was not found. In a pipe, `get` prints the stored bytes and `del` prints nothing. A listing is then complete:
+it has no default limit, and its values are not shortened.
 """
 
 from __future__ import annotations
@@ -32,7 +33,17 @@ from nokv.cli.notation import (
     value_word,
 )
 from nokv.cli.options import combined
-from nokv.cli.output import counted, emit, emit_rows, note, note_more, output_option, size_text
+from nokv.cli.output import (
+    counted,
+    emit,
+    emit_rows,
+    limit_option,
+    note,
+    note_more,
+    output_option,
+    size_text,
+    terminal_limit,
+)
 from nokv.cli.selection import COUNTED_MAX, Selection, common_prefix, is_pattern, select
 from nokv.cli.target import Target, parse_duration_ms, target_options, timeout_option
 from nokv.cli.words import readable
@@ -40,10 +51,6 @@ from nokv.cluster.keytext import is_text, owner_of
 from nokv.errors import Corruption, NotFound, UsageError
 
 __all__ = ["compact", "count", "delete", "exists", "expire", "get", "keys", "put", "scan", "ttl"]
-
-limit_option = click.option(
-    "--limit", type=click.IntRange(0), default=100, show_default=True, help="Maximum number of keys; 0 means all."
-)
 
 
 def _no_pasted_option(ctx: click.Context, _param: click.Parameter, words: tuple[str, ...]) -> tuple[str, ...]:
@@ -88,7 +95,7 @@ def _read(target: Target, text: str, timeout_s: float) -> tuple[bytes, bytes]:
 def get(key: tuple[str, ...], target: Target, raw: bool, timeout_s: float, output: str) -> None:
     """Print the value of KEY. The exit code is 3 if the key does not exist.
 
-    KEY may be text, hex:..., 0x..., b64:..., @file, or a typed key such as ("ada", 450). Several keys are read from one
+    KEY may be text, hex:..., b64:..., or a typed key such as ("ada", 450). Several keys are read from one
     snapshot, and each is printed with its value.
     """
     if len(key) > 1:
@@ -166,9 +173,10 @@ def put(
 ) -> None:
     """Store VALUE under KEY. The write is durable when the command returns.
 
-    Both may be text, hex:..., 0x..., b64:... or @file. A VALUE of - is read from standard input. Without --ttl or
-    --keep-ttl the key never expires. At the shell's prompt, the command asks first if several rows around it have a
-    shape that this one lacks, such as int(450) or JSON.
+    Both may be text, hex:... or b64:.... After text:, the rest is taken literally, which text that begins with 0x or @
+    needs. A VALUE of - is read from standard input, so `- < FILE` stores a file. Without --ttl or --keep-ttl the key
+    never expires. At the shell's prompt, the command asks first if several rows around it have a shape that this one
+    lacks, such as int(450) or JSON.
     """
     if keep_ttl and lifetime is not None:
         raise UsageError("--ttl and --keep-ttl exclude each other")
@@ -385,7 +393,7 @@ def _bounds(
 @target_options
 @range_options
 @click.option("--reverse", is_flag=True, help="List in descending order.")
-@limit_option
+@limit_option("keys", 100)
 @click.option("--keys-only", "--keys", is_flag=True, help="Print the keys without their values.")
 @typed_option
 @timeout_option
@@ -405,7 +413,7 @@ def scan(
 @click.command()
 @click.argument("pattern", default="*", metavar="[PATTERN]")
 @target_options
-@limit_option
+@limit_option("keys", 100)
 @typed_option
 @timeout_option
 @output_option
@@ -437,6 +445,7 @@ def _print_entries(pairs: Iterable[tuple[bytes, bytes]], limit: int, output: str
     tail = {"more": False}  # `emit_rows` reads this after the last row.
     fields = key_fields()
     formatted = key_formatter()
+    value_bytes_max = terminal_limit(100)
     found = False
 
     def rows() -> Iterator[dict[str, Any]]:
@@ -450,7 +459,7 @@ def _print_entries(pairs: Iterable[tuple[bytes, bytes]], limit: int, output: str
 
     def human(row: dict[str, Any]) -> str:
         shown = formatted(row["key"])
-        return shown if keys_only else f"{shown}  {value_text(row['value'], 100)}"
+        return shown if keys_only else f"{shown}  {value_text(row['value'], value_bytes_max)}"
 
     printed = emit_rows("entries", rows(), output, human, tail)
     # If the shell has printed the rows as a table on a terminal, its last line says already that more follow.

@@ -11,7 +11,7 @@ import click
 
 from nokv.cli.layout import columns, width_of
 from nokv.cli.notation import key_formatter, key_word, typed_option
-from nokv.cli.output import emit, note, output_option, size_text, table
+from nokv.cli.output import emit, limit_option, note, output_option, size_text, table, terminal_limit
 from nokv.cli.progress import ProgressLine
 from nokv.cli.selection import Selection, common_prefix, every_family, families_of, select
 from nokv.cli.target import Target, target_options, timeout_option
@@ -22,6 +22,8 @@ from nokv.errors import NotSupported
 __all__ = ["du", "families"]
 
 BAR_WIDTH = 20
+SINGLE_KEYS = 10
+"""Without a limit, this many single keys are ranked. Listing all keys is the job of `keys`."""
 SHARE_MIN = 0.005
 """An estimated prefix with less than this share of its family rests on too few samples to be listed."""
 SHARE_APART = 4 * SHARE_MIN
@@ -50,13 +52,7 @@ def families(target: Target, exact: bool, timeout_s: float, output: str) -> None
 @click.argument("prefix", metavar="[PREFIX]", default="")
 @target_options
 @exact_option
-@click.option(
-    "--limit",
-    type=click.IntRange(1, 10_000),
-    default=10,
-    show_default=True,
-    help="Maximum number of prefixes for each family, and of largest keys.",
-)
+@limit_option("prefixes for each family", 10)
 @typed_option
 @timeout_option
 @output_option
@@ -65,14 +61,14 @@ def du(prefix: str, target: Target, exact: bool, limit: int, timeout_s: float, o
 
     A prefix ends at a separator such as : or /, or after a part of a typed key. Sizes are those of the present keys and
     values, before compression and replication. They are estimated from a sample, unless there are few keys. --exact
-    also lists the largest keys.
+    also lists the largest keys: ten, or as many as --limit says.
     """
     with select(target, write=False, timeout_s=timeout_s) as selection:
         word = key_word(prefix, target.family, "prefix")
         # Each family has its own lines, so the typed keys of another one are no reason to refuse text.
         deciding = [selection] if word.typed is None else every_family(selection.store, target.family)
         wanted = common_prefix(deciding, word)
-        usages = _measure(target, selection, wanted, limit, timeout_s, exact=exact)
+        usages = _measure(target, selection, wanted, limit or SINGLE_KEYS, timeout_s, exact=exact)
         filled = sorted((usage for usage in usages if usage.keys), key=lambda usage: -usage.size)
         if not filled and output == "table" and (hint := selection.hint(wanted, "du")):
             note(f"hint: {hint}")
@@ -89,7 +85,7 @@ def du(prefix: str, target: Target, exact: bool, limit: int, timeout_s: float, o
         largest: list[Row] = [
             {"family": usage.name, "key": key, "bytes": size} for usage in usages for size, key in usage.largest
         ]
-        payload["largest"] = sorted(largest, key=lambda row: (-row["bytes"], row["key"]))[:limit]
+        payload["largest"] = sorted(largest, key=lambda row: (-row["bytes"], row["key"]))[: limit or SINGLE_KEYS]
     emit("du", payload, output, _du_text)
 
 
@@ -131,11 +127,11 @@ def _prefix_rows(usage: FamilyUsage, known: int, limit: int) -> list[Row]:
     rows: list[Row] = []
     joined = [(prefix, size, keys) for prefix, (size, keys) in _joined(usage, known).items()]
     for prefix, size, keys in sorted(joined, key=_largest_first):
-        if len(rows) == limit or (not usage.exact and size < SHARE_MIN * usage.size):
+        if (limit and len(rows) == limit) or (not usage.exact and size < SHARE_MIN * usage.size):
             break
         stands_out = size > 2 * usage.size / usage.keys  # It has over twice the size of an average key.
         # A single key is listed only if there is room for every prefix, or if it stands out.
-        if keys > 1 or len(usage.prefixes) <= limit or stands_out:
+        if keys > 1 or len(usage.prefixes) <= (limit or SINGLE_KEYS) or stands_out:
             rows.append({"prefix": prefix, "keys": round(keys), "bytes": round(size)})
     return rows
 
@@ -224,4 +220,4 @@ def _parts(family: Row) -> list[tuple[str, Row]]:
 
 
 def _shown(key: bytes) -> str:
-    return key_formatter(in_pipes=True)(key, limit=60)
+    return key_formatter(in_pipes=True)(key, limit=terminal_limit(60))

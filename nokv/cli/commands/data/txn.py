@@ -19,7 +19,7 @@ from nokv.cli.notation import any_shape_option, key_text, typed_option, value_te
 from nokv.cli.output import counted, emit, output_option
 from nokv.cli.selection import Selection
 from nokv.cli.target import Target, current_tls_dir, target_options, timeout_option
-from nokv.cli.words import require_closed, tokenize
+from nokv.cli.words import Token, commands_of, require_closed, words_of
 from nokv.env.text import decode_text
 from nokv.errors import PreconditionFailed, UsageError
 
@@ -50,12 +50,13 @@ def txn(lines: tuple[str, ...], target: Target, any_shape: bool, dry_run: bool, 
 
     A step is `get KEY`, `put KEY VALUE`, `del KEY`, `expect KEY VALUE` or `absent KEY`. The last two are conditions,
     and the exit code is 4 if one does not hold. Without arguments, the steps are read from standard input, one per
-    line. After a conflict with another writer, the transaction is retried.
+    line. A # between spaces begins a comment. After a conflict with another writer, the transaction is retried.
     """
     # 1. Parse the steps. Blank lines and comments are skipped.
+    texts = [line for argument in lines for line in commands_of(argument)]
     if not lines and not sys.stdin.isatty():
-        lines = tuple(decode_text(sys.stdin.buffer.read(), "standard input").split("\n"))
-    parsed = [_step(line) for line in lines if line.strip() and not line.lstrip().startswith("#")]
+        texts = decode_text(sys.stdin.buffer.read(), "standard input").split("\n")
+    parsed = [_step(line, tokens) for line in texts if (tokens := words_of(line))]
     if not parsed:
         raise UsageError("the transaction has no steps", hint="nokv txn 'expect a 1' 'put a 2'")
 
@@ -91,9 +92,8 @@ def _database(target: Target, timeout_s: float) -> AbstractContextManager[Any]:
     return open_directory(target.workdir, write=True, join=True)
 
 
-def _step(line: str) -> list[str]:
+def _step(line: str, tokens: list[Token]) -> list[str]:
     """Return the action of a step, and its key and value as arguments of `nokv`."""
-    tokens = tokenize(line)
     require_closed(tokens)
     action, *arguments = tokens
     operation = action.text.lower()

@@ -8,7 +8,7 @@ import click
 
 from nokv.api.literal import format_literal
 from nokv.cli.main import LazyGroup
-from nokv.cli.output import emit, emit_rows, limited, output_option, table
+from nokv.cli.output import emit, emit_rows, limited, output_option, table, terminal_limit
 from nokv.cli.target import db_option
 from nokv.errors import UsageError
 
@@ -142,7 +142,7 @@ def _key(key: bytes) -> str:
     if not key:
         return "-"
     family_id, user_key = key[0], key[1:]
-    return f"{family_id}:{format_literal(user_key, limit=KEY_CHARACTERS)}"
+    return f"{family_id}:{format_literal(user_key, limit=terminal_limit(KEY_CHARACTERS))}"
 
 
 # -- sst show ---------------------------------------------------------------------------------------------------------
