@@ -74,6 +74,13 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             )
 
 
+def pytest_configure(config: pytest.Config) -> None:
+    """Keep what commands remember, such as the keyring of private clusters, out of the user's home folder."""
+    state = tempfile.TemporaryDirectory(prefix="nokv-state-")
+    config.add_cleanup(state.cleanup)
+    os.environ["XDG_STATE_HOME"] = state.name
+
+
 def pytest_sessionstart() -> None:
     begin_startup()
 

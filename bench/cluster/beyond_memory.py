@@ -163,7 +163,7 @@ def fill(path: Path, records: int) -> Path:
 
 def promote(path: Path) -> LocalCluster:
     """Promote a directory, and return its cluster, which is stopped."""
-    command = [*NOKV, "migrate", "run", "--db", path, "--meta-roots", "1"]
+    command = [*NOKV, "migrate", "run", "--db", path, "--meta-roots", "1", "--no-tls"]
     subprocess.run(command, cwd=path.parent, stdout=subprocess.DEVNULL, check=True)
     return LocalCluster.load(path.with_suffix(".cluster"))
 

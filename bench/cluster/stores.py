@@ -69,7 +69,7 @@ class Cluster:
                 db.put_many((key(number) + b"+%d" % at, os.urandom(filler_bytes)) for at in range(FILLERS))
             db.compact()
         self.command("migrate", "init", "--store", 1, "--region", 1, "--peer", 101, target=seed)
-        self.command("cluster", "up", "--seed", seed, "--stores", stores, "--meta-roots", 1, "--detach")
+        self.command("cluster", "up", "--seed", seed, "--no-tls", "--stores", stores, "--meta-roots", 1, "--detach")
         targets = [f"--target={store.id}:{store.id}01@{store.address}" for store in self.processes().role("store")[1:3]]
         self.command("migrate", "expand", "--region", 1, "--part-size", math.ceil(megabytes / SIZE_OVER_PART), *targets)
 

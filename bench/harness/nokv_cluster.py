@@ -36,7 +36,7 @@ def local_cluster(directory: Path, *, coordinator_flags: Sequence[str] = ()) -> 
 def promoted_cluster(directory: Path, seed: Path, part_mib: int) -> Iterator[LocalCluster]:
     """Run the same cluster on the database `seed`, which is copied to two of the stores in parts of that size."""
     command("migrate", "init", "--db", seed, "--store", 1, "--region", 1, "--peer", 101)
-    command("cluster", "up", "--db", directory, "--seed", seed, "--detach")
+    command("cluster", "up", "--db", directory, "--seed", seed, "--no-tls", "--detach")
     cluster = LocalCluster.load(directory)
     try:
         targets = [f"--target={store.id}:{store.id}01@{store.address}" for store in cluster.role("store")[1:]]

@@ -50,7 +50,7 @@ def main(data: str | None, directory: str, artifacts: str, keep: bool) -> int:
 
     # Run the demo. However it ends, stop its cluster unless --keep was given, and write the summary.
     summary = Summary("nokv demo", note)
-    job = MigrationRun(base / "data", base / "cluster", summary, MigrationGoal())
+    job = MigrationRun(base / "data", base / "cluster", summary, MigrationGoal(no_tls=True))  # Its data is made up.
     job.is_disposable = True
     try:
         with summary.recording_errors():

@@ -41,7 +41,7 @@ from nokv.errors import Closed
 from nokv.rpc.cluster import CLUSTER_KEY
 from nokv.rpc.http2.blocking_stream import BlockingStream, StreamBroken
 from nokv.rpc.http2.metadata import Metadata
-from nokv.rpc.tls import split_address
+from nokv.rpc.tls import split_address, tls_for
 
 __all__ = ["DirectCalls"]
 
@@ -269,7 +269,7 @@ class DirectCalls:
         """Open a stream to a store. Return None if that fails, or during the cooldown after a failure."""
         if self._closed or left_s <= 0 or time.monotonic() < self._cooldown_until_s:
             return None
-        cluster, tls = self._backend.cluster.value, self._backend.tls
+        cluster, tls = self._backend.cluster.value, tls_for(address, self._backend.tls)
         try:
             stream = BlockingStream(
                 split_address(address),

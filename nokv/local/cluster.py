@@ -4,6 +4,7 @@
     DIR/started.json   a copy of it, in a machine's folder from `nokv cluster init`, which may be copied there again
     DIR/members.json   what such a folder knows about its cluster (nokv/rpc/folder.py)
     DIR/cluster.lock   locked with flock while a command changes the cluster
+    DIR/certificates/  the authority of a private cluster (authority.py)
     DIR/NAME/          the data directory of a process
     DIR/NAME.log       its stdout and stderr
 
@@ -14,7 +15,6 @@ kernel's ephemeral range, so that no outgoing connection can occupy one when `st
 from __future__ import annotations
 
 import contextlib
-import datetime
 import fcntl
 import itertools
 import json
@@ -41,7 +41,9 @@ from nokv.env.paths import local_path
 from nokv.env.whole import make_private_directory, replace_file
 from nokv.errors import NoKVError, NotFound, PreconditionFailed, Unavailable, UsageError
 from nokv.local import processes
+from nokv.rpc import keyring
 from nokv.rpc.folder import OWN_FOLDER, SITE_FILE, SiteFolder, Standing, read_members
+from nokv.rpc.tls import split_address
 from nokv.server.partition import LOCAL_VARIABLE
 
 if TYPE_CHECKING:
@@ -60,6 +62,7 @@ __all__ = [
 
 DESCRIPTION_FILE = "cluster.json"
 STARTED_FILE = "started.json"
+AUTHORITY_FOLDER = "certificates"
 PORTS = range(20000, 32000)
 Options = dict[str, list[str]]
 """Maps a role to further options for `nokv meta-root`, `nokv coordinator` or `nokv serve`."""
@@ -248,6 +251,16 @@ class LocalCluster:
         return self.machine is not None and bool(self.machine.number)
 
     @property
+    def own_authority(self) -> str:
+        """The `tls_dir` of this cluster if it is private."""
+        return str(self.directory / AUTHORITY_FOLDER)
+
+    @property
+    def is_private(self) -> bool:
+        """True if the cluster uses the authority in its own folder, under whichever path that was named."""
+        return bool(self.tls_dir) and os.path.realpath(self.tls_dir) == os.path.realpath(self.own_authority)
+
+    @property
     def client_tls_dir(self) -> str | None:
         """The certificate directory for clients of this cluster, or None without TLS."""
         return client_tls_dir(self._document(), str(self.directory))
@@ -263,6 +276,7 @@ class LocalCluster:
         stores: int = 3,
         seed: str | Path | None = None,
         tls_dir: str | Path | None = None,
+        no_tls: bool = False,
         options: Options | None = None,
         promotion: Promotion | None = None,
     ) -> LocalCluster:
@@ -271,7 +285,7 @@ class LocalCluster:
         plan = cls.resized([], {"meta-root": meta_roots, "coordinator": coordinators, "store": stores})
         if seed is not None:
             plan = [replace(spec, workdir=str(seed)) if (spec.role, spec.id) == ("store", 1) else spec for spec in plan]
-        return cls.describe_new(path, plan, tls_dir=tls_dir, options=options, promotion=promotion)
+        return cls.describe_new(path, plan, tls_dir=tls_dir, no_tls=no_tls, options=options, promotion=promotion)
 
     @staticmethod
     def resized(plan: list[ProcessSpec], counts: dict[str, int]) -> list[ProcessSpec]:
@@ -298,14 +312,21 @@ class LocalCluster:
         plan: list[ProcessSpec],
         *,
         tls_dir: str | Path | None = None,
+        no_tls: bool = False,
         options: Options | None = None,
         outside: Outside | None = None,
         promotion: Promotion | None = None,
     ) -> LocalCluster:
         """Write the description of a new cluster, choosing the ports and directories that `plan` leaves empty.
 
-        With `tls_dir`, also create the CA and the certificates that are missing.
+        With `tls_dir`, also create the CA and the certificates that are missing. Without it, a cluster that is to serve
+        a private database gets an authority of its own, unless `no_tls` is true.
         """
+        from nokv.local.authority import needs_authority
+
+        databases = [local_path(spec.workdir) if spec.workdir else f"{path}/{spec.role}-{spec.id}" for spec in plan]
+        if tls_dir is None and outside is None and not no_tls and needs_authority(databases):
+            tls_dir = path / AUTHORITY_FOLDER
         cls.prepare_directory(path)
         ca_dir = str(_absolute(tls_dir)) if tls_dir is not None else ""
         cluster = cls(path, [], tls_dir=ca_dir, options=options)
@@ -436,21 +457,14 @@ class LocalCluster:
         """Create the CA and the certificates that are missing, if the cluster uses TLS."""
         if not self.tls_dir:
             return
-        from nokv.rpc.certificates import init_ca, issue
+        from nokv.local.authority import issue_missing
         from nokv.rpc.roles import Role
-        from nokv.rpc.tls import CA_FILE, split_address
 
-        ca = Path(self.tls_dir)
-        now = datetime.datetime.now(datetime.UTC)
-        if not (ca / CA_FILE).exists():
-            init_ca(ca, now=now)
-        hosts_by_name: dict[str, list[str]] = {CLIENT: []}
+        identities: dict[str, tuple[list[str], Role]] = {CLIENT: ([], Role.ADMIN)}
         for record in self.records:
             host, _port = split_address(record.address)
-            hosts_by_name[record.name] = [host]
-        for name, hosts in hosts_by_name.items():
-            if not (ca / name).exists():
-                issue(ca, name, hosts, now=now, role=Role.READER if name == DASHBOARD else None)
+            identities[record.name] = [host], Role.READER if record.role == DASHBOARD else Role.NODE
+        issue_missing(Path(self.tls_dir), identities, private=self.is_private)
 
     @classmethod
     def load(cls, directory: str | Path) -> LocalCluster:
@@ -575,7 +589,8 @@ class LocalCluster:
         arguments = [*record.arguments, *self._learned_arguments(record)]
         with contextlib.suppress(FileExistsError):  # the server reports a file of this name
             make_private_directory(record.workdir)
-        with processes.uninterrupted(), open(record.log, "ab", opener=partial(os.open, mode=0o660)) as log:
+        log_mode = 0o600 if self.is_private else 0o660  # A log may name the keys at which regions begin.
+        with processes.uninterrupted(), open(record.log, "ab", opener=partial(os.open, mode=log_mode)) as log:
             child = subprocess.Popen(
                 [sys.executable, "-P", "-m", "nokv.cli", *arguments],
                 stdin=subprocess.DEVNULL,
@@ -588,6 +603,8 @@ class LocalCluster:
             record.identity = processes.identify(child.pid)
             child.returncode = 0  # we track it by pid and identity, so suppress Popen's "still running" warning
             self.save()
+            if self.is_private:
+                keyring.add_entry(*split_address(record.address), record.pid, os.path.join(self.tls_dir, CLIENT))
         if wait:
             self.wait_ready([name])
         return record
@@ -717,8 +734,14 @@ def _check_alive(record: ProcessRecord) -> None:
 
 
 def _terminate(record: ProcessRecord) -> bool:
-    """End the process if it runs. Return False if it had to be killed."""
-    pid, identity = record.pid, record.identity
+    """End the process if it runs, and remove its entry from the keyring. Return False if it had to be killed."""
+    orderly = _end_process(record.pid, record.identity)
+    if record.pid:
+        keyring.remove_entry(*split_address(record.address))
+    return orderly
+
+
+def _end_process(pid: int, identity: str) -> bool:
     processes.send_signal(pid, identity, signal.SIGCONT)  # a drill may have paused it
     was_running = processes.send_signal(pid, identity, signal.SIGTERM)
     if not was_running or processes.wait_gone(pid, identity, STOP_TIMEOUT_S):

@@ -48,6 +48,7 @@ def plan_cluster(
     replicas: int | None,
     topology: str | None,
     tls_dir: str | None,
+    no_tls: bool = False,
     **others: Any,
 ) -> tuple[LocalCluster, list[tuple[int, int]]]:
     """Describe a new cluster without starting it. Return it with (store id, peer id) of each replica of region 1.
@@ -55,7 +56,7 @@ def plan_cluster(
     `seed` is a promoted directory that store 1 serves, and its replica comes first. `given` names the options that the
     user set explicitly; only these override a topology file. `others` may have options for the servers.
     """
-    if given - {"tls_dir"} == {"etcd"}:  # a cluster of etcd members only
+    if given - {"tls_dir", "no_tls"} == {"etcd"}:  # a cluster of etcd members only
         return LocalCluster.describe_new(Path(directory).absolute(), [], tls_dir=tls_dir), []
     options = with_server_options({}, {**others, "replicas": replicas or REPLICAS})
     counts = {"meta-root": meta_roots, "coordinator": coordinators, "store": stores}
@@ -71,7 +72,7 @@ def plan_cluster(
         if missing := {store for store, _ in members} - {p.id for p in plan if p.role == "store"}:
             raise UsageError(f"region 1 of {topology} lives on store {min(missing)}", hint="leave out --stores")
         path = Path(directory).absolute()
-        return LocalCluster.describe_new(path, plan, tls_dir=tls_dir, options=options), members
+        return LocalCluster.describe_new(path, plan, tls_dir=tls_dir, no_tls=no_tls, options=options), members
 
     # Otherwise the options say how many processes there are. A seed stays the only replica unless more are asked for.
     if seed is not None:
@@ -89,6 +90,7 @@ def plan_cluster(
         stores=stores,
         seed=seed,
         tls_dir=tls_dir,
+        no_tls=no_tls,
         options=options,
         promotion=Promotion(os.path.realpath(seed), size) if seed is not None and size > 1 else None,
     )
@@ -153,6 +155,8 @@ def replan_cluster(cluster: LocalCluster, given: Mapping[str, Any]) -> list[str]
     """Give the processes of a locked cluster the user's options. Return those that had to be stopped for that."""
     before = cluster.options, cluster.tls_dir, cluster.outside
     cluster.options = with_server_options(cluster.options, given)
+    if given.get("no_tls"):
+        cluster.tls_dir = ""
     if "tls_dir" in given:  # A cluster that runs elsewhere (`outside`) issues its certificates itself.
         tls_dir = os.path.abspath(local_path(given["tls_dir"]))
         if cluster.outside is not None:

@@ -10,7 +10,7 @@ from nokv.rpc.forks import note_use  # before anything imports grpc
 # isort: split
 import grpc
 
-from nokv.rpc.tls import Tls, TlsMaterial, split_address
+from nokv.rpc.tls import Tls, TlsMaterial, split_address, tls_for
 
 __all__ = ["open_blocking_channel"]
 
@@ -24,6 +24,7 @@ def open_blocking_channel(address: str, options: Options = (), tls: Tls | None =
     note_use()
     split_address(address)
     options = (*CHANNEL_OPTIONS, *options)
+    tls = tls_for(address, tls)
     if tls is None:
         return grpc.insecure_channel(address, options=options)
     return grpc.secure_channel(address, _channel_credentials(tls.material()), options=options)

@@ -20,7 +20,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from nokv.env.whole import replacing
+from nokv.env.whole import make_private_directory, replacing
 from nokv.errors import NotFound, PreconditionFailed, UsageError
 from nokv.rpc.roles import UNIT_PREFIX, Role, parse_role, role_of_units
 from nokv.rpc.tls import CA_FILE, CERTIFICATE_FILE, KEY_FILE
@@ -28,7 +28,17 @@ from nokv.rpc.tls import CA_FILE, CERTIFICATE_FILE, KEY_FILE
 if TYPE_CHECKING:
     from cryptography import x509
 
-__all__ = ["CA_DAYS", "CA_KEY_FILE", "IDENTITY_DAYS", "Issued", "check_host", "hosts_in", "init_ca", "issue"]
+__all__ = [
+    "CA_DAYS",
+    "CA_KEY_FILE",
+    "IDENTITY_DAYS",
+    "Issued",
+    "check_host",
+    "hosts_in",
+    "init_ca",
+    "issue",
+    "require_cryptography",
+]
 
 CA_KEY_FILE = "ca.key"
 CA_DAYS = 3650
@@ -62,7 +72,7 @@ def init_ca(
     Raises PreconditionFailed if one exists, because replacing it would invalidate all of its certificates. With
     `resume`, a key that an interrupted call has left is used.
     """
-    _require_cryptography()
+    require_cryptography()
     from cryptography import x509
     from cryptography.hazmat.primitives.asymmetric import ec
     from cryptography.x509.oid import NameOID
@@ -91,7 +101,7 @@ def init_ca(
     )
 
     # 3. Write the files. The certificate comes last, because it marks the authority as complete.
-    _private_directory(path)
+    make_private_directory(path)
     if not has_key:
         _write(path / CA_KEY_FILE, _key_pem(key))
     _write(path / CA_FILE, _pem(certificate))
@@ -113,7 +123,7 @@ def issue(
     A renewed identity keeps its role and hosts unless new ones are given. The default role of a new identity is node if
     it has hosts, and admin otherwise.
     """
-    _require_cryptography()
+    require_cryptography()
     from cryptography import x509
     from cryptography.hazmat.primitives.asymmetric import ec
     from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
@@ -160,7 +170,7 @@ def issue(
     )
 
     # 3. Write the files. The certificate comes last, so that an interrupted call can simply be repeated.
-    _private_directory(target)
+    make_private_directory(target)
     _write(target / CA_FILE, (path / CA_FILE).read_bytes())
     _write(target / KEY_FILE, _key_pem(key))
     _write(target / CERTIFICATE_FILE, _pem(certificate))
@@ -198,7 +208,8 @@ def _role_in(path: Path) -> Role | None:
     return role if units else None
 
 
-def _require_cryptography() -> None:
+def require_cryptography() -> None:
+    """Raise UsageError unless certificates can be made here."""
     try:
         import cryptography  # noqa: F401
     except ModuleNotFoundError:
@@ -315,10 +326,6 @@ def _describe(name: str, directory: Path, hosts: list[str], certificate: x509.Ce
 
     fingerprint = certificate.fingerprint(hashes.SHA256()).hex()
     return Issued(name, str(directory), hosts, certificate.not_valid_after_utc.isoformat(), fingerprint)
-
-
-def _private_directory(path: Path) -> None:
-    path.mkdir(parents=True, exist_ok=True, mode=0o700)
 
 
 def _write(path: Path, data: bytes) -> None:

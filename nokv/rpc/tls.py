@@ -29,6 +29,7 @@ from typing import NamedTuple
 
 from nokv.env.paths import expand_home
 from nokv.errors import NotSupported, NotTrusted, UsageError
+from nokv.rpc.keyring import find_certificate
 
 __all__ = [
     "CA_FILE",
@@ -45,6 +46,7 @@ __all__ = [
     "refusal",
     "served_expiry_s",
     "split_address",
+    "tls_for",
 ]
 
 CA_FILE = "ca.crt"
@@ -368,6 +370,16 @@ def load_tls(directory: str | os.PathLike[str] | Tls | None) -> Tls | None:
     return directory if directory is None or isinstance(directory, Tls) else Tls(directory)
 
 
+def tls_for(address: str, tls: Tls | None) -> Tls | None:
+    """Return the identity for a new connection: `tls`, or else the user's own for a private local cluster there."""
+    if tls is not None:
+        return tls
+    try:
+        return load_tls(find_certificate(*split_address(address)))
+    except (UsageError, OSError):  # The cluster's folder is gone, or is not this user's. The server then refuses.
+        return None
+
+
 def refusal(address: str, tls: Tls | None, details: str, *, timeout_s: float = PROBE_TIMEOUT_S) -> NotTrusted | None:
     """Diagnose a failed call. Return NotTrusted if certificates or a TLS mismatch caused it, and otherwise None.
 
@@ -381,6 +393,7 @@ def refusal(address: str, tls: Tls | None, details: str, *, timeout_s: float = P
         connection = socket.create_connection((host, port), timeout_s)
     except OSError:
         return None  # The server is unreachable, which explains the failure.
+    tls = tls_for(address, tls)
     with connection:
         why, hint = _diagnose_without_tls(connection) if tls is None else _diagnose_with_tls(connection, host, tls)
     return NotTrusted(f"{address}: {why}", hint=hint) if why else None
@@ -412,7 +425,8 @@ def _diagnose_without_tls(connection: socket.socket) -> tuple[str, str]:
             return _NO_DIAGNOSIS
     except OSError:
         return _NO_DIAGNOSIS
-    return "it speaks TLS and this side does not", "--tls-dir DIR, with a certificate of the cluster's CA"
+    hint = "--tls-dir DIR, with a certificate of the cluster's CA. The owner of a local cluster can name its folder"
+    return "it speaks TLS and this side does not", hint
 
 
 def _diagnose_with_tls(connection: socket.socket, host: str, tls: Tls) -> tuple[str, str]:

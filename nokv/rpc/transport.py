@@ -11,13 +11,14 @@ import asyncio
 import ipaddress
 import logging
 import socket
+import ssl
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from nokv.errors import NotTrusted, Unavailable
 from nokv.rpc.http2.channel import Channel
 from nokv.rpc.http2.status import RpcError, StatusCode
-from nokv.rpc.tls import Tls, refusal, split_address
+from nokv.rpc.tls import Tls, refusal, split_address, tls_for
 
 if TYPE_CHECKING:
     from nokv.rpc.http2.server import Server
@@ -91,7 +92,11 @@ def bind_own_name(server: Server, address: str, advertised: str, tls: Tls | None
 
 def open_channel(address: str, tls: Tls | None = None, *, message_bytes_max: int = MESSAGE_BYTES) -> Channel:
     """Return an asyncio channel that connects on first use. Raises UsageError if `address` is not host:port."""
-    context = None if tls is None else tls.client_context
+
+    def context() -> ssl.SSLContext | None:
+        identity = tls_for(address, tls)  # This is asked for each connection, because the server may start later.
+        return None if identity is None else identity.client_context()
+
     return Channel(split_address(address), message_bytes_max=message_bytes_max, context=context)
 
 

@@ -51,6 +51,8 @@ class MigrationGoal:
     """The number of local stores, if there are to be more than replicas."""
     automatic_placement: bool = False
     """Start the coordinator with --replicas."""
+    no_tls: bool = False
+    """Leave a local cluster open to all users of the machine, even if the directory is private."""
     moves_leader: bool = False
     """Let store 2 lead the first region."""
     destination: Destination | None = None
@@ -136,6 +138,11 @@ def _check_local_options(cluster: LocalCluster, workdir: str, goal: MigrationGoa
             f"{workdir} belongs to the local cluster in {cluster.directory}",
             hint=f"copy its keys instead: nokv cluster up --db {directory} --detach && "
             f"nokv migrate collapse --db {directory} --workdir {plain} && nokv copy {plain} {target}",
+        )
+    if goal.no_tls and cluster.tls_dir:
+        raise PreconditionFailed(
+            f"the cluster in {cluster.directory} was created with TLS",
+            hint=f"leave the option out. To open it to all users: nokv cluster up --db {directory} --no-tls --detach",
         )
     count = len(cluster.role("meta-root"))
     if goal.meta_roots not in (None, count):

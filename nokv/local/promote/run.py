@@ -55,6 +55,7 @@ from nokv.cluster.raftstore.data.views import promoted_families
 from nokv.engine.directory.mode import CLUSTER, PREPARING, SEEDED, STANDALONE
 from nokv.env.files import OsFiles
 from nokv.errors import InvariantError, NotTrusted, PreconditionFailed, RetryError, Unavailable
+from nokv.local.authority import needs_authority
 from nokv.local.cluster import LocalCluster, ProcessRecord, Promotion
 from nokv.local.plan import replan_cluster
 from nokv.local.processes import uninterrupted
@@ -305,6 +306,8 @@ class MigrationRun:
         goal = self.goal
         source = None
         self._check_meta_roots()
+        if self._needs_authority():  # This raises before anything is changed if no certificates can be made.
+            self.summary.say(f"other users cannot read {self.workdir}, so its cluster will refuse them")
         if goal.destination is not None:
             with self._stage("check", "can the cluster take the directory? (read-only)") as details:
                 with self._naming_the_way_back():
@@ -335,6 +338,13 @@ class MigrationRun:
         """Raise UsageError for a number of meta-roots that no cluster can have, by planning such a cluster."""
         LocalCluster.resized([], {"meta-root": self._meta_roots, "coordinator": 1})
 
+    def _needs_authority(self) -> bool:
+        """Return True if this run begins a local cluster that must be private, and has no certificates yet."""
+        goal = self.goal
+        if goal.destination is not None or goal.no_tls or goal.only_resumes or self.summary.is_repeated:
+            return False
+        return (self.cluster is None or not self.cluster.tls_dir) and needs_authority([str(self.workdir)])
+
     def _check_plan(self) -> None:
         with self._stage("plan", "may the directory be promoted? (read-only)") as details:
             planned = self.plan = self.plan or plan(str(self.workdir), leave_behind=self.goal.leave_behind)
@@ -363,6 +373,7 @@ class MigrationRun:
                 meta_roots=self._meta_roots,
                 stores=max(goal.stores, replicas),
                 seed=self.workdir,
+                no_tls=goal.no_tls,
                 options={"coordinator": ["--replicas", str(replicas)]} if goal.automatic_placement else None,
                 promotion=Promotion(os.path.realpath(self.workdir), replicas),
             )
@@ -378,6 +389,8 @@ class MigrationRun:
             replicas = self.goal.replicas or promotion.replicas
             cluster.promotion = replace(promotion, replicas=replicas, finished=False)
             cluster.save()
+            if self._needs_authority():  # The description is that of a promotion which was rolled back.
+                replan_cluster(cluster, {"tls_dir": cluster.own_authority})
             if 0 < placed_replicas(cluster) < self.goal.replicas:
                 # Its coordinator would remove the new replicas again.
                 replan_cluster(cluster, {"replicas": replicas})
@@ -430,7 +443,7 @@ class MigrationRun:
         leader, region = self.retrying(self._first_region)
         self.summary.facts["membership_before"] = membership(region)
         self.retrying(self._read_as_client)
-        tls = ", tls_dir=..." if cluster.client_tls_dir else ""
+        tls = ", tls_dir=..." if cluster.client_tls_dir and not cluster.is_private else ""
         has_folders = self.goal.destination is not None and self.goal.destination.machine is not None
         folder = ', or nokv.connect("app")' if has_folders else ""
         self.summary.announce(

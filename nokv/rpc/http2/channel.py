@@ -61,20 +61,21 @@ _CODES = {
 
 
 class Channel:
-    """A channel to `address`. `context()` returns the TLS context for each new connection; None means plain text."""
+    """A channel to `address`. `context()` returns the TLS context for each new connection, or None for plain text."""
 
     def __init__(
         self,
         address: tuple[str, int],
         *,
         message_bytes_max: int,
-        context: Callable[[], ssl.SSLContext] | None = None,
+        context: Callable[[], ssl.SSLContext | None] | None = None,
     ) -> None:
         self.address = address
         self.message_bytes_max = message_bytes_max
         self.on_round_trip: Callable[[float], None] | None = None
         """Passed on to each new connection. See `Connection.on_round_trip`."""
         self._context = context
+        self._is_secure = False  # True if the last connection uses TLS
         self._conn: Connection | None = None
         self._old: set[Connection] = set()  # retired connections that still have calls
         self._dialling: asyncio.Task[Connection] | None = None
@@ -245,6 +246,8 @@ class Channel:
         conn.ping_s = self._ping_s
         conn.on_round_trip = self.on_round_trip
         self._conn = conn
+        self._is_secure = context is not None
+        self._openings.clear()  # They name the scheme.
         self._set_state(READY)
         return conn
 
@@ -277,7 +280,7 @@ class Channel:
         """Return the encoded headers with which every call of the method starts."""
         encoded = self._openings.get(path)
         if encoded is None:
-            encoded = self._openings[path] = opening(self.address, path, secure=self._context is not None)
+            encoded = self._openings[path] = opening(self.address, path, secure=self._is_secure)
         return encoded
 
 

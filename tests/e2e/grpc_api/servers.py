@@ -23,7 +23,9 @@ from tests.e2e.helpers.commands import ROOT
 def promoted(seed: Path, *, stores: int = 1, tls_dir: Path | None = None) -> Iterator[LocalCluster]:
     """Promote a directory, and run its cluster in a folder beside it."""
     init(str(seed), store_id=1, region_id=1, peer_id=101)
-    cluster = LocalCluster.create(seed.with_name("cluster"), meta_roots=1, stores=stores, seed=seed, tls_dir=tls_dir)
+    cluster = LocalCluster.create(
+        seed.with_name("cluster"), meta_roots=1, stores=stores, seed=seed, tls_dir=tls_dir, no_tls=tls_dir is None
+    )
     try:
         first_start(cluster, [(store, store * 100 + 1) for store in range(1, stores + 1)], seeded=True)
         yield cluster

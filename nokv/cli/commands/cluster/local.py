@@ -60,7 +60,7 @@ COMMANDS = {
     "reset": (".cluster.machine:reset", "Make a folder forget its cluster, and set its data aside."),
 }
 DESCRIPTION = "cluster.json"
-LOCAL_ONLY = frozenset({"meta_roots", "coordinators", "stores", "etcd", "seed"})
+LOCAL_ONLY = frozenset({"meta_roots", "coordinators", "stores", "etcd", "seed", "no_tls"})
 """The options of `up` that a folder with only a part of a cluster refuses."""
 _F = TypeVar("_F", bound=Callable[..., Any])
 
@@ -143,6 +143,9 @@ def cluster() -> None:
     type=click.Path(),
     help="Use mutual TLS with the authority in this directory. With --host, it holds this machine's certificate.",
 )
+@click.option(
+    "--no-tls", is_flag=True, help="Let every user of this machine use the cluster, even if its --seed is private."
+)
 @click.option("--dashboard", is_flag=True, help="Also serve the dashboard, a live web page about the cluster.")
 @click.option("--drills", is_flag=True, help="Serve the dashboard, and let it kill, pause and partition processes.")
 @click.option(
@@ -170,6 +173,8 @@ def up(
     The authority and the certificates in --tls-dir are created if they are missing. Without --detach, the cluster runs
     until Ctrl-C. With --host, or a machine's folder from `nokv cluster init`, processes that die are restarted.
 
+    If other users cannot read the --seed, the cluster gets certificates that only you can read, and refuses them too.
+
     An existing cluster keeps the options that are left out. A larger --stores or --coordinators adds processes, and
     other new values restart the processes that they concern, or are refused.
     """
@@ -178,6 +183,9 @@ def up(
     if dashboard:
         importlib.import_module("nokv.dashboard.server")  # a missing extra is reported before anything starts
     given = {name: options[name] for name in options if ctx.get_parameter_source(name) is not ParameterSource.DEFAULT}
+
+    if {"tls_dir", "no_tls"} <= given.keys():
+        raise UsageError("--no-tls excludes --tls-dir", hint="give one of them")
 
     # 1. The folder of a machine takes a path of its own.
     _check_not_missing(directory, given, only_machine=only_machine)

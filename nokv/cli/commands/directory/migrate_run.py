@@ -31,7 +31,7 @@ __all__ = ["run"]
 
 # The options that need --to, and those that it excludes.
 WITH_TO = ("leave", "addr", "advertise_addr", "insecure_listen", "tls_dir")
-WITHOUT_TO = ("meta_roots", "foreground")
+WITHOUT_TO = ("meta_roots", "foreground", "no_tls")
 
 
 @click.command()
@@ -60,6 +60,9 @@ WITHOUT_TO = ("meta_roots", "foreground")
 )
 @click.option("--replicas", type=click.IntRange(1, 9), help="Number of replicas.  [default: 3, or that of the cluster]")
 @click.option("--meta-roots", type=int, default=3, show_default=True, help="Number of meta-roots: 1, 3 or 5.")
+@click.option(
+    "--no-tls", is_flag=True, help="Let every user of this machine use the cluster, even if the directory is private."
+)
 @artifacts_option
 @wait_option(60.0, "Give up after this many seconds without progress.", least_s=1)
 @click.option(
@@ -148,6 +151,7 @@ def _goal(ctx: click.Context, options: dict[str, Any]) -> MigrationGoal:
         replicas=options["replicas"] or 0,
         leave_behind=options["leave_behind"],
         meta_roots=options["meta_roots"] if _is_given(ctx, "meta_roots") else None,
+        no_tls=options["no_tls"],
         moves_leader=destination is None,
         destination=destination,
         leave=options["leave"],
