@@ -1,8 +1,7 @@
 """The type and meaning of every metric. Both `/metrics` and docs/reference/metrics.md are generated from this table.
 
-Pure: it does no IO. A name that ends with `*` stands for a family of names. A counter whose name does not end with
-`_total` was released as a gauge of that name. That gauge remains, and `counter_name` gives the name of the counter that
-is exported along with it.
+Pure: it does no IO. A name that ends with `*` stands for a family of names. The names follow the paths in
+`/debug/vars`, and `counter_name` gives the name under which a counter is exported.
 """
 
 from __future__ import annotations

@@ -100,11 +100,8 @@ class _StatsCollector(Collector):
             if kind == COUNTER:
                 counter, factor = counter_name(name)
                 add(CounterMetricFamily, counter, text, labels, value * factor)
-                if counter == name:
-                    continue
-                # This counter was once released as a gauge under another name, which is still exported.
-                text = f"{text} An earlier name of {counter}."
-            add(GaugeMetricFamily, name, text, labels, value)
+            else:
+                add(GaugeMetricFamily, name, text, labels, value)
         yield from families.values()
         yield from self._more()
 

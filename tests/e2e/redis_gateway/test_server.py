@@ -202,7 +202,7 @@ def test_an_operator_sees_limits_and_ends_clients(gateway, wire):
     wire.many("CONFIG RESETSTAT", "SET k a", "GET k", "INCR k")
     with urllib.request.urlopen(f"http://{gateway.facts['metrics']}/metrics") as page:
         lines = set(page.read().decode().splitlines())
-    assert {"nokv_redis_errors_total 1.0", "nokv_redis_commands_per_operation_get 1.0"} <= lines
+    assert {"nokv_redis_errors_total 1.0", "nokv_redis_commands_per_operation_get_total 1.0"} <= lines
     with redis.Redis("127.0.0.1", gateway.port, password="sesame", client_name="me") as client:
         assert client.client_info()["name"] == "me" and client.acl_getuser("default")["enabled"]
         assert client.command()["get"]["arity"] == 2 and client.lastsave() and client.save()

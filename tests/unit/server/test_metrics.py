@@ -36,6 +36,15 @@ def test_endpoints(server: MetricsServer) -> None:
         fetch(server, "/nowhere")
 
 
+def test_a_counter_is_exported_once() -> None:
+    server = MetricsServer("127.0.0.1:0", lambda: {"raft": {"syncs": 3}}, alive=str, ready=str)
+    try:
+        samples = [line for line in fetch(server, "/metrics").splitlines() if not line.startswith("#")]
+    finally:
+        server.close()
+    assert samples == ["nokv_raft_syncs_total 3.0"]
+
+
 def test_a_failing_scrape_is_a_500_and_the_server_goes_on() -> None:
     def collect() -> dict[str, object]:
         raise Unavailable("not now")
