@@ -49,7 +49,7 @@ def _truth(responses: Responses) -> Json:
         member = _member(root)
         if (status := root.answer) is not None:
             member.update(term=status.term, commit=status.commit_index, revision=status.last.revision)
-            member["standing"] = status.standing or "voter"  # Release 0.1.0 does not report it.
+            member["standing"] = status.standing
         members.append(member)
     leader = responses.root_leader()
     return {"members": members, "leader": leader and leader.name, "term": leader and leader.answer.term}

@@ -46,8 +46,8 @@ def check_fault(cluster: LocalCluster, fault: str, name: str) -> ProcessRecord:
         raise UsageError(f"{name} belongs to none of the three planes", hint="name a meta-root, coordinator or store")
     if not record.is_running:
         raise PreconditionFailed(f"{name} does not run", hint=f"nokv cluster start {name}")
-    if fault == "partition" and _partitioned(record) is None:  # the signal would kill a process of an older release
-        raise NotSupported(f"{name} cannot be partitioned", hint="start it again with this release")
+    if fault == "partition" and _partitioned(record) is None:  # the signal would kill a process that does not expect it
+        raise NotSupported(f"{name} cannot be partitioned", hint="use a cluster that runs wholly on this machine")
     return record
 
 

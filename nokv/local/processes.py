@@ -13,7 +13,7 @@ import signal
 import subprocess
 import threading
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 
 from nokv.env.platform import LINUX
 
@@ -38,7 +38,7 @@ def identify(pid: int) -> str:
         # The main thread of a killed process becomes a zombie while its other threads still hold its files.
         ended = fields[_STATE] in (b"Z", b"X") and int(fields[_THREADS]) <= 1
         return "" if ended else f"{boot}:{int(fields[_START_TIME])}"
-    return _start_time(pid, os.environ | {"TZ": "UTC0", "LC_ALL": "C"})
+    return _start_time(pid)
 
 
 def page_faults(pid: int) -> int:
@@ -59,9 +59,10 @@ def _stat_fields(pid: int) -> list[bytes]:
         return after_name.split()
 
 
-def _start_time(pid: int, environment: Mapping[str, str]) -> str:
-    """Return the start time as `ps` prints it in the time zone and language of `environment`, or "" if it has ended."""
+def _start_time(pid: int) -> str:
+    """Return the start time as `ps` prints it, whatever the user's time zone and language are, or "" if it has ended."""
     command = ["ps", "-o", "stat=", "-o", "lstart=", "-p", str(pid)]
+    environment = os.environ | {"TZ": "UTC0", "LC_ALL": "C"}
     answer = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
     state, _, started = answer.stdout.strip().partition(" ")
     # "Zl" is a process whose main thread has ended, while its other threads still hold its files.
@@ -71,11 +72,7 @@ def _start_time(pid: int, environment: Mapping[str, str]) -> str:
 
 def is_alive(pid: int, identity: str) -> bool:
     """Return True if `pid` still belongs to the process for which `identify` has returned `identity`."""
-    present = identify(pid)
-    if not identity or not present:
-        return False
-    # Releases up to 0.5.0 recorded the start in the user's own time zone and language.
-    return present == identity or (not LINUX and _start_time(pid, os.environ) == identity)
+    return bool(identity) and identify(pid) == identity
 
 
 def send_signal(pid: int, identity: str, number: int) -> bool:

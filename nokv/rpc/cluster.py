@@ -2,7 +2,7 @@
 
 The id is created once in the rooted log (`ClusterNamed`). Every call between the cluster's processes carries it as
 `CLUSTER_KEY` in its metadata; `client.py` adds it and `server.py` checks it. A call without an id is accepted, because
-it comes from a process that has not learned the id yet, or from release 0.1.0.
+it comes from a process that has not learned the id yet.
 """
 
 from __future__ import annotations

@@ -39,7 +39,7 @@ def parse_role(text: str) -> Role:
 def role_of_units(units: Iterable[str]) -> Role | None:
     """Return the role of a certificate with these organizational units. If it names several, the lowest applies.
 
-    A certificate without a role has full rights, as in release 0.1.0. An unknown role gives None, which allows nothing,
+    A certificate without a role has full rights. An unknown role gives None, which allows nothing,
     so a misspelling grants no rights.
     """
     lowered = [unit.strip().lower() for unit in units]

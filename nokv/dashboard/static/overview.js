@@ -31,8 +31,7 @@ export function stores(picture) {
     hidden > 0 && h("p.small", {}, `${whole(hidden)} more are listed under Execution.`));
 }
 
-/** Releases before 0.3.0 do not report their version. */
-const version = (member) => member.version || (member.answered_ms ? "before 0.3" : "–");
+const version = (member) => member.version || "–";
 
 function row(store, now) {
   const field = (name, value, ...extra) => h("div", { class: name.split(" ")[0] }, h("dt", {}, name), h("dd", {}, value, extra));

@@ -19,7 +19,7 @@ from nokv.cluster.clients.blocking import AdminClient
 from nokv.cluster.control import FORMATS
 from nokv.cluster.coordinator.placement import best_target
 from nokv.engine.directory.mode import PREPARING
-from nokv.errors import NotAllowed, NotSupported, PreconditionFailed, Unavailable
+from nokv.errors import NotAllowed, PreconditionFailed, Unavailable
 from nokv.local.cluster import Machine
 from nokv.pb import admin_pb2, admin_pb2_grpc
 from nokv.rpc.cluster import ClusterId
@@ -155,8 +155,6 @@ def _check_store(store_id: int, address: str, members: dict[int, str], tls: Tls 
         for other_id in sorted(members.keys() - {store_id}):
             try:
                 store.reach_store(members[other_id], other_id)
-            except NotSupported:
-                raise PreconditionFailed(mismatch, hint="upgrade the cluster first") from None
             except NotAllowed as error:
                 raise PreconditionFailed(
                     f"a store cannot use the certificate of --tls-dir: {error}",

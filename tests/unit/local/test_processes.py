@@ -57,8 +57,6 @@ def test_without_proc_a_process_is_recognised_in_another_time_zone(child, monkey
     monkeypatch.setattr(processes, "LINUX", False)
     monkeypatch.setenv("TZ", "CET-1")
     identity = processes.identify(child.pid)
-    recorded_by_0_5_0 = subprocess.check_output(["ps", "-o", "lstart=", "-p", str(child.pid)], text=True)
-    assert processes.is_alive(child.pid, " ".join(recorded_by_0_5_0.split()))
     monkeypatch.setenv("TZ", "EST5")
     assert processes.send_signal(child.pid, identity, signal.SIGKILL)
     assert processes.wait_gone(child.pid, identity, 10.0)

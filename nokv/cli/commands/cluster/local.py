@@ -242,8 +242,9 @@ def up(
 def _check_not_missing(directory: str, given: dict[str, Any], *, only_machine: bool) -> None:
     """Raise NotFound instead of starting a local cluster in the place of a machine's folder.
 
-    A unit says with --machine that it expects such a folder. The units of release 0.8.0 do not, and nor does an
-    operator in the wrong directory, so a name such as node-1, or a unit that runs the directory, counts too.
+    A unit says with --machine that it expects such a folder. A unit file that release 0.8.0 has written does not, and
+    nor does an operator in the wrong directory, so a name such as node-1, or a unit that runs the directory, counts
+    too.
     """
     from nokv.local.units import is_run_by_unit
 
