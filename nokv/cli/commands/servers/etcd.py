@@ -125,7 +125,7 @@ class _EtcdGroup(LazyGroup):
 @click.option(
     "--table-format",
     type=click.IntRange(2, 4),
-    help="Format of new tables: 4 by default. Releases before 0.4.0 need 3, and those before 0.3.0 need 2.",
+    help="Format of new tables.  [default: 4]",
 )
 @metrics_option
 @mutual_tls_option

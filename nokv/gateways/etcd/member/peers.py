@@ -58,7 +58,7 @@ class Introduction:
     directory: str
     incarnation: int = 0
     extends: bool = False
-    """True if the member honours the renewals that a leader has not logged, as all do since release 0.4.0."""
+    """True if the member honours the renewals that a leader has not logged. One that does not is refused."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,7 +20,7 @@ from nokv._ext.redis.replies import CommandError, LimitError
 from nokv._ext.redis.text import matches
 from nokv.gateways.redis.core.arguments import INT_MAX, integer, options, syntax_error
 from nokv.gateways.redis.core.call import Call
-from nokv.gateways.redis.storage.layout import CURSORS, Pair, span, u64
+from nokv.gateways.redis.storage.layout import Pair, span
 from nokv.gateways.redis.storage.positions import DOUBLINGS_MAX, Advance, Position, store_advances, stored_position
 
 SMALL_COLLECTION = 128
@@ -30,13 +30,8 @@ DRAWS_MAX = 1 << 20
 """Maximum number of random members with repetitions in one reply."""
 RANDOM_AMONG_ROWS_MAX = 32
 """`random_row` narrows its range until at most this many rows are left, and then draws one of them."""
-CURSOR_PERIOD_MS = 3_600_000
-"""Releases up to 0.5.0 store a row for each cursor. The upper half of its number is the period in which it was stored,
-and it is kept until the next one has ended."""
-PERIODS = 1 << 14
-"""Clients get the period modulo this. A cursor then has at most 14 digits, which is all that Lua prints."""
-HASHED_CURSORS = range(1 << 32, PERIODS << 32)
-"""The numbers that this release gives out as cursors."""
+HASHED_CURSORS = range(1 << 32, 1 << 46)
+"""The numbers that are given out as cursors. They have at most 14 digits, which is all that Lua prints."""
 
 
 def literal_prefix(pattern: bytes) -> bytes:
@@ -114,8 +109,6 @@ def _record(call: Call, advance: Advance) -> None:
 
 def _search(call: Call, cursor: int, prefix: bytes, start: bytes, end: bytes) -> bytes:
     """Return the name of a cursor that has no position. It is empty if the scan has to begin again."""
-    if (stored := call.step.get(_cursor_row(call, cursor))) is not None:
-        return stored
     if cursor not in HASHED_CURSORS:
         raise CommandError("ERR invalid cursor")
     if call.lacks_rows():  # this dry run is repeated when the cursor's rows have been fetched
@@ -134,15 +127,6 @@ def _cursor_for(call: Call, name: bytes) -> int:
     while (taken := call.state.positions.get(cursor)) and taken.name != name:  # another name has the same hash
         cursor = _hashed(b"%d" % cursor)
     return cursor
-
-
-def _cursor_row(call: Call, cursor: int) -> bytes:
-    """Return the row in which a release up to 0.5.0 may have stored a cursor. Its number has the whole period."""
-    period = cursor >> 32  # The lower 32 bits are a hash.
-    if period < PERIODS:  # no larger one is given out, so it finds no row
-        latest = call.now_ms // CURSOR_PERIOD_MS + 1
-        period += (latest - period) // PERIODS * PERIODS  # the last period up to `latest` that has this remainder
-    return CURSORS + u64(period << 32 | cursor & 0xFFFFFFFF)
 
 
 def scan_members(call: Call, key: bytes, kind: int, tag: bytes, words: Sequence[bytes]) -> tuple[bytes, list[Pair]]:

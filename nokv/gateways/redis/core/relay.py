@@ -99,20 +99,13 @@ class Relay:
         return self._addresses(_CLIENT_ADDRESS_TAG)
 
     def has_earlier_peer(self) -> bool:
-        """Return True if a gateway of a release before 0.4.0 holds a lease. It has registered no client address."""
-        return len(self.client_addresses()) < len(self.peers())
+        """Return True if a gateway holds a lease that is too old to record the sizes of its writes."""
+        return None in self._step.get_many([MAIL + peer + _RECORDS_SIZES_TAG for peer in self.peers()])
 
     def _addresses(self, kind: bytes) -> dict[bytes, tuple[str, int]]:
         peers = self.peers()
         rows = self._step.get_many([MAIL + peer + kind for peer in peers])
         return {peer: unpack(_ADDRESS, row) for peer, row in zip(peers, rows, strict=True) if row}
-
-    def do_all_record_sizes(self) -> bool:
-        """Return True if every registered gateway records the sizes of its writes, which `maxmemory` needs.
-
-        Releases before 0.6.0 do not. A gateway whose lease has ended still counts, because it may only be slow.
-        """
-        return None not in self._step.get_many([MAIL + name + _RECORDS_SIZES_TAG for name in self._leases()])
 
     def started_gateways(self) -> int:
         return int.from_bytes(self._step.get(GATEWAY_COUNT) or b"")

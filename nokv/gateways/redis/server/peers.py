@@ -110,7 +110,7 @@ class Peers:
         """Register this gateway, and return a number that no other gateway has."""
         if await self._run(Relay.has_earlier_peer):
             raise MemberRefused(
-                "another gateway of this cluster runs an earlier release than 0.4.0, and this one cannot run beside it",
+                "another gateway of this cluster runs an old release, and this one cannot run beside it",
                 hint="stop every such gateway, and then start them with this release. One that was killed counts as "
                 f"running for {LEASE_MS // 1000} s",
             )

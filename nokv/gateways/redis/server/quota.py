@@ -5,7 +5,7 @@ transaction records its growth (`storage/sizes.py`). A gateway reads the total o
 writes have changed it by a hundredth of the limit. When the total nears the limit, one gateway takes a lease and
 evicts. Writes wait while the total exceeds the limit, and are refused once that has lasted too long.
 
-Only data that was written without its size has to be counted: before there was a limit, or by an earlier release. The
+Only data that was written without its size has to be counted: before there was a limit, or by an import. The
 leaseholder does that on a snapshot, beside the writers.
 
 A *row* is a key of the store, and a *head* is the row that describes one Redis key. The *size rows* hold the recorded
@@ -47,8 +47,6 @@ WAIT_S_MAX = 15.0
 """How long writes wait for an eviction, which may not finish while a region is down."""
 COUNTED_AT_ONCE_MAX = 2048
 EVICTED_PER_SNAPSHOT_MAX = 100_000
-RECOUNT_PAUSE_FACTOR = 10
-"""Beside an earlier release, a count is repeated after this many times its duration, or when space is short."""
 NO_SPACE_YET = (
     f"TRYAGAIN the data exceeds 'maxmemory', and has not been evicted within {WAIT_S_MAX:g} seconds; "
     "nokv status shows whether a region is down"
@@ -108,7 +106,6 @@ class ClusterQuota:
         # The last time that writes ran. Eviction measures the ages of keys at this time rather than now, because
         # after a long wait all keys would look equally old.
         self._active_ms = 0
-        self._recount_from_ms = 0  # see RECOUNT_PAUSE_FACTOR
         self._refresh_due = asyncio.Event()
         self._reclaim_due = asyncio.Event()
         self._wait_timer: asyncio.TimerHandle | None = None  # set while writes are throttled
@@ -196,7 +193,7 @@ class ClusterQuota:
     def _is_complete(self, usage: Usage) -> bool:
         """Return True if the size rows cover all writes."""
         quota = usage.quota
-        # A gateway that has started since the count may be of a release that does not record sizes.
+        # The numbers differ if a gateway that records no sizes has written data since the count.
         return quota.counted_ms > self._database.unrecorded_ms and quota.recording_gateways == usage.started_gateways
 
     def _needs_lease(self, usage: Usage) -> bool:
@@ -205,7 +202,7 @@ class ClusterQuota:
             return False
         if usage.indexes or usage.is_full() != usage.quota.is_full:
             return True
-        return not self._is_complete(usage) and usage.now_ms >= self._recount_from_ms
+        return not self._is_complete(usage)
 
     # -- under the lease ----------------------------------------------------------------------------------------------
     async def reclaim(self) -> bool:
@@ -291,24 +288,18 @@ class ClusterQuota:
         """Store what the size rows of a snapshot lack. Later writes record themselves, so the sum is then right."""
         async with self._database.snapshot() as read:
             usage = await read(read_usage)
-            stays_complete = await read(lambda call: Relay(call, self._state).do_all_record_sizes())
             missing = {space.number: await _unrecorded_bytes(read, space) for space in usage.spaces}
 
-        def store(call: Call) -> int:
+        def store(call: Call) -> None:
             quota = call.load_quota()
             for space in layout.decode_catalog(call.step.get(layout.CATALOG)):
                 size = missing.get(space.number, 0)
                 call.step.put(sizes.size_row(space.prefix), sizes.encode_size(size) if size else None)
-            # The count is complete only if every gateway records sizes, and the limit was not changed meanwhile.
-            if stays_complete and quota.bytes_max and quota.requests == usage.quota.requests:
-                counted = replace(quota, counted_ms=usage.now_ms, recording_gateways=usage.started_gateways)
-                # A higher `requests` makes an earlier release count the keys again if the cluster is rolled back to it.
-                call.store_quota(replace(counted, requests=quota.requests + 1))
-            return call.now_ms
+            # The count is complete only if the limit was not changed meanwhile.
+            if quota.bytes_max and quota.requests == usage.quota.requests:
+                call.store_quota(replace(quota, counted_ms=usage.now_ms, recording_gateways=usage.started_gateways))
 
-        ended_ms = await self._database.run_alone(store)
-        if not stays_complete:
-            self._recount_from_ms = ended_ms + RECOUNT_PAUSE_FACTOR * (ended_ms - usage.now_ms)
+        await self._database.run_alone(store)
 
 
 def _settings(quota: Quota) -> tuple[int, str]:

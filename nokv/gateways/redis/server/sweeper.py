@@ -20,13 +20,13 @@ from functools import partial
 from nokv._ext.redis.keyspace import SPACES, TRASH, WATCH_MARKERS
 from nokv._ext.redis.step import PART_OWNERS, PARTS, points_to
 from nokv.errors import NoKVError, NotSupported, UsageError
-from nokv.gateways.redis.commands.cursors import CURSOR_PERIOD_MS
 from nokv.gateways.redis.core.call import Call
 from nokv.gateways.redis.server.database import Database
 from nokv.gateways.redis.storage.layout import CURSORS, ID_BYTES, MAIL, ROOT, SCRIPTS, TIME_BYTES, Pair, span, u64
 
 logger = logging.getLogger("nokv.redis")
 
+HOUR_MS = 3_600_000
 EXPIRED_AT_ONCE_MAX = 512
 EXPIRED_IN_A_ROUND_MAX = 4096
 """On a cluster, writers get several rounds for each of the sweeper's."""
@@ -182,16 +182,15 @@ def _overdue(limit: int, call: Call) -> dict[int, list[bytes]]:
 def _trash(start: bytes, call: Call) -> tuple[list[bytes], list[bytes], int]:
     """Return the trash rows that are due, the prefixes to drop, and how long the last of these rows has been due.
 
-    Each trash row names one prefix. If there are stale SCAN cursors, the prefix of their oldest period is added."""
+    Each trash row names one prefix. If there are rows of old SCAN cursors, the prefix of their first hour is added."""
     skip = len(TRASH) + TIME_BYTES  # The prefix to drop follows the time at which it is due.
     end = TRASH + u64(call.now_ms + 1)  # an eviction measures its success at once, possibly in the same millisecond
     rows = _first_rows(call, start, end, DROPPED_AT_ONCE_MAX, lambda row: _DISCARDED.match(row, skip))
     lag_ms = call.now_ms - int.from_bytes(rows[-1][len(TRASH) : skip]) if rows else 0
 
-    # A cursor's row ends with a hash of four bytes. Without it, the row is the prefix of all cursors of its period.
-    # The cursors of this period and of the previous one are still valid.
-    fresh = CURSORS + u64(max(call.now_ms // CURSOR_PERIOD_MS - 1, 0) << 32)
-    cursors = _first_rows(call, CURSORS, fresh, count=1, is_ours=lambda row: len(row) == len(fresh))
+    # A cursor's row ends with a hash of four bytes. Without it, the row is the prefix of all cursors of its hour.
+    this_hour = CURSORS + u64(call.now_ms // HOUR_MS << 32)
+    cursors = _first_rows(call, CURSORS, this_hour, count=1, is_ours=lambda row: len(row) == len(this_hour))
     return rows, [row[skip:] for row in rows] + [row[:-4] for row in cursors], lag_ms
 
 

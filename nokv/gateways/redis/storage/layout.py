@@ -40,6 +40,7 @@ KEY_ROWS_BYTES = SECTION_AT + 1 + ID_BYTES
 ROOT = b"\xffR"
 CATALOG = ROOT + b"!"
 CURSORS = ROOT + b"c"
+"""Releases up to 0.5.0 stored a row for each cursor: the hour of its creation, and a hash. The sweeper deletes them."""
 EVENTS = ROOT + b"e"
 GATEWAYS = ROOT + b"g"
 GATEWAY_COUNT = ROOT + b"G"

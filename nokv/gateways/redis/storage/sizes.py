@@ -58,11 +58,11 @@ class Quota(msgspec.Struct, array_like=True, frozen=True):
     bytes_max: int = 0
     policy: str = "noeviction"
     live_bytes: int = 0
-    """Only earlier releases use this field and the next two, for their estimate of the size."""
+    """This field and the next two are unused. They stay because the fields are stored by position."""
     written_bytes: int = 0
     counted_bytes: int = 0
     requests: int = 0
-    """It grows with each change of the settings. Earlier releases count the keys while it exceeds the next field."""
+    """It grows with each change of the settings. The next field is unused."""
     counted_requests: int = 0
     is_full: bool = False
     leased_until_ms: int = 0

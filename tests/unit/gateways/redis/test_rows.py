@@ -22,7 +22,6 @@ from nokv._ext.redis.replies import CommandError
 from nokv._ext.redis.snapshot import RowsMissing, SnapshotRows
 from nokv._ext.redis.step import Step
 from nokv.errors import InvariantError, ReadOnly
-from nokv.gateways.redis.commands.cursors import CURSOR_PERIOD_MS
 from nokv.gateways.redis.core.call import Call
 from nokv.gateways.redis.core.settings import Settings
 from nokv.gateways.redis.core.state import GatewayState
@@ -30,7 +29,7 @@ from nokv.gateways.redis.core.table import COMMANDS, resolve
 from nokv.gateways.redis.server.database import DirectoryDatabase, Job
 from nokv.gateways.redis.server.gateway import Gateway
 from nokv.gateways.redis.server.listener import RedisServer
-from nokv.gateways.redis.server.sweeper import Sweeper
+from nokv.gateways.redis.server.sweeper import HOUR_MS, Sweeper
 from nokv.gateways.redis.storage import layout
 from nokv.testing.files import CrashFiles
 from tests.support.waiting import until
@@ -233,11 +232,11 @@ async def test_counting_an_intersection_stops_at_its_limit(steps, line):
 @pytest.mark.parametrize("lines", [["DEL {}"], ["EXPIRE {} 9"], ["SET a 1", "RENAME a {}", "DEL {}"], ["FLUSHDB"]])
 async def test_no_row_stays_of_what_is_gone(steps, size, lines):
     database = await filled(steps, size)
-    steps.db.put(layout.CURSORS + layout.u64(steps.now_ms // CURSOR_PERIOD_MS << 32 | 1), b"a cursor of 0.5.0")
+    steps.db.put(layout.CURSORS + layout.u64(steps.now_ms // HOUR_MS << 32 | 1), b"a cursor of 0.5.0")
     await command(database, *(line.format(key) for key in "tlhzxs" for line in lines))
     sweeper = Sweeper(database)
     for job in (sweeper.remove_expired, sweeper.empty_trash):
-        steps.now_ms += CURSOR_PERIOD_MS
+        steps.now_ms += HOUR_MS
         while await job():
             pass
     assert set(steps.db) <= {layout.CATALOG, Space(0).counters + b"\0"}

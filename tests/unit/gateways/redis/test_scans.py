@@ -6,9 +6,7 @@ import pytest
 
 import nokv
 from nokv._ext.redis.replies import CommandError
-from nokv.gateways.redis.commands.cursors import CURSOR_PERIOD_MS, PERIODS
 from nokv.gateways.redis.core.settings import Settings
-from nokv.gateways.redis.storage import layout
 from nokv.gateways.redis.storage.positions import RecentPositions, holds_positions
 from tests.counts import sampled
 from tests.support.knobs import knobs
@@ -108,12 +106,6 @@ async def test_a_lost_position_of_a_deleted_key_begins_again(scanned):
     assert (await command(scanned, f"SCAN {cursor.decode()} COUNT 2"))[1] == first
     with pytest.raises(CommandError, match="invalid cursor"):
         await command(scanned, "SCAN 12345")
-
-
-async def test_a_stored_cursor_of_an_earlier_release_goes_on(scanned):
-    number = scanned.now_ms // CURSOR_PERIOD_MS << 32 | 77
-    scanned.db.put(layout.CURSORS + layout.u64(number), NAMES[60].encode())
-    assert (await command(scanned, f"SCAN {number % (PERIODS << 32)}"))[1][0].decode() == NAMES[60]
 
 
 async def test_names_with_the_same_hash_get_different_cursors(scanned, monkeypatch):
