@@ -1,4 +1,4 @@
-"""Cursors and random choices over ordered rows, for keys and for the members of collections. Pure.
+"""The cursors of SCAN, HSCAN, SSCAN and ZSCAN, which page through ordered rows. Pure.
 
 Clients expect a cursor to be a number, and a position among ordered rows does not fit into one. So a cursor is a hash
 of the name of the next row, and the position is kept in memory and in a bounded table (`storage/positions.py`). If
@@ -15,10 +15,9 @@ import re
 from collections.abc import Callable, Sequence
 from hashlib import blake2b
 
-from nokv._ext.redis.ranks import shared_length
-from nokv._ext.redis.replies import CommandError, LimitError
+from nokv._ext.redis.replies import CommandError
 from nokv._ext.redis.text import matches
-from nokv.gateways.redis.core.arguments import INT_MAX, integer, options, syntax_error
+from nokv.gateways.redis.core.arguments import integer, options, syntax_error
 from nokv.gateways.redis.core.call import Call
 from nokv.gateways.redis.storage.layout import Pair, span
 from nokv.gateways.redis.storage.positions import DOUBLINGS_MAX, Advance, Position, store_advances, stored_position
@@ -26,10 +25,6 @@ from nokv.gateways.redis.storage.positions import DOUBLINGS_MAX, Advance, Positi
 SMALL_COLLECTION = 128
 """A collection with at most this many members is returned in one page."""
 PAGE_ROWS_MAX = 10_000
-DRAWS_MAX = 1 << 20
-"""Maximum number of random members with repetitions in one reply."""
-RANDOM_AMONG_ROWS_MAX = 32
-"""`random_row` narrows its range until at most this many rows are left, and then draws one of them."""
 HASHED_CURSORS = range(1 << 32, 1 << 46)
 """The numbers that are given out as cursors. They have at most 14 digits, which is all that Lua prints."""
 
@@ -140,45 +135,3 @@ def scan_members(call: Call, key: bytes, kind: int, tag: bytes, words: Sequence[
         page.count = SMALL_COLLECTION
         cursor = 0
     return page.read(call, entry.rows + tag, cursor, lambda: entry.size)
-
-
-def random_row(call: Call, prefix: bytes) -> Pair | None:
-    """Return a random row with this prefix. Among many rows the chances are not equal, because none are counted."""
-    step, random = call.step, call.state.random
-    start, end = span(prefix)
-    # Descend as in a trie. At the first byte in which the rows differ, draw one of its values, and keep that branch.
-    while len(rows := step.scan(start, end, limit=RANDOM_AMONG_ROWS_MAX + 1)) > RANDOM_AMONG_ROWS_MAX:
-        first, _ = rows[0]
-        [(last, _)] = step.scan(start, end, reverse=True, limit=1)
-        shared = shared_length(first, last)
-        lowest = first[shared] if shared < len(first) else -1
-        byte = random.randint(lowest, last[shared])
-        if byte < 0:  # This stands for the first row, which ends before that byte.
-            rows = rows[:1]
-            break
-        [(branch, _)] = step.scan(last[:shared] + bytes([byte]), end, limit=1)  # the first one from that byte on
-        start, end = span(branch[: shared + 1])
-    if not rows:
-        return None
-    row, value = random.choice(rows)
-    return row[len(prefix) :], value
-
-
-def parse_draws(words: Sequence[bytes], option: bytes) -> int:
-    """Parse `count [OPTION]` and return the count."""
-    count = integer(words[0], low=-INT_MAX)
-    if len(words) > 2 or (len(words) == 2 and words[1].upper() != option):
-        raise syntax_error()
-    if count < -DRAWS_MAX:
-        raise LimitError("ERR value is out of range")
-    if len(words) == 2 and count > INT_MAX // 2:  # As in Redis, the length of the reply must not overflow.
-        raise CommandError("ERR value is out of range")
-    return count
-
-
-def draw(call: Call, size: int, count: int) -> list[int]:
-    """Return random ranks. With a negative count they may repeat."""
-    if count >= size or not size:
-        return list(range(size))
-    random = call.state.random
-    return random.sample(range(size), count) if count >= 0 else random.choices(range(size), k=-count)

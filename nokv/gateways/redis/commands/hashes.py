@@ -8,7 +8,8 @@ from nokv._ext.redis.containers import FIELDS, hash_put, hget, hgetall, hincrby,
 from nokv._ext.redis.keyspace import Entry
 from nokv._ext.redis.replies import CommandError
 from nokv._ext.redis.text import add_floats
-from nokv.gateways.redis.commands.cursors import draw, parse_draws, random_row, scan_members
+from nokv.gateways.redis.commands.cursors import scan_members
+from nokv.gateways.redis.commands.draws import draw, parse_draws, random_row
 from nokv.gateways.redis.commands.strings import float_sum
 from nokv.gateways.redis.core.arguments import NOT_A_FLOAT
 from nokv.gateways.redis.core.call import Call, Reply

@@ -11,7 +11,8 @@ from nokv._ext.redis.keyspace import Entry, decode_head
 from nokv._ext.redis.ranks import Ranked
 from nokv._ext.redis.replies import CommandError
 from nokv._ext.redis.text import matches, to_integer
-from nokv.gateways.redis.commands.cursors import Page, literal_prefix, parse_cursor, random_row
+from nokv.gateways.redis.commands.cursors import Page, literal_prefix, parse_cursor
+from nokv.gateways.redis.commands.draws import random_row
 from nokv.gateways.redis.commands.sets import INTSET_MEMBERS_MAX
 from nokv.gateways.redis.core.arguments import INT_MAX, INT_MIN, choice, database, int32, integer, options, syntax_error
 from nokv.gateways.redis.core.call import OK, OVERDUE_MAX, Call, Reply

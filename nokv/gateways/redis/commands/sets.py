@@ -8,7 +8,8 @@ from nokv._ext.redis.keyspace import Entry
 from nokv._ext.redis.ranks import ITEMS, Ranked, sadd
 from nokv._ext.redis.replies import CommandError, Members
 from nokv._ext.redis.text import to_integer
-from nokv.gateways.redis.commands.cursors import draw, parse_draws, scan_members
+from nokv.gateways.redis.commands.cursors import scan_members
+from nokv.gateways.redis.commands.draws import draw, parse_draws
 from nokv.gateways.redis.commands.sorted_sets import count_common
 from nokv.gateways.redis.core.arguments import integer, natural, options, syntax_error
 from nokv.gateways.redis.core.call import Call, Reply

@@ -26,7 +26,8 @@ from nokv._ext.redis.ranks import (
     zset_change,
 )
 from nokv._ext.redis.replies import NULL_ARRAY, CommandError
-from nokv.gateways.redis.commands.cursors import draw, parse_draws, scan_members
+from nokv.gateways.redis.commands.cursors import scan_members
+from nokv.gateways.redis.commands.draws import draw, parse_draws
 from nokv.gateways.redis.core.arguments import (
     choice,
     double,
