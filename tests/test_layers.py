@@ -57,7 +57,7 @@ NETWORK_FILES = frozenset(
         "nokv/aio/scan.py",
         "nokv/aio/threads.py",
         "nokv/aio/watch.py",
-        "nokv/backup/cluster.py",
+        "nokv/backup/cluster_scans.py",
         "nokv/backup/cluster_tail.py",
         "nokv/backup/transfer/cluster.py",
         "nokv/cache/memoize.py",

@@ -3,6 +3,7 @@
 The public functions are in `create`, `follow`, `restore` (with `verify`), `prune` and `catalog` (docs/guide/backup.md).
 
     create.py     backs up a directory, a cluster (cluster.py) or an etcd member (etcd.py)
+    cluster.py    reads a snapshot: cluster_times.py checks its timestamp, and cluster_scans.py fetches its rows
     upload.py     chooses the backup to build on, stores the files of the new one, and commits it
     changes.py    finds the rows that have changed; runs.py stores them, with an index of frames.py
     repository.py opens a repository: a folder (storage.py), or S3, GCS or Azure (objects.py, aws.py, azure.py)
