@@ -60,7 +60,7 @@ def _stat_fields(pid: int) -> list[bytes]:
 
 
 def _start_time(pid: int) -> str:
-    """Return the start time as `ps` prints it, whatever the user's time zone and language are, or "" if it has ended."""
+    """Return the start time as `ps` prints it in UTC and in English, or "" if it has ended."""
     command = ["ps", "-o", "stat=", "-o", "lstart=", "-p", str(pid)]
     environment = os.environ | {"TZ": "UTC0", "LC_ALL": "C"}
     answer = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
