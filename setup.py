@@ -46,7 +46,10 @@ RUNTIME = "nokv._ext.runtime.utility"
 # The default is -O2. A module's own entry overrides that of its group.
 LEVELS = {
     # Every pipelined Redis command, or every Raft entry, passes through these.
-    "-O2": "cluster.raftcodec redis.dispatch redis.keyspace redis.parser redis.ranks redis.replies redis.step",
+    "-O2": """
+        cluster.raftcodec redis.dispatch redis.heads redis.keyspace redis.parser redis.ranks redis.replies redis.step
+        redis.uses
+    """,
     # These spend their time in the interpreter. -O2 would take 1.4 times as long to compile them.
     "-O1": """
         runtime.* cluster.* redis.* rpc.* threads.* base.fields base.prefault base.rows read.probe shared.controlpage

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from nokv._ext.redis.keyspace import Entry, Space, decode_head, encode_head
+from nokv._ext.redis.heads import Entry, Space, decode_head, encode_head
 from nokv._ext.redis.parser import Parser, ProtocolError
 from nokv._ext.redis.text import add_floats, matches, to_float, to_integer
 from nokv.gateways.redis.storage import layout

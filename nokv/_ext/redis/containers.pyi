@@ -1,7 +1,8 @@
 from collections.abc import Sequence
 
 from nokv._ext.redis.dispatch import Executor
-from nokv._ext.redis.keyspace import Entry, Keyspace
+from nokv._ext.redis.heads import Entry
+from nokv._ext.redis.keyspace import Keyspace
 
 FIELDS: bytes
 MESSAGES: bytes
@@ -30,3 +31,4 @@ def lrange(call: Keyspace, key: bytes, first: bytes, last: bytes) -> list[bytes]
 def stream_append(call: Keyspace, entry: Entry, ms: int, sequence: int, fields: Sequence[bytes]) -> int: ...
 def xadd_shortcut(call: Keyspace, key: bytes, *words: bytes) -> object: ...
 def xtrim_shortcut(call: Keyspace, key: bytes, *words: bytes) -> object: ...
+def slice_bounds(start: int, stop: int, size: int) -> tuple[int, int]: ...

@@ -8,7 +8,9 @@ number. A stream has one row for each message.
 from libc.stdint cimport UINT64_MAX, int64_t, uint64_t
 
 from nokv._ext.redis.dispatch cimport Executor
-from nokv._ext.redis.keyspace cimport HASH, LIST, STREAM, Entry, Keyspace, checked_sum, index_range, parse_integer
+from nokv._ext.redis.heads cimport HASH, LIST, STREAM, Entry
+from nokv._ext.redis.integers cimport checked_sum, index_range, parse_integer
+from nokv._ext.redis.keyspace cimport Keyspace
 from nokv._ext.redis.rows cimport after, is_word, joined, numbered, store_number, write_decimal
 from nokv._ext.redis.text cimport read_integer
 
@@ -267,3 +269,9 @@ def xtrim_shortcut(Keyspace call not None, bytes key not None, *words):
         return NotImplemented
     cdef Entry entry = call.open_key(key, STREAM)
     return 0 if entry.size - maxlen < TRIMMED_TOGETHER else NotImplemented
+
+
+def slice_bounds(int64_t start, int64_t stop, int64_t size):
+    """Return the bounds of the slice for two inclusive indexes, which count from the end if negative."""
+    index_range(&start, &stop, size)
+    return start, stop

@@ -19,10 +19,11 @@ from posix.time cimport CLOCK_REALTIME, clock_gettime, timespec
 
 from nokv._ext.base.batch cimport WriteBatch
 from nokv._ext.base.cursor cimport KIND_DELETE, KIND_PUT
-from nokv._ext.redis.keyspace cimport COMMANDS_MAX, CommandCounts, Keyspace, SharedState
+from nokv._ext.redis.keyspace cimport Keyspace
 from nokv._ext.redis.parser cimport Parser
 from nokv._ext.redis.replies cimport Output
 from nokv._ext.redis.rows cimport monotonic_ns
+from nokv._ext.redis.state cimport COMMANDS_MAX, CommandCounts, SharedState
 from nokv._ext.redis.step cimport Step
 from nokv._ext.sst.residency cimport allow_waits
 

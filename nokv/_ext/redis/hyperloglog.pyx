@@ -18,7 +18,8 @@ from libc.math cimport INFINITY, llround, sqrt
 from libc.stdint cimport uint8_t, uint64_t
 from libc.string cimport memcmp, memcpy, memmove, memset
 
-from nokv._ext.redis.keyspace cimport STRING, Entry, Keyspace
+from nokv._ext.redis.heads cimport STRING, Entry
+from nokv._ext.redis.keyspace cimport Keyspace
 
 from nokv._ext.redis.replies import CommandError
 

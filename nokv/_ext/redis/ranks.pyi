@@ -1,7 +1,8 @@
 from collections.abc import Collection, Iterable, Sequence
 from typing import final
 
-from nokv._ext.redis.keyspace import Entry, Keyspace
+from nokv._ext.redis.heads import Entry
+from nokv._ext.redis.keyspace import Keyspace
 
 ITEMS: bytes
 SCORES: bytes

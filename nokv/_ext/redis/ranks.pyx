@@ -24,7 +24,9 @@ from libc.math cimport isnan
 from libc.stdint cimport UINT8_MAX, UINT16_MAX, UINT32_MAX, int64_t, uint8_t, uint64_t
 from libc.string cimport memcmp, memcpy, memset
 
-from nokv._ext.redis.keyspace cimport SET, ZSET, Entry, Keyspace, index_range, parse_integer
+from nokv._ext.redis.heads cimport SET, ZSET, Entry
+from nokv._ext.redis.integers cimport index_range, parse_integer
+from nokv._ext.redis.keyspace cimport Keyspace
 from nokv._ext.redis.rows cimport after, is_word, joined, load_number, numbered, part, store_number
 from nokv._ext.redis.step cimport Step
 from nokv._ext.redis.text cimport read_integer

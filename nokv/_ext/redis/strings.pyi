@@ -1,5 +1,6 @@
 from nokv._ext.redis.dispatch import Executor
-from nokv._ext.redis.keyspace import Entry, Keyspace
+from nokv._ext.redis.heads import Entry
+from nokv._ext.redis.keyspace import Keyspace
 
 STRING_BYTES_LIMIT: int
 

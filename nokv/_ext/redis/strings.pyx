@@ -8,7 +8,9 @@ of it. Bytes that a chunk lacks count as zeros. `entry.rows` is the prefix of th
 from libc.stdint cimport INT64_MAX, INT64_MIN, int64_t
 
 from nokv._ext.redis.dispatch cimport Executor
-from nokv._ext.redis.keyspace cimport ANY_KIND, CHUNK_BYTES, STRING, Entry, Keyspace, checked_sum, parse_integer
+from nokv._ext.redis.heads cimport CHUNK_BYTES, STRING, Entry
+from nokv._ext.redis.integers cimport checked_sum, parse_integer
+from nokv._ext.redis.keyspace cimport ANY_KIND, Keyspace
 from nokv._ext.redis.rows cimport is_word, numbered
 
 from nokv._ext.redis.replies import CommandError

@@ -21,7 +21,7 @@ from redis.cache import CacheConfig
 
 import nokv
 from bench.harness.redis_servers import Gateway, RealRedis
-from nokv._ext.redis.keyspace import SPACES, Space
+from nokv._ext.redis.heads import SPACES, Space
 from nokv.cli.main import run
 from nokv.gateways.redis.core.table import UNSUPPORTED
 from nokv.local.cluster import LocalCluster

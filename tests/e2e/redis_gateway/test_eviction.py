@@ -16,8 +16,8 @@ import pytest
 
 import nokv
 from bench.harness.redis_servers import Gateway
-from nokv._ext.redis.keyspace import UseTable
 from nokv._ext.redis.replies import CommandError
+from nokv._ext.redis.uses import UseTable
 from nokv.cli.main import run
 from nokv.gateways.redis.core.settings import Settings
 from nokv.gateways.redis.server import gateway

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from functools import reduce
 
 from nokv._ext.redis import strings
-from nokv._ext.redis.keyspace import Entry
+from nokv._ext.redis.heads import Entry
 from nokv._ext.redis.replies import CommandError
 from nokv._ext.redis.text import to_integer
 from nokv.gateways.redis.commands.strings import clamped

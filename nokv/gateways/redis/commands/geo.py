@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from nokv._ext.redis.geohash import EARTH_RADIUS_M, LATITUDE_MAX, decode, distance, within
-from nokv._ext.redis.keyspace import Entry
+from nokv._ext.redis.heads import Entry
 from nokv._ext.redis.ranks import Ranked, item_of, zadd, zset_change
 from nokv._ext.redis.replies import NULL_ARRAY, CommandError, Decimal
 from nokv.gateways.redis.commands.sorted_sets import scores

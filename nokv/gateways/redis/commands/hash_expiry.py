@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from nokv._ext.redis.containers import FIELDS, hash_put
-from nokv._ext.redis.keyspace import Entry
+from nokv._ext.redis.heads import Entry
 from nokv._ext.redis.replies import CommandError
 from nokv.gateways.redis.commands.keys import may_expire
 from nokv.gateways.redis.core.arguments import integer, options, syntax_error

@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import islice
 
 from nokv._ext.redis.containers import FIELDS, hash_put, hget, hgetall, hincrby, hmget, hmset, hset
-from nokv._ext.redis.keyspace import Entry
+from nokv._ext.redis.heads import Entry
 from nokv._ext.redis.replies import CommandError
 from nokv._ext.redis.text import add_floats
 from nokv.gateways.redis.commands.cursors import scan_members

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from nokv._ext.redis import strings
+from nokv._ext.redis.heads import Entry
 from nokv._ext.redis.hyperloglog import Sketch, pfadd_shortcut, pfcount_shortcut
-from nokv._ext.redis.keyspace import Entry
 from nokv.gateways.redis.core.call import OK, Call, Reply
 from nokv.gateways.redis.core.table import Family
 from nokv.gateways.redis.storage.layout import STRING

@@ -7,7 +7,7 @@ collection. A *space* is the set of rows that one database uses at present.
 from __future__ import annotations
 
 from nokv._ext.redis import strings
-from nokv._ext.redis.keyspace import Entry, decode_head
+from nokv._ext.redis.heads import Entry, decode_head
 from nokv._ext.redis.ranks import Ranked
 from nokv._ext.redis.replies import CommandError
 from nokv._ext.redis.text import matches, to_integer

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from itertools import islice
 
 from nokv._ext.redis import containers
-from nokv._ext.redis.containers import list_cut, list_extend, list_pop, list_row, list_slice, list_take
-from nokv._ext.redis.keyspace import Entry, slice_bounds
+from nokv._ext.redis.containers import list_cut, list_extend, list_pop, list_row, list_slice, list_take, slice_bounds
+from nokv._ext.redis.heads import Entry
 from nokv._ext.redis.replies import NULL_ARRAY, CommandError
 from nokv.gateways.redis.core.arguments import INT_MAX, choice, integer, multi_pop, options, timeout_ms
 from nokv.gateways.redis.core.call import OK, Call, Reply

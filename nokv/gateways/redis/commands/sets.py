@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
 
-from nokv._ext.redis.keyspace import Entry
+from nokv._ext.redis.heads import Entry
 from nokv._ext.redis.ranks import ITEMS, Ranked, sadd
 from nokv._ext.redis.replies import CommandError, Members
 from nokv._ext.redis.text import to_integer

@@ -10,7 +10,9 @@ import math
 from collections.abc import Callable, Sequence
 from itertools import takewhile
 
-from nokv._ext.redis.keyspace import WRONG_TYPE, Entry, slice_bounds
+from nokv._ext.redis.containers import slice_bounds
+from nokv._ext.redis.heads import Entry
+from nokv._ext.redis.keyspace import WRONG_TYPE
 from nokv._ext.redis.ranks import (
     ITEMS,
     SCORES,

@@ -18,7 +18,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from nokv._ext.redis.dispatch import Executor
-from nokv._ext.redis.keyspace import Entry, Space, decode_head
+from nokv._ext.redis.heads import Entry, Space, decode_head
 from nokv._ext.redis.replies import NULL_ARRAY, CommandError
 from nokv._ext.redis.snapshot import RowsMissing, SnapshotRows
 from nokv.gateways.redis.core.relay import Message, Relay

@@ -7,8 +7,8 @@ from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any
 
-from nokv._ext.redis.keyspace import SharedState
 from nokv._ext.redis.lua import Scripts
+from nokv._ext.redis.state import SharedState
 from nokv.gateways.redis.core.settings import Settings
 from nokv.gateways.redis.core.subscriptions import Subscriptions
 from nokv.gateways.redis.storage.layout import ID_BYTES, decode_catalog

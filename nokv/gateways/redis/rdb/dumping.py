@@ -12,7 +12,7 @@ from typing import Any
 
 from nokv._ext.redis import strings
 from nokv._ext.redis.containers import FIELDS, MESSAGES
-from nokv._ext.redis.keyspace import Entry, Space, decode_head
+from nokv._ext.redis.heads import Entry, Space, decode_head
 from nokv._ext.redis.ranks import ITEMS, score_of
 from nokv._ext.redis.snapshot import Scan, SnapshotRows
 from nokv.errors import Corruption, NotFound

@@ -14,7 +14,7 @@ from typing import Any
 
 from nokv._ext.redis import strings
 from nokv._ext.redis.containers import hash_put, list_extend
-from nokv._ext.redis.keyspace import Entry
+from nokv._ext.redis.heads import Entry
 from nokv._ext.redis.ranks import ITEMS, SCORES, Ranked, item_of, zset_change
 from nokv.errors import Unavailable
 from nokv.gateways.redis.core.call import Call

@@ -34,8 +34,9 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from zlib import crc32
 
 from nokv._ext.redis.dispatch import NeedsThread
-from nokv._ext.redis.keyspace import WATCH_MARKERS, Stats
+from nokv._ext.redis.keyspace import WATCH_MARKERS
 from nokv._ext.redis.snapshot import CACHE_BYTES_LIMIT, Scan, SnapshotRows
+from nokv._ext.redis.state import Stats
 from nokv._ext.redis.step import Step
 from nokv.errors import Conflict, NotSupported, RetryError, Unavailable, UsageError
 from nokv.gateways.redis.core.call import Call, ExpiryBacklog

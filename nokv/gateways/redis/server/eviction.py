@@ -13,7 +13,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
-from nokv._ext.redis.keyspace import Entry, UseTable, decode_head
+from nokv._ext.redis.heads import Entry, decode_head
+from nokv._ext.redis.uses import UseTable
 from nokv.gateways.redis.core.call import Call
 from nokv.gateways.redis.core.state import GatewayState
 from nokv.gateways.redis.server.database import Database, SnapshotReader

@@ -21,8 +21,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from nokv._ext.redis.dispatch import FastPath
-from nokv._ext.redis.keyspace import Stats
 from nokv._ext.redis.replies import CommandError
+from nokv._ext.redis.state import Stats
 from nokv.errors import NoKVError
 from nokv.gateways.redis.core.call import Call
 from nokv.gateways.redis.core.client import PEER_REQUESTS, Client

@@ -24,7 +24,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from nokv._ext.redis.keyspace import Space
+from nokv._ext.redis.heads import Space
 from nokv.gateways.redis.core.call import Call
 from nokv.gateways.redis.core.relay import Relay
 from nokv.gateways.redis.server.cluster import ClusterDatabase

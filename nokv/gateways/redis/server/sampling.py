@@ -24,7 +24,7 @@ from math import ceil
 from operator import itemgetter
 from random import Random
 
-from nokv._ext.redis.keyspace import SPACES, Space
+from nokv._ext.redis.heads import SPACES, Space
 from nokv.gateways.redis.core.call import Call
 from nokv.gateways.redis.server.database import SnapshotReader, read_each
 from nokv.gateways.redis.storage import layout

@@ -26,7 +26,7 @@ from functools import partial
 from typing import IO
 
 from nokv._ext.base.disk import allocate
-from nokv._ext.redis.keyspace import SPACES
+from nokv._ext.redis.heads import SPACES
 from nokv._ext.redis.step import PART_OWNERS, PARTS
 from nokv.engine.tree.live_size import LiveSize, merge_level_0
 from nokv.gateways.redis.core.call import Call

@@ -17,7 +17,8 @@ import re
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from nokv._ext.redis.keyspace import SPACES, TRASH, WATCH_MARKERS
+from nokv._ext.redis.heads import SPACES
+from nokv._ext.redis.keyspace import TRASH, WATCH_MARKERS
 from nokv._ext.redis.step import PART_OWNERS, PARTS, points_to
 from nokv.errors import NoKVError, NotSupported, UsageError
 from nokv.gateways.redis.core.call import Call

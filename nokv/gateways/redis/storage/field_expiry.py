@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from nokv._ext.redis.containers import FIELDS
-from nokv._ext.redis.keyspace import Entry, Keyspace
+from nokv._ext.redis.heads import Entry
+from nokv._ext.redis.keyspace import Keyspace
 from nokv.gateways.redis.storage.layout import TIME_BYTES, span, u64
 
 TIMES, BY_TIME = b"t", b"x"  # the tags of these two rows

@@ -1,6 +1,6 @@
 """The prefixes of the rows in which Redis data is stored, and the catalog. Pure.
 
-docs/internals/formats/redis.md describes the rows. The heads of keys are encoded in `nokv/_ext/redis/keyspace.pyx`.
+docs/internals/formats/redis.md describes the rows. The heads of keys are encoded in `nokv/_ext/redis/heads.pyx`.
 
 A *row* is a key of the store. A *head* is the row that describes one Redis key. A *space* is the prefix of all rows of
 one database, and the *catalog* is the row that says which space each database has.
@@ -14,7 +14,7 @@ from typing import TypeVar
 
 from msgspec import DecodeError, msgpack
 
-from nokv._ext.redis.keyspace import Space
+from nokv._ext.redis.heads import Space
 from nokv.api.arguments import successor
 from nokv.errors import Corruption, NotSupported
 

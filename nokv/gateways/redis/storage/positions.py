@@ -14,7 +14,7 @@ from typing import Annotated, NamedTuple
 
 import msgspec
 
-from nokv._ext.redis.keyspace import SPACES, Space
+from nokv._ext.redis.heads import SPACES, Space
 from nokv._ext.redis.step import Step
 from nokv.gateways.redis.storage.layout import SECTION_AT, pack, unpack
 

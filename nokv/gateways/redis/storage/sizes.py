@@ -17,7 +17,8 @@ import msgspec
 from msgspec import msgpack
 
 from nokv._ext.redis.containers import FIELDS, MESSAGES
-from nokv._ext.redis.keyspace import SPACES, Entry, Keyspace, Space
+from nokv._ext.redis.heads import SPACES, Entry, Space
+from nokv._ext.redis.keyspace import Keyspace
 from nokv._ext.redis.ranks import ITEMS
 from nokv._ext.redis.step import Step
 from nokv.gateways.redis.storage.layout import (

@@ -22,7 +22,8 @@ import msgspec
 from msgspec import msgpack
 
 from nokv._ext.redis.containers import MESSAGES, stream_append
-from nokv._ext.redis.keyspace import Entry, Keyspace
+from nokv._ext.redis.heads import Entry
+from nokv._ext.redis.keyspace import Keyspace
 from nokv._ext.redis.replies import CommandError
 from nokv.gateways.redis.storage.layout import pack, span, u64, unpack
 

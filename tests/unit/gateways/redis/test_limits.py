@@ -8,7 +8,7 @@ import contextlib
 import pytest
 
 import nokv
-from nokv._ext.redis.keyspace import Space
+from nokv._ext.redis.heads import Space
 from nokv.client import AsyncClusterClient
 from nokv.gateways.redis.core.settings import Settings
 from nokv.gateways.redis.server.cluster import ClusterDatabase

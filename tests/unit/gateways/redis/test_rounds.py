@@ -11,7 +11,7 @@ from unittest import mock
 import pytest
 
 import nokv
-from nokv._ext.redis.keyspace import Space
+from nokv._ext.redis.heads import Space
 from nokv.gateways.redis.core.table import resolve
 from nokv.gateways.redis.rdb.dumping import has_expiring_fields, stored_keys
 from nokv.gateways.redis.server.cluster import ClusterDatabase, _Snapshot

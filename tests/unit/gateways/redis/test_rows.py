@@ -16,7 +16,7 @@ from msgspec import msgpack
 
 import nokv
 from nokv._ext.redis.dispatch import PAUSE, Session
-from nokv._ext.redis.keyspace import Entry, Space
+from nokv._ext.redis.heads import Entry, Space
 from nokv._ext.redis.ranks import Ranked
 from nokv._ext.redis.replies import CommandError
 from nokv._ext.redis.snapshot import RowsMissing, SnapshotRows
