@@ -294,42 +294,6 @@ class ExpiriesResponse(_message.Message):
     covers_more_keys: bool
     def __init__(self, found: _Optional[_Iterable[_Union[Expiry, _Mapping]]] = ..., next_key: _Optional[bytes] = ..., covers_more_keys: bool = ...) -> None: ...
 
-class ChangesRequest(_message.Message):
-    __slots__ = ("region_id", "start_key", "end_key", "read_ts", "after_ts")
-    REGION_ID_FIELD_NUMBER: _ClassVar[int]
-    START_KEY_FIELD_NUMBER: _ClassVar[int]
-    END_KEY_FIELD_NUMBER: _ClassVar[int]
-    READ_TS_FIELD_NUMBER: _ClassVar[int]
-    AFTER_TS_FIELD_NUMBER: _ClassVar[int]
-    region_id: int
-    start_key: bytes
-    end_key: bytes
-    read_ts: int
-    after_ts: int
-    def __init__(self, region_id: _Optional[int] = ..., start_key: _Optional[bytes] = ..., end_key: _Optional[bytes] = ..., read_ts: _Optional[int] = ..., after_ts: _Optional[int] = ...) -> None: ...
-
-class KeyChange(_message.Message):
-    __slots__ = ("commit_ts", "key", "value", "range_end")
-    COMMIT_TS_FIELD_NUMBER: _ClassVar[int]
-    KEY_FIELD_NUMBER: _ClassVar[int]
-    VALUE_FIELD_NUMBER: _ClassVar[int]
-    RANGE_END_FIELD_NUMBER: _ClassVar[int]
-    commit_ts: int
-    key: bytes
-    value: bytes
-    range_end: bytes
-    def __init__(self, commit_ts: _Optional[int] = ..., key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., range_end: _Optional[bytes] = ...) -> None: ...
-
-class ChangesResponse(_message.Message):
-    __slots__ = ("found", "next_key", "locked")
-    FOUND_FIELD_NUMBER: _ClassVar[int]
-    NEXT_KEY_FIELD_NUMBER: _ClassVar[int]
-    LOCKED_FIELD_NUMBER: _ClassVar[int]
-    found: _containers.RepeatedCompositeFieldContainer[KeyChange]
-    next_key: bytes
-    locked: bool
-    def __init__(self, found: _Optional[_Iterable[_Union[KeyChange, _Mapping]]] = ..., next_key: _Optional[bytes] = ..., locked: bool = ...) -> None: ...
-
 class ExecutionStatusRequest(_message.Message):
     __slots__ = ("region_id", "transition_id", "brief")
     REGION_ID_FIELD_NUMBER: _ClassVar[int]

@@ -121,11 +121,6 @@ class AdminStub(object):
                 request_serializer=nokv_dot_pb_dot_admin__pb2.ExpiriesRequest.SerializeToString,
                 response_deserializer=nokv_dot_pb_dot_admin__pb2.ExpiriesResponse.FromString,
                 _registered_method=True)
-        self.Changes = channel.unary_unary(
-                '/nokv.v1.Admin/Changes',
-                request_serializer=nokv_dot_pb_dot_admin__pb2.ChangesRequest.SerializeToString,
-                response_deserializer=nokv_dot_pb_dot_admin__pb2.ChangesResponse.FromString,
-                _registered_method=True)
         self.Stats = channel.unary_unary(
                 '/nokv.v1.Admin/Stats',
                 request_serializer=nokv_dot_pb_dot_diagnostics__pb2.StatsRequest.SerializeToString,
@@ -276,12 +271,6 @@ class AdminServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def Changes(self, request, context):
-        """Missing associated documentation comment in .proto file."""
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
     def Stats(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -417,11 +406,6 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.Expiries,
                     request_deserializer=nokv_dot_pb_dot_admin__pb2.ExpiriesRequest.FromString,
                     response_serializer=nokv_dot_pb_dot_admin__pb2.ExpiriesResponse.SerializeToString,
-            ),
-            'Changes': grpc.unary_unary_rpc_method_handler(
-                    servicer.Changes,
-                    request_deserializer=nokv_dot_pb_dot_admin__pb2.ChangesRequest.FromString,
-                    response_serializer=nokv_dot_pb_dot_admin__pb2.ChangesResponse.SerializeToString,
             ),
             'Stats': grpc.unary_unary_rpc_method_handler(
                     servicer.Stats,
@@ -923,33 +907,6 @@ class Admin(object):
             '/nokv.v1.Admin/Expiries',
             nokv_dot_pb_dot_admin__pb2.ExpiriesRequest.SerializeToString,
             nokv_dot_pb_dot_admin__pb2.ExpiriesResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def Changes(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/nokv.v1.Admin/Changes',
-            nokv_dot_pb_dot_admin__pb2.ChangesRequest.SerializeToString,
-            nokv_dot_pb_dot_admin__pb2.ChangesResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -80,7 +80,6 @@ RULES: Mapping[str, Rule] = {
     "Admin/RangeChecksum": _READ,
     "Admin/Usage": _READ,
     "Admin/Expiries": _READ,
-    "Admin/Changes": _READ,
     "Admin/ExplainGet": _READ,
     "Admin/ExecutionStatus": _READ,
     "Admin/Stats": _READ,

@@ -191,8 +191,6 @@ STORE: Table = {
     "cluster.raftstore.kv.backlog.REQUEST_BYTES": (400_000,),
     "cluster.raftstore.kv.backlog.TURN_BYTES": (1, 1 << 30),
     "cluster.raftstore.kv.backlog.WAITING_BYTES_MAX": (1,),
-    "cluster.raftstore.data.changes.BYTES_MAX": (1, 100),
-    "cluster.raftstore.data.changes.ROWS_MAX": (1, 5),
     "cluster.raftstore.locks.cleanup.PIGGYBACK_TICKS": (0, 20),
     "cluster.raftstore.data.commit_index.FILL_BYTES": (1, 100),
     "cluster.raftstore.data.commit_index.FILL_ENTRIES": (3, 20),

@@ -19,7 +19,6 @@ from nokv._ext.cluster.command import pack_gets
 from nokv.cluster.keyspace import intersection
 from nokv.cluster.mvcc import TS_MAX
 from nokv.cluster.raftstore.control.link import ControlLink
-from nokv.cluster.raftstore.data.changes import changes
 from nokv.cluster.raftstore.data.checksum import ChecksumPage, ChecksumReader
 from nokv.cluster.raftstore.data.digest import region_digest
 from nokv.cluster.raftstore.data.expiries import expiries
@@ -292,23 +291,11 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             lambda: [expiries(self._db, *bounds, request.read_ts or TS_MAX) for bounds in ranges], ThreadPool.CLIENTS
         )
         _, end_of_page = listed[0]  # The first listing is that of the range, and the others are of the single keys.
-        response = admin_pb2.ExpiriesResponse(next_key=end_of_page, covers_more_keys=True)
+        response = admin_pb2.ExpiriesResponse(next_key=end_of_page, covers_more_keys=True)  # Clients of 0.9.0 need it.
         for (first, _), (found, next_key) in zip(ranges, listed, strict=True):
             self._check_kept(request.region_id, first, next_key, request.read_ts)
             response.found.extend(admin_pb2.Expiry(key=key, expires_at_ms=at_ms) for key, at_ms in found)
         return response
-
-    async def Changes(self, request: admin_pb2.ChangesRequest, context: Any) -> admin_pb2.ChangesResponse:
-        region, low, high = await self._readable(request)
-        bounds = region.start_key, region.end_key
-        page = await self._in_thread(
-            lambda: changes(self._db, bounds, low, high, request.after_ts, request.read_ts), ThreadPool.CLIENTS
-        )
-        self._check_kept(request.region_id, low, high, request.after_ts)
-        listed = [
-            admin_pb2.KeyChange(commit_ts=ts, key=key, value=value, range_end=end) for ts, key, value, end in page.found
-        ]
-        return admin_pb2.ChangesResponse(found=listed, next_key=page.next_key, locked=page.locked)
 
     def _check_kept(self, region_id: int, low: bytes, high: bytes, timestamp: int) -> None:
         """Refuse a listing of [low, high) at `timestamp` if garbage collection may have removed versions that it needs.
@@ -345,9 +332,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             )
         return response
 
-    async def _readable(
-        self, request: admin_pb2.ExpiriesRequest | admin_pb2.ChangesRequest
-    ) -> tuple[Region, bytes, bytes]:
+    async def _readable(self, request: admin_pb2.ExpiriesRequest) -> tuple[Region, bytes, bytes]:
         """Return the region and its part of the range, once nothing more can commit there at or below `read_ts`."""
         region = self._router.hosted(request.region_id).region
         low = max(request.start_key, region.start_key)

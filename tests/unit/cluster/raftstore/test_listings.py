@@ -10,6 +10,7 @@ from nokv.cluster.keyspace import Keyspace
 from nokv.cluster.mvcc import MVCC_FAMILIES, TS_MAX, MvccReader
 from nokv.cluster.mvcc.locks import KIND_PUT, Lock, encode_lock, lock_key
 from nokv.cluster.mvcc.ranges import RangeKind, RangeRecord, encode_range
+from nokv.cluster.mvcc.view import RegionView
 from nokv.cluster.raftstore.data import changes, digest, expiries, scans, views
 from nokv.cluster.raftstore.meta import collected
 from nokv.cluster.raftstore.meta.localmeta import FAMILY_LOCAL, encode_record
@@ -42,43 +43,21 @@ def ranged(db, *fields):
     db.family("lock").put(RangeRecord(*fields).key, encode_range(RangeRecord(*fields)))
 
 
-def listed(db, low=b"", high=b""):
-    return changes.changes(db, (b"", b""), low, high, 10, 20)
-
-
-def test_changes_are_those_after_one_timestamp_and_up_to_another(db):
+def test_range_deletes_are_those_after_one_timestamp_and_up_to_another(db):
     for ts in (10, 11, 20, 21):
-        record(db, b"b", ts)
         ranged(db, RangeKind.TOMBSTONE, b"a", b"z", ts - 1, ts)
-    record(db, b"c", 12, DELETE)
-    record(db, b"c", 13, ROLLBACK)
-    record(db, b"d", 15, value=None)
-    record(db, b"e", 15)
-    with pytest.raises(Corruption, match="missing"):
-        listed(db)
+    deletes = RegionView(db).ranges
+    assert sorted(changes.range_deletes(deletes, b"b", b"e", 10, 20)) == [(ts, b"b", None, b"e") for ts in (11, 20)]
+    assert changes.range_deletes(deletes, b"z", b"", 10, 20) == []
+
+
+def test_a_long_value_is_read_from_its_own_family_and_must_be_there(db):
+    long_put = encode_write(PUT, 14)
+    with pytest.raises(Corruption):
+        changes.value_of(db, b"d", long_put)
     db.family("default").put(versioned_key(b"d", 14), b"long")
-    found = listed(db, b"b", b"e")
-    writes = [(20, b"b", b"v", None), (11, b"b", b"v", None), (12, b"c", None, None), (15, b"d", b"long", None)]
-    assert found.found[:4] == writes and sorted(found.found[4:]) == [(11, b"b", None, b"e"), (20, b"b", None, b"e")]
-    assert (found.next_key, found.locked) == (b"e", False)
-    assert listed(db, b"z").found == []
-
-
-def test_changes_say_whether_a_lock_may_still_add_one(db):
-    lock(db, b"a", 5, 20)
-    lock(db, b"b", 5, 21)
-    ranged(db, RangeKind.LOCK, b"c", b"d", 20)
-    assert [listed(db, key, key + b"z").locked for key in (b"a", b"b", b"c")] == [True, False, True]
-
-
-@pytest.mark.parametrize(("limit", "value"), [("ROWS_MAX", 4), ("BYTES_MAX", 8)])
-def test_an_answer_of_changes_ends_between_two_keys(db, limit, value, monkeypatch):
-    for key in (b"a", b"b", b"c"):
-        record(db, key, 11)
-        record(db, key, 12)
-    for most, next_key in ((value - 1, b"c"), (value, b"c"), (value + 1, b"")):
-        monkeypatch.setattr(changes, limit, most)
-        assert (listed(db).next_key, len(listed(db).found)) == (next_key, 4 if next_key else 6)
+    records = long_put, encode_write(PUT, 14, b"short"), encode_write(DELETE, 14)
+    assert [changes.value_of(db, b"d", one) for one in records] == [b"long", b"short", None]
 
 
 def test_expiry_times_are_those_of_the_values_that_a_reader_sees(db):
