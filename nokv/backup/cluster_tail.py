@@ -151,7 +151,7 @@ class ClusterTail:
             return
         if not page.has_expiries and any(change.value is not None for change in page.changes):
             hint = "upgrade all stores first (docs/guide/upgrading.md)"
-            raise NotSupported("a store of release 0.8.0 or earlier does not report expiry times", hint=hint)
+            raise NotSupported("a store of an earlier release does not report expiry times", hint=hint)
         released = self._order.add(low, high, page)
         self._released += released
         self._released_bytes += sum(CHANGE_BYTES + len(change.key) + len(change.value or b"") for change in released)

@@ -193,9 +193,7 @@ class DirectCalls:
                     if not write:
                         raise
                     message = self._receive_overdue(stream, list(waiting.values()), deadline)
-                has_cluster_v3 = batch.take(message, sender, _refusal_of)
-                if not has_cluster_v3:
-                    raise StreamBroken("the store runs an earlier release")  # `Sender` reports that
+                batch.take(message, sender, _refusal_of)
         except BaseException as error:
             # Even an interrupt ends the connection, because it may leave a partial message there. The other threads
             # of the batch must get a result in any case.

@@ -42,12 +42,12 @@ async def remove_family(backend: Backend, name: str, deadline: float) -> None:
 
 
 async def _check_unused(backend: Backend, space: Keyspace, hold: Hold) -> None:
-    """Raise PreconditionFailed if a client of release 0.2.0 has written a key that this new family would take over."""
+    """Raise PreconditionFailed if a stored key is in the range of this new family, as release 0.2.0 allowed."""
     low, high = space.bounds(b"", b"")  # the whole family
     async for key, _ in backend.scan(Scan(low, high, limit=1, values=False), hold, timeout_s=None):
         raise PreconditionFailed(
             f"the key {key[:64]!r} begins with the prefix that families reserve",
-            hint="with a client of release 0.2.0, get each such key, put it under another name and delete it",
+            hint="before the upgrade, move each such key to another name with a client of release 0.2.0",
         )
 
 

@@ -144,7 +144,6 @@ class StoreStream:
         self.messages_sent = 0
         self.fastest_s = math.inf  # the shortest time that an answer has taken
         self.connected = False
-        self.cluster_v3 = False  # the store has said that this format is on
         self.lost = False  # the connection looks alive but is dead, so a new stream needs a new one
         self._channel = channel
         self._clock = clock
@@ -451,12 +450,11 @@ class StoreStream:
     async def _read(self, call: Any) -> None:
         call.take_directly(self._take_answers)
         self._writer = call.write_now
-        async for response in call:
-            self._take_answers(response)
+        async for replies in call:
+            self._take_answers(replies)
 
-    def _take_answers(self, response: tuple[list[RegionReply], bool]) -> bool:
+    def _take_answers(self, replies: list[RegionReply]) -> bool:
         """Deliver the replies of one message. Return True, which tells `take_directly` that it has been consumed."""
-        replies, self.cluster_v3 = response
         if self._tracer is not None:
             self._tracer.received(self.address, replies)
         self._heard_wait_s = self._clock.now()

@@ -142,20 +142,10 @@ class AboutRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class AboutResponse(_message.Message):
-    __slots__ = ("entry_parts", "transactions", "region_splits", "region_merges", "range_deletes", "heard_timestamp")
-    ENTRY_PARTS_FIELD_NUMBER: _ClassVar[int]
-    TRANSACTIONS_FIELD_NUMBER: _ClassVar[int]
-    REGION_SPLITS_FIELD_NUMBER: _ClassVar[int]
-    REGION_MERGES_FIELD_NUMBER: _ClassVar[int]
-    RANGE_DELETES_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("heard_timestamp",)
     HEARD_TIMESTAMP_FIELD_NUMBER: _ClassVar[int]
-    entry_parts: bool
-    transactions: bool
-    region_splits: bool
-    region_merges: bool
-    range_deletes: bool
     heard_timestamp: int
-    def __init__(self, entry_parts: bool = ..., transactions: bool = ..., region_splits: bool = ..., region_merges: bool = ..., range_deletes: bool = ..., heard_timestamp: _Optional[int] = ...) -> None: ...
+    def __init__(self, heard_timestamp: _Optional[int] = ...) -> None: ...
 
 class ClearLockRequest(_message.Message):
     __slots__ = ("key", "start_ts", "read_ts")

@@ -429,7 +429,7 @@ def protobuf_messages() -> list[bytes]:
     reply.error = b"\x08\x06"
     return [
         protowire.encode_request([group, group], (3, 4)),
-        protowire.encode_response([reply, reply], True),
+        protowire.encode_response([reply, reply]),
         protowire.encode_raft_batch(1, 2, b"payload"),
     ]
 
@@ -437,7 +437,7 @@ def protobuf_messages() -> list[bytes]:
 def parse_protobuf_message(data: memoryview) -> None:
     for decode, encode in (
         (protowire.decode_request, lambda groups, dropped: protowire.encode_request(groups, tuple(dropped))),
-        (protowire.decode_response, protowire.encode_response),
+        (lambda message: [protowire.decode_response(message)], protowire.encode_response),
         (protowire.decode_raft_batch, protowire.encode_raft_batch),
     ):
         try:

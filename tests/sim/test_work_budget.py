@@ -141,15 +141,8 @@ def test_a_scan_jumps_over_a_deleted_range(rewritten: int, monkeypatch: pytest.M
     play(script)
 
 
-@pytest.mark.parametrize("client", ["current", "0.7.0"])
-def test_a_scan_over_invisible_keys_may_take_longer_than_its_timeout(
-    client: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_scan_over_invisible_keys_may_take_longer_than_its_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scans, "ROWS_PER_STEP", 2)
-    timeout_s = 0.3
-    if client == "0.7.0":  # It gets no answer without a pair, so it needs more time.
-        monkeypatch.setattr("nokv.client.transport.BATCH_HEADERS", ())
-        timeout_s = 5
 
     def in_slow_steps(step: Any) -> None:
         if step():
@@ -161,10 +154,10 @@ def test_a_scan_over_invisible_keys_may_take_longer_than_its_timeout(
         snapshot = await db.snapshot()
         await db.put_many(dict.fromkeys(KEYS[:240], b"new"))
         monkeypatch.setattr(stage.leader().node.store.runtime, "in_steps", in_slow_steps)
-        db.backend.deadlines.timeout_s = timeout_s
+        db.backend.deadlines.timeout_s = 0.3
         tap = Tap(db)
         assert [key async for key, _ in snapshot.scan(prefix=b"3-0", limit=1)] == visible[:1]
-        assert (len(tap.requests) == 1) == (client == "0.7.0")
+        assert len(tap.requests) > 1
         for reverse in (False, True):
             assert [key async for key, _ in snapshot.scan(prefix=b"3-0", reverse=reverse)] == sorted(
                 visible, reverse=reverse

@@ -11,8 +11,6 @@ requests of one message. Three more words come from the protocol (proto/nokv/pb/
   recognises a step that arrives twice, so the caller may repeat one whose result is UNSURE. It may not repeat a plain write.
 - A *group* is a list of commands that travel together. A request is sent as one group, the message `RegionCommands`. If it has
   several steps, they are first wrapped in a single step of the kind GROUP, which is called a group of steps here.
-- *cluster-v3* is the set of formats that release 0.2.0 cannot read. It includes requests that span several regions of a store.
-  Each response says whether the cluster has switched it on. If not, the store may have misread a request.
 """
 
 cimport cython
@@ -418,15 +416,13 @@ cdef class CallBatch:
         return encode_request(groups)
 
     def take(self, message, sender, refusal_of):
-        """Deliver the replies of a KvBatchResponse. Return False if they are reads from a store without cluster-v3.
+        """Deliver the replies of a KvBatchResponse.
 
         `sender.seen_ts` learns the commit timestamps first. `refusal_of(request, reply)` returns the error of a reply, or None."""
         cdef list replies, results
         cdef RegionReply reply
         cdef Request request
-        replies, cluster_v3 = decode_response(message)
-        if not (cluster_v3 or self.write):
-            return False
+        replies = decode_response(message)
         for reply in replies:
             # 1. Find the request. A long reply comes in pieces, and only the last one goes on from here.
             number = <object>reply.request_id
@@ -454,7 +450,6 @@ cdef class CallBatch:
             # 3. Wake the callers.
             request.deliver(results)
             del self.waiting[number]
-        return True
 
     cdef bytes collect_piece(self, RegionReply reply):
         """Keep a piece of a reply. Return the whole results if it is the last one."""

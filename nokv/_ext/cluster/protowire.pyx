@@ -166,14 +166,14 @@ cdef int put_request(Writer* w, list groups, tuple dropped) except -1:
     return put_numbers(w, REQUEST_DROPPED, dropped)
 
 
-cdef int put_response(Writer* w, list replies, bint cluster_v3) except -1:
+cdef int put_response(Writer* w, list replies) except -1:
     cdef Writer measure
     for reply in replies:
         measure = Writer(data=NULL, size=0)
         put_reply(&measure, <RegionReply?>reply)
         put_head(w, RESPONSE_REPLIES, measure.size)
         put_reply(w, <RegionReply>reply)
-    put_number(w, RESPONSE_CLUSTER_V3, cluster_v3)
+    put_number(w, RESPONSE_CLUSTER_V3, 1)    # A client of 0.9.0 refuses a response without this.
     return 0
 
 
@@ -201,12 +201,12 @@ def encode_request(list groups not None, tuple dropped not None=()):
     return encoded
 
 
-def encode_response(list replies not None, bint cluster_v3):
+def encode_response(list replies not None):
     """Return a KvBatchResponse."""
     cdef Writer w = Writer(data=NULL, size=0)
-    put_response(&w, replies, cluster_v3)
+    put_response(&w, replies)
     encoded = allocate(&w)
-    put_response(&w, replies, cluster_v3)
+    put_response(&w, replies)
     return encoded
 
 
@@ -365,17 +365,14 @@ def decode_request(bytes data not None):
 
 
 def decode_response(bytes data not None):
-    """Return (replies, cluster_v3) of a KvBatchResponse."""
+    """Return the replies of a KvBatchResponse."""
     cdef Reader r = reader_of(data)
     cdef list replies = []
-    cdef bint cluster_v3 = False
     cdef Field field
     while next_field(&r, &field):
         if field.number == RESPONSE_REPLIES and field.kind == SIZED:
             replies.append(read_reply(field.body))
-        elif field.number == RESPONSE_CLUSTER_V3 and field.kind == VARINT:
-            cluster_v3 = field.value != 0
-    return replies, cluster_v3
+    return replies
 
 
 def decode_raft_batch(bytes data not None):

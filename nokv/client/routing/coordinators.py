@@ -152,7 +152,7 @@ class Coordinators:
         if (cluster_id, coordinators) == self._recorded:
             return
         self._recorded = cluster_id, coordinators
-        if coordinators:  # Release 0.8.0 names none, and neither does a coordinator that has just started.
+        if coordinators:  # A coordinator that has just started names none.
             self._failover.addresses[:] = dict.fromkeys([*coordinators, *self._given])
         if self._folder is not None:
             try:

@@ -359,8 +359,6 @@ class Sender:
             raise self._after_broken_stream(error, route, stream, request) from None
         except Silent as error:
             raise self._after_silence(error, route, address, request) from None
-        if not stream.cluster_v3 and not write:
-            raise _without_v3(address)
 
         # 3. Learn how far the store is behind. Other refusals come back at once, and so say nothing about that.
         if throttle is not None and (reply.waited_ms or not reply.error):
@@ -373,9 +371,7 @@ class Sender:
         if reply.error and (refusal := error_of(reply)):
             if reply.waited_ms and refusal.kind == kv_pb2.REGION_ERROR_BUSY:
                 raise Again(overloaded(address))
-            outcome = self._judge(route, refusal, write)
-            # Indeterminate is never replaced, because the caller must learn that the write may have happened.
-            raise outcome if stream.cluster_v3 or isinstance(outcome, Indeterminate) else _without_v3(address)
+            raise self._judge(route, refusal, write)
         if route.leader is None or route.leader.store_id != store_id:
             self.cache.set_leader(region.region_id, region.peer_on(store_id), address)
         if self._silence_s and not write:
@@ -461,12 +457,3 @@ class Sender:
             return
         self._next_voter[region_id] = tried
         self.cache.set_leader(region_id, None)
-
-
-def _without_v3(address: str) -> Again:
-    """Return the error for the answer of a store without the format cluster-v3, which may have misread the request.
-
-    The attempt is repeated, because a new cluster of release 0.3.0 turns the format on soon after its start.
-    """
-    hint = "stop the cluster and start it with this release, or use the client of the cluster's own release"
-    return Again(Unavailable(f"the store at {address} runs an earlier release without cluster-v3", hint=hint))

@@ -41,7 +41,7 @@ from nokv.errors import (
     UsageError,
 )
 
-__all__ = ["ChangeFeed", "FutureSequence"]
+__all__ = ["ChangeFeed"]
 
 READY_BYTES_MAX = 8 << 20
 """The feed stops fetching at this size of unread changes, until all of them have been read."""
@@ -60,10 +60,6 @@ FIRST_TIMESTAMP = 1 << 56
 
 _TRANSIENT = (Unavailable, DeadlineExceeded, RetryError)
 _RESUME_HINT = "watch again, then scan for the current state"
-
-
-class FutureSequence(FellBehind, UsageError):
-    """A position that the cluster has not reached, so it is of another history. Release 0.4.0 raised UsageError."""
 
 
 class ChangeFeed:
@@ -268,14 +264,14 @@ class ChangeFeed:
         try:
             catalog = await self._backend.catalog(after_ts, self._backend.deadlines.deadline(None))
         except PreconditionFailed:
-            return  # A client before release 0.8.0 has not kept the catalog. The changes may still be there.
+            return  # The catalog of that time is gone, but the changes may still be there.
         if catalog.ids.get(space.name, space.id) != space.id:
             raise FellBehind(f"the family {space.name!r} was dropped and created again", hint=_RESUME_HINT)
 
     async def _check_history(self, after_ts: int, now_ts: int) -> None:
         """Raise FellBehind if the position is outside the life of this cluster."""
         if after_ts > now_ts:
-            raise FutureSequence(f"the sequence {after_ts} is in the future of this cluster", hint=_RESUME_HINT)
+            raise FellBehind(f"the sequence {after_ts} is in the future of this cluster", hint=_RESUME_HINT)
         founded_ts = await self._backend.founded_ts(self._backend.deadlines.deadline(None))
         is_of_a_directory = after_ts < FIRST_TIMESTAMP <= now_ts
         if after_ts < founded_ts or is_of_a_directory:

@@ -15,13 +15,11 @@ from nokv.client.routing.attempt import Again, results_of
 from nokv.client.routing.routes import Route
 from nokv.client.routing.sender import Sender
 from nokv.cluster.mvcc.changes import SCAN_CHANGES, WITH_EXPIRIES, ChangePage, decode_page
-from nokv.errors import NoKVError, NotSupported, RetryError, Unavailable, UsageError
+from nokv.errors import NoKVError, RetryError, Unavailable
 from nokv.pb import admin_pb2
 
 __all__ = ["ChangeLister", "expiries_of", "first_expiries", "read_expiries"]
 
-SINGLE_REQUESTS_MAX = 32
-"""A store before release 0.8.0 needs a request for each key's expiry time. This many are sent at once."""
 WAITS_S = 2.5
 """A store answers a request for changes within this time, even if there are none."""
 
@@ -53,24 +51,14 @@ async def first_expiries(
 async def expiries_of(sender: Sender, keys: Sequence[bytes], read_ts: int, deadline: float) -> dict[bytes, int]:
     """Like `read_expiries` for single keys, with one request to each region."""
     expiries: dict[bytes, int] = {}
-    ignored: list[bytes] = []  # the keys that a store before release 0.8.0 has left out
 
     async def ask(route: Route, positions: list[int]) -> None:
         key, *more = (keys[position] for position in positions)
         request = admin_pb2.ExpiriesRequest(start_key=key, end_key=key + b"\0", read_ts=read_ts, more_keys=more)
         answer = await _expiries_call(sender, deadline, request)(route)
         expiries.update((expiry.key, expiry.expires_at_ms) for expiry in answer.found)
-        if not answer.covers_more_keys:
-            ignored.extend(more)
 
     await sender.everywhere([(key, None) for key in keys], ask, deadline, read_ts=read_ts)
-
-    # Ask again, one by one, for the keys that older stores have ignored.
-    for start in range(0, len(ignored), SINGLE_REQUESTS_MAX):
-        part = ignored[start : start + SINGLE_REQUESTS_MAX]
-        reads = (read_expiries(sender, key, key + b"\0", read_ts, deadline) for key in part)
-        for single in await asyncio.gather(*reads):
-            expiries |= single
     return expiries
 
 
@@ -139,23 +127,15 @@ class ChangeLister:
                 return ChangePage(changes=[], end=end, resolved_ts=0)  # The range spans regions.
             # The request has the form of a scan, with `after_ts` in the place of the limit.
             commands = pack_reads([(low, high, after_ts, self._flags)])
-            try:
-                _, results = await sender.attempt(
-                    route,
-                    commands,
-                    write=False,
-                    read_ts=until_ts,
-                    deadline=deadline,
-                    waits_s=WAITS_S,
-                    answer_bytes_max=bytes_max,
-                )
-            except UsageError as error:
-                if "malformed reads" not in str(error):
-                    raise
-                raise NotSupported(  # our request is well formed, so the store does not know its flag
-                    f"watch() needs stores of release 0.4.0 or later, and region {route.region.region_id} has another",
-                    hint="upgrade the cluster to 0.4.0 first (docs/guide/upgrading.md), or use a client of its release",
-                ) from None
+            _, results = await sender.attempt(
+                route,
+                commands,
+                write=False,
+                read_ts=until_ts,
+                deadline=deadline,
+                waits_s=WAITS_S,
+                answer_bytes_max=bytes_max,
+            )
             if (page := decode_page(results)).lock is not None:
                 raise Again(page.lock)
             return page

@@ -7,7 +7,7 @@ from nokv.client.routing.attempt import results_of
 from nokv.client.routing.routes import Route
 from nokv.client.routing.sender import Sender
 from nokv.cluster.mvcc.locks import SCAN_LOCK_OWNERS, Lock, decode_lock
-from nokv.errors import Corruption, NotSupported
+from nokv.errors import Corruption
 
 __all__ = ["lock_owners", "scan_locks"]
 
@@ -60,7 +60,7 @@ async def lock_owners(sender: Sender) -> set[int]:
         _, packed = await sender.attempt(route, commands, write=False, read_ts=0, deadline=deadline)
         (result,) = results_of(packed, 1)
         if not isinstance(result, bytes):
-            raise NotSupported(f"the leader of region {route.region.region_id} is too old to list its range locks")
+            raise Corruption(_NOT_A_PAGE)
         owners.update(int.from_bytes(result[start : start + TS_BYTES]) for start in range(0, len(result), TS_BYTES))
         return route.region.end_key
 

@@ -23,7 +23,7 @@ SCAN_CHANGES = 32
 """The flag of a scan that asks for changes. Its limit is the timestamp after which they are wanted."""
 
 WITH_EXPIRIES = 4
-"""Beside SCAN_CHANGES, this flag asks for the expiry time of each put. Stores up to release 0.8.0 ignore it."""
+"""Beside SCAN_CHANGES, this flag asks for the expiry time of each put."""
 EXPIRY = struct.Struct(">Q")
 """The Unix time in milliseconds at which a value expires, or 0 if it never does."""
 

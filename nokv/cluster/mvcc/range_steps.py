@@ -54,7 +54,7 @@ def lock_ranges(
 
     No other write of the region may be in flight. The answer is DONE only when no other transaction holds a key in the
     ranges. Until then it is LOCKED, but the range locks are taken anyway: they keep new transactions out, so a busy
-    range cannot starve the delete. Clients of 0.3.0 send a step without ranges to ask if it is supported.
+    range cannot starve the delete.
     """
     if ranges and start_ts < collected_ts:
         # Records below `collected_ts` may be gone, including those that show whether this transaction has ended.

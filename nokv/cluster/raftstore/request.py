@@ -62,7 +62,7 @@ class ReplyStream(Protocol):
     client: str
     """The name of the client, for diagnostics."""
     resumes_scans: bool
-    """True if the client takes a key to continue from as the result of a scan, as it does since release 0.8.0."""
+    """True if the client takes a key to continue from as the result of a scan. Callers of TxnKv do not."""
     unsent_bytes: int
     """The size of the unsent answers. A reader adds the answers that it holds back, and subtracts them to reply."""
     watching: int
@@ -140,7 +140,7 @@ class KvRequest:
     stream: ReplyStream | None = None
     """The client that receives the answer. It is None for a request of the store itself."""
     answer_bytes_max: int = 0
-    """Approximate size of a partial answer. 0 means an older client, which wants everything in one message."""
+    """Approximate size of a partial answer. 0 leaves it to the store."""
     answered: bool = field(default=False, init=False)
     results: bytes = field(default=b"", init=False)
     """An answer that is known already. It is sent once its entry is applied or a quorum has confirmed the leader."""

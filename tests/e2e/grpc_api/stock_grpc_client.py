@@ -84,7 +84,8 @@ def main(stubs_directory: str, meta_root: str, coordinator: str, store: str) -> 
         group = pb["kv"].RegionCommands(
             request_id=1, context=context, write=write, deadline_ms=10_000, commands=commands
         )
-        (response,) = stubs["kv"].Batch(iter([pb["kv"].KvBatchRequest(groups=[group])]), timeout=TIMEOUT_S)
+        requests = iter([pb["kv"].KvBatchRequest(groups=[group])])
+        (response,) = stubs["kv"].Batch(requests, timeout=TIMEOUT_S, metadata=[("nokv-resumes-scans", "1")])
         return response.replies[0]
 
     route = (

@@ -9,8 +9,7 @@ import pickle
 from datetime import timedelta
 
 import nokv
-from nokv import Closed, Conflict, FellBehind, Forked, NotFound, NotSupported, UsageError
-from nokv.client.txn.feed import FutureSequence
+from nokv import Closed, Conflict, Forked, NotFound, NotSupported, UsageError
 from tests.support.waiting import until
 
 
@@ -141,6 +140,7 @@ def reserved_name(db):
 
 
 SAME = [
+    lambda db: polled(db, after=1 << 63),
     lambda db: (db.put(b"", b"x"), db.put(b"\xff" * 30, b"y"), list(db.scan())),
     lambda db: db.put(bytes(58_232), b""),
     lambda db: db.put(b"a", b"", expect=0),
@@ -197,9 +197,6 @@ DIFFERENT = {
         (racing(b"b", [b"2"], b"a", "snapshot"), None, Conflict),
     ],
     "the changes of one write": [(changes_of_a_batch, (b"zcz", 3), (b"cz", 1))],
-    "`watch(after=)` with a sequence of the future": [
-        (lambda db: polled(db, after=1 << 63), FellBehind, FutureSequence)
-    ],
     "families": [
         (reserved_name, True, False),
         (lambda db: db.family("plain") is db.family("plain"), True, False),

@@ -67,7 +67,6 @@ class FakeCluster:
         self.records = DictView({})  # the records and locks as a store keeps them, for transaction steps
         self.expiries: dict[bytes, int] = {}  # for values written before the promotion
         self.clock = 100
-        self.cluster_v3 = True
         self.range_locks: dict[int, list[tuple[bytes, bytes]]] = {}  # by start_ts; they keep nobody out
         self.floors: list[int] = []  # the newest timestamp that each writer had seen
         self.stores: dict[int, FakeStore] = {}
@@ -159,7 +158,7 @@ class FakeStore(kv_pb2_grpc.KvServicer):
                 reply.request_id = group.request_id
                 replies.append(reply)
             if replies:
-                yield kv_pb2.KvBatchResponse(replies=replies, cluster_v3=self.cluster.cluster_v3)
+                yield kv_pb2.KvBatchResponse(replies=replies)
 
     def answer(self, group: kv_pb2.RegionCommands) -> kv_pb2.RegionReply:
         cluster = self.cluster
@@ -319,7 +318,7 @@ class FakeAdmin(admin_pb2_grpc.AdminServicer):
         found = [
             admin_pb2.Expiry(key=key, expires_at_ms=at)
             for key, at in self.cluster.expiries.items()
-            if request.start_key <= key and (not end or key < end)
+            if (request.start_key <= key and (not end or key < end)) or key in request.more_keys
         ]
         return admin_pb2.ExpiriesResponse(found=found, next_key=end)
 

@@ -49,7 +49,7 @@ def test_each_reader_gets_its_own_values_from_pieces_in_any_order(seed):
         answers.append(pieces)
     while answers := [pieces for pieces in answers if pieces]:
         assert batch.waiting
-        assert batch.take(encode_response([rng.choice(answers).pop(0)], True), None, no_refusal)
+        batch.take(encode_response([rng.choice(answers).pop(0)]), None, no_refusal)
     assert [call.result for call in calls] == wanted and not batch.waiting and batch.done == len(groups)
 
 
@@ -86,7 +86,7 @@ def test_a_writer_is_answered_after_the_client_knows_its_timestamp():
     sender, seen = SimpleNamespace(seen_ts=0), []
     call = Call(CallKind.WRITE, routes(1, 1, 1).find(b"a"), (b"a", b"v"), 2, 5.0)
     call.waiter = SimpleNamespace(put=lambda result: seen.append((result, sender.seen_ts)))
-    assert CallBatch([call], 0, 0.0).take(encode_response([RegionReply(1, pack_done(1), 77)], True), sender, no_refusal)
+    CallBatch([call], 0, 0.0).take(encode_response([RegionReply(1, pack_done(1), 77)]), sender, no_refusal)
     assert seen == [(None, 77)]
 
 

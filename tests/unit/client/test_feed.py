@@ -19,7 +19,6 @@ from nokv.client.txn.feed import (
     RENEW_S,
     RENEWALS_PER_ADVANCE,
     ChangeFeed,
-    FutureSequence,
 )
 from nokv.client.txn.ordering import CHANGE_BYTES
 from nokv.cluster.keyspace import PLAIN, Catalog
@@ -142,7 +141,7 @@ async def test_a_watcher_resumes_only_from_within_the_life_of_the_cluster():
     first = FIRST_TIMESTAMP
     for founded_ts, now_ts, after, expected in (
         (first + 5, first + 9, first + 9, None),
-        (first + 5, first + 9, first + 10, FutureSequence),
+        (first + 5, first + 9, first + 10, FellBehind),
         (first + 5, first + 9, first + 5, None),
         (first + 5, first + 9, first + 4, FellBehind),
         (0, first + 9, first, None),

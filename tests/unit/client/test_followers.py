@@ -82,7 +82,7 @@ async def test_the_leader_fixes_a_timestamp_before_followers_answer_at_it(cluste
         assert asked(cluster) == [1, 0, 0]
 
 
-async def test_stores_of_the_first_release(cluster: Any) -> None:
+async def test_followers_that_refuse_to_read(cluster: Any) -> None:
     """These stores answer NotLeader, so the client soon stops asking them."""
     for store in cluster.stores.values():
         store.answers_as_follower = False

@@ -88,19 +88,10 @@ async def test_a_listing_of_expiry_times_is_repeated_only_after_an_error_that_ma
 
 
 @virtual
-async def test_only_a_store_of_an_earlier_release_is_asked_for_each_key():
-    class Earlier(Sender):
-        async def call(self, address, name, request, timeout_s):
-            self.calls += [request.start_key, *request.more_keys]
-            await asyncio.sleep(0.1)  # With one request at a time, the keys would use up their deadline.
-            return expiries(request.start_key, request.end_key)
-
-    earlier, keys = Earlier(), [b"%d" % number for number in range(100)]
-    assert await expiries_of(earlier, keys, 9, now() + 4) == dict.fromkeys(keys, 5)
-    assert len(earlier.calls) < 2 * len(keys)
-    answer = expiries(b"a", b"b\0")
-    answer.covers_more_keys = True
-    assert await expiries_of(Sender(answer), [b"a", b"b"], 9, now() + 4) == {b"a": 5}
+async def test_the_expiry_times_of_single_keys_take_one_request():
+    sender = Sender(expiries(b"a", b"b\0"))
+    assert await expiries_of(sender, [b"a", b"b"], 9, now() + 4) == {b"a": 5}
+    assert len(sender.calls) == 1
 
 
 # -- changes ----------------------------------------------------------------------------------------------------------

@@ -217,19 +217,6 @@ async def test_an_answer_that_is_lost(cluster: FakeCluster) -> None:
                 txn.put(b"k", b"2")
 
 
-async def test_a_store_without_the_format_is_not_trusted(cluster: FakeCluster) -> None:
-    refusal = kv_pb2.RegionError(kind=kv_pb2.REGION_ERROR_INVALID, message="malformed writes")
-    cluster.cluster_v3, cluster.stores[1].hook = False, lambda group: refusal if group.write else None
-    async with connect(cluster) as db:
-        # Without jitter, the last attempt has 0.4 s for its answer. One that the deadline cuts short tells no cause.
-        db.backend.deadlines.randrange = lambda limit: limit - 1
-        for call in (lambda: db.get(b"k", timeout_s=0.9), lambda: db.put(b"k", b"1", timeout_s=0.9)):
-            with pytest.raises(DeadlineExceeded, match="an earlier release without cluster-v3"):
-                await call()
-        cluster.cluster_v3 = True
-        assert await db.get(b"k") is None
-
-
 async def test_misuse(cluster: FakeCluster) -> None:
     async with connect(cluster) as db:
         txn = db.transaction()

@@ -15,10 +15,9 @@ from nokv.cluster.mvcc.requests import (
     StepKind,
 )
 from nokv.cluster.raftstore.data import commit_index
-from nokv.cluster.raftstore.kv import admission
 from nokv.cluster.raftstore.service import admin, reply_buffer
 from nokv.cluster.raftstore.watch import indexes, watchers
-from nokv.errors import Closed, EpochNotMatch, FellBehind, KeyLocked, NotSupported, UsageError
+from nokv.errors import Closed, EpochNotMatch, FellBehind, KeyLocked, UsageError
 from tests.sim.cluster.stage import A, B, Z, play
 from tests.support.steps import decoded_step
 
@@ -227,9 +226,8 @@ async def a_quiet_watcher_moves_on_and_its_tasks_end(stage, patch):
     gc.collect()
     await asyncio.sleep(feed.RENEW_S * feed.RENEWALS_PER_ADVANCE + 1)
     assert watcher.sequence > began and not dropped._tasks
-    with pytest.raises(FellBehind, match="future") as raised:
+    with pytest.raises(FellBehind, match="future"):
         await db.watch(after=began * 2).__aenter__()
-    assert isinstance(raised.value, UsageError)
     with pytest.raises(FellBehind, match="before this cluster"):
         await db.watch(after=7).__aenter__()
     await db.close()
@@ -237,20 +235,6 @@ async def a_quiet_watcher_moves_on_and_its_tasks_end(stage, patch):
         await anext(watcher)
     await asyncio.sleep(0.01)
     assert not watcher._feed._tasks
-
-
-async def stores_before_release_0_4_are_refused(stage, patch):
-    def unpack_reads(*arguments, unpack=admission.unpack_reads):
-        reads, all_gets = unpack(*arguments)
-        if not all_gets and reads[0][3] >= 32:
-            raise UsageError("malformed reads")
-        return reads, all_gets
-
-    db = await stage.client()
-    patch(admission, "unpack_reads", unpack_reads)
-    with pytest.raises(NotSupported, match=r"release 0\.4\.0 or later") as raised:
-        await anext(db.watch())
-    assert "upgrade" in raised.value.hint
 
 
 async def a_split_does_not_fail_the_listing_of_expiries(stage, patch):
@@ -319,7 +303,6 @@ async def a_resumed_watcher_learns_that_its_family_was_dropped(stage, patch):
         a_forgotten_watcher_lets_versions_go,
         the_position_that_the_reader_has_seen_is_kept,
         a_quiet_watcher_moves_on_and_its_tasks_end,
-        stores_before_release_0_4_are_refused,
         a_split_does_not_fail_the_listing_of_expiries,
         a_split_during_the_listing_does_not_fail_an_export,
         a_refused_watch_is_not_asked_for_again,

@@ -61,10 +61,11 @@ def test_both_codecs_read_what_the_other_writes(share: float) -> None:
         assert kv_pb2.KvBatchRequest.FromString(protowire.encode_request(groups, tuple(dropped))) == request
 
         response = filled(kv_pb2.KvBatchResponse(), rng, share)
-        replies, cluster_v3 = protowire.decode_response(response.SerializeToString())
+        response.cluster_v3 = True
+        replies = protowire.decode_response(response.SerializeToString())
         for ours, theirs in zip(replies, response.replies, strict=True):
             assert_same(ours, theirs)
-        assert kv_pb2.KvBatchResponse.FromString(protowire.encode_response(replies, cluster_v3)) == response
+        assert kv_pb2.KvBatchResponse.FromString(protowire.encode_response(replies)) == response
 
         batch = filled(raft_pb2.RaftBatch(), rng, share)
         fields = protowire.decode_raft_batch(batch.SerializeToString())
@@ -97,4 +98,4 @@ def test_wrong_values_are_refused() -> None:
         with pytest.raises(TypeError):
             protowire.encode_request([item])
         with pytest.raises(TypeError):
-            protowire.encode_response([item], False)
+            protowire.encode_response([item])

@@ -95,7 +95,7 @@ class FakePlanes(
     def Batch(self, requests: Any, context: Any) -> Iterator[kv_pb2.KvBatchResponse]:
         for request in requests:
             replies = [kv_pb2.RegionReply(request_id=g.request_id, results=self._do(g)) for g in request.groups]
-            yield kv_pb2.KvBatchResponse(replies=replies, cluster_v3=True)
+            yield kv_pb2.KvBatchResponse(replies=replies)
 
     def _do(self, group: kv_pb2.RegionCommands) -> bytes:
         if group.write:

@@ -25,13 +25,11 @@ from nokv.errors import KeyLocked
 if TYPE_CHECKING:
     from nokv._ext.cluster.command import PackedResult
 
-__all__ = ["ANSWER_BYTES_MAX", "SCAN_GROUP_MAX", "UNDIVIDED_BYTES_MAX", "run_scan", "wants_versions"]
+__all__ = ["ANSWER_BYTES_MAX", "SCAN_GROUP_MAX", "run_scan", "wants_versions"]
 
 REVERSE, KEYS_ONLY, VERSIONS, LOCKS, FAMILIES = 1, 2, 4, 8, 16  # the flags of a scan (_ext/cluster/command.pxd)
 ANSWER_BYTES_MAX = 2 << 20
 """An answer ends with the value that fills it; the client asks again for the rest."""
-UNDIVIDED_BYTES_MAX = (64 << 20) + (64 << 10)
-"""Maximum size of an answer to an older client, which needs it in one message."""
 ROWS_PER_STEP = 16_384
 """Maximum number of stored rows that a scan reads in one event-loop iteration. That takes a few milliseconds."""
 EMPTY_STEPS_MAX = 8

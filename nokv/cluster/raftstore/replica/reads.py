@@ -42,7 +42,7 @@ from nokv.cluster.mvcc.counting import present_token
 from nokv.cluster.mvcc.locks import LockedKeys
 from nokv.cluster.mvcc.view import RegionView
 from nokv.cluster.raft import ReadState
-from nokv.cluster.raftstore.data.scans import ANSWER_BYTES_MAX, UNDIVIDED_BYTES_MAX, run_scan, wants_versions
+from nokv.cluster.raftstore.data.scans import ANSWER_BYTES_MAX, run_scan, wants_versions
 from nokv.cluster.raftstore.key_loads import KeyLoad
 from nokv.cluster.raftstore.meta import undated
 from nokv.cluster.raftstore.meta.range_safe_points import divide
@@ -62,7 +62,6 @@ from nokv.errors import (
     PreconditionFailed,
     RegionNotFound,
     Unavailable,
-    UsageError,
 )
 from nokv.rpc.region import Region
 
@@ -474,11 +473,6 @@ class ReadQueue:
             keys = cast("Sequence[bytes]", request.reads)
             values = reader.get_many(keys, ts, bytes_max=bytes_max, passing=request.passing, lifetimes=lifetimes)
             if len(values) < len(request.reads):  # The answer is full, and the client must ask for the other keys.
-                if not request.answer_bytes_max:
-                    raise UsageError(
-                        f"the answer has more than the {UNDIVIDED_BYTES_MAX:,} bytes that this client takes",
-                        hint="ask for fewer keys at once, or update the client",
-                    )
                 request.go_on_ts = request.read_ts or max(self._applier.state.max_ts, 1)  # 0 would mean the newest
                 self._timestamps.pin(request.go_on_ts)
                 if not request.read_ts:  # this timestamp is valid only for this region, not for the whole cluster
@@ -508,7 +502,7 @@ def _range_of(command: ReadCommand) -> tuple[bytes, bytes]:
 
 
 def _answer_bytes_max(request: ReadRequest) -> int:
-    return min(request.answer_bytes_max, ANSWER_BYTES_MAX) or UNDIVIDED_BYTES_MAX
+    return min(request.answer_bytes_max, ANSWER_BYTES_MAX) or ANSWER_BYTES_MAX
 
 
 def _run_commands(view: RegionView, reader: MvccReader, request: ReadRequest, lifetimes: Lifetimes) -> _Slices:

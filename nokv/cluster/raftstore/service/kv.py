@@ -40,10 +40,8 @@ UPLOAD_BYTES_MAX = 80 << 20
 LAST_READ = "nokv-last-read"
 """The trailer that holds the id of a stream's last request. Requests with a greater id never reached the store."""
 RESUMES_SCANS = "nokv-resumes-scans"
-"""The header of a client that takes a key to continue from as the result of a scan."""
-PIECES = (("nokv-pieces", "1"),)  # clients of 0.2.0 and 0.3.0 send a large group in pieces only if they see this
-_CLUSTER_V3 = True
-"""The value of the field `cluster_v3` in every response."""
+"""The header of a client that takes a key to continue from as the result of a scan. Others are refused."""
+OLD_CLIENT = "this client is too old for the cluster: upgrade its package nokv to the release that the cluster runs"
 
 _Batch = tuple[list[RegionCommands], list[int]]
 """A decoded KvBatchRequest: its groups, and the ids of the requests that the client has dropped."""
@@ -82,15 +80,8 @@ class KvService(kv_pb2_grpc.KvServicer):
             replies.wake()
 
     async def About(self, request: kv_pb2.AboutRequest, context: Any) -> kv_pb2.AboutResponse:
-        """Return the newest timestamp, and the kinds of log entries that a store of release 0.3.0 asks about."""
-        return kv_pb2.AboutResponse(
-            entry_parts=True,
-            transactions=True,
-            region_splits=True,
-            region_merges=True,
-            range_deletes=True,
-            heard_timestamp=self._store.timestamps.newest,
-        )
+        """Return the newest timestamp that this store has received from a coordinator."""
+        return kv_pb2.AboutResponse(heard_timestamp=self._store.timestamps.newest)
 
     async def ClearLock(self, request: kv_pb2.ClearLockRequest, context: Any) -> kv_pb2.ClearLockResponse:
         """Finish a transaction's lock for a reader.
@@ -131,17 +122,16 @@ class KvService(kv_pb2_grpc.KvServicer):
 
     async def Batch(self, request_iterator: AsyncIterator[_Batch], context: Any) -> AsyncIterator[bytes]:
         """Serve the stream of one client. A task reads its requests, while this generator sends the answers."""
-        await context.send_initial_metadata(PIECES)
+        await context.send_initial_metadata(())
         if self._ended:
             context.set_trailing_metadata(((LAST_READ, "0"),))
             return
-        replies = ReplyBuffer(lambda ready: context.write_now(encode_response(ready, _CLUSTER_V3)))
+        replies = ReplyBuffer(lambda ready: context.write_now(encode_response(ready)), resumes_scans=True)
         replies.client = client_of(context)
-        replies.resumes_scans = RESUMES_SCANS in dict(context.invocation_metadata())
         reading = self._streams[replies] = asyncio.create_task(self._read(request_iterator, replies, context))
         try:
             while ready := await replies.take():
-                yield encode_response(ready, _CLUSTER_V3)
+                yield encode_response(ready)
             context.set_trailing_metadata(((LAST_READ, str(replies.last_read)),))
         finally:
             del self._streams[replies]
@@ -151,8 +141,7 @@ class KvService(kv_pb2_grpc.KvServicer):
     async def _read(self, requests: AsyncIterator[_Batch], replies: ReplyBuffer, context: Any) -> None:
         """Submit the requests of one stream until it ends. A group that comes in pieces is submitted after its last."""
         uploads = _Uploads()
-        caller = caller_of(context)
-        submit = self._submit if caller.may(Role.WRITER) else _ReadsOnly(caller, self._submit)
+        submit = self._submit_for(context)
         context.take_directly(partial(self._take_directly, submit, replies, uploads))
         try:
             async for groups, dropped in requests:
@@ -174,6 +163,14 @@ class KvService(kv_pb2_grpc.KvServicer):
         finally:
             replies.finished = True
             replies.wake()
+
+    def _submit_for(self, context: Any) -> _Submit:
+        """Return the function that submits a stream's requests, and refuses those that its client may not make."""
+        if RESUMES_SCANS not in dict(context.invocation_metadata()):
+            # If the stream were ended instead, the client would retry, and take its writes for indeterminate.
+            return partial(_refuse, error=NotSupported(OLD_CLIENT))
+        caller = caller_of(context)
+        return self._submit if caller.may(Role.WRITER) else _ReadsOnly(caller, self._submit)
 
     def _take_directly(self, submit: _Submit, replies: ReplyBuffer, uploads: _Uploads, message: _Batch) -> bool:
         """Submit a message at once if it needs no waiting, as is usual. Return False to leave it to `_read`."""

@@ -15,10 +15,9 @@ from collections import deque
 from collections.abc import Callable, Iterable
 
 from nokv._ext.cluster.protowire import RegionReply
-from nokv.cluster.raftstore.data.scans import UNDIVIDED_BYTES_MAX
 from nokv.cluster.raftstore.request import KvRequest
 from nokv.cluster.raftstore.service.errors import error_to_pb
-from nokv.errors import NoKVError, UsageError
+from nokv.errors import NoKVError
 
 __all__ = ["PIECE_BYTES", "UNSENT_BYTES_MAX", "ReplyBuffer"]
 
@@ -37,11 +36,13 @@ MESSAGE_BYTES = 4 << 20
 class ReplyBuffer:
     """The unsent answers of one stream. The store calls `reply` and `hold`, and the stream's writer calls `take`."""
 
-    def __init__(self, send_now: Callable[[list[RegionReply]], bool] = lambda _: False) -> None:
+    def __init__(
+        self, send_now: Callable[[list[RegionReply]], bool] = lambda _: False, *, resumes_scans: bool = False
+    ) -> None:
         """`send_now(replies)` sends a message if it can do so without waiting, and returns whether it did."""
         self._send_now = send_now
         self.client = ""
-        self.resumes_scans = False
+        self.resumes_scans = resumes_scans
         self.unanswered = 0
         self.watching = 0
         self.unsent_bytes = 0
@@ -76,17 +77,11 @@ class ReplyBuffer:
             self._dropped.discard(number)
             self._run_held()  # Its answer may have been counted in `unsent_bytes`.
         else:
-            takes_pieces = request.answer_bytes_max != 0  # An older client wants everything in one message.
-            if error is None and len(results) > UNDIVIDED_BYTES_MAX and not takes_pieces:
-                error = UsageError(
-                    f"the answer has {len(results):,} bytes, and this client takes {UNDIVIDED_BYTES_MAX:,}",
-                    hint="ask for fewer keys at once, or update the client",
-                )
             if error is not None:
                 refusal = RegionReply(number, waited_ms=request.waited_ms)
                 refusal.error = error_to_pb(error).SerializeToString()
                 self._small.append(refusal)
-            elif len(results) > PIECE_BYTES and takes_pieces:  # The header goes with the last piece.
+            elif len(results) > PIECE_BYTES:  # The header goes with the last piece.
                 self._large.append((RegionReply(number, b"", commit_ts, request.go_on_ts), results, 0))
                 self.unsent_bytes += len(results)
             else:

@@ -19,7 +19,8 @@ from nokv.cluster.mvcc.requests import (
     encode_step,
 )
 from nokv.cluster.raftstore.data.scans import ANSWER_BYTES_MAX
-from nokv.errors import KeyLocked, UsageError
+from nokv.errors import KeyLocked, NotSupported, UsageError
+from tests.sim.cluster.clients import connect
 from tests.sim.cluster.stage import A, B, play
 from tests.unit.client.test_extreme_values import send
 
@@ -47,10 +48,10 @@ async def refused(db, reason, commands, *, write):
 async def values(db):
     await db.put(A, VALUE)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("nokv.client.routing.sender.ANSWER_BYTES", 0)  # as a client that takes no partial answers
-        await refused(db, "that this client takes", pack_gets([A] * TIMES), write=False)
-        _, packed = await send(db, pack_gets([A] * 12), write=False)
-        assert unpack_results(packed) == [VALUE] * 12
+        patch.setattr("nokv.client.routing.sender.ANSWER_BYTES", 0)  # The store's own limit applies.
+        with little_memory():
+            reply, packed = await send(db, pack_gets([A] * TIMES), write=False)
+        assert reply.read_ts and unpack_results(packed) == [VALUE] * (ANSWER_BYTES_MAX // len(VALUE))
     scan = (A, A + b"\0", 0, 0)
     for commands in ([scan] * TIMES, [scan] + [A] * TIMES):
         await refused(db, "with a scan has at most", pack_reads(commands), write=False)
@@ -85,6 +86,19 @@ def test_a_request_is_refused_or_answered_in_parts(requests, monkeypatch) -> Non
     async def script(stage):
         await requests(await stage.client())
 
-    monkeypatch.setattr("nokv.cluster.raftstore.replica.reads.UNDIVIDED_BYTES_MAX", LIMIT)
     monkeypatch.setattr("nokv.cluster.raftstore.replica.step_queue.ANSWERS_BYTES_MAX", LIMIT)
+    play(script)
+
+
+def test_a_client_that_cannot_resume_scans_is_told_to_upgrade(monkeypatch) -> None:
+    async def script(stage):
+        current = await stage.client()
+        await current.put(A, b"kept")
+        monkeypatch.setattr("nokv.client.transport.BATCH_HEADERS", ())
+        old = connect(stage.sim.rpc, stage.sim.judge, stage.sim.coordinator_addresses, stage.sim._rng())
+        for call in (lambda: old.get(A), lambda: old.put(A, b"new"), lambda: old.put(A, bytes(5 << 20)), old.count):
+            with pytest.raises(NotSupported, match="upgrade its package"):
+                await call()
+        assert await current.get(A) == b"kept"
+
     play(script)

@@ -23,6 +23,7 @@ import pytest
 import nokv
 from nokv._ext.base.crc32c import crc32c
 from nokv._ext.cluster import command
+from nokv.client.transport import BATCH_HEADERS
 from nokv.cluster.control import LeaderReport, RangeSafePoints, StoreOperation, StoreRecord, StoreReport
 from nokv.cluster.metaroot.changes import Transition, transitions
 from nokv.cluster.metaroot.events import (
@@ -185,7 +186,7 @@ class Client:
 
     async def batch(self, *groups: kv_pb2.RegionCommands) -> dict[int, kv_pb2.RegionReply]:
         replies: dict[int, kv_pb2.RegionReply] = {}
-        call = self._kv.Batch()
+        call = self._kv.Batch(metadata=BATCH_HEADERS)
         await call.write(kv_pb2.KvBatchRequest(groups=groups))
         await call.done_writing()
         async for response in call:

@@ -532,14 +532,13 @@ def test_reads_that_a_replica_cannot_serve(leader):
     assert outcomes(old, oldest_kept, moved) == [PreconditionFailed, [None], EpochNotMatch]
 
 
-def test_a_large_answer_names_the_timestamp_for_its_rest(leader, monkeypatch):
+def test_a_large_answer_names_the_timestamp_for_its_rest(leader):
     undated_write(leader)
     leader.settle()
     part, at_ts = (leader.get(b"a", b"a", answer_bytes_max=1, read_ts=ts) for ts in (0, NOW))
-    monkeypatch.setattr(reads, "UNDIVIDED_BYTES_MAX", 1)
-    whole, older_client = leader.get(b"a", answer_bytes_max=1), leader.get(b"a", b"a")
+    whole, unlimited = leader.get(b"a", answer_bytes_max=1), leader.get(b"a", b"a")
     leader.settle()
-    assert outcomes(part, at_ts, older_client) == [[b"v"], [None, None], UsageError]
+    assert outcomes(part, at_ts, unlimited) == [[b"v"], [None, None], [b"v", b"v"]]
     assert (part.go_on_ts, whole.go_on_ts, leader.kept) == (NOW + 101, 0, [NOW + 101])
     rest = leader.get(b"a", read_ts=part.go_on_ts)  # it is in the span, but the region itself has chosen it
     leader.settle()

@@ -11,22 +11,21 @@ import pytest
 
 from nokv._ext.cluster import command
 from nokv._ext.cluster.protowire import RegionReply
-from nokv.cluster.raftstore.data.scans import ANSWER_BYTES_MAX, UNDIVIDED_BYTES_MAX
+from nokv.cluster.raftstore.data.scans import ANSWER_BYTES_MAX
 from nokv.cluster.raftstore.request import KvRequest, ReadRequest
 from nokv.cluster.raftstore.service.reply_buffer import PIECE_BYTES, UNSENT_BYTES_MAX, ReplyBuffer
-from nokv.pb import kv_pb2
 from tests.unit.cluster.raftstore.sim import submit
 
 from .sim import Sim
 
 
-def asked(outbox: ReplyBuffer, number: int, *, pieces: bool = True) -> KvRequest:
+def asked(outbox: ReplyBuffer, number: int) -> KvRequest:
     outbox.unanswered += 1
-    return ReadRequest(number, b"", outbox.reply, 0, answer_bytes_max=ANSWER_BYTES_MAX if pieces else 0)
+    return ReadRequest(number, b"", outbox.reply, 0)
 
 
-def answer(outbox: ReplyBuffer, number: int, results: bytes, *, pieces: bool = True) -> None:
-    outbox.reply(asked(outbox, number, pieces=pieces), None, results, 0)
+def answer(outbox: ReplyBuffer, number: int, results: bytes) -> None:
+    outbox.reply(asked(outbox, number), None, results, 0)
 
 
 async def everything(outbox: ReplyBuffer) -> tuple[dict[int, bytes], list[list[RegionReply]]]:
@@ -53,15 +52,6 @@ async def test_large_answers_travel_in_pieces_and_small_ones_pass() -> None:
     last = {reply.request_id: reply.more for replies in messages for reply in replies}
     assert not any(last.values())
     assert outbox.unsent_bytes == 0
-
-
-async def test_an_older_client_gets_one_message_or_a_reason() -> None:
-    outbox = ReplyBuffer()
-    answer(outbox, 1, bytes(2 * PIECE_BYTES), pieces=False)
-    answer(outbox, 2, bytes(UNDIVIDED_BYTES_MAX + 1), pieces=False)
-    _, ((first, second),) = await everything(outbox)
-    assert len(first.results) == 2 * PIECE_BYTES
-    assert kv_pb2.RegionError.FromString(second.error).kind == kv_pb2.REGION_ERROR_INVALID
 
 
 async def test_reads_wait_for_a_slow_reader_and_its_memory_is_bounded() -> None:
