@@ -51,7 +51,6 @@ from nokv.client.keyspaces import (
     resolve,
     unwrap_conflict,
 )
-from nokv.client.routing.routes import Route
 from nokv.client.txn.attempts import Attempts
 from nokv.client.txn.readpoint import ReadPoint, fix_read_points
 from nokv.client.txn.snapshot import AsyncClusterSnapshot, AsyncReads
@@ -620,7 +619,3 @@ class AsyncClusterClient(AsyncClient):
     def seen_ts(self) -> int:
         """The newest timestamp that this client has read or committed at."""
         return self.backend.sender.seen_ts
-
-    async def known_route(self, key: bytes) -> Route | None:
-        """Return the cached route of `key` without calling a coordinator."""
-        return self.backend.sender.cache.find(key)

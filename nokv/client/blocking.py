@@ -713,7 +713,3 @@ def _attaching() -> threading.RLock:
 def _unpickled(ticket: Ticket, url: str, options: dict[str, Any]) -> ClusterClient:
     """Return the client for a pickle. Copies with the same address and options share one object."""
     return shared_copy((url, *options.values()), ticket, None, lambda: ClusterClient(url, **options))
-
-
-# Pickles name this module, because release 0.7.0 looks for the function there.
-_unpickled.__module__ = "nokv.client.sync"

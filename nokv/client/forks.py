@@ -19,7 +19,6 @@ LAZY_MODULES = (
     "encodings.idna",
     "nokv.api.async_typed",
     "nokv.client.counters",
-    "nokv.client.sync",
     "nokv.client.txn.commit",
     "nokv.client.txn.listings",
     "nokv.client.txn.ranges",

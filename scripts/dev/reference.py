@@ -71,7 +71,7 @@ API = {
 }
 """Maps the name of a page to its title and its objects."""
 
-HIDDEN = INTERNALS | {"payload", "keeps_ttl", "known_route", "seen_ts"}
+HIDDEN = INTERNALS | {"payload", "keeps_ttl", "seen_ts"}
 CONSTRUCTED = ("nokv.Cache", "nokv.local.etcd.EtcdThread")  # the other classes come from a function or a method
 MODELS = ("Iterator", "Transaction", "Snapshot", "Typed", "Watcher", "ClusterClient")
 """Classes whose examples also stand for the classes that have their name in theirs. All fall back on `DB`."""

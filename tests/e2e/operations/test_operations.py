@@ -184,7 +184,7 @@ async def test_a_reader_gets_past_locks_and_decides_nothing(directory: Path, clu
 
         async def send_as_read(commands: bytes) -> object:
             await reader.get(b"tx/absent")  # finds the leader
-            route = await reader.known_route(name)
+            route = reader.backend.sender.cache.find(name)
             return await reader.backend.sender.attempt(route, commands, write=False, read_ts=0, deadline=deadline)
 
         for commands in (encode_step(resolve), pack_writes([(b"tx/as-a-read", b"v")])):

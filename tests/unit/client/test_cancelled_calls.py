@@ -36,5 +36,5 @@ def test_every_coroutine_method_has_a_case():
     async def script(stage):
         return await methods_without_a_case(await stage.client(), CLUSTER_CASES)
 
-    parts_of_others = {"scan.aclose", "snapshot.open", "transaction.begin", "transaction.keyspace", "store.known_route"}
+    parts_of_others = {"scan.aclose", "snapshot.open", "transaction.begin", "transaction.keyspace"}
     assert play(script) <= {"store.close", *parts_of_others}

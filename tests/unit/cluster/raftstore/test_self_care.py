@@ -153,7 +153,7 @@ def test_writers_of_many_clients_recover_from_a_slow_lock():
         for client in (db, *clients):
             await client.put_many({b"0": b"", b"z": b""})
             await client.get_many([b"0", b"z"])
-        routes = [await db.known_route(key) for key in (b"0", b"z")]
+        routes = [db.backend.sender.cache.find(key) for key in (b"0", b"z")]
         assert routes[0].region != routes[1].region and routes[0].leader_address == routes[1].leader_address
         steps, start_ts, deadline = db.backend.steps, await db.timestamp(), db.backend.deadlines.deadline(None)
         await steps.one(b"0", Prewrite(start_ts, [(b"0", b"")], primary=b"0", lock_ttl_ms=3000), deadline)
