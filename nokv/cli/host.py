@@ -53,6 +53,6 @@ def current_host() -> Host | None:
 
 
 def at_prompt() -> bool:
-    """Return True if the running command was typed at the shell's prompt, so that no script depends on it."""
+    """Return True if the running command was typed at the shell's prompt, where a user sees its result."""
     host = current_host()
     return bool(os.environ.get(PROMPT_VARIABLE)) if host is None else host.interactive

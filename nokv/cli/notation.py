@@ -1,6 +1,6 @@
 """Parses the arguments that are keys or values, and decides when they are printed as typed values.
 
-Scripts rely on literals in the output, and on an argument such as `(1, 2)` being text. Typed keys are therefore printed
+A program needs the exact bytes in the output, and its argument `(1, 2)` may be text. Typed keys are therefore printed
 only on a terminal, and such an argument is a `Word` with two readings, between which the stored data decides
 (`selection.py`). `--typed` and `--no-typed` override both rules, and the prefixes `typed:` and `text:` do for one word.
 

@@ -44,7 +44,6 @@ __all__ = [
     "current_tls_dir",
     "database_options",
     "db_option",
-    "familyless_options",
     "given_tls_dir",
     "load_cluster",
     "open_data",
@@ -256,7 +255,7 @@ timeout_option = click.option(
 )
 
 
-def target_options(function: _F, *, hide_family: bool = False) -> _F:
+def target_options(function: _F) -> _F:
     """Add the options of a command that works on a directory or a cluster. The command receives `target`."""
 
     @functools.wraps(function)
@@ -266,12 +265,8 @@ def target_options(function: _F, *, hide_family: bool = False) -> _F:
         return function(target=_target(workdir, directory, coordinator, family), **given)
 
     text = "Use this column family instead of the default one."
-    family = click.option("--family", metavar="NAME", hidden=hide_family, help=text)
+    family = click.option("--family", metavar="NAME", help=text)
     return cast(_F, db_option("workdir", "directory", "coordinator")(family(tls_option(collect))))
-
-
-# For commands that refuse or ignore `--family`. They still parse it, because a released option is never removed.
-familyless_options = functools.partial(target_options, hide_family=True)
 
 
 def database_options(function: _F) -> _F:

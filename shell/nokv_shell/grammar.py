@@ -70,7 +70,7 @@ class Command:
     def words(self, *, forms: Forms = Forms.NAMED, prompt: bool = False) -> list[str]:
         """Return the options and arguments in the form that `nokv` accepts on its command line.
 
-        `prompt` says that a user has typed the line, so that no script can depend on `int(5)` being text."""
+        `prompt` says that a user has typed the line, in which `int(5)` is then always a number."""
         words = []
         for token, parameter in self.parts:
             if parameter is not None and takes_bytes(parameter):

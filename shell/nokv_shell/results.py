@@ -13,7 +13,6 @@ from nokv.cli.notation import key_formatter
 from nokv.cli.output import json_text, to_json
 from nokv.cli.theme import paint
 from nokv.cli.words import on_screen, readable
-from nokv_shell.released import ROW_KINDS, released_document, released_row
 from nokv_shell.sinks import Sink
 from nokv_shell.target import Target
 
@@ -21,12 +20,16 @@ __all__ = ["Results"]
 
 Row = dict[str, Any]
 KEY_WIDTH = 60
+ROW_KINDS = ("entries", "values", "exists", "root-log")
+"""The listings that `--output json` prints as one line."""
+SHELL_KINDS = {"value": "get", "entries": "scan"}
+"""The kinds that `--output json` names after their commands."""
 
 
 class Results:
     """Prints the results of one command.
 
-    With `released`, it prints the format that the shell's `--output json` has had in earlier releases (`released.py`).
+    With `one_line`, it prints the shell's `--output json`, in which each result is one line.
     """
 
     def __init__(
@@ -36,7 +39,7 @@ class Results:
         store: Store | None,
         transaction: Transaction | None,
         *,
-        released: bool,
+        one_line: bool,
         interactive: bool,
     ) -> None:
         self.store = store
@@ -44,17 +47,15 @@ class Results:
         self.interactive = interactive
         self._sink = sink
         self._target = target
-        self._released = released
+        self._one_line = one_line
         self._piped = sink.whole and not sink.terminal  # The output goes to a program or a file.
 
     def show(self, kind: str, payload: dict[str, Any], output: str) -> bool:
         """Print one result and return True, or return False to leave it to the command's own formatting."""
         if kind == "stats" and self._target is not None and payload["source"] == "workdir":
             payload["stats"] = self._target.stats()  # the counters of this session, not those of a new handle
-        if self._released:
-            if kind == "stats" and self._target is not None:
-                payload = {**payload, **self._target.stats()}
-            text = json_text(*released_document(kind, payload))
+        if self._one_line:
+            text = json_text(SHELL_KINDS.get(kind, kind), payload)
         elif kind != "value" or output != "table":
             return False
         elif self._piped:
@@ -69,7 +70,7 @@ class Results:
 
         `tail` has the fields that follow the rows, such as whether there are more.
         """
-        if self._released and kind in ROW_KINDS:
+        if self._one_line and kind in ROW_KINDS:
             self._document(kind, rows, tail)
             return True
         if kind != "entries" or output != "table":
@@ -85,11 +86,11 @@ class Results:
 
     def _document(self, kind: str, rows: Iterable[Row], tail: dict[str, Any]) -> None:
         """Write all rows as one line of JSON, page by page. Nothing is written if reading the first page fails."""
-        opening = json_text(ROW_KINDS[kind], {"rows": []})[: -len("]}")]
+        opening = json_text(SHELL_KINDS.get(kind, kind), {"rows": []})[: -len("]}")]
         has_begun = False
         for page in _pages(rows):
             before = ", " if has_begun else opening
-            self._sink.write(before + ", ".join(to_json(released_row(row)) for row in page))
+            self._sink.write(before + ", ".join(map(to_json, page)))
             has_begun = True
 
         # The fields of `tail` join the same object, so they lose their own opening brace.

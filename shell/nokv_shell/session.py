@@ -245,7 +245,7 @@ class Session:
             words += self.target.certificate(command)
         if self.family is not None and self._uses_selected_family(command):
             words += ["--family", self.family]
-        has_format = command.given.keys() & {"--json", "--output"} or command.name == "del"  # scripts expect its "ok"
+        has_format = command.given.keys() & {"--json", "--output"} or command.name == "del"  # it answers "ok"
         if self.settings["output"] != "table" and "--json" in command.options and not has_format:
             words += ["--output", "jsonl"]
         return words
@@ -280,14 +280,14 @@ class Session:
             self._check_data(command, writes=writes)
         elif writes:
             self.target.release()
-        # For compatibility, `--output json` prints the JSON of earlier shells, and `--json` prints that of `nokv`.
-        released = "--json" not in command.given and command.option("--output", self.settings["output"]) == "json"
+        # `--output json` prints one line for each command, and `--json` prints the document of `nokv`.
+        one_line = "--json" not in command.given and command.option("--output", self.settings["output"]) == "json"
         host = Results(
             sink,
             None if names_target(command) else self.target,
             store,
             self.transaction,
-            released=released,
+            one_line=one_line,
             interactive=self.interactive,
         )
 

@@ -67,7 +67,7 @@ def cluster(
 
 
 def _named(region: RegionRow) -> NamedRegionRow:
-    """Replace a region's leader with its process name, as release 0.1.0 did in this view."""
+    """Replace a region's leader with its process name, which is how this view names every leader."""
     leader = region["leader"]
     return cast(NamedRegionRow, {**region, "leader": f"store-{leader['store_id']}" if leader else None})
 

@@ -14,16 +14,15 @@ __all__ = ["status"]
 
 
 @click.command()
-@db_option("directory", "coordinator", unless=("addr",))
-@click.option("--addr", multiple=True, hidden=True)  # another spelling of --coordinator
+@db_option("directory", "coordinator")
 @tls_option
 @output_option
-def status(addr: tuple[str, ...], coordinator: tuple[str, ...], directory: str | None, output: str) -> None:
+def status(coordinator: tuple[str, ...], directory: str | None, output: str) -> None:
     """List the coordinators: which holds the lease, how far each lags behind the meta-root, and its read count.
 
     The exit code is 5 if none answers.
     """
-    addresses = coordinators_of(addr + coordinator, directory)
+    addresses = coordinators_of(coordinator, directory)
     if not addresses:
         raise UsageError("no coordinator to ask", hint="--db HOST:PORT, or --db DIRECTORY of a local cluster")
     emit("coordinator-status", leases(addresses, current_tls()), output, _text)

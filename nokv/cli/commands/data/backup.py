@@ -24,7 +24,7 @@ from nokv.cli.target import (
     at_option,
     cluster_options,
     current_tls_dir,
-    familyless_options,
+    database_options,
     open_target,
     target_options,
 )
@@ -104,7 +104,7 @@ def _reporting(line: ProgressLine, label: str) -> dict[str, Any]:
 
 @click.command()
 @repository_argument
-@familyless_options
+@database_options
 @at_option
 @click.option(
     "--scratch", type=click.Path(), help="Directory for the temporary copy of an etcd member's data.  [default: TMPDIR]"
@@ -130,8 +130,6 @@ def create(
     """
     from nokv.backup.create import create_from_cluster, create_from_open_directory
 
-    if target.family is not None:
-        raise UsageError("a backup holds all families", hint="leave --family out")
     if timestamp is not None and target.workdir is not None:
         raise UsageError("--at is for a cluster")
     with ProgressLine() as line:

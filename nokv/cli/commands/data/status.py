@@ -11,7 +11,7 @@ import click
 
 import nokv
 from nokv.cli.output import counted, emit, output_option, size_text
-from nokv.cli.target import Target, current_tls, current_tls_dir, familyless_options, load_cluster
+from nokv.cli.target import Target, current_tls, current_tls_dir, database_options, load_cluster
 from nokv.errors import NoKVError, Unavailable
 
 if TYPE_CHECKING:
@@ -22,7 +22,7 @@ __all__ = ["cluster_view", "health_text", "status"]
 
 
 @click.command()
-@familyless_options
+@database_options
 @click.option(
     "--backups",
     metavar="REPOSITORY",

@@ -13,7 +13,7 @@ import click
 from nokv.cli.commands.data.status import cluster_view, health_text
 from nokv.cli.live import interval_option, show_live, times_option
 from nokv.cli.output import bound, duration_text, fitted, json_text, output_option, size_text, table
-from nokv.cli.target import Target, current_tls, familyless_options
+from nokv.cli.target import Target, current_tls, database_options
 from nokv.errors import NoKVError
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ EVENTS_MAX = 4
 
 
 @click.command()
-@familyless_options
+@database_options
 @interval_option
 @times_option
 @output_option
@@ -119,7 +119,7 @@ class _Cluster:
     def _load(self, store: StoreRow) -> dict[str, Any] | None:
         """Return a store's rates and p99 latency since the previous sample.
 
-        Return None if the store does not answer, has just started, or runs release 0.1.0.
+        Return None if the store does not answer, or has just started.
         """
         from nokv.cluster.clients.blocking import AdminClient
         from nokv.dashboard.samples import percentile

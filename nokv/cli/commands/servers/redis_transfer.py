@@ -31,7 +31,7 @@ from nokv.cli.commands.servers.redis import open_database
 from nokv.cli.confirm import ask_name, confirm_option, dry_run_option, name_of
 from nokv.cli.output import counted, emit, note, output_option
 from nokv.cli.progress import ProgressLine
-from nokv.cli.target import Target, familyless_options
+from nokv.cli.target import Target, database_options
 from nokv.errors import Corruption, Locked, NotSupported, PreconditionFailed, UsageError
 from nokv.gateways.redis.core.call import Call
 from nokv.gateways.redis.rdb import loading
@@ -67,7 +67,7 @@ GZIP_MAGIC = b"\x1f\x8b"
 @dry_run_option
 @confirm_option
 @output_option
-@familyless_options
+@database_options
 def import_(
     target: Target,
     file: str | None,
@@ -125,7 +125,7 @@ def import_(
 @click.option("--to", "url", metavar="redis://HOST:PORT", help="Send to a running Redis.  [password: REDISCLI_AUTH]")
 @click.option("--force", is_flag=True, help="Overwrite the file, or keys of the same name in a Redis that has keys.")
 @output_option
-@familyless_options
+@database_options
 def export(target: Target, file: str | None, url: str | None, force: bool, output: str) -> None:
     """Write a snapshot of the Redis data as an RDB file, or send it to a running Redis.
 
@@ -338,7 +338,7 @@ def _number(info: dict[str, str], name: str) -> int:
 
 async def _dump(target: Target, take: Callable[[Iterable[Key], Call], None]) -> Counter[str]:
     """Call `take` with all keys, and with the snapshot that they come from. Return the count of each type."""
-    if target.workdir is None or target.family is not None:
+    if target.workdir is None:
         database = open_database(target)
     else:
         require_readable(target.workdir, write=False)
