@@ -2,23 +2,23 @@
 
 from __future__ import annotations
 
+import math
 import re
 import time
 from datetime import datetime
 from decimal import Decimal
 from email.utils import parsedate_to_datetime
 
+from nokv.api.durations import MILLISECOND_NS, duration_ns, parse_duration_ms
 from nokv.cluster.timestamps import compose
 from nokv.errors import UsageError
 
 __all__ = ["format_time", "parse_seconds", "parse_timestamp"]
 
-_UNITS_S = {"s": 1, "m": 60, "h": 3600, "d": 86400, "w": 604800}
-# A count and a unit, as in "5m", "-5 min" or "5 minutes ago". The groups are the count, the unit and " ago".
-_AGO = re.compile(r"-?([0-9]{1,9}) ?(s|secs?|seconds?|m|mins?|minutes?|h|hours?|d|days?|w|weeks?)( ago)?")
 _NUMBER = re.compile(r"@?([0-9]{1,20}(\.[0-9]+)?)")  # a leading @ is allowed, as by `date -d`
 _COMPACT_DATE = re.compile(r"20[0-9]{6}([0-9]{6})?")  # YYYYMMDD or YYYYMMDDhhmmss
 _MS_MAX = 1 << 45  # after the year 3000
+_PERIOD_S_MAX = 10**12
 
 
 def parse_timestamp(text: str) -> int:
@@ -28,8 +28,8 @@ def parse_timestamp(text: str) -> int:
     """
     text = text.strip()
     try:
-        if match := _AGO.fullmatch(text):
-            ms = int((time.time() - _seconds(match)) * 1000)
+        if (age_ns := duration_ns(text.removeprefix("-").removesuffix(" ago"), bare_unit_ns=None)) is not None:
+            ms = int(time.time() * 1000) - age_ns // MILLISECOND_NS
         elif _COMPACT_DATE.fullmatch(text):
             ms = _ms(datetime.strptime(text.ljust(14, "0"), "%Y%m%d%H%M%S"))
         elif match := _NUMBER.fullmatch(text):
@@ -50,24 +50,17 @@ def parse_timestamp(text: str) -> int:
 
 
 def parse_seconds(text: str) -> int:
-    """Return the seconds of a period such as "7d"."""
-    match = _AGO.fullmatch(text.strip())
-    # A period is written like an age, but without the minus sign and the "ago".
-    if not match or match[0].startswith("-") or match[0].endswith("ago") or not 0 < int(match[1]) < 10**6:
-        raise UsageError(f"{text!r} is not a period", hint="write 90m, 36h, 7d or 4w")
-    return _seconds(match)
+    """Return the whole seconds of a period such as "7d", rounded up. A number needs its unit, as 7 may mean days."""
+    seconds = math.ceil(parse_duration_ms(text, "the period", bare_unit_ns=None) / 1000)
+    if seconds > _PERIOD_S_MAX:
+        raise UsageError(f"the period {text[:40]!r} is too long", hint="write 90m, 36h, 7d or 4w")
+    return seconds
 
 
 def format_time(ms: int) -> str:
     """Return a Unix time in milliseconds as local time, in a form that `--at` accepts."""
     date = datetime.fromtimestamp(ms // 1000).replace(microsecond=ms % 1000 * 1000)
     return date.astimezone().isoformat(timespec="milliseconds")
-
-
-def _seconds(age: re.Match[str]) -> int:
-    """Return the length of a match of `_AGO`. Every spelling of a unit begins with its letter in `_UNITS_S`."""
-    count, unit, _ = age.groups()
-    return int(count) * _UNITS_S[unit[0]]
 
 
 def _unix_ms(number: Decimal) -> int:

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import functools
 import os
-import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
@@ -48,7 +47,6 @@ __all__ = [
     "load_cluster",
     "open_data",
     "open_target",
-    "parse_duration_ms",
     "parse_peers",
     "target_options",
     "timeout_option",
@@ -393,21 +391,6 @@ def open_data(target: Target, *, write: bool, timeout_s: float) -> Iterator[Any]
         if write:
             db.durability = "sync"
         yield db if target.family is None else db.family(target.family)
-
-
-_UNITS_MS = {"ms": 1, "s": 1000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
-
-
-def parse_duration_ms(text: str, option: str) -> int:
-    """Convert a duration such as `500ms`, `90s` or `1h30m` to milliseconds. A number without a unit means seconds."""
-    # A duration is a sequence of terms. Each is a decimal number with a unit.
-    number = r"\d{1,12}(?:\.\d{1,12})?"
-    term = rf"({number})(ms|[smhd])"
-    with_unit = f"{text}s" if re.fullmatch(number, text, re.ASCII) else text
-    total = round(sum(float(amount) * _UNITS_MS[unit] for amount, unit in re.findall(term, with_unit, re.ASCII)))
-    if total < 1 or not re.fullmatch(f"(?:{term})+", with_unit, re.ASCII):
-        raise UsageError(f"{option} {text[:40]!r} is not a positive duration", hint="for example 500ms, 90s, 1h30m, 7d")
-    return total
 
 
 def parse_peers(texts: tuple[str, ...], option: str) -> dict[int, str]:

@@ -8,9 +8,9 @@ import click
 import pytest
 
 import nokv
+from nokv.api.durations import parse_duration_ms
 from nokv.cli.commands.cluster.execution import _change_text
 from nokv.cli.main import ALIASES, COMMANDS
-from nokv.cli.target import parse_duration_ms
 from nokv.cli.tree import context_of, every_command
 from tests.e2e.helpers.commands import call, call_alone, ok
 

@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 
 import click
 
+from nokv.api.durations import parse_duration_ms
 from nokv.cli.confirm import ask_yes, at_terminal, dry_run_option
 from nokv.cli.host import Data, at_prompt, current_host
 from nokv.cli.notation import (
@@ -45,7 +46,7 @@ from nokv.cli.output import (
     terminal_limit,
 )
 from nokv.cli.selection import COUNTED_MAX, Selection, common_prefix, is_pattern, select
-from nokv.cli.target import Target, parse_duration_ms, target_options, timeout_option
+from nokv.cli.target import Target, target_options, timeout_option
 from nokv.cli.words import readable
 from nokv.cluster.keytext import is_text, owner_of
 from nokv.errors import Corruption, NotFound, UsageError

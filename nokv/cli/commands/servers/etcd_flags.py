@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from nokv.api.durations import SECOND_NS, duration_ns
 from nokv.errors import NotSupported, UsageError
 
 __all__ = ["IGNORED", "IMPLEMENTED", "OWN", "REFUSED", "Settings", "gather", "split_flags"]
@@ -84,8 +85,6 @@ _SWITCHES = _names("""
     unsafe-no-fsync strict-reconfig-check auto-tls peer-auto-tls compact-hash-check-enabled
 """)
 _KNOWN = IMPLEMENTED | IGNORED | REFUSED.keys()
-_UNITS_S = {"ns": 1e-9, "us": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0}
-_NUMBER = r"\d{1,20}(?:\.\d{1,20})?"
 
 
 @dataclass(slots=True)
@@ -115,12 +114,10 @@ class Settings:
 
     def seconds(self, name: str, default: float, *, unit_s: float = 1.0) -> float:
         """Return a duration such as 1h30m. A bare number counts in `unit_s`, and 0 stands for the default."""
-        if re.fullmatch(_NUMBER, text := self.text(name, "0")):
-            return float(text) * unit_s or default
-        part = f"({_NUMBER})(ns|us|ms|s|m|h)"
-        if not re.fullmatch(f"(?:{part})+", text):
+        length_ns = duration_ns(self.text(name, "0"), bare_unit_ns=round(unit_s * SECOND_NS))
+        if length_ns is None:
             raise self.invalid(name, "a duration such as 5s or 1h30m")
-        return sum(float(count) * _UNITS_S[unit] for count, unit in re.findall(part, text)) or default
+        return length_ns / SECOND_NS or default
 
     def invalid(self, name: str, expected: str) -> UsageError:
         return UsageError(f"--{name} must be {expected}, not {self.text(name)[:200]!r}")
