@@ -17,7 +17,7 @@ from nokv.backup.chain import Ending, Entry
 from nokv.backup.cluster import ClusterReader, name_of_cluster
 from nokv.backup.create import upload_cluster
 from nokv.backup.tail import READ_BYTES, Broken, Reading, Start
-from nokv.backup.upload import Created, Say, Upload
+from nokv.backup.upload import Created, Upload
 from nokv.client.cluster_backend import ClusterBackend
 from nokv.client.loop_thread import LoopThread
 from nokv.client.opening import connect_async
@@ -57,10 +57,9 @@ _PLACEHOLDER_SEQUENCE = 1  # An encoded batch needs a sequence number, which a r
 class ClusterTail:
     """Implements `Tail`. A change has the timestamp of its commit, however late it is read."""
 
-    def __init__(self, coordinators: Sequence[str], tls_dir: str | None, say: Say) -> None:
+    def __init__(self, coordinators: Sequence[str], tls_dir: str | None) -> None:
         self._coordinators = coordinators
         self._tls_dir = tls_dir
-        self._say = say
         self._run = LoopThread.shared().run
         client = connect_async(coordinators, timeout_s=TIMEOUT_S, tls_dir=tls_dir)
         with ExitStack() as stack:
@@ -91,7 +90,7 @@ class ClusterTail:
 
     def store_base(self, upload: Upload) -> Created:
         with self._base_resources:
-            return upload_cluster(upload, self._reader, self._say)
+            return upload_cluster(upload, self._reader)
 
     def read(self) -> Reading:
         try:

@@ -141,15 +141,13 @@ def create_from_cluster(
     with closing(ClusterReader(coordinators, at=at, timeout_s=timeout_s, tls_dir=tls_dir)) as cluster:
         say(f"the cluster is copied as of timestamp {cluster.timestamp}")
         with Upload(storage, source or cluster.name, private=True, full=full, say=say, progress=progress) as upload:
-            return upload_cluster(upload, cluster, say)
+            return upload_cluster(upload, cluster)
 
 
-def upload_cluster(upload: Upload, cluster: ClusterReader, say: Say) -> Created:
+def upload_cluster(upload: Upload, cluster: ClusterReader) -> Created:
     """Store and commit the snapshot that `cluster` reads."""
     now = cluster.now()
     upload.add_rows(cluster.families, Source(cluster.pages, cluster.row, CLUSTER_LOOKUPS), cluster.estimate_bytes)
-    for sentence in cluster.left_out():
-        say(sentence)
     digest, keys = cluster.seen.digest, cluster.seen.keys
     return upload.commit("cluster", _now_ms(), cluster_now=now, timestamp=cluster.timestamp, digest=digest, keys=keys)
 

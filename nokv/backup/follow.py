@@ -78,7 +78,7 @@ def follow_cluster(
     """Return a follower of a running cluster. See `Follower` for the options."""
     from nokv.backup.cluster_tail import ClusterTail  # a follower of a directory needs no client
 
-    connect = partial(ClusterTail, coordinators, tls_dir, say)
+    connect = partial(ClusterTail, coordinators, tls_dir)
     return Follower(connect, place, keep_s=keep_s, source=source, must_exist=must_exist, say=say)
 
 

@@ -29,15 +29,14 @@ from nokv.backup.transfer.bulk import StageProgress
 from nokv.backup.upload import Progress, Say
 from nokv.engine.compaction.values import value_name
 from nokv.engine.directory.checkpoint import FIRST_LOG_NUMBER, new_log, write_manifest
-from nokv.engine.directory.checks import typed_os_errors
 from nokv.engine.directory.contents import WAL_DIRECTORY
 from nokv.engine.directory.mode import MODE_FILE, read_mode
 from nokv.engine.keyversions import MARKER, VERSIONS_FAMILY, write_origin
 from nokv.engine.manifest.edit import FileMeta
 from nokv.engine.manifest.log import CURRENT, manifest_number, read_manifest
+from nokv.engine.server_api import compact_reporting, has_key_versions, verify_reporting
 from nokv.engine.sst.table import open_table, table_name
 from nokv.engine.sst.writing import WrittenTable
-from nokv.engine.tree.verify import verify as verify_tables
 from nokv.engine.tree.versions import VersionSet
 from nokv.env.files import OsFiles
 from nokv.errors import Corruption, NotFound, UsageError
@@ -236,11 +235,8 @@ def restore_point(
         write_origin(files, target, time.time_ns() // 1000)
 
         # 3. Check all its tables, before it gets its final name.
-        with (
-            nokv.open(target, read_only=True, mode=read_mode(target, files).mode) as db,
-            typed_os_errors(target, "read"),
-        ):
-            if damaged := verify_tables(db._versions, partial(stages, "checking")).damaged:
+        with nokv.open(target, read_only=True, mode=read_mode(target, files).mode) as db:
+            if damaged := verify_reporting(db, partial(stages, "checking")).damaged:
                 raise damaged[0]
 
 
@@ -265,9 +261,9 @@ def _merge_runs(storage: Storage, point: Point, target: str, download: _Download
     with nokv.open(target, create=False) as db:
         replay(storage, point, db, partial(stages, "replaying"))
         # The versions of keys count from the write of this marker, so they do not include the jump to `sequence`.
-        if VERSIONS_FAMILY in db._versions.families:
+        if has_key_versions(db):
             db.family(VERSIONS_FAMILY).put(MARKER, b"")
-        db._compact_reporting(partial(stages, "compacting"))
+        compact_reporting(db, partial(stages, "compacting"))
 
 
 def _forget_seed(target: str) -> None:

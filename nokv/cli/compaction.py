@@ -12,6 +12,7 @@ from nokv.cli.selection import Selection, families_of
 from nokv.cli.target import Target, current_tls
 from nokv.cli.usage import estimate, estimate_selected
 from nokv.engine.db import DB
+from nokv.engine.server_api import compact_reporting
 from nokv.errors import NoKVError
 
 __all__ = ["compact_with_progress"]
@@ -28,7 +29,7 @@ def compact_with_progress(target: Target, selection: Selection, bounds: dict[str
     with ProgressLine() as line:
         line.update("compacting")
         if type(db) is DB and not bounds:
-            db._compact_reporting(lambda done, total: line.update("compacting", done, total))
+            compact_reporting(db, lambda done, total: line.update("compacting", done, total))
             return
         # Only a whole directory reports its own progress. For anything else, a thread watches the engines' counters.
         ended = threading.Event()

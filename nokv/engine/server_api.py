@@ -1,4 +1,4 @@
-"""The operations of a database that servers need and applications do not.
+"""The operations of a database that servers and tools need, and applications do not.
 
 A store or an etcd member keeps its state machine in a `DB`, and its Raft log in the write-ahead log of that database.
 Entries are applied without being logged a second time, so a flush is what makes them durable. A store also moves whole
@@ -17,9 +17,11 @@ from functools import partial
 from nokv.engine.db import DB
 from nokv.engine.directory.checks import typed_os_errors
 from nokv.engine.handles import Snapshot
+from nokv.engine.keyversions import VERSIONS_FAMILY
 from nokv.engine.sst.external import CheckedTable, ExportedFile
 from nokv.engine.tree import ingest, size_estimates
 from nokv.engine.tree.ingest import FamilyRanges
+from nokv.engine.tree.verify import VerifyReport, verify
 from nokv.engine.wal import Wal
 
 
@@ -63,7 +65,7 @@ def set_table_format(db: DB, version: int | None) -> None:
 
 # -- questions about the data -----------------------------------------------------------------------------------------
 def may_expire(db: DB) -> bool:
-    """Return False if no value of the database has a time to live."""
+    """Return False if no value of the database has a time to live. The database may be shared."""
     return db._expiring
 
 
@@ -88,6 +90,23 @@ def has_entries(db: DB, ranges: FamilyRanges) -> bool:
     if ingest.has_entries(db._versions, unflushed, ranges):
         return True
     return any(list(db.family(name).scan(start, end, values=False, limit=1)) for name, start, end in ranges)
+
+
+def has_key_versions(db: DB) -> bool:
+    """Return True if the database records the versions of its keys, in a family that `DB.families` does not list."""
+    return VERSIONS_FAMILY in db._versions.families
+
+
+# -- long work that reports its progress ------------------------------------------------------------------------------
+def compact_reporting(db: DB, progress: Callable[[int, int], None]) -> None:
+    """Like `DB.compact`, but call `progress(done_bytes, total_bytes)` after each compaction."""
+    db._compact_reporting(progress)
+
+
+def verify_reporting(db: DB, progress: Callable[[int, int], None]) -> VerifyReport:
+    """Like `DB.verify`, but call `progress(done_bytes, total_bytes)` while the files are read."""
+    with typed_os_errors(db.path, "read"):
+        return verify(db._versions, progress)
 
 
 # -- moving key ranges ------------------------------------------------------------------------------------------------

@@ -91,10 +91,6 @@ class BulkRows(ABC):
         """Return the rows of one family. They share the connection and the snapshot, so close only one of the two."""
 
     @abstractmethod
-    def left_out(self) -> list[str]:
-        """Return sentences for the user about data that the rows do not contain."""
-
-    @abstractmethod
     def close(self) -> None: ...
 
     def __enter__(self) -> Self:

@@ -88,9 +88,6 @@ class ClusterRows(BulkRows):
     def family(self, name: str, *, create: bool = False) -> ClusterRows:
         return ClusterRows(self._run(self.inner.family(name, create=create)))
 
-    def left_out(self) -> list[str]:
-        return self.inner.left_out()
-
     def close(self) -> None:
         self._run(self.inner.close())
 
@@ -111,8 +108,6 @@ class AsyncClusterRows:
         self.client = connect_async(coordinators, timeout_s=timeout_s, tls_dir=tls_dir)
         self._backend = self.client.backend
         self._space = self._backend.plain
-        self._unread: list[str] = []  # the families that a caller of `rows` has not asked about
-        self._listed = False  # the caller knows of families, so `left_out` need not name them
         self._pinned: Hold | None = None
 
     async def pin(self, timestamp: int = 0, prefix: bytes | None = None, *, renew_ms: int = FOR_LONG) -> int:
@@ -134,20 +129,22 @@ class AsyncClusterRows:
         return hold.timestamp
 
     async def families(self) -> list[str]:
-        self._listed = True
         return list((await self.catalog()).ids)
 
     async def family(self, name: str, *, create: bool = False) -> AsyncClusterRows:
         """Return the rows of another family, which share this object's client and pinned timestamp."""
         store = copy.copy(self)
-        store._listed = True
-        if name == PLAIN_NAME:
-            store._space = self._backend.plain
-        elif create:
-            store._space = await self._backend.create_family(name, self._deadline())
-        else:
-            store._space = (await self._backend.catalog(self._read_ts(), self._deadline())).find(name)
+        await store.select(name, create=create)
         return store
+
+    async def select(self, name: str, *, create: bool = False) -> None:
+        """Work on this family from now on."""
+        if name == PLAIN_NAME:
+            self._space = self._backend.plain
+        elif create:
+            self._space = await self._backend.create_family(name, self._deadline())
+        else:
+            self._space = (await self._backend.catalog(self._read_ts(), self._deadline())).find(name)
 
     async def catalog(self) -> Catalog:
         """Return the named families with their ids. etcd and TiKV have none."""
@@ -237,8 +234,6 @@ class AsyncClusterRows:
             async for rows in backend.rows(*key_range(start, end, prefix), hold.timestamp):
                 yield rows
             return
-        if not self._listed:
-            self._unread = list((await self.catalog()).ids)
         # Ask for the expiry times before reading the values, so that no value expires unnoticed in between.
         async for low, high, expiries in self._expiries(start, end, prefix, hold.timestamp):
             async for page in _pages(backend.scan(Scan(low, high), hold, timeout_s=None)):
@@ -271,10 +266,6 @@ class AsyncClusterRows:
         except NoKVError:  # The work does not need the estimate, and reports a failure of the cluster by itself.
             return 0
         return round(sum(usage.bytes for usage in usages))
-
-    def left_out(self) -> list[str]:
-        unread = f"not exported: the families {', '.join(self._unread)} (--family exports one)"
-        return [unread] if self._unread else []
 
     async def _expiries(
         self, start: bytes | None, end: bytes | None, prefix: bytes | None, read_ts: int

@@ -43,6 +43,10 @@ class ContentDigest:
         self.keys += len(entries)
         self.bytes += sum([len(key) + len(value) for key, value in entries])
 
+    def add_packed(self, packed: bytes) -> None:
+        """Hash entries that `pack_pairs_for_digest` has packed, without counting them."""
+        self._state.update(packed)
+
     def add_directory(self, db: DB, families: Iterable[str], expired_ms: int) -> Iterator[int]:
         """Add these families of a directory that is not written, without the values that expire by `expired_ms`.
 
@@ -53,7 +57,7 @@ class ContentDigest:
                 packed, count = walk.packed()
                 if count:
                     family = self if name == "plain" else self._families.setdefault(name, ContentDigest())
-                    family._state.update(packed)
+                    family.add_packed(packed)
                 self.keys += count
                 self.bytes += len(packed) - 8 * count  # Each key and each value follows a length of four bytes.
                 yield self.keys

@@ -21,6 +21,7 @@ from nokv.cluster.keyspace import FIRST_PROMOTED_ID
 from nokv.engine.directory.contents import require_directory
 from nokv.engine.directory.lock_owner import is_shared
 from nokv.engine.directory.mode import collapse_command, read_mode
+from nokv.engine.server_api import may_expire
 from nokv.env.files import OsFiles
 from nokv.errors import Locked, ModeError
 
@@ -106,7 +107,7 @@ class DirectoryRows(BulkRows):
     def rows(
         self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None
     ) -> Iterator[Row]:
-        if not self._db._expiring:  # A scan is faster than an iterator, but does not report expiry times.
+        if not may_expire(self._db):  # A scan is faster than an iterator, but does not report expiry times.
             for key, value in self._data.scan(start, end, prefix=prefix):
                 yield key, value, None
             return
@@ -124,7 +125,7 @@ class DirectoryRows(BulkRows):
 
     def expiring(self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None) -> bool:
         """Return True if any value of the directory may expire. The engine does not know that for a range."""
-        return self._db._expiring
+        return may_expire(self._db)
 
     def estimate_bytes(
         self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None
@@ -148,12 +149,6 @@ class DirectoryRows(BulkRows):
 
     def family(self, name: str, *, create: bool = False) -> DirectoryRows:
         return DirectoryRows(self._db, name, create_family=create)
-
-    def left_out(self) -> list[str]:
-        others = self.families()
-        if not others or self._family is not None:
-            return []
-        return [f"not exported: the families {', '.join(others)} (--family exports one)"]
 
     def close(self) -> None:
         self._db.close()

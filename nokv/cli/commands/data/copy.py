@@ -209,9 +209,6 @@ def _copy(source: Endpoint, target: Endpoint, options: _Options) -> dict[str, An
             marker.remove()  # the target refuses a row of this snapshot, so the next copy must read a new one
             raise
         marker.remove()
-        if isinstance(source, ServerEndpoint):
-            for sentence in reading.left_out():
-                line.say(sentence)
     totals = {"keys": digest.keys, "bytes": digest.bytes, "digest": digest.digest}
     return {"timestamp": timestamp, **asdict(changes), **totals}
 

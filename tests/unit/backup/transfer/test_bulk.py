@@ -102,7 +102,7 @@ def test_values_that_expire(bulk: BulkRows) -> None:
     bulk.put_many([(b"a", b"1", None), (b"b", b"2", LATE)])
     assert bulk.expiring() and not (isinstance(bulk, ClusterRows) and bulk.expiring(end=b"b"))
     assert list(bulk.rows()) == [(b"a", b"1", None), (b"b", b"2", LATE)]
-    assert bulk.left_out() == []
+    assert bulk.has_keys() and bulk.has_keys(prefix=b"b") and not bulk.has_keys(start=b"c")
 
 
 @pytest.mark.parametrize("expires_at_ms", [None, LATE])
@@ -131,19 +131,12 @@ def test_pages_are_bounded(cluster: FakeCluster) -> None:
 
 
 # -- directories ------------------------------------------------------------------------------------------------------
-def test_what_a_directory_leaves_out(tmp_path: Path) -> None:
-    with nokv.open(tmp_path / "db") as db:
-        db.family("f", create=True)
-        assert DirectoryRows(db).left_out() == ["not exported: the families f (--family exports one)"]
-        assert DirectoryRows(db, "f").left_out() == []
-
-
-def test_the_families_of_a_store_are_not_reported_as_left_out(tmp_path: Path) -> None:
+def test_the_families_of_a_store_are_not_listed(tmp_path: Path) -> None:
     with nokv.open(tmp_path / "db", families=["f"]) as db:
         db.family("f").put(b"a", b"1")
     init(str(tmp_path / "db"), store_id=1, region_id=1, peer_id=101)
     with nokv.open(tmp_path / "db", read_only=True, mode="seeded") as db:
-        assert DirectoryRows(db).left_out() == ["not exported: the families f (--family exports one)"]
+        assert DirectoryRows(db).families() == ["f"]
 
 
 def test_a_promoted_directory_is_read_until_it_is_served_and_never_written(tmp_path: Path) -> None:
