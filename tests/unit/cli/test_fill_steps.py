@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+import nokv
 from nokv.api.hints import Target
 from nokv.cli.commands.cluster.region_recover import _fill_steps
 from nokv.cluster.keyspace import family_prefix
+from tests.e2e.helpers.commands import ok
 
 
 def raw(family_id: int, key: bytes = b"") -> bytes:
@@ -32,8 +34,19 @@ def raw(family_id: int, key: bytes = b"") -> bytes:
 )
 def test_a_family_is_filled_only_within_the_lost_range(emptied, exports) -> None:
     steps = _fill_steps([emptied], Target("127.0.0.1:2379"))
-    found = [step for step in steps if step.words[0] == "export" and "--family" in step.words]
+    found = [step for step in steps if step.words[0] == "export" and "NAME" in step.words]
     assert len(found) == len(exports)
     for step, (families, bounds) in zip(found, exports, strict=True):
         assert families in step.condition
         assert " ".join(step.words[step.words.index("NAME") + 1 :]) == bounds
+
+
+def test_the_export_of_plain_keys_runs_as_it_is_printed(tmp_path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    with nokv.open("restored") as db:
+        db.put_many(dict.fromkeys([b"0", b"@ada", b"two", b"two words"], b"plain"))
+        db.family("other", create=True).put(b"@bob", b"1")
+    _restore, export, _import = _fill_steps([(b"@a", b"two words")], Target("127.0.0.1:2379"))
+    ok(*export.words)
+    ok("import", "lost-1.jsonl", "--db", "filled")
+    assert ok("keys", "--db", "filled").split() == ['"@ada"', "two"]

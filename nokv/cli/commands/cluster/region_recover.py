@@ -264,7 +264,8 @@ def _fill_steps(emptied: list[KeyRange], cluster: Target) -> list[Hint]:
     plain = [part for keys in emptied for part in _plain_keys(keys)]
     for number, keys in enumerate(plain, 1):
         file = f"lost-{number}.jsonl"
-        steps.append(Hint("export {} --db restored", file, needs=Needs.NOTHING).followed_by(_bound_options(keys)))
+        export = Hint("export {} --db restored --family plain", file, needs=Needs.NOTHING)
+        steps.append(export.followed_by(_bound_options(keys)))
         steps.append(Hint("import {}", file, target=cluster))
     for number, (condition, keys) in enumerate(_lost_in_families(emptied), 1):
         file = f"NAME-{number}.jsonl"
@@ -277,7 +278,13 @@ def _fill_steps(emptied: list[KeyRange], cluster: Target) -> list[Hint]:
 def _bound_options(keys: KeyRange) -> list[str]:
     """Return the options of `export` that select this range. An empty bound needs none."""
     given = [(option, key) for option, key in zip(("--start", "--end"), keys, strict=True) if key]
-    return [word for option, key in given for word in (option, format_key(key))]
+    return [word for option, key in given for word in (option, _key_argument(key))]
+
+
+def _key_argument(key: bytes) -> str:
+    """Return the argument of `nokv` for a key. Without `typed:`, the quotes around a text would be part of the key."""
+    text = format_key(key)
+    return f"typed:{text}" if text.startswith('"') else text
 
 
 def _lost_in_families(emptied: list[KeyRange]) -> list[tuple[str, KeyRange]]:
