@@ -82,7 +82,7 @@ def test_put_with_a_time_to_live():
 
 def test_durations():
     assert [parse_duration_ms(text, "") for text in ("90", "0.5", "500ms", "1h30m")] == [90_000, 500, 500, 5_400_000]
-    for text in ("", "0", "-5", "1h30", "5 m", "nan", "1e9", "0.1ms", "٣"):
+    for text in ("", "0", "-5", "1h30", "5 months", "nan", "1e9", "0.1ms", "٣"):
         with pytest.raises(nokv.UsageError):
             parse_duration_ms(text, "--ttl")
 

@@ -179,7 +179,7 @@ def test_cluster_commands_answer_as_nokv_does(planes: FakePlanes, capsys: pytest
     code, shown = run(planes, "stats", "regions", output="json")
     assert code == 0
     stats, regions = map(json.loads, shown.splitlines())
-    assert stats["stats"]["client"]["attempts"] == 0
+    assert stats["source"] == "coordinator"
     assert regions["regions"][0]["peers"][0]["peer_id"] == 11
 
 
