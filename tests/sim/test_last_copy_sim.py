@@ -25,6 +25,7 @@ from tests.sim.seeds import first_found, run_seed
 
 CI_SEEDS = 5 * len(PROCEDURES)
 FOUND_AS = {
+    "rooted_log_is_believed": "the survivor had",
     "first_part_deletes_the_rest": "leaves out",
     "range_deletes_are_not_cut": "is back",
     "log_of_lost_replica_is_dropped": "the survivor had",
@@ -150,7 +151,6 @@ def test_a_region_that_has_moved_away_does_not_stop_the_recovery_of_its_former_o
         await sim.move_away(b"")
         await sim._lose_all_others()
         await sim.operator_life.spawn(recover_both())
-        sim.handed_over.clear()  # The old data of the moved region must have survived as well.
         await sim._check_keys()
 
     async def recover_both() -> None:
@@ -172,6 +172,37 @@ def test_a_region_that_has_moved_away_does_not_stop_the_recovery_of_its_former_o
 
     with sim.founded():
         sim.finish("the recovery", story(), 300)
+
+
+@pytest.mark.long(ci=True)
+@pytest.mark.parametrize("others", ["lost", "emptied", "one is left", "back"])
+def test_a_store_that_starts_after_a_move_deletes_its_copy_only_when_the_voters_confirm(
+    others: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def script(sim: LastCopySim) -> None:
+        await sim.move_away(b"")
+        await asyncio.sleep(2)  # In this virtual time, the move reaches the rooted log.
+        voters = [store for store in sim.stores if store is not sim.survivor]
+        down = voters[1:] if others == "one is left" else voters
+        for store in down:
+            store.kill()
+        await sim._reboot(emptied=down if others == "emptied" else [])
+        with open_stopped(sim.survivor) as db:
+            assert [one.is_outdated for one in Recovery(db, sim.survivor.node_id).replicas] == [True]
+        assert "deleted the outdated copy" not in caplog.text
+
+        if others == "back":
+            for store in (sim.survivor, *down[:2]):
+                store.start()
+            await sim._check_end_of_procedure()
+            assert "deleted the outdated copy of [-, -), because these stores have confirmed" in caplog.text
+        else:
+            await sim._lose_all_others()
+            await sim._recover_everything()
+        await sim._check_keys()
+
+    caplog.set_level(logging.INFO, "nokv.raftstore")
+    with_stopped_survivor(script)
 
 
 async def remove_replica(sim: LastCopySim, member: StoreProcess, leader: StoreProcess, region: Region) -> None:

@@ -316,10 +316,7 @@ class Recovery:
     async def _check_newest(self, probe: LivenessProbe, region: Region, evidence: _Evidence) -> None:
         """Raise PreconditionFailed if another store is known to have a newer replica of the region."""
         region_id = region.region_id
-        hint = (
-            f"recover it on a store with newer data, or accept the older data with --region {region_id}. "
-            "Decide before you start any store, because this one may then delete its copy"
-        )
+        hint = f"recover it on a store with newer data, or accept the older data with --region {region_id}"
 
         # Without a member here, the data is left over from a removed replica. It is used until that has been replaced.
         if region.peer_on(self._store_id) is None:
@@ -388,7 +385,7 @@ class Recovery:
     async def _recovered(self, probe: LivenessProbe, plan: RecoveryPlan, region: Region) -> Region:
         """Return the region with this store as its only member, and an epoch that no other replica has reached."""
         sources = self.sources(region)
-        # A store that starts deletes a replica whose peer id the log does not list, so the local id has priority.
+        # A store that starts removes a replica whose peer id the log does not list, so the local id has priority.
         replica = self._by_id.get(region.region_id)
         own = replica.peer if replica is not None and replica in sources else region.peer_on(self._store_id)
         if own is None:

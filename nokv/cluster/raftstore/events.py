@@ -88,12 +88,8 @@ class ReplicaEvents:
     def lost(self, peer: StorePeer, error: LogLost) -> None:
         self.replicas.replica_lost(peer, error)
 
-    def removing_log(self, region_id: int) -> None:
-        """Flush if a crash now would undo a split or a merge that only this region's log could repeat."""
-        children = self.replicas.router.descendants_of(region_id)
-        has_unflushed_child = any(self.storage.meta.flushed_applied(child.region_id) is None for child in children)
-        if has_unflushed_child or self.merges.depend_on(region_id):
-            self.storage.db.flush()
+    def replica_ended(self) -> None:
+        self._flush_soon()
 
     # -- snapshots ----------------------------------------------------------------------------------------------------
     def snapshot_requested(self, peer: StorePeer, message: Message) -> SnapshotPayload:
@@ -116,7 +112,7 @@ class ReplicaEvents:
             self.storage.other_stores.learn_address(change.peer.store_id, change.address)
         self._note_applied(peer, change.transition_id, change.kind.value)
         if region.state is RegionState.TOMBSTONE:
-            self.replicas.remove_peer(peer, region)
+            self.replicas.remove_peer(peer)
             return
         self._region_changed(peer)
         self.swaps.follow(peer)
@@ -167,15 +163,15 @@ class ReplicaEvents:
             self.outbox.add(event, (peer.region_id, region.epoch))
 
     def _flush_soon(self) -> None:
-        """Flush the engine in the background after a split or a merge.
+        """Flush the engine in the background after a split, a merge or the removal of a replica.
 
         Until a split is flushed, the child can be recovered only from the parent's log. In the same way, a merge
-        depends on the logs of both regions.
+        depends on the logs of both regions, and the data that a removed replica leaves depends on its log.
         """
 
         def done(_result: object, error: BaseException | None) -> None:
             if isinstance(error, (Busy, ReadOnly)):
-                logger.warning("the store cannot flush after a split or merge: %s", error)
+                logger.warning("the store cannot flush after a change of its regions: %s", error)
             elif error is not None:
                 raise error
 

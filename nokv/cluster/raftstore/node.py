@@ -29,6 +29,7 @@ from nokv.cluster.multiraft.host import MultiRaftHost, exit_process, exit_with_m
 from nokv.cluster.multiraft.raftlog import RaftLog
 from nokv.cluster.multiraft.syncs import LogSyncs
 from nokv.cluster.multiraft.transport import RaftTransport
+from nokv.cluster.raftstore.control.cleaner import OutdatedCleaner
 from nokv.cluster.raftstore.control.link import ControlLink
 from nokv.cluster.raftstore.control.stale_peers import StalePeerChecker
 from nokv.cluster.raftstore.control_port import ControlPort
@@ -408,7 +409,10 @@ class StoreNode:
 
     def _start_loops(self) -> None:
         assert self._upkeep is not None
-        self._tasks.loop(self._upkeep.run(self._stale_peers))
+        cleaner = OutdatedCleaner(
+            self.store.storage, self._peers, self.control, self._tasks, lambda: self.link.cluster_id
+        )
+        self._tasks.loop(self._upkeep.run(self._stale_peers, cleaner))
         self.transport.on_refused(self._refused_by)
         self.link.start(self._tasks, self.transport)
         store, ports = self.store, self._ports

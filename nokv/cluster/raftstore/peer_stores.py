@@ -43,6 +43,14 @@ class PeerStores:
             answer = await store.region_status_message(region_id)
         return (region_from_pb(answer.region), answer.leader_store_id) if answer.hosted else (None, 0)
 
+    async def hosted_regions(self, address: str, store_id: int, cluster_id: str) -> list[Region]:
+        """Return the regions whose replicas run on a store. Raises PreconditionFailed if another store answers."""
+        async with self.at(address) as store:
+            answer = await store.execution_status()
+        if (answer.store_id, answer.cluster_id) != (store_id, cluster_id):
+            raise PreconditionFailed(f"{address} is store {answer.store_id} of cluster {answer.cluster_id}")
+        return [region_from_pb(region) for region in answer.regions]
+
     async def start_known(self, address: str, store_id: int) -> int:
         """Return the newest incarnation of `store_id` that the store at `address` knows of, or 0."""
         async with self.at(address) as store:
@@ -50,7 +58,7 @@ class PeerStores:
         return int(answer.starts_known.get(store_id, 0))
 
     async def heard_timestamp(self, address: str) -> int:
-        """Return the newest timestamp that the store has from a coordinator. Release 0.3.0 reports 0."""
+        """Return the newest timestamp that the store has from a coordinator."""
         return int((await self.call_kv(address, "About", kv_pb2.AboutRequest())).heard_timestamp)
 
     async def call_kv(self, address: str, name: str, request: Any) -> Any:

@@ -7,6 +7,7 @@ import contextlib
 import itertools
 import logging
 
+from nokv.cluster.raftstore.control.cleaner import OutdatedCleaner
 from nokv.cluster.raftstore.control.stale_peers import StalePeerChecker
 from nokv.cluster.raftstore.hosting.logs import logs_need_flush
 from nokv.cluster.raftstore.store import RegionStore
@@ -39,7 +40,7 @@ class Upkeep:
     def stop(self) -> None:
         self._stopped = True
 
-    async def run(self, stale_peers: StalePeerChecker) -> None:
+    async def run(self, stale_peers: StalePeerChecker, cleaner: OutdatedCleaner) -> None:
         """Tick forever. This awaits nothing but the next tick, as all deadlines and log truncations depend on it."""
         checked_saves = -1
         for ticks in itertools.count(1):
@@ -55,6 +56,7 @@ class Upkeep:
                 checked_saves = saves
                 self._shorten_logs()
             stale_peers.tick()
+            cleaner.tick()
 
     def _shorten_logs(self) -> None:
         """Truncate the logs, and start a flush if they are still too long because their entries are not flushed."""

@@ -6,13 +6,15 @@ A seed chooses the procedure, and the moment at which all other copies are lost:
     rebuild    It comes back with an older copy of its directory.
     merge      Its regions are merged and split while it is away.
     move       Some of its regions move to other stores while it is away, after they were split.
+    absence    The same, but it starts only after the other stores are lost.
     drain      It gives its replicas away.
     rollback   Its drain is taken back, and so are the replicas that have already moved.
 
+The survivor may then run for a while before the recovery, and the lost stores may run beside it with empty disks.
 The checks are:
 
-- Each key has at least the version that the survivor had when the procedure began, unless three other stores have
-  become responsible for it. A deleted range stays deleted.
+- Each key has at least the version that the survivor had when the procedure began, unless a region with three voters
+  on other stores has had it while the survivor ran. A deleted range stays deleted.
 - Every key can be written after the recovery.
 - If nothing is lost, the procedure ends, and the survivor keeps no data outside of its replicas.
 """
@@ -28,6 +30,7 @@ import nokv
 from nokv.admin.maintenance.recovery import Recovery
 from nokv.admin.maintenance.retire import drain_store
 from nokv.cluster.keyspace import complement
+from nokv.cluster.raftstore.control import cleaner
 from nokv.cluster.raftstore.data.outdated import OutdatedRanges, key_ranges
 from nokv.cluster.raftstore.data.views import region_ranges
 from nokv.cluster.raftstore.hosting import replicas
@@ -43,7 +46,7 @@ from tests.sim.values import Violation
 
 __all__ = ["LAST_COPY_MUTANTS", "PROCEDURES", "LastCopySim"]
 
-PROCEDURES = ("catch_up", "rebuild", "merge", "move", "drain", "rollback")
+PROCEDURES = ("catch_up", "rebuild", "merge", "move", "drain", "rollback", "absence")
 KEYS = [b"%d-key-%d" % (digit, number) for digit in range(10) for number in range(4)]
 VALUE_BYTES = 150
 DELETED = b"2-key-2", b"7-key-2"
@@ -63,7 +66,10 @@ class LastCopySim(RepairSim):
         """The newest version of each key that may have been written."""
         self.floor: dict[bytes, int] = {}
         self.deleted: set[bytes] = set()
+        self.moved: set[bytes] = set()
+        """The keys for which a region has had three voters on other stores, and no member on the survivor."""
         self.handed_over: set[bytes] = set()
+        """Those of them that another store has had while the survivor ran, and so may have confirmed to it."""
         for coordinator in self.coordinators:
             coordinator.config = replace(coordinator.config, replicas=3 * (self.procedure in ("drain", "rollback")))
         options = replace(SMALL_PARTS, log_entries_max=6, log_entries_slack=1, join_after_s=self.random.choice((3, 30)))
@@ -76,12 +82,15 @@ class LastCopySim(RepairSim):
         self.borders = self.borders[: self.random.choice((0, 1, 2))]
 
     def _stepped(self, process: Process) -> None:
-        """Also note the keys for which a region has three voters on other stores, and no member on the survivor."""
+        """Also note the keys that have left the survivor."""
         super()._stepped(process)
         for peer in process.hosted() if isinstance(process, StoreProcess) and self.floor else ():
             region = peer.region
             if len(region.voters()) >= 3 and not region.peer_on(self.survivor.node_id):
-                self.handed_over.update(filter(region.contains, KEYS))
+                keys = list(filter(region.contains, KEYS))
+                self.moved.update(keys)
+                if self.survivor.serves:
+                    self.handed_over.update(keys)
 
     # -- the story ----------------------------------------------------------------------------------------------------
     async def _story(self) -> None:
@@ -91,8 +100,14 @@ class LastCopySim(RepairSim):
         await getattr(self, f"_{self.procedure}")()
         writer = asyncio.ensure_future(self._keep_writing())
         if self.random.random() < 0.15:
+            if self.procedure == "absence":
+                self.survivor.start()
             await self._check_end_of_procedure()
             writer.cancel()
+        elif self.procedure == "absence":
+            writer.cancel()
+            await self._lose_all_others(reboots=True)
+            await self.operator_life.spawn(self._recover_everything())
         else:
             await self._wait_for_the_moment()
             writer.cancel()
@@ -176,6 +191,17 @@ class LastCopySim(RepairSim):
         await self.move_away(self.random.choice((b"", b"", b"5-")))
         self.survivor.start()
 
+    async def _absence(self) -> None:
+        self.survivor.kill()
+        await self._outrun_the_logs()
+        await self._change(*["split"] * self.random.randrange(3))
+        starts = [region.start_key for region in self._regions()]
+        for key in self.random.sample(starts, self.random.randint(1, min(len(starts), 3))):
+            if any(region.contains(key) and region.peer_on(self.survivor.node_id) for region in self._regions()):
+                await self.move_away(key)
+                await asyncio.sleep(1.0)  # In this virtual time, the move reaches the rooted log.
+        await self._change(*self.random.choices(("split", "merge"), k=self.random.randrange(3)))
+
     async def move_away(self, key: bytes) -> None:
         """Move the survivor's replica of the region with this key to the spare store."""
 
@@ -214,7 +240,7 @@ class LastCopySim(RepairSim):
             changes -= state() != seen
             seen = state()
 
-    async def _lose_all_others(self) -> None:
+    async def _lose_all_others(self, *, reboots: bool = False) -> None:
         self.lost = [store for store in self.stores if store is not self.survivor]
         for store in self.lost:
             store.kill()
@@ -223,11 +249,20 @@ class LastCopySim(RepairSim):
             self._note("lost_with_outdated_ranges")
         self.survivor.crash_mode = self.random.choice(("process", "drop"))
         self.survivor.kill()
-        if self.random.random() < 0.3:  # A start without the others must not delete anything either.
-            self.survivor.start()
-            await asyncio.sleep(SILENCE_S)
-            self.survivor.kill()
+        if reboots or self.random.random() < 0.3:
+            await self._reboot(emptied=self.lost if reboots and self.random.random() < 0.5 else [])
         await asyncio.sleep(SILENCE_S)
+
+    async def _reboot(self, emptied: list[StoreProcess]) -> None:
+        """Run the survivor for a while, beside the stores `emptied` with new disks. That must not delete anything."""
+        self._note("reboot_with_empty_disks" if emptied else "reboot")
+        for store in emptied:
+            store.replace_disk()
+        for store in (self.survivor, *emptied):
+            store.start()
+        await asyncio.sleep(2 * SILENCE_S)
+        for store in (self.survivor, *emptied):
+            store.kill()
 
     async def _recover_everything(self) -> None:
         """Follow the manual: recover all regions, accept older data where that is asked, and recreate the rest."""
@@ -249,9 +284,9 @@ class LastCopySim(RepairSim):
             except PreconditionFailed as error:
                 self._note("refused", error)
             for region in self._regions():
-                is_needed = any(map(region.contains, self.floor)) and not any(map(region.contains, self.handed_over))
+                is_needed = any(map(region.contains, self.floor)) and not any(map(region.contains, self.moved))
                 if is_needed and region.region_id in left():
-                    raise Violation(f"--all leaves out {region}, whose keys were not handed over")
+                    raise Violation(f"--all leaves out {region}, whose keys have not moved")
             if left():
                 await recover(*left(), recreate_empty=True)
         store.start()
@@ -307,7 +342,13 @@ def _log_ignored(apply: Any) -> Any:
     return lambda db, meta, log, region, state: apply(db, meta, log, region, replace(state, term=state.term + 1))
 
 
+def _list_believed(_confirming_stores: Any) -> Any:
+    """Take the voters in the rooted log for a confirmation."""
+    return lambda _store_id, region, _hosted: sorted(region.voter_stores())
+
+
 LAST_COPY_MUTANTS: dict[str, tuple[Patch, ...]] = {
+    "rooted_log_is_believed": ((cleaner, "confirming_stores", _list_believed),),
     "first_part_deletes_the_rest": ((OutdatedRanges, "plan", _nothing_kept),),
     "range_deletes_are_not_cut": ((OutdatedRanges, "_narrowed_range_records", _records_left_whole),),
     "log_of_lost_replica_is_dropped": ((replicas, "apply_writes_left", _log_ignored),),

@@ -1,8 +1,8 @@
 """Rebuilds the lost replicas of this store, by repeatedly taking the step that plans/rebuild.py chooses.
 
-A step asks the region's leader for a membership change, as an operator would. This also works with leaders of the
-previous release, and after a crash the next step is derived from the region's current members. The data arrives between
-the steps, in an ordinary Raft snapshot. Everything runs on one event loop.
+A step asks the region's leader for a membership change, as an operator would. After a crash, the next step is derived
+from the region's current members. The data arrives between the steps, in an ordinary Raft snapshot. Everything runs on
+one event loop.
 
 A replica is *lost* if it may have forgotten votes or entries. The *truth* is the cluster's metadata in the meta-root.
 """
@@ -136,7 +136,7 @@ class ReplicaRebuilder:
                 storage.lost.settled(region_id)
                 logger.info("region %d has a full replica here again", region_id)
             case RebuildStep.LEFT:
-                self._replicas.leave(lost, [region])
+                self._replicas.leave(lost)
                 logger.info("region %d has left this store: peer %d was removed", region_id, lost.peer_id)
             case RebuildStep.STUCK:
                 raise Unavailable("no other voter of the region has its data", hint="nokv region recover")

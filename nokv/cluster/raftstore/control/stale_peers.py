@@ -5,11 +5,10 @@
   members by now, or a recovery may have undone the split that created it.
 - A message arrives for an unknown peer. If that peer is a learner, it is new. If it is a voter, it has voted and
   acknowledged entries that this directory does not know about, so its state was lost.
-- The store has missed splits, so it does not know which replicas it still lacks. It is not ready without them. It
-  also keeps their old data, until it knows that this belongs to other stores.
+- The store has missed splits, so it does not know which replicas it still lacks. It is not ready without them.
 
-This module decides when to ask and acts on the answers. peer_stores.py makes the calls. Everything runs on one event
-loop.
+This module decides when to ask and acts on the answers. peer_stores.py makes the calls. No answer deletes any
+data, which is the job of cleaner.py. Everything runs on one event loop.
 
 The *rooted log* holds the cluster's metadata in the meta-root. A *gap* is a range whose split this store has missed,
 and *outdated* data is what it still has of such a range.
@@ -23,15 +22,13 @@ import logging
 
 from nokv.cluster.multiraft.host import MultiRaftHost
 from nokv.cluster.raftstore.control_port import ControlPort
-from nokv.cluster.raftstore.data.outdated import key_ranges, without
 from nokv.cluster.raftstore.hosting.replicas import Replicas
 from nokv.cluster.raftstore.peer_stores import PeerStores
 from nokv.cluster.raftstore.replica.peer import StorePeer
 from nokv.cluster.raftstore.storage import Storage
 from nokv.cluster.raftstore.tasks import StoreTasks
 from nokv.cluster.raftstore.topology.new_replicas import NewReplicas
-from nokv.errors import Busy, NoKVError, ReadOnly
-from nokv.rpc.region import Region
+from nokv.errors import NoKVError
 
 __all__ = ["StalePeerChecker"]
 
@@ -41,8 +38,6 @@ LEADERLESS_TICKS_MAX = 30
 """After this many ticks without a leader, a peer asks the other stores whether it is still a member."""
 ASK_TIMEOUT_S = 4.0
 """The time limit for asking the other stores of one region. They are asked concurrently."""
-SAFE_VOTERS = 3
-"""With this many voters elsewhere, a region does not need this store's outdated data, even if it once had more."""
 
 
 class StalePeerChecker:
@@ -152,7 +147,9 @@ class StalePeerChecker:
 
     # -- replicas that have not arrived -------------------------------------------------------------------------------
     def _misses_regions(self) -> bool:
-        return bool(self._storage.gaps.awaited or self._storage.outdated)
+        """Return True if a gap awaits replicas, or if a former replica has not followed its log to its own removal."""
+        storage = self._storage
+        return bool(storage.gaps.awaited) or any(one.region.peer_on(storage.store_id) for one in storage.outdated)
 
     async def _find_awaited(self) -> None:
         """Note the regions in which this store votes, and whose range no local replica has yet."""
@@ -172,32 +169,6 @@ class StalePeerChecker:
             if self._storage.store_id in region.voter_stores()
             and (region.region_id not in hosted or hosted[region.region_id].region.end_key != region.end_key)
         }
-        # The answer to the first heartbeat brings the addresses and the lost stores. Nothing is deleted before that.
-        if self._control.addresses:
-            self._give_up_outdated(known)
-
-    def _give_up_outdated(self, known: list[Region]) -> None:
-        """Delete the outdated data of the regions that have no member here, and are not going to get one."""
-        storage = self._storage
-        # A rebuild removes the old member before it adds the new one, and the region may change its id meanwhile.
-        rebuilt = [one.region for one in storage.outdated if storage.lost.find(one.region.region_id)]
-        elsewhere = [one for one in known if one.peer_on(storage.store_id) is None]
-        elsewhere = [one for one in elsewhere if storage.lost.find(one.region_id) is None and self._is_replicated(one)]
-        try:
-            storage.removed.give_up(without(key_ranges(elsewhere), key_ranges(rebuilt)))
-        except (Busy, ReadOnly, OSError) as error:
-            logger.debug("the next round deletes the outdated data: %s", error)
-
-    def _is_replicated(self, region: Region) -> bool:
-        """Return False if a region without a member here has not made up for the replica that this store had.
-
-        That is the state of a region that was split off between the two steps of a rebuild, and of one whose voters a
-        recovery has declared lost."""
-        voters = sum(peer.store_id not in self._control.lost_starts for peer in region.voters())
-        if voters >= SAFE_VOTERS:
-            return True
-        earlier = [outdated.region for outdated in self._storage.outdated.overlapping(region)]
-        return all(voters >= len(old.voters()) or region.epoch.is_recovered_since(old.epoch) for old in earlier)
 
     # -- peers that were not announced --------------------------------------------------------------------------------
     def on_unknown_peer(self, from_store: int, region_id: int, peer_id: int, by_leader: bool) -> None:

@@ -10,10 +10,10 @@ Invariants:
 A store that is behind gets a large region again in many parts. When the first part arrives, the local replica shrinks
 to that part, and the rest of its data has no owner until the other parts follow. If the other stores are lost in those
 minutes, that rest is the last copy. So the store keeps it in place, together with what `nokv region recover` needs in
-order to serve it. The same happens to a replica that is rebuilt, or whose region has been split or merged without it.
+order to serve it. The same happens to all data of a replica that is rebuilt or removed.
 
-An outdated range ends when a snapshot replaces it, when a recovery adopts it, or when the store learns that its keys
-belong to other stores (control/stale_peers.py). Everything runs on one thread.
+An outdated range ends when a snapshot replaces it, when a recovery adopts it, or when other stores confirm that
+they have its keys (control/cleaner.py). Everything runs on one thread.
 """
 
 from __future__ import annotations

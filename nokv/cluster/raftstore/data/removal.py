@@ -1,5 +1,8 @@
 """The key ranges that have left this store: removed replicas and gaps. Their data is deleted with range deletes.
 
+The data of a removed replica becomes an outdated range, and is deleted only by `give_up`. Every other deletion here
+clears what neither a replica nor an outdated range owns, and so merely completes one that a crash has interrupted.
+
 A store usually learns of a split from the parent's log, which creates the child. Otherwise it is left with a *gap*:
 
 - After a snapshot of the parent that was taken after the split, the rest of the parent's old range is a gap.
@@ -41,6 +44,8 @@ class RemovedReplicas:
         self._outdated = outdated
         self._tombstones: dict[int, Region] = {}  # by region id
         self._clearing: list[KeyRange] = []  # the ranges that the next `tick` deletes
+        self.removals = 0
+        """The number of replicas that were removed since the store started."""
 
     def found(self, tombstone: Region, *, clear: bool) -> None:
         """Register a tombstone that is already stored. With `clear`, also call that method for it."""
@@ -48,23 +53,25 @@ class RemovedReplicas:
         if clear:
             self.clear(tombstone)
 
-    def add(self, region: Region, peer_id: int, kept: OutdatedChange | None = None) -> None:
-        """Write the tombstone of a removed replica durably. The next `tick` deletes its data, unless that is `kept`."""
+    def add(self, region: Region, peer_id: int, kept: OutdatedChange, batch: WriteBatch) -> None:
+        """Write `batch`, with the tombstone of a removed replica and the records that keep its data.
+
+        Like that data, the batch is not logged, so a crash before the next flush brings the replica back.
+        """
         region_id = region.region_id
         tombstone = replace(region, state=RegionState.TOMBSTONE, peers=(Peer(peer_id, self._store_id),))
-        with self._meta.durably() as batch:
-            self._meta.put_region(batch, tombstone)
-            self._meta.delete_applied(batch, region_id)
-            self._meta.put_frozen(batch, region_id, None)  # This deletes the record of a merge in progress.
-            self._meta.put_records(batch, removed_records(self._db, region_id))
-            if kept is not None:
-                kept.add_to(batch)
-        if kept is not None:
-            self._outdated.commit(kept)
-        self.found(tombstone, clear=True)
+        self._meta.put_region(batch, tombstone)
+        self._meta.delete_applied(batch, region_id)
+        self._meta.put_frozen(batch, region_id, None)  # This deletes the record of a merge in progress.
+        self._meta.put_records(batch, removed_records(self._db, region_id))
+        kept.add_to(batch)
+        self._db.write(batch, log=False)
+        self._outdated.commit(kept)
+        self.found(tombstone, clear=False)
+        self.removals += 1
 
     def give_up(self, ranges: list[KeyRange]) -> None:
-        """Delete the outdated data in these ranges, because other stores are responsible for them."""
+        """Delete the outdated data in these ranges, because other stores have confirmed that they have them."""
         change = self._outdated.plan(given_up=ranges)
         if change.rows:
             before = key_ranges(outdated.region for outdated in self._outdated)

@@ -6,27 +6,26 @@ A replica is in one of these states:
 - It is *empty* if a leader has announced it, and its first snapshot has not arrived.
 - It is *hosted* while it has data, votes and serves.
 - It is *lost* if it may have forgotten a vote or an entry. Its data stays until it is rebuilt (plans/rebuild.py).
-- It is *removed* when its tombstone is durable.
+- It is *removed* once it has a tombstone. Its log stays until that is flushed, together with the data that it leaves.
 
 Two invariants shape the transitions. Raft is safe only if a peer remembers what it has promised, so a peer id that is
-lost or removed never starts again. And data is deleted only once another replica is responsible for it, so a replica
-that ends leaves its other keys behind as outdated ranges (data/outdated.py). Tombstones and empty replicas work as in
-TiKV, which calls the latter uninitialized peers.
+lost or removed never starts again. And the other copies of a region may be lost at any time, so nothing here deletes
+data: a replica that ends leaves all its keys behind as outdated ranges (data/outdated.py). Tombstones and empty
+replicas work as in TiKV, which calls the latter uninitialized peers.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
-from dataclasses import replace
 from functools import partial
 from typing import Protocol
 
-from nokv.cluster.keyspace import KeyRange
+from nokv._ext.base.batch import WriteBatch
 from nokv.cluster.multiraft.history import step_logger
 from nokv.cluster.multiraft.host import MultiRaftHost
 from nokv.cluster.raft import LogLost, RaftConfig, RawNode
-from nokv.cluster.raftstore.data.outdated import OutdatedChange, OutdatedRange, key_ranges, without
+from nokv.cluster.raftstore.data.outdated import OutdatedRange, key_ranges
 from nokv.cluster.raftstore.diagnostics import TopologyOutcome
 from nokv.cluster.raftstore.hosting.catching_up import CatchingUp
 from nokv.cluster.raftstore.hosting.promises import VotePromises
@@ -36,7 +35,7 @@ from nokv.cluster.raftstore.meta.localmeta import ApplyState
 from nokv.cluster.raftstore.plans.merge import MergeEntry
 from nokv.cluster.raftstore.plans.rebuild import LossReason, LostReplica
 from nokv.cluster.raftstore.replica.applier import Applier
-from nokv.cluster.raftstore.replica.leftover import apply_writes_left
+from nokv.cluster.raftstore.replica.leftover import apply_writes_left, as_outdated
 from nokv.cluster.raftstore.replica.peer import ReplicaListener, StorePeer
 from nokv.cluster.raftstore.replica.rounds import Rounds
 from nokv.cluster.raftstore.replica.timestamps import HeardTimestamps
@@ -67,8 +66,8 @@ class HostingListener(ReplicaListener, Protocol):
     def started(self, peer: StorePeer, /) -> None:
         """Called before Raft drives the new replica."""
 
-    def removing_log(self, region_id: int, /) -> None:
-        """Called before a region's log is removed, so that what it has done to other regions can be made durable."""
+    def replica_ended(self) -> None:
+        """Called after a replica has got its tombstone, so that a flush can begin."""
 
     def source_of(self, step: MergeEntry, /) -> Applier:
         """Return the applier of a merge's source, applied up to FREEZE. Raises LogLost if the source is incomplete."""
@@ -103,6 +102,7 @@ class Replicas:
         self._runtime = runtime
         self._promises = VotePromises(storage.meta, runtime.lease_clock, vote_promise_ns)
         self._empty: dict[StorePeer, int] = {}  # the ticks for which each empty replica still waits for a snapshot
+        self._ending: dict[int, Region] = {}  # the removed replicas whose tombstones are not flushed yet, by id
 
     def open(self, *, trusted: bool) -> None:
         """Start the replicas that the local metadata describes.
@@ -148,7 +148,7 @@ class Replicas:
                 self._host.remove_group(lost.region_id)
                 self._stop_peer(peer, "its directory is an older copy")
         waited, self.waiting = self.waiting, []
-        gone = {region.region_id: region for region in removed}
+        gone = {region.region_id for region in removed}
         for region in waited:
             own = region.peer_on(storage.store_id)
             loss = storage.lost.find(region.region_id)
@@ -159,7 +159,7 @@ class Replicas:
                 continue  # This store has asked for the removal itself, as a step of a rebuild, which now continues.
             if loss is None:  # The region may have been split before it removed this replica.
                 storage.gaps.add_range(region)
-            self.leave(LostReplica(region.region_id, own.peer_id, LossReason.OLDER), [gone[region.region_id]])
+            self.leave(LostReplica(region.region_id, own.peer_id, LossReason.OLDER))
         self.catching_up.add(self.router.all_hosted())
         storage.gaps.clear()
 
@@ -175,6 +175,7 @@ class Replicas:
         self._promises.tick()
         self.router.leaders.tick()
         self.catching_up.tick()
+        self._remove_flushed_logs()
         for peer, left in list(self._empty.items()):
             if peer.hosted or peer.removed:
                 del self._empty[peer]
@@ -225,6 +226,8 @@ class Replicas:
 
     def add_empty_peer(self, region_id: int, peer_id: int) -> None:
         """Start a replica that serves nothing until its first snapshot. Raises Corruption if an old log prevents it."""
+        if region_id in self._ending:
+            self._finish_removals()
         peer = self._add_peer(region_id, peer_id, region=None, applied=ApplyState())
         self._empty[peer] = EMPTY_TICKS_MAX
 
@@ -306,24 +309,14 @@ class Replicas:
         self.router.remove(peer.region_id)
         self.router.leaders.follow(peer)
 
-    def remove_peer(self, peer: StorePeer, region: Region, *, keep: Sequence[KeyRange] = ()) -> None:
-        """Remove a replica that is no longer a member of its region.
+    def remove_peer(self, peer: StorePeer) -> None:
+        """Remove a replica that has applied its own removal from the region."""
+        self._stop_removed(peer)
+        self._end(peer.region, peer.peer_id, as_outdated(peer.applier), stays_lost=True)
 
-        The tombstone is made durable first, and then the log is removed. The data is deleted at the next tick, except
-        in the ranges `keep`.
-        """
-        self.listener.removing_log(peer.region_id)
-        peer.mark_removed()
-        self._storage.removed.add(region, peer.peer_id, self._set_aside(peer.region, keep))
-        if keep:
-            self._storage.lost.settled(peer.region_id)
-        peer.close("the peer was removed")
+    def _stop_removed(self, peer: StorePeer) -> None:
         self._host.remove_group(peer.region_id)
-        peer.log.remove()
-        if self._storage.raftlog.oldest_needed() is None:  # No further write would free the old segments.
-            self._storage.raftlog.maintain()
-        self.router.remove(peer.region_id)
-        self.router.leaders.follow(peer)
+        self._stop_peer(peer, "the peer was removed")
 
     def drop_empty_peer(self, region_id: int) -> None:
         """Drop a replica that has received no snapshot. Its hard state is kept, in case the leader tries again."""
@@ -333,12 +326,13 @@ class Replicas:
             self._host.remove_group(region_id)
             self.router.remove(region_id)
 
-    def leave(self, lost: LostReplica, newer: Sequence[Region] = ()) -> None:
-        """Clean up a lost replica that was removed from its region. `newer` lists known regions that have its keys."""
+    def leave(self, lost: LostReplica) -> None:
+        """End a replica that does not run, because it was removed from its region."""
         region = self._storage.meta.region(lost.region_id)
-        if region is not None and self.router.find(lost.region_id) is None:
-            self._end_stopped(region, lost.peer_id, self._not_handed_over(region, newer))
-        self._storage.lost.settled(lost.region_id)
+        if region is None or self.router.find(lost.region_id) is not None:
+            self._storage.lost.settled(lost.region_id)
+        else:
+            self._end(region, lost.peer_id, self._left_by(region, lost.peer_id))
 
     def make_way(self, region: Region) -> None:
         """Turn the lost replicas that a new replica of `region` will replace into outdated ranges.
@@ -346,48 +340,67 @@ class Replicas:
         The new replica needs the old one's log and records for itself, and may replace only a part of its data.
         """
         storage = self._storage
+
+        def is_in_the_way(old: Region) -> bool:
+            return old.region_id == region.region_id or old.overlaps(region)
+
         for lost in storage.lost:
             old = storage.meta.region(lost.region_id)
             if old is None or old.state is RegionState.TOMBSTONE or old.peer(lost.peer_id) is None:
                 continue
-            if old.region_id == region.region_id or old.overlaps(region):
-                self._end_stopped(old, lost.peer_id, key_ranges([old]))
-
-    def _end_stopped(self, region: Region, peer_id: int, keep: Sequence[KeyRange]) -> None:
-        """Like `remove_peer`, for a replica that does not run."""
-        self.listener.removing_log(region.region_id)
-        self._storage.removed.add(region, peer_id, self._set_aside(region, keep))
-        if self.router.find(region.region_id) is None:  # Otherwise the log is already that of a new, empty replica.
-            self._storage.raftlog.remove(region.region_id)
+            if is_in_the_way(old):
+                self._end(old, lost.peer_id, self._left_by(old, lost.peer_id), stays_lost=True)
+        if any(map(is_in_the_way, self._ending.values())):
+            self._finish_removals()
 
     # -- keeping the data of replicas that end ------------------------------------------------------------------------
-    def _not_handed_over(self, region: Region, newer: Sequence[Region]) -> list[KeyRange]:
-        """Return the parts of a replica's range that may still have to come back to this store, in other regions."""
-        elsewhere = [one for one in newer if one.peer_on(self._storage.store_id) is None]
-        return without(key_ranges([region]), key_ranges(elsewhere))
-
-    def _set_aside(self, region: Region, keep: Sequence[KeyRange]) -> OutdatedChange | None:
-        """Plan to keep the ranges `keep` of a replica that ends. Return None if there is nothing to keep.
-
-        Its log is about to be removed, so this first applies the rest of that log, and flushes.
-        """
+    def _left_by(self, region: Region, peer_id: int) -> OutdatedRange | None:
+        """Apply the rest of a stopped replica's log, and describe its data. Return None if it has ended already."""
         storage = self._storage
-        own = region.peer_on(storage.store_id)
-        state = storage.meta.applied(region.region_id) if keep else None
-        if own is None or state is None:
+        if region.state is RegionState.TOMBSTONE:
             return None
-        # In release 0.8.0, a new replica could overwrite a part of a lost one. The old log must not be applied then,
-        # because it would change the new replica's data.
-        others = [one for one in storage.meta.regions() if one.region_id != region.region_id and one.overlaps(region)]
-        if others:
-            left = OutdatedRange(region, state, read_collected(storage.db, region.region_id))
-        else:
-            # The replica applies entries that may be uncommitted, so it must not start again after a crash.
-            storage.lost.add(LostReplica(region.region_id, own.peer_id, LossReason.OLDER))
-            left = apply_writes_left(storage.db, storage.meta, storage.raftlog, region, state)
-        storage.db.flush()
-        given_up = [*without(key_ranges([region]), list(keep)), *key_ranges(others)]
-        return storage.outdated.plan(added=[left], given_up=given_up)
+        state = storage.meta.applied(region.region_id) or ApplyState()
+        if self._overlapping(region):  # The old log must not change the data of a newer replica.
+            return OutdatedRange(region, state, read_collected(storage.db, region.region_id))
+        # The replica applies entries that may be uncommitted, so it must not start again after a crash.
+        storage.lost.add(LostReplica(region.region_id, peer_id, LossReason.OLDER))
+        return apply_writes_left(storage.db, storage.meta, storage.raftlog, region, state)
+
+    def _overlapping(self, region: Region) -> list[Region]:
+        """Return the other replicas in the range of this one, which a directory of release 0.8.0 may have."""
+        stored = self._storage.meta.regions()
+        return [other for other in stored if other.region_id != region.region_id and other.overlaps(region)]
+
+    def _end(self, region: Region, peer_id: int, left: OutdatedRange | None, *, stays_lost: bool = False) -> None:
+        """Give a stopped replica its tombstone, and keep the data `left`.
+
+        With `stays_lost`, a rebuild of the region's replica on this store continues.
+        """
+        storage, batch = self._storage, WriteBatch()
+        kept = storage.outdated.plan()
+        if left is not None:
+            kept = storage.outdated.plan(added=[left], given_up=key_ranges(self._overlapping(region)))
+        if not stays_lost:
+            storage.lost.settled_by(batch, region.region_id)
+        storage.removed.add(region, peer_id, kept, batch)
+        self._ending[region.region_id] = region
+        self.listener.replica_ended()
+
+    def _finish_removals(self) -> None:
+        """Flush at once, because a new replica needs the place of one that a crash could still bring back."""
+        self._storage.db.flush()
+        self._remove_flushed_logs()
+
+    def _remove_flushed_logs(self) -> None:
+        """Remove the logs of the removed replicas whose data, splits and merges no longer depend on them."""
+        raftlog = self._storage.raftlog
+        flushed = [region_id for region_id in self._ending if self._storage.meta.flushed_gone(region_id)]
+        for region_id in flushed:
+            if self.router.find(region_id) is None:  # Otherwise the log is already that of a new, empty replica.
+                raftlog.remove(region_id, sync=False)  # The next start does it again if this is lost.
+            del self._ending[region_id]
+        if flushed and raftlog.oldest_needed() is None:  # No further write would free the old segments.
+            raftlog.maintain()
 
     # -- replicas that the others have left behind ---------------------------------------------------------------------
     def peer_was_removed(self, region: Region) -> None:
@@ -396,7 +409,7 @@ class Replicas:
         if peer is None or not peer.hosted or region.state is RegionState.TOMBSTONE:
             return
         if region.epoch.conf_version > peer.region.epoch.conf_version and region.peer(peer.peer_id) is None:
-            self._leave_behind(peer, region, [region])
+            self._leave_behind(peer)
 
     def peer_was_merged(self, region: Region, target_id: int) -> None:
         """Handle another store's report that a region was merged into `target_id`. `region` is its last descriptor."""
@@ -405,7 +418,7 @@ class Replicas:
             return
         if region.peer(peer.peer_id) is not None and target is not None and target.hosted:
             return  # the target's log or its next snapshot will end this replica
-        self._leave_behind(peer, region, newer=[])
+        self._leave_behind(peer)
 
     def remove_if_recovered_elsewhere(self, peer: StorePeer, known: Sequence[Region]) -> None:
         """Remove a replica whose keys have all been recovered on other stores. `known` has the rooted regions."""
@@ -418,10 +431,10 @@ class Replicas:
                 return
         if owners:
             logger.info("region %d is removed, because its keys were recovered on other stores", mine.region_id)
-            self._leave_behind(peer, mine, owners)
+            self._leave_behind(peer)
 
-    def _leave_behind(self, peer: StorePeer, region: Region, newer: Sequence[Region]) -> None:
-        """Remove a lagging replica. Its tombstone keeps the replica's own epoch, as later changes are unknown here."""
+    def _leave_behind(self, peer: StorePeer) -> None:
+        """Remove a lagging replica. Its range becomes a gap, because it may have missed splits."""
         self._storage.gaps.add_range(peer.region)
-        self.remove_peer(peer, replace(region, epoch=peer.region.epoch), keep=self._not_handed_over(peer.region, newer))
-        self._storage.gaps.clear()
+        self._stop_removed(peer)
+        self._end(peer.region, peer.peer_id, self._left_by(peer.region, peer.peer_id))

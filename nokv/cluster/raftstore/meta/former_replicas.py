@@ -3,7 +3,7 @@
 A replica is *lost* if its Raft state is missing, outdated or damaged (plans/rebuild.py). In a merge, the *target* takes
 over the keys of the *source*. A `Frozen` names both, and the entry at which the source stopped serving.
 
-data/removal.py has the replicas that were removed, because their data is deleted too. Everything runs on one thread.
+data/removal.py has the replicas that were removed, and the deletion of their data. Everything runs on one thread.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 
+from nokv._ext.base.batch import WriteBatch
 from nokv.cluster.raftstore.meta.localmeta import LocalMeta
 from nokv.cluster.raftstore.plans.merge import Frozen
 from nokv.cluster.raftstore.plans.rebuild import LostReplica
@@ -62,6 +63,11 @@ class LostReplicas:
         """Forget a lost replica that needs no further action."""
         if self._lost.pop(region_id, None) is not None:
             self._meta.delete_lost(region_id)
+
+    def settled_by(self, batch: WriteBatch, region_id: int) -> None:
+        """Like `settled`, but the change is part of `batch`, and is durable only when that is."""
+        if self._lost.pop(region_id, None) is not None:
+            self._meta.forget_lost(batch, region_id)
 
 
 class MergedRegions:

@@ -125,7 +125,11 @@ class Applied:
     admins_without_effect: int = 0
     """The number of splits and merge steps that were rejected."""
     rest: Sequence[Entry] = ()
-    """Entries that are not applied yet, because the caller must first act on a merge that precedes them."""
+    """Entries that are not applied yet, because the caller must first act on a merge or a removal before them."""
+
+    @property
+    def removes_replica(self) -> bool:
+        return bool(self.changes) and self.changes[-1].region.state is RegionState.TOMBSTONE
 
 
 class Applier:
@@ -220,6 +224,9 @@ class Applier:
             if entry.kind is not EntryKind.NORMAL:
                 self._parts.clear()
                 self._apply_membership(entry, batch, state, done)
+                if done.removes_replica:
+                    done.rest = [later for later in entries if later.index > entry.index]
+                    break
             elif entry.data and is_part(entry.data):
                 done.parts += 1
                 whole = self._parts.take(entry.data)
@@ -455,12 +462,17 @@ class Applier:
             self.rejected_entries += 1
             done.changes_without_effect += 1
             return
+        conf_state = state.conf_state
         for raft_change in (conf_change, *change.removals(region)):
-            state.conf_state = self._apply_conf_change(raft_change)
+            conf_state = self._apply_conf_change(raft_change)
         region = self.region = change.apply_to(region)
-        if region.peer(self.peer_id) is None:
-            region = replace(region, state=RegionState.TOMBSTONE)
         event = change.event(region)
+        if region.peer(self.peer_id) is None:
+            # The store writes the tombstone, in one batch with the record that keeps the data (hosting/replicas.py).
+            # Until then the stored state stays before this entry, so that a restart applies it again.
+            done.changes += (AppliedChange(change, replace(region, state=RegionState.TOMBSTONE), event),)
+            return
+        state.conf_state = conf_state
         self._meta.put_region(batch, region)
         self._meta.put_event(batch, region, event)
         if change.address:

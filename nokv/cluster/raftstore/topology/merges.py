@@ -308,11 +308,6 @@ class Merges:
         return found
 
     # -- the logs of regions that have ended --------------------------------------------------------------------------
-    def depend_on(self, region_id: int) -> bool:
-        """Return True if a crash now would bring back a region that was merged into this one."""
-        self.flushed()
-        return any(self._merged.target_of(source_id) == region_id for source_id in self._unflushed)
-
     def flushed(self) -> None:
         """Remove the logs of sources whose merge has been flushed. Call this after a flush, and periodically."""
         for source_id in list(self._unflushed):

@@ -6,6 +6,7 @@ staging directory, which the next start removes. Everything runs on the store's 
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
@@ -39,6 +40,8 @@ from nokv.errors import Busy, Corruption, PreconditionFailed
 from nokv.rpc.region import Region
 
 __all__ = ["RegionSnapshots", "Staging"]
+
+logger = logging.getLogger("nokv.raftstore")
 
 Records = list[tuple[bytes, bytes | None]]
 """Keys of the family `local` with their values, where None is a delete."""
@@ -306,6 +309,8 @@ class RegionSnapshots:
         self._runtime.failpoint("snapshot-after-publish")
 
         # 4. Bring the state in memory up to date.
+        if before or self._storage.outdated.overlapping(manifest.region):
+            logger.info("a snapshot of region %d has replaced the older copy of its keys", peer.region_id)
         self._storage.outdated.commit(outdated)
         self._merges.installed(merged, replaced)
         if gap is not None:

@@ -14,6 +14,7 @@ from nokv._ext.cluster.protowire import RegionCommands
 from nokv.cluster.multiraft.host import MultiRaftHost
 from nokv.cluster.multiraft.raftlog import RaftLog
 from nokv.cluster.raftstore.data.digest import region_digest
+from nokv.cluster.raftstore.data.outdated import key_ranges
 from nokv.cluster.raftstore.offline import bootstrap
 from nokv.cluster.raftstore.options import StoreOptions
 from nokv.cluster.raftstore.plans.membership import MembershipChange, MembersMissing
@@ -107,6 +108,11 @@ class SimStore:
                 self.store.new_replicas.introduced(other.peer(region_id).region, peer_id, by_leader)
 
         self.sim.loop.call_later(0.02, ask)
+
+    def delete_outdated(self) -> None:
+        """Delete all outdated data, as control/cleaner.py does when the other stores have confirmed their replicas."""
+        storage = self.store.storage
+        storage.removed.give_up(key_ranges(outdated.region for outdated in storage.outdated))
 
     def _tick(self, host: MultiRaftHost) -> None:
         if self.alive and self.host is host:

@@ -11,7 +11,7 @@ from nokv._ext.cluster import command
 from nokv.cluster.raftstore.plans.membership import MembersMissing
 from nokv.cluster.raftstore.plans.merge import MergeStep, decode_merge_entry
 from nokv.errors import Busy, EpochNotMatch, PreconditionFailed, UsageError
-from nokv.rpc.region import Region, RegionEpoch
+from nokv.rpc.region import RegionEpoch
 from tests.counts import sampled
 
 from .sim import Sim, SimStore
@@ -297,7 +297,8 @@ def test_a_replica_whose_neighbour_is_damaged_is_lost_and_the_others_go_on(sim: 
     assert not hurt.store.hosted()
     assert sim.get([b"key-0150", b"key-0160"]) == [b"high", b"after"]
     for lost in list(hurt.store.storage.lost):
-        hurt.store.replicas.leave(lost, [Region(1)])  # The only region has no member here any more.
+        hurt.store.replicas.leave(lost)
+    hurt.delete_outdated()
     sim.loop.run_for(2)
     assert not len(hurt.store.storage.lost) and not list(hurt.db.scan())
 
@@ -328,6 +329,8 @@ def test_a_replica_that_was_removed_before_the_merge_finds_out(sim: Sim) -> None
     away.store.replicas.peer_was_removed(sim.leader().peer().region)
     assert not away.store.hosted()
     sim.loop.run_for(2)
+    assert away.store.storage.outdated and list(away.db.scan())
+    away.delete_outdated()
     assert not list(away.db.scan())
 
 

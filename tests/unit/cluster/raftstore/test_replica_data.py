@@ -7,6 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from nokv.cluster.raft import Entry
+from nokv.cluster.raft.confchange import encode_conf_change
+from nokv.cluster.raftstore.data.digest import region_digest
 from nokv.rpc.region import Peer, Region, RegionState
 from tests.unit.cluster.raftstore.sim import Sim, SimStore
 
@@ -28,6 +31,12 @@ def sim(tmp_path: Path) -> Iterator[Sim]:
 def deletes(store: SimStore) -> int:
     store.db.flush()
     return sum(table.properties["deletes"] for level in store.db.view.version.levels for table in level)
+
+
+def leave_again(store: SimStore) -> None:
+    """Tell a replica of its removal again, if a crash before the flush of its tombstone has brought it back."""
+    for lost in store.store.storage.lost:
+        store.store.replicas.leave(lost)
 
 
 def lose_a_key(sim: Sim) -> None:
@@ -61,22 +70,21 @@ def test_a_snapshot_replaces_the_old_keys_in_one_step(sim: Sim, crash: str) -> N
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("returns", [True, False])
 @pytest.mark.parametrize("crash", ["never", "before the delete", "before its flush", "after its flush"])
-def test_a_replica_leaves(sim: Sim, crash: str, returns: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_replica_leaves(sim: Sim, crash: str, returns: bool) -> None:
     store = sim.stores[3]
-    with monkeypatch.context() as held:
-        held.setattr(store.store.storage.removed, "tick", lambda: None)
-        store.store.replicas.peer_was_removed(sim.remove(301))
-        assert not store.hosts() and len(store.db) == len(PLAIN)
-        if "flush" in crash:
-            held.undo()
-            store.store.tick()
-        if crash == "after its flush":
-            store.executor.drain()
-        if crash != "never":
-            store.restart()
-        if returns:  # Without a crash, the replica is back before its old data has been deleted.
-            lose_a_key(sim)
-            sim.expand(3, 302)
+    store.store.replicas.peer_was_removed(sim.remove(301))
+    assert not store.hosts() and len(store.db) == len(PLAIN)
+    if "flush" in crash:
+        store.delete_outdated()
+    if crash == "after its flush":
+        store.executor.drain()
+    if crash != "never":
+        store.restart()
+        leave_again(store)
+    if returns:  # Without a crash, the replica is back before its old data has been deleted.
+        lose_a_key(sim)
+        sim.expand(3, 302)
+    store.delete_outdated()
     for _ in range(2):
         sim.loop.run_for(1.0)
         store.executor.drain()
@@ -85,11 +93,38 @@ def test_a_replica_leaves(sim: Sim, crash: str, returns: bool, monkeypatch: pyte
         store.restart()
 
 
+@pytest.mark.parametrize("learns_from", ["its log", "another store"])
+@pytest.mark.parametrize("is_flushed", [False, True])
+def test_a_removed_replica_keeps_its_last_writes_through_a_crash(sim: Sim, learns_from: str, is_flushed: bool) -> None:
+    store = sim.stores[3]
+    sim.put({b"last": b"write"})
+    sim.settle()
+    expected, region, applied = store.digest(), store.peer().region, store.peer().applied
+    store.store.events._flush_soon = lambda: None  # type: ignore[method-assign]
+    if learns_from == "its log":
+        change = sim.leader().store.topology.plan_removal(1, 301).entry(region)
+        store.peer().apply_now([Entry(applied.term, applied.index + 1, change.entry_kind, encode_conf_change(change))])
+    else:
+        store.store.replicas.peer_was_removed(region.with_peers(region.peers[:2]))
+    assert not store.hosts()
+    if is_flushed:
+        store.db.flush()
+    store.store.tick()
+    assert store.raftlog.has_group(1) != is_flushed
+
+    store.restart()
+    sim.loop.run_for(2.0)
+    leave_again(store)
+    assert region_digest(store.db, region, applied.max_ts).digest == expected
+
+
 def test_only_the_part_that_has_not_returned_is_deleted(sim: Sim) -> None:
     store = sim.stores[3]
     sim.split(b"key-0400")
     sim.loop.run_for(2.0)
     store.store.replicas.peer_was_removed(sim.remove(301))
+    store.delete_outdated()
+    store.db.flush()
     with store.store.storage.meta.durably() as batch:  # A tombstone from before the split covers both regions.
         store.store.storage.meta.put_region(batch, Region(1, peers=(Peer(301, 3),), state=RegionState.TOMBSTONE))
     store.db.put(b"key-0001", b"left behind", sync=True)

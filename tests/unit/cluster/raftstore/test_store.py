@@ -122,6 +122,7 @@ def test_expand_transfer_remove(sim: Sim) -> None:
     sim.loop.run_for(5)
     assert not sim.stores[3].hosts()
     assert sim.stores[3].store.storage.meta.regions() == []
+    sim.stores[3].delete_outdated()
     assert not list(sim.stores[3].db.scan(limit=1)) and not list(sim.stores[3].db.family("write").scan(limit=1))
     sim.expand(3, 302)  # a new incarnation on the same store
     sim.settle()
@@ -403,7 +404,9 @@ def test_a_new_replica_gets_tables_as_they_are_even_if_its_store_has_had_the_ran
     assert not list(Path(source.workdir, "raft", "export").iterdir())
 
     sim.remove(201)
-    sim.loop.run_until(lambda: target.db.get(b"old-1999") is None)  # the deletes are newer than the linked tables
+    sim.loop.run_until(lambda: not target.hosts())
+    target.delete_outdated()
+    assert target.db.get(b"old-1999") is None  # the deletes are newer than the linked tables
     sim.expand(2, 202)
     assert target.digest() == source.digest() and source.store.exports.count == 2
     target.restart()
