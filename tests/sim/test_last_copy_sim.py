@@ -176,9 +176,7 @@ def test_a_region_that_has_moved_away_does_not_stop_the_recovery_of_its_former_o
 
 @pytest.mark.long(ci=True)
 @pytest.mark.parametrize("others", ["lost", "emptied", "one is left", "back"])
-def test_a_store_that_starts_after_a_move_deletes_its_copy_only_when_the_voters_confirm(
-    others: str, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_a_store_that_starts_after_a_move_deletes_its_copy_only_when_the_voters_confirm(others: str) -> None:
     async def script(sim: LastCopySim) -> None:
         await sim.move_away(b"")
         await asyncio.sleep(2)  # In this virtual time, the move reaches the rooted log.
@@ -189,19 +187,16 @@ def test_a_store_that_starts_after_a_move_deletes_its_copy_only_when_the_voters_
         await sim._reboot(emptied=down if others == "emptied" else [])
         with open_stopped(sim.survivor) as db:
             assert [one.is_outdated for one in Recovery(db, sim.survivor.node_id).replicas] == [True]
-        assert "deleted the outdated copy" not in caplog.text
 
         if others == "back":
             for store in (sim.survivor, *down[:2]):
                 store.start()
             await sim._check_end_of_procedure()
-            assert "deleted the outdated copy of [-, -), because these stores have confirmed" in caplog.text
         else:
             await sim._lose_all_others()
             await sim._recover_everything()
         await sim._check_keys()
 
-    caplog.set_level(logging.INFO, "nokv.raftstore")
     with_stopped_survivor(script)
 
 

@@ -26,9 +26,12 @@ LOWER, UPPER = {b"a": b"old", b"b": b"old"}, {b"x": b"old", b"y": b"old"}
 
 @pytest.fixture
 def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalCluster]:
-    """Store 3 misses a split at "m", and the move of the lower half. It returns when all other stores are lost."""
+    """Store 3 misses a split at "m", and the move of the lower half.
+
+    It returns when the other stores of the upper half are lost, and deletes the lower half, whose stores are lost next.
+    """
     monkeypatch.chdir(tmp_path)
-    cluster = LocalCluster.create(tmp_path / "c", meta_roots=1, coordinators=1, stores=4)
+    cluster = LocalCluster.create(tmp_path / "c", meta_roots=1, coordinators=1, stores=5)
     try:
         first_start(cluster, [(number, number * 100 + 1) for number in (1, 2, 3)])
         with nokv.connect(cluster.coordinator_addresses, timeout_s=30) as db:
@@ -39,14 +42,17 @@ def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalCl
             cluster.kill("store-3")
             db.put(b"x", b"new")
         ok("region", "split", "--key", "m", "--db", "c")
-        ok("region", "move", 1, 1, 2, 4, "--db", "c")
-        for number in (1, 2, 4):
+        ok("region", "move", 1, 2, 4, 5, "--db", "c")
+        for number in (1, 2):
             cluster.kill(f"store-{number}")
         cluster.start("store-3")
         with AdminClient(cluster.role("store")[2].address) as store:
             until(lambda: [one.start_key for one in store.execution_status().unserved] == [b"m"])
             assert not store.hosted_regions()
-        cluster.kill("store-3")
+        log = Path(cluster.role("store")[2].log)
+        until(lambda: "deleted the outdated copy of [-, m), because these stores have confirmed" in log.read_text())
+        for number in (3, 4, 5):
+            cluster.kill(f"store-{number}")
         yield cluster
     finally:
         cluster.stop_all()
