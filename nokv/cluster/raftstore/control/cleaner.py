@@ -105,7 +105,10 @@ class OutdatedCleaner:
 
 
 def _log_deletion(handover: Handover, stores: list[int]) -> None:
-    ranges = (f"[{format_key(low) or '-'}, {format_key(high) or '-'})" for low, high in handover.ranges)
+    def bound(key: bytes) -> str:
+        return format_key(key) if key else "-"
+
+    ranges = (f"[{bound(low)}, {bound(high)})" for low, high in handover.ranges)
     logger.info(
         "deleted the outdated copy of %s, because these stores have confirmed that they have region %d: %s",
         " and ".join(ranges),
