@@ -58,6 +58,7 @@ def create_from_database(
     *,
     full: bool = False,
     say: Say = lambda _line: None,
+    say_file: Say = lambda _line: None,
     source: str | None = None,
     progress: Progress | None = None,
     must_exist: bool = False,
@@ -70,7 +71,7 @@ def create_from_database(
         db.flush()
     name, private = source or name_of(db._absolute_path), is_private(db._absolute_path)
     storage = open_repository(place, must_exist=must_exist)
-    with Upload(storage, name, private=private, full=full, say=say, progress=progress) as upload:
+    with Upload(storage, name, private=private, full=full, say=say, say_file=say_file, progress=progress) as upload:
         return _upload_directory(upload, db.path, db._files, STANDALONE)
 
 
@@ -81,6 +82,7 @@ def create_from_open_directory(
     scratch: str | None = None,
     full: bool = False,
     say: Say = lambda _line: None,
+    say_file: Say = lambda _line: None,
     source: str | None = None,
     progress: Progress | None = None,
     must_exist: bool = False,
@@ -106,7 +108,7 @@ def create_from_open_directory(
 
     # 2. Upload its rows. The newest writes of an etcd member are only in its Raft log, so that is replayed in a copy.
     name, private = source or name_of(workdir), is_private(workdir)
-    with Upload(storage, name, private=private, full=full, say=say, progress=progress) as upload:
+    with Upload(storage, name, private=private, full=full, say=say, say_file=say_file, progress=progress) as upload:
         if record.role != "etcd":
             return _upload_directory(upload, workdir, files, record.mode)
         from nokv.backup.etcd import import_member
@@ -130,6 +132,7 @@ def create_from_cluster(
     timeout_s: float = 30.0,
     tls_dir: str | None = None,
     say: Say = lambda _line: None,
+    say_file: Say = lambda _line: None,
     source: str | None = None,
     progress: Progress | None = None,
     must_exist: bool = False,
@@ -140,7 +143,9 @@ def create_from_cluster(
     storage = open_repository(place, must_exist=must_exist)
     with closing(ClusterReader(coordinators, at=at, timeout_s=timeout_s, tls_dir=tls_dir)) as cluster:
         say(f"the cluster is copied as of timestamp {cluster.timestamp}")
-        with Upload(storage, source or cluster.name, private=True, full=full, say=say, progress=progress) as upload:
+        with Upload(
+            storage, source or cluster.name, private=True, full=full, say=say, say_file=say_file, progress=progress
+        ) as upload:
             return upload_cluster(upload, cluster)
 
 

@@ -168,11 +168,7 @@ class Follower:
         except BaseException:
             tail.close()
             raise
-        return Recording(self._storage, tail, self._source or tail.name, self._keep_s, self._say_briefly)
-
-    def _say_briefly(self, text: str) -> None:
-        if not text.endswith(" bytes"):  # leave out the lines about single files
-            self._say(text)
+        return Recording(self._storage, tail, self._source or tail.name, self._keep_s, self._say)
 
     def _collect(self) -> None:
         """Take the results of the other threads."""

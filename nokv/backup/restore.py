@@ -165,6 +165,7 @@ def restore(
     backup_id: str | None = None,
     *,
     say: Say = lambda _line: None,
+    say_file: Say = lambda _line: None,
     source: str | None = None,
     at: int | None = None,
     progress: Progress | None = None,
@@ -178,10 +179,20 @@ def restore(
 
     The directory must be missing or empty. For a backup of `nokv etcd`, `bump_revision` raises the revision by this
     amount, and marks all earlier ones as compacted. Raises NotFound, Corruption, PreconditionFailed, and UsageError if
-    `source` is needed. `progress` follows the download, and `stages` the work after it."""
+    `source` is needed. `progress` follows the download, and `stages` the work after it. `say_file` gets a line for each
+    file, and `say` all other lines for the user."""
     storage = open_storage(place)
     point = locate(storage, read_catalog(storage), backup_id, source, at)
-    restore_point(storage, point, workdir, say=say, progress=progress, bump_revision=bump_revision, stages=stages)
+    restore_point(
+        storage,
+        point,
+        workdir,
+        say=say,
+        say_file=say_file,
+        progress=progress,
+        bump_revision=bump_revision,
+        stages=stages,
+    )
     return point.backup
 
 
@@ -191,6 +202,7 @@ def restore_point(
     workdir: str | os.PathLike[str],
     *,
     say: Say,
+    say_file: Say = lambda _line: None,
     progress: Progress | None = None,
     bump_revision: int,
     stages: StageProgress,
@@ -211,7 +223,7 @@ def restore_point(
         done += file.size
         if progress is not None:
             progress(done, total)
-        say(f"{file.name}, {file.size:,} bytes")
+        say_file(f"{file.name}, {file.size:,} bytes")
 
     with building(os.fspath(workdir), files, private=backup.private) as target:
         # 1. Assemble the database. Raising the revision makes a second directory from the restored one.

@@ -65,10 +65,19 @@ class Upload:
     commit marks the backup for the next prune.
 
     `name` is that of the source. Only the owner may read a `private` backup, and a `full` one shares no file.
+    `say_file` gets a line for each file that is stored, and `say` all other lines for the user.
     """
 
     def __init__(
-        self, storage: Storage, name: str, *, private: bool, full: bool, say: Say, progress: Progress | None
+        self,
+        storage: Storage,
+        name: str,
+        *,
+        private: bool,
+        full: bool,
+        say: Say,
+        progress: Progress | None,
+        say_file: Say = lambda _line: None,
     ) -> None:
         if not name or not name.isprintable():
             raise UsageError(f"{name!r} cannot be the name of a source", hint="give one with --source NAME")
@@ -79,6 +88,7 @@ class Upload:
         self._private = private
         self._full = full
         self._say = say
+        self._say_file = say_file
         self._progress = progress
         self._pending: deque[tuple[Future[BackupFile], int]] = deque()  # the uploads under way, with their sizes
         self._inherited: list[BackupFile] = []  # the files of the parent's runs, including those of its ancestors
@@ -269,7 +279,7 @@ class Upload:
         self._pending.popleft()
         self._files.append(file)
         if file.path.startswith(self.id):
-            self._say(f"copied {file.name}, {file.size:,} bytes")
+            self._say_file(f"copied {file.name}, {file.size:,} bytes")
 
     def _store(self, name: str, content: list[Buffer], size: int) -> BackupFile:
         """Store a file and read it back, or share an earlier backup's copy. Return its entry for the backup's list.

@@ -173,7 +173,7 @@ def test_a_killed_restore_starts_over(db: nokv.DB, tmp_path: Path) -> None:
     create_from_database(db, to)
     program = (
         "import os, sys; from nokv.backup.restore import restore\n"
-        "restore(sys.argv[1], sys.argv[2], say=lambda line: os.kill(os.getpid(), 9))"
+        "restore(sys.argv[1], sys.argv[2], say_file=lambda line: os.kill(os.getpid(), 9))"
     )
     assert subprocess.run([sys.executable, "-c", program, to, target], check=False).returncode == -9
     assert not target.exists() and Path(f"{target}.partial").exists()

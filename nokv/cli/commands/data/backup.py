@@ -90,16 +90,10 @@ def backup() -> None:
 
 
 def _reporting(line: ProgressLine, label: str) -> dict[str, Any]:
-    """Return the arguments `say` and `progress`: a bar on a terminal, and a line for each file elsewhere."""
-    if not line.shown:
-        return {"say": note}
-
-    def say(text: str) -> None:
-        is_about_one_file = text.endswith(" bytes")
-        if not is_about_one_file:  # The bar replaces those lines.
-            line.say(text)
-
-    return {"say": say, "progress": partial(line.update, label)}
+    """Return the arguments for reporting: a bar on a terminal, and a line for each file elsewhere."""
+    if line.shown:
+        return {"say": line.say, "progress": partial(line.update, label)}
+    return {"say": note, "say_file": note}
 
 
 @click.command()
