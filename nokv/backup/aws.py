@@ -1,27 +1,23 @@
-"""Reads the settings of the AWS tools that obstore does not: profiles, and the order in which settings win.
+"""Combines the settings for S3: an option in the URL wins over a variable, and a variable over a profile.
 
-An option in the URL wins over a variable, and a variable over a profile.
+Profiles are left to botocore, and their credentials to obstore's provider for it, so every kind that the AWS tools know
+works here too. Both are imported only if the user has a profile, because that takes longer than a small backup.
 """
 
 from __future__ import annotations
 
-import configparser
-import json
 import os
 import re
-import shlex
-import subprocess
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
-from functools import partial
+from datetime import timedelta
 from typing import Any
 
-from nokv.errors import NotAllowed, UsageError
+from nokv.errors import NotAllowed, Unavailable, UsageError
 
 __all__ = ["Settings", "s3_settings"]
 
-PROCESS_TIMEOUT_S = 30
 # With one of these variables, obstore finds credentials by itself, or needs none.
 _OTHER_SOURCES = (
     "AWS_WEB_IDENTITY_TOKEN_FILE",
@@ -30,8 +26,8 @@ _OTHER_SOURCES = (
     "AWS_SKIP_SIGNATURE",
 )
 _CLIENT_OPTIONS = ("allow_invalid_certificates", "proxy_url", "proxy_ca_certificate", "proxy_excludes", "user_agent")
-# A line "endpoint_url = URL" in the indented block that a profile or a services section has for S3.
-_NESTED_ENDPOINT = re.compile(r"^\s*endpoint_url\s*=\s*(\S+)", re.MULTILINE)
+# botocore would try these after a profile. obstore asks for the role of a container or an instance itself.
+_FALLBACKS = ("ec2-credentials-file", "boto-config", "container-role", "iam-role")
 
 
 @dataclass(slots=True)
@@ -46,13 +42,16 @@ class Settings:
 
 
 def s3_settings(options: Mapping[str, str], environ: Mapping[str, str]) -> Settings:
-    """Combine the caller's options, the variables and a profile. Raises UsageError. Nothing is sent anywhere."""
+    """Combine the caller's options, the variables and a profile. Nothing is sent anywhere.
+
+    Raises UsageError, or NotAllowed if the profile's credential_process fails."""
     # 1. Read the profile. `chosen` is the one in the options, and `named` may also come from a variable.
     config: dict[str, Any] = dict(options)
     chosen = config.pop("profile", None)
     named = chosen or environ.get("AWS_PROFILE") or environ.get("AWS_DEFAULT_PROFILE")
     has_keys = "access_key_id" in config or "AWS_ACCESS_KEY_ID" in environ
-    profile = _read_profile(named, environ, with_secrets=bool(named) or not has_keys)
+    session = _open_profile(named, environ, with_secrets=bool(named) or not has_keys)
+    profile = {} if session is None else _entries(session)
 
     def setting(option: str, *variables: str) -> str:
         """Return the first that is not empty: the option, one of the variables, or the profile's entry."""
@@ -80,17 +79,17 @@ def s3_settings(options: Mapping[str, str], environ: Mapping[str, str]) -> Setti
     # 4. Find the credentials, unless the options have them or ask for anonymous requests.
     if "access_key_id" not in config and "skip_signature" not in config:
         # A profile in the URL wins over the keys in the environment.
-        settings.credentials = _credentials(profile, named, {} if chosen else environ, environ)
+        settings.credentials = _credentials(session, named, {} if chosen else environ, environ)
     return settings
 
 
 def _credentials(
-    profile: Mapping[str, str], named: str | None, variables: Mapping[str, str], environ: Mapping[str, str]
+    session: Any, named: str | None, variables: Mapping[str, str], environ: Mapping[str, str]
 ) -> Callable[[], dict[str, Any]] | None:
     """Return the source of the credentials, or None to use those of the container's or the instance's role.
 
-    `named` is the profile that the user has asked for, if any. Keys are taken from `variables`, which is either
-    `environ` or empty."""
+    `session` has the profile, or is None. `named` is its name if the user has asked for it. Keys are taken from
+    `variables`, which is either `environ` or empty."""
     # 1. Keys in the environment.
     names = ("aws_access_key_id", "aws_secret_access_key", "aws_session_token")
     key, secret, token = (variables.get(name.upper()) for name in names)
@@ -102,18 +101,13 @@ def _credentials(
     if not named and has_other_source:
         return None
 
-    # 3. The profile's keys or its program. The keys of a profile with a role are not those of that role.
-    if "role_arn" not in profile:
-        if profile.keys() & set(names):
-            return _keys(f"the profile {named or 'default'}", *map(profile.get, names)).copy
-        if "credential_process" in profile:
-            return partial(_ask_process, profile["credential_process"])
+    # 3. Whatever the profile names: keys, a program, a role or single sign-on.
+    if session is not None and (provider := _profile_credentials(session)) is not None:
+        return provider
 
     # 4. Nothing was found. Refuse if the instance's role is not what the user meant, or may not be asked.
-    if named and (not has_other_source or "role_arn" in profile):
-        command = f"aws configure export-credentials --profile {named}"
-        hint = f"for a role or single sign-on, use another profile with: credential_process = {command}"
-        raise UsageError(f"the profile {named} has neither its own keys nor a credential_process", hint=hint)
+    if named and not has_other_source:
+        raise UsageError(f"the profile {named} has no credentials", hint=f"aws configure --profile {named}")
     if environ.get("AWS_EC2_METADATA_DISABLED", "").lower() == "true" and not has_other_source:
         raise UsageError(
             "there are no credentials", hint="set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE"
@@ -130,48 +124,77 @@ def _keys(where: str, key: object, secret: object, token: object = None) -> dict
     return {"access_key_id": key, "secret_access_key": secret, "token": token or None, "expires_at": None}
 
 
-def _ask_process(command: str) -> dict[str, Any]:
-    """Run a profile's credential_process, and return the credentials that it prints. Raises NotAllowed."""
+def _open_profile(named: str | None, environ: Mapping[str, str], *, with_secrets: bool) -> Any:
+    """Return botocore's session for the named profile or the default one, or None if there is no default profile.
+
+    The credentials file is read only `with_secrets`."""
+    config = environ.get("AWS_CONFIG_FILE") or "~/.aws/config"
+    secrets = (environ.get("AWS_SHARED_CREDENTIALS_FILE") or "~/.aws/credentials") if with_secrets else os.devnull
+    if not named and not any(os.path.isfile(os.path.expanduser(path)) for path in (config, secrets)):
+        return None
     try:
-        done = subprocess.run(
-            shlex.split(command),
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            timeout=PROCESS_TIMEOUT_S,
-            check=True,
-        )
-        answer = json.loads(done.stdout)
-        keys = _keys("credential_process", answer["AccessKeyId"], answer["SecretAccessKey"], answer.get("SessionToken"))
-        expiry = answer.get("Expiration")
-        return keys | {"expires_at": datetime.fromisoformat(expiry).astimezone(UTC) if expiry else None}
-    except (OSError, subprocess.SubprocessError, ValueError, LookupError, TypeError) as error:
-        raise NotAllowed(f"the profile's credential_process has failed: {error}", hint="run it by hand") from None
+        from botocore.exceptions import ConfigParseError
+        from botocore.session import Session
+    except ImportError:
+        raise UsageError("the profiles in ~/.aws need the package boto3", hint="pip install boto3") from None
 
-
-def _read_profile(named: str | None, environ: Mapping[str, str], *, with_secrets: bool) -> dict[str, str]:
-    """Return a profile's entries from the config file, and `with_secrets` from the credentials file too.
-
-    The entry "endpoint" is added. It is the profile's endpoint for S3, or else its general one."""
-    name = named or "default"
-    config = _read_file(environ.get("AWS_CONFIG_FILE") or "~/.aws/config")
-    secrets = _read_file(environ.get("AWS_SHARED_CREDENTIALS_FILE") or "~/.aws/credentials") if with_secrets else {}
-    parts = [config.get(f"profile {name}"), config.get(name) if name == "default" else None, secrets.get(name)]
-    if named and all(part is None for part in parts):
+    session = Session(profile=named or "default")  # With a profile, it ignores the keys in the environment.
+    session.set_config_variable("config_file", config)
+    session.set_config_variable("credentials_file", secrets)
+    try:
+        if session.profile in session.available_profiles:
+            return session
+    except ConfigParseError as error:  # Its cause would show the line, which may hold a secret.
+        raise UsageError(f"{error.kwargs['path']} is malformed", hint="it is an INI file") from None
+    if named:
         raise UsageError(f"there is no profile {named}", hint="see ~/.aws/config and ~/.aws/credentials")
-    profile = {key: value for part in parts for key, value in (part or {}).items()}
-
-    service = config.get(f"services {profile.get('services')}", {}).get("s3") or profile.get("s3", "")
-    nested = _NESTED_ENDPOINT.search(service)
-    return profile | {"endpoint": nested[1] if nested else profile.get("endpoint_url", "")}
+    return None
 
 
-def _read_file(path: str) -> dict[str, dict[str, str]]:
-    parser = configparser.RawConfigParser(strict=False)
+def _entries(session: Any) -> dict[str, str]:
+    """Return the profile's entries. "endpoint" is added: its endpoint for S3, or else its general one."""
+    profile = session.get_scoped_config()
+    services = session.full_config.get("services", {}).get(profile.get("services"), {})
+    sections = [section for section in (services.get("s3"), profile.get("s3"), profile) if isinstance(section, dict)]
+    endpoint = next(filter(None, (section.get("endpoint_url") for section in sections)), "")
+    return {name: value for name, value in profile.items() if isinstance(value, str)} | {"endpoint": endpoint}
+
+
+def _profile_credentials(session: Any) -> Callable[[], dict[str, Any]] | None:
+    """Return the source of a profile's credentials, or None if it names none."""
+    with _logging_in(session.profile):
+        for method in _FALLBACKS:
+            session.get_component("credential_provider").remove(method)
+        if session.get_credentials() is None:
+            return None
+    from obstore.auth.boto3 import Boto3CredentialProvider
+
+    # Only botocore knows when the credentials expire. It keeps and renews them, so obstore asks for each request.
+    provider = Boto3CredentialProvider(session, ttl=timedelta(0))
+
+    def current() -> dict[str, Any]:
+        with _logging_in(session.profile):
+            found = provider()
+        keys = _keys(
+            f"the profile {session.profile}", found["access_key_id"], found["secret_access_key"], found["token"]
+        )
+        return keys | {"expires_at": found["expires_at"]}
+
+    return current
+
+
+@contextmanager
+def _logging_in(profile: str) -> Iterator[None]:
+    """Translate the errors with which botocore fails to get a profile's credentials."""
+    from botocore import exceptions
+
     try:
-        parser.read(os.path.expanduser(path), encoding="utf-8-sig")
-    except (configparser.Error, UnicodeError) as error:  # its message would show the line, which may hold a secret
-        raise UsageError(f"{path} is malformed ({type(error).__name__})", hint="it is an INI file") from None
-    return {section: dict(parser[section]) for section in parser.sections()}
+        yield
+    except (exceptions.ConnectionError, exceptions.HTTPClientError) as error:
+        raise Unavailable(f"the profile {profile} cannot log in: {error}", hint="check the network") from None
+    except (exceptions.BotoCoreError, exceptions.ClientError, OSError, ValueError, RuntimeError) as error:
+        hint = f"try it with: aws sts get-caller-identity --profile {profile}. Single sign-on needs: aws sso login"
+        raise NotAllowed(f"the profile {profile} gives no credentials: {error}", hint=hint) from None
 
 
 def _read_bundle(path: str) -> bytes:

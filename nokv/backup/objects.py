@@ -207,11 +207,17 @@ class ObjectStorage:
         """Send a request until it is answered. It runs in another thread, because obstore ignores signals.
 
         `request` gets the client, and `size` is the number of bytes that it transfers."""
+
+        def send(store: Any) -> _T:
+            if self._settings.credentials is not None:
+                self._settings.credentials()  # obstore would turn the error of a failed login into one of its own.
+            return request(store)
+
         where, pauses = f"{self.name}/{path}", list(PAUSES_S)
         level = self._large_level if size > LARGE_BYTES else 0  # an index into TIMEOUTS_S
         while True:
             # 1. Make one attempt, and wait for it.
-            future = in_background(partial(request, self._store(TIMEOUTS_S[level] * (1 + size // TIMEOUT_BYTES))))
+            future = in_background(partial(send, self._store(TIMEOUTS_S[level] * (1 + size // TIMEOUT_BYTES))))
             if not has_ended(future, START_TIMEOUT_S) and not _runtime_works.is_set():
                 raise Unavailable(f"{where}: obstore neither answers nor times out", hint=_FORK_HINT)
             has_ended(future)

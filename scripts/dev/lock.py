@@ -63,7 +63,9 @@ def locks() -> dict[str, str]:
         + extras["server"]
         + extras["shell"]
         + extras["redis"]
-        + extras["dashboard"],
+        + extras["dashboard"]
+        + extras["s3"]
+        + extras["jwt"],
         "test": groups["test"] + extras["parquet"],
         "peers": groups["peers"],
         "lint": groups["lint"] + groups["proto"],

@@ -1,6 +1,8 @@
 """Backups to a stand-in for S3: lost requests, archived objects, settings and mistakes."""
 
+import hashlib
 import json
+import os
 import random
 import shlex
 import signal
@@ -8,6 +10,7 @@ import ssl
 import subprocess
 import sys
 import threading
+from datetime import UTC, datetime, timedelta
 
 import obstore.store
 import pytest
@@ -23,6 +26,11 @@ from nokv.backup.storage import Archived
 from tests.e2e.helpers.commands import call, ok
 from tests.support.bucket import own_aws_settings, stand_in
 from tests.support.waiting import until
+
+ASSUMED = (
+    "<AssumeRoleResponse><AssumeRoleResult><Credentials><AccessKeyId>%s</AccessKeyId><SecretAccessKey>s</SecretAccessKey>"
+    "<SessionToken>t</SessionToken><Expiration>%s</Expiration></Credentials></AssumeRoleResult></AssumeRoleResponse>"
+)
 
 
 @pytest.fixture
@@ -146,10 +154,11 @@ def test_a_path_means_what_it_did_in_earlier_releases(bucket):
         assert b"".join(objects.ObjectStorage(f"s3://backups{path}", options).read("x")) == b"old"
 
 
-def test_the_order_of_settings(tmp_path):
+def test_the_order_of_settings(tmp_path, monkeypatch):
     """Only the settings are computed here. No request is sent."""
+    own_aws_settings(monkeypatch, tmp_path)
     (tmp_path / "config").write_text(
-        "[default]\nregion = r0\n[profile a]\nregion = r1\nservices = own\n[profile role]\nrole_arn = x\n"
+        "[default]\nregion = r0\n[profile a]\nregion = r1\nservices = own\n[profile bare]\nregion = x\n"
         "[services own]\ns3 =\n  endpoint_url = http://127.0.0.1:1\n"
     )
     (tmp_path / "secrets").write_text("[a]\naws_access_key_id = from-a\naws_secret_access_key = 100%\n")
@@ -167,7 +176,7 @@ def test_the_order_of_settings(tmp_path):
     assert seen({}, AWS_PROFILE="a", AWS_REGION="r2", **endpoints, **keys) == ("2", "r2", "from-variables", "t")
     for variables, says in (
         ({"AWS_PROFILE": "missing"}, "no profile"),
-        ({"AWS_PROFILE": "role"}, "neither"),
+        ({"AWS_PROFILE": "bare"}, "has no credentials"),
         ({"AWS_EC2_METADATA_DISABLED": "true"}, "no credentials"),
         ({"AWS_ACCESS_KEY_ID": "alone"}, "only one"),
         (keys | {"AWS_SESSION_TOKEN": "t\n"}, "line break"),
@@ -225,8 +234,67 @@ def test_credentials_from_a_process(bucket, data, tmp_path):
     )
     bucket.fault = lambda r: "Credential=asked/" not in r.headers["Authorization"] and r.refuse(403, "AccessDenied")
     create_from_open_directory(data, f"{bucket.url}&profile=good")
-    with pytest.raises(nokv.NotAllowed, match="credential_process"):
+    with pytest.raises(nokv.NotAllowed, match="profile bad gives no credentials"):
         create_from_open_directory(data, f"{bucket.url}&profile=bad")
+
+
+def test_a_role_is_assumed_and_renewed_before_it_expires(bucket, data, tmp_path, monkeypatch):
+    (tmp_path / "aws-config").write_text(
+        "[profile base]\naws_access_key_id = base\naws_secret_access_key = s\n"
+        "[profile role]\nrole_arn = arn:aws:iam::123456789012:role/backup\nsource_profile = base\nregion = r1\n"
+    )
+    monkeypatch.setenv("AWS_ENDPOINT_URL_STS", bucket.endpoint)
+    issued, used = [], set()
+
+    def answer(request):
+        key, *_ = request.headers["Authorization"].partition("Credential=")[2].split("/")
+        if request.command != "POST":
+            used.add(key)
+            return False
+        assert key == "base"
+        issued.append(f"assumed-{len(issued)}")
+        life = timedelta(minutes=1) if len(issued) < 3 else timedelta(hours=1)
+        request.reply(200, (ASSUMED % (issued[-1], (datetime.now(UTC) + life).isoformat())).encode())
+        return True
+
+    bucket.fault = answer
+    create_from_open_directory(data, f"{bucket.url}&profile=role")
+    assert len(issued) == 3 and issued[-1] in used and used <= set(issued)
+
+
+def test_single_sign_on(bucket, data, tmp_path, monkeypatch):
+    (tmp_path / "aws-config").write_text(
+        "[profile work]\nsso_session = firm\nsso_account_id = 123456789012\nsso_role_name = backup\n"
+        f"[sso-session firm]\nsso_region = r1\nsso_start_url = {bucket.endpoint}/start\n"
+    )
+    monkeypatch.setenv("HOME", str(tmp_path))  # botocore finds the cache of tokens when it is imported.
+    monkeypatch.setenv("AWS_ENDPOINT_URL", bucket.endpoint)
+
+    def answer(request):
+        if not request.key.endswith("/federation/credentials"):
+            return "Credential=signed-on/" not in request.headers["Authorization"] and request.refuse(403, "Denied")
+        assert request.headers["x-amz-sso_bearer_token"] == "bearer"
+        keys = {"accessKeyId": "signed-on", "secretAccessKey": "s", "sessionToken": "t", "expiration": 4 * 10**12}
+        request.reply(200, json.dumps({"roleCredentials": keys}).encode())
+        return True
+
+    bucket.fault = answer
+    command = (sys.executable, "-m", "nokv.cli", "backup", "create", f"{bucket.url}&profile=work", "--db", data)
+    refused = subprocess.run(command, capture_output=True, text=True)
+    assert refused.returncode == nokv.NotAllowed.exit_code and "aws sso login" in refused.stderr
+    (cache := tmp_path / ".aws/sso/cache").mkdir(parents=True)
+    token = {"accessToken": "bearer", "expiresAt": "2999-01-01T00:00:00Z"}
+    (cache / f"{hashlib.sha1(b'firm').hexdigest()}.json").write_text(json.dumps(token))
+    done = subprocess.run(command, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+
+
+def test_a_malformed_file_of_credentials_is_not_quoted(tmp_path, monkeypatch):
+    own_aws_settings(monkeypatch, tmp_path)
+    (tmp_path / "aws-credentials").write_text("aws_secret_access_key = hush\n")
+    with pytest.raises(nokv.UsageError, match="aws-credentials is malformed") as caught:
+        s3_settings({"profile": "a"}, os.environ)
+    assert "hush" not in str(caught.value)
 
 
 def test_a_private_authority(bucket, data, tmp_path, monkeypatch):
