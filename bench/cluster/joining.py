@@ -28,7 +28,7 @@ from bench.harness.manual import machine, markdown
 from bench.harness.nokv_cluster import local_cluster
 from nokv.admin.maintenance.check import check_regions
 from nokv.admin.maintenance.facts import gather
-from nokv.admin.maintenance.leader import Waiter, route_of, with_leader
+from nokv.admin.maintenance.leader import Waiter, require, route_of, with_leader
 from nokv.admin.maintenance.move import disk_of
 from nokv.admin.maintenance.truth import root_events
 from nokv.client import connect_async
@@ -162,7 +162,7 @@ class Run:
         with_leader(route_of(self._coordinators, b"", None)[1], 1, Waiter(), split)
 
     def _wait(self, condition: Callable[[], bool]) -> None:
-        Waiter(300, 2, progress=self._count_changes).until(lambda: "" if condition() else "the regions do not settle")
+        Waiter(300, 2, progress=self._count_changes).poll(lambda: require(condition(), "the regions do not settle"))
 
     def _is_whole(self) -> bool:
         facts = gather(self._coordinators)

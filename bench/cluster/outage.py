@@ -31,7 +31,7 @@ from bench.harness.manual import machine, markdown
 from bench.harness.nokv_cluster import promoted_cluster
 from nokv.admin.maintenance.check import check_regions
 from nokv.admin.maintenance.facts import gather
-from nokv.admin.maintenance.leader import Waiter
+from nokv.admin.maintenance.leader import Waiter, require
 from nokv.client import connect_async
 from nokv.local.cluster import LocalCluster
 from nokv.local.processes import sigterm_is_interrupt
@@ -89,7 +89,7 @@ class Writers:
         process.start()
         try:
             before = self.puts.value
-            Waiter(60, 0.05).until(lambda: "" if self.puts.value > before else "the writers do not start")
+            Waiter(60, 0.05).poll(lambda: require(self.puts.value > before, "the writers do not start"))
             yield
         finally:
             self._stops.value = True
@@ -129,7 +129,7 @@ def catch_up(cluster: LocalCluster, writers: Writers, options: argparse.Namespac
     say(f"usually {usual:,.0f} puts a second, in {len(gather(cluster.coordinator_addresses).regions)} regions")
 
     cluster.kill(RETURNING)
-    Waiter(60, POLL_S).until(lambda: _without_leader(cluster))
+    Waiter(60, POLL_S).poll(lambda: _check_leaders(cluster))
     missed_bytes = options.missed * 10**6
     with nokv.connect(cluster.coordinator_addresses, timeout_s=60) as db:
         numbers = (random.randrange(options.records) for _ in range(missed_bytes // MISSED_VALUE_BYTES))
@@ -167,9 +167,9 @@ def catch_up(cluster: LocalCluster, writers: Writers, options: argparse.Namespac
     ]
 
 
-def _without_leader(cluster: LocalCluster) -> str:
+def _check_leaders(cluster: LocalCluster) -> None:
     facts = gather(cluster.coordinator_addresses)
-    return "" if len(facts.leaders) == len(facts.regions) else "a region has no leader"
+    require(len(facts.leaders) == len(facts.regions), "a region has no leader")
 
 
 def _until_level(cluster: LocalCluster, writers: Writers) -> tuple[int, int]:

@@ -10,6 +10,7 @@ tenure of the lease. A *move* is a series of operations that takes a region's re
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -19,10 +20,8 @@ from nokv.rpc.region import Peer, Region, Store
 
 __all__ = [
     "FORMATS",
-    "FORMAT_V2",
-    "FORMAT_V3",
-    "FORMAT_V4",
-    "FORMAT_V5",
+    "NEWEST_FORMAT",
+    "PREVIOUS_RELEASE",
     "STORE_SILENT_MS",
     "CatchUpProgress",
     "LeaderReport",
@@ -30,12 +29,12 @@ __all__ = [
     "RangeHistory",
     "RangeSafePoints",
     "Reach",
-    "Release",
     "ReplicaProblem",
     "StoreOperation",
     "StoreRecord",
     "StoreReport",
     "declared_lost",
+    "is_too_old",
     "no_rolling_upgrade",
     "no_way_back",
 ]
@@ -43,49 +42,37 @@ __all__ = [
 STORE_SILENT_MS = 5_000
 """A store counts as running until no coordinator has had a heartbeat from it for this long."""
 
-FORMAT_V2 = "cluster-v2"
-"""The name of the formats that release 0.1.0 cannot read. They are enabled in a cluster that has an id."""
-FORMAT_V3 = "cluster-v3"
-"""The name of the formats that release 0.2.0 cannot read, such as families and range deletes."""
-FORMAT_V4 = "cluster-v4"
-"""The name of the formats that release 0.6.0 cannot read, such as swaps of voters and the wanted number of replicas."""
-FORMAT_V5 = "cluster-v5"
-"""The name of the formats that release 0.7.0 cannot read: the kinds of boundaries, which let regions join."""
-FORMATS: dict[str, str] = {FORMAT_V2: "0.1.0", FORMAT_V3: "0.2.0", FORMAT_V4: "0.6.0", FORMAT_V5: "0.7.0"}
-"""The named formats of a cluster that this release supports, in the order in which they are switched on.
-
-Each name maps to the newest release that cannot read the format.
-"""
+FORMATS = ("cluster-v2", "cluster-v3", "cluster-v4", "cluster-v5")
+"""The formats that clusters have been stored in, oldest first. Each includes those before it."""
+NEWEST_FORMAT = FORMATS[-1]
+"""The only format in which servers serve. A cluster is *converted* once its rooted log has recorded this one."""
+PREVIOUS_RELEASE = "0.9.0"
+"""The oldest release whose servers can be in one cluster with those of this release."""
 
 
-@dataclass(frozen=True, slots=True)
-class Release:
-    """The version of a process, the named formats that it supports, and those that it knows to be switched on."""
+def is_too_old(version: str) -> bool:
+    """Return True for a release before PREVIOUS_RELEASE. The first releases report an empty version."""
+    return _major_and_minor(version) < _major_and_minor(PREVIOUS_RELEASE)
 
-    version: str
-    formats: tuple[str, ...] = ()
-    enabled: tuple[str, ...] = ()
 
-    @property
-    def is_too_old(self) -> bool:
-        """True for the releases before 0.4.0, whose servers cannot be in one cluster with those of this release."""
-        return self.version.startswith(("0.1.", "0.2.", "0.3."))
+def _major_and_minor(version: str) -> list[int]:
+    return [int(number) for number in re.findall(r"\d+", version)[:2]]
 
 
 def no_rolling_upgrade(process: str) -> MemberRefused:
-    """Return the error for a process of this release that meets `process`, which runs 0.3.0 or an earlier release."""
+    """Return the error for a process of this release that meets `process`, whose release is too old."""
     return MemberRefused(
-        f"{process} runs an earlier release than 0.4.0, and this release cannot run beside it",
+        f"{process} runs an earlier release than {PREVIOUS_RELEASE}, and this release cannot run beside it",
         hint="stop every process of the cluster, and then start them all with this release. To upgrade without a stop, "
-        "go through each release in turn, as its manual describes",
+        f"first upgrade to {PREVIOUS_RELEASE}, as its manual describes",
     )
 
 
-def no_way_back(process: str, name: str) -> MemberRefused:
-    """Return the error for `process`, which cannot read the format `name` although that is on."""
+def no_way_back(process: str) -> MemberRefused:
+    """Return the error for `process`, whose release is too old for a cluster that has been upgraded."""
     return MemberRefused(
-        f"the format {name} is on, and {process} runs a release that cannot read it",
-        hint=f"start it with a later release than {FORMATS[name]}",
+        f"the cluster has been upgraded, and {process} runs an earlier release than {PREVIOUS_RELEASE}",
+        hint="upgrade it to the release of the other servers, and start it again on the same directory",
     )
 
 
@@ -153,7 +140,7 @@ class StoreReport:
     number: int = 0
     """The heartbeat's number. The store's directory has recorded it, so a copy with a lower number is outdated."""
     operations_per_s: int | None = None
-    """The load of all regions that the store leads. Release 0.5.0 does not report it."""
+    """The load of all regions that the store leads, or None if it is not known."""
     sync_us: int = 0
     """The usual time of a sync of its log, or 0 if that is not known."""
     part_bytes: int = 0
@@ -212,18 +199,14 @@ class StoreRecord:
     token: str = ""
     address: str = ""
     heard_ms: int | None = None
-    v3: bool = False
-    """True if the format cluster-v3 is on."""
-    switches_formats: bool = True
-    """False if a coordinator runs a release that does not switch cluster-v3 on by itself."""
+    is_converted: bool = False
+    """True if the cluster has the newest format."""
+    has_old_coordinator: bool = False
+    """True if a coordinator has answered whose release is too old to run beside this one."""
     heartbeat_number: int = 0
     """The highest number that a coordinator has seen in a heartbeat of this incarnation, or 0."""
-    v4: bool = False
-    """True if the format cluster-v4 is on."""
     lost: bool = False
     """True if the store was declared lost, and has not started since."""
-    v5: bool = False
-    """True if the format cluster-v5 is on."""
 
 
 def declared_lost(store_id: int) -> MemberRefused:

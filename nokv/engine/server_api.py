@@ -58,12 +58,6 @@ def enable_cleanup(db: DB) -> None:
     background.compactor.leave_disk_to_log()
 
 
-def set_table_format(db: DB, version: int | None) -> None:
-    """Write tables of this version from now on, or with None those of the configured one."""
-    db._writable().versions.set_table_format(version)
-
-
-# -- questions about the data -----------------------------------------------------------------------------------------
 def may_expire(db: DB) -> bool:
     """Return False if no value of the database has a time to live. The database may be shared."""
     return db._expiring

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, closing, contextmanager
 from pathlib import Path
 
-from nokv.admin.maintenance.leader import Waiter
+from nokv.admin.maintenance.leader import Waiter, require
 from nokv.errors import NotSupported, PreconditionFailed, Unavailable, UsageError
 from nokv.local import processes
 from nokv.local.cluster import LocalCluster, ProcessRecord
@@ -84,7 +84,7 @@ def _pause(_cluster: LocalCluster, record: ProcessRecord) -> Iterator[None]:
 def _partition(_cluster: LocalCluster, record: ProcessRecord) -> Iterator[None]:
     try:
         processes.send_signal(record.pid, record.identity, PARTITION_SIGNAL)
-        Waiter(ANSWER_S, 0.01).until(lambda: "" if _partitioned(record) else f"{record.name} is still connected")
+        Waiter(ANSWER_S, 0.01).poll(lambda: require(_partitioned(record), f"{record.name} is still connected"))
         yield
     finally:
         processes.send_signal(record.pid, record.identity, HEAL_SIGNAL)

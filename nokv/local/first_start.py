@@ -11,7 +11,7 @@ from nokv.admin.promotion.expand import expand
 from nokv.admin.promotion.init import init
 from nokv.admin.promotion.rollout import Target
 from nokv.local.cluster import START_ORDER, LocalCluster
-from nokv.local.readiness import awaited_format
+from nokv.local.readiness import check_joined
 from nokv.rpc.tls import load_tls
 
 __all__ = ["first_start"]
@@ -27,7 +27,7 @@ def first_start(
     """Start the processes of `cluster`, and replicate region 1 to `members`, a list of (store id, peer id).
 
     The first member's store starts with one empty region that covers all keys. If `seeded` is true, its directory has
-    been promoted already and is used as it is. On return every store uses all formats, so no feature is refused.
+    been promoted already and is used as it is. On return every store has joined the cluster.
     """
     # 1. A cluster always grows from a promoted directory, so promote an empty one if there is no seed.
     if members and not seeded:
@@ -46,7 +46,7 @@ def first_start(
         cluster.wait_ready(names)
     tls, waiter = load_tls(cluster.client_tls_dir), Waiter(60.0, 0.05)
     for record in cluster.role("store"):
-        waiter.until(partial(awaited_format, record.name, record.address, tls))
+        waiter.poll(partial(check_joined, record.name, record.address, tls))
 
     # 3. Add the other replicas.
     if len(members) > 1:

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import socket
 
+from nokv.admin.maintenance.leader import NotYet
 from nokv.cluster.clients.blocking import AdminClient, CoordinatorAdmin, RootAdmin
-from nokv.cluster.control import FORMATS
+from nokv.cluster.control import NEWEST_FORMAT
 from nokv.errors import NoKVError
 from nokv.rpc.tls import Tls, split_address
 
-__all__ = ["awaited_format", "connect_error", "probe"]
+__all__ = ["check_joined", "connect_error", "probe"]
 
 
 def probe(role: str, address: str, tls: Tls | None = None, *, timeout_s: float = 1.0, needs_quorum: bool = True) -> str:
@@ -31,7 +32,9 @@ def probe(role: str, address: str, tls: Tls | None = None, *, timeout_s: float =
         if role == "coordinator":
             with CoordinatorAdmin(address, timeout_s=timeout_s, tls=tls) as coordinator:
                 status = coordinator.status()
-                return "" if status.lease_holder or status.lease.holder or not needs_quorum else "no lease yet"
+                # The conversion of an older cluster waits for the stores, which are started later.
+                is_ready = status.lease_holder or status.lease.holder or status.awaits_conversion or not needs_quorum
+                return "" if is_ready else "no lease yet"
         with AdminClient(address, timeout_s=timeout_s, tls=tls) as store:
             state = store.execution_status().restart.state
             return "" if state == "ready" else f"restart posture {state or 'unknown'}"
@@ -39,12 +42,11 @@ def probe(role: str, address: str, tls: Tls | None = None, *, timeout_s: float =
         return str(error)
 
 
-def awaited_format(name: str, address: str, tls: Tls | None) -> str:
-    """Return "" if the store `name` of a new cluster uses all formats, and otherwise the one that it waits for."""
+def check_joined(name: str, address: str, tls: Tls | None) -> None:
+    """Raise NotYet until the store `name` has heard that its new cluster is founded, and so takes replicas."""
     with AdminClient(address, tls=tls) as store:
-        enabled = store.execution_status(brief=True).release.enabled
-    missing = [format_name for format_name in FORMATS if format_name not in enabled]
-    return f"{name} has not heard yet that {missing[0]} is on" if missing else ""
+        if NEWEST_FORMAT not in store.execution_status(brief=True).release.enabled:
+            raise NotYet(f"{name} has not heard yet that the cluster is founded")
 
 
 def connect_error(address: str, timeout_s: float) -> str:

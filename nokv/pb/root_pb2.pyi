@@ -558,10 +558,12 @@ class RootChangeResponse(_message.Message):
     def __init__(self, members: _Optional[_Iterable[_Union[RootMember, _Mapping]]] = ..., text: _Optional[str] = ...) -> None: ...
 
 class RootEnableRequest(_message.Message):
-    __slots__ = ("name",)
+    __slots__ = ("name", "without_node_ids")
     NAME_FIELD_NUMBER: _ClassVar[int]
+    WITHOUT_NODE_IDS_FIELD_NUMBER: _ClassVar[int]
     name: str
-    def __init__(self, name: _Optional[str] = ...) -> None: ...
+    without_node_ids: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, name: _Optional[str] = ..., without_node_ids: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class RootEnableResponse(_message.Message):
     __slots__ = ()

@@ -44,7 +44,7 @@ class RegionState(Enum):
 
 
 class Boundary(IntEnum):
-    """Why a region begins at its start key. The numbers are stored, and only the first exists without cluster-v5."""
+    """Why a region begins at its start key. The numbers are stored."""
 
     AUTOMATIC = 0
     """A split by size or for a copy has made the boundary, and stores may remove it."""

@@ -9,30 +9,29 @@ from __future__ import annotations
 import hashlib
 import json
 import re
+import shlex
 import shutil
 import socket
+import subprocess
 import tomllib
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from datetime import UTC, date, datetime
 from pathlib import Path
 from typing import Any
-from unittest import mock
 from uuid import UUID
 
 import pytest
 
 import nokv
-from nokv.admin.maintenance import boundaries
-from nokv.admin.maintenance.facts import gather
 from nokv.admin.promotion.rollback import rollback
 from nokv.cluster.control import FORMATS
 from nokv.compat import plyvel
-from nokv.local.cluster import _reserve
+from nokv.local.cluster import LocalCluster, _reserve
 from nokv.local.site import decode_site
 from tests.e2e.helpers.commands import ROOT, call, ok
-from tests.support.addresses import free_addresses
 from tests.support.archives import extract
+from tests.support.releases import PREVIOUS, environment_of
 from tests.support.waiting import until
 
 RELEASES = sorted((Path(__file__).parents[1] / "data" / "released").iterdir())
@@ -174,6 +173,22 @@ def wait_for_port(port: int) -> None:
     _reserve(port)  # This fails if the port is reserved already.
 
 
+def settle_in(folder: Path) -> None:
+    """Tell a stored cluster its new folder, and wait until its ports are free."""
+    description = folder / "cluster.json"
+    description.write_text(description.read_text().replace("@DIR@", str(folder)))
+    for port in set(re.findall(r"127\.0\.0\.1:(\d+)", description.read_text())):
+        wait_for_port(int(port))
+
+
+def stored_cluster(commit: str, into: Path) -> tuple[Path, dict[str, Any]]:
+    """Unpack the cluster of a release. Return its folder, and what must be read from it."""
+    release = ROOT / "tests/data/released" / commit
+    folder = unpack(release, "cluster", into)
+    settle_in(folder)
+    return folder, json.loads((release / "expected.json").read_text())["directories"]["cluster"]
+
+
 @contextmanager
 def served(path: Path, want: dict[str, Any], top: Path) -> Iterator[list[str]]:
     """Start a local cluster on the unpacked data, and yield its coordinators' addresses."""
@@ -182,10 +197,7 @@ def served(path: Path, want: dict[str, Any], top: Path) -> Iterator[list[str]]:
         start = ("cluster", "up", "--dir", directory, "--seed", path, "--stores", "1", "--detach")
     else:
         directory = path
-        description = directory / "cluster.json"
-        description.write_text(description.read_text().replace("@DIR@", str(directory)))
-        for port in set(re.findall(r"127\.0\.0\.1:(\d+)", description.read_text())):
-            wait_for_port(int(port))
+        settle_in(directory)
         start = ("cluster", "up", "--dir", directory, "--detach")
     try:
         ok(*start)
@@ -209,63 +221,66 @@ def test_a_cluster_starts_and_keeps_its_data(release: Path, name: str, want: dic
         assert {one["role"] for one in status["processes"]} == {"coordinator", "meta-root", "store"}
         for one in status["processes"]:
             assert (one["release"], one["formats"]) == (nokv.__version__, list(FORMATS))
-        off = [one["format"] for one in status["formats"] if not one["enabled"]]
-        lacking = {"8039cb04": ["cluster-v5"], "e118e813": []}.get(release.name, ["cluster-v4", "cluster-v5"])
-        assert off == (lacking if want["shape"] == "cluster" else [])  # A seed founds a new cluster.
+        assert status["enabled"]
 
 
 @pytest.mark.e2e
 @pytest.mark.long(ci=True)
 @pytest.mark.timeout(300)
-def test_cluster_v5_keeps_requested_boundaries_even_after_an_interruption(tmp_path: Path) -> None:
-    """This test is in this file because the cluster of 0.7.0 has fixed ports, which only one worker can use."""
-    folder = unpack(ROOT / "tests/data/released/8039cb04", "cluster", tmp_path)
-    description = json.loads((folder / "cluster.json").read_text())
-    processes = {process["name"]: process for process in description["processes"]}
-    assert processes["coordinator-1"]["arguments"][-2] == "--replicas"
-    del processes["coordinator-1"]["arguments"][-2:]  # The coordinator then leaves the replicas where they are.
-    fourth = json.dumps(processes["store-3"]).replace("store-3", "store-4").replace('"3"', '"4"')
-    for old, new in zip(("address", "metrics_address"), free_addresses(2), strict=True):
-        fourth = fourth.replace(processes["store-3"][old], new)
-    description["processes"].append({**json.loads(fourth), "id": 4})
-    (folder / "cluster.json").write_text(json.dumps(description))
-    with served(folder, {"shape": "cluster"}, tmp_path) as coordinators:
-        target = ("--db", coordinators[0])
-        enable = ("upgrade", "enable", "cluster-v5", "--confirm", "cluster-v5", *target)
+@pytest.mark.parametrize(
+    ("commit", "lost"), [("f9b6f63a", "store-3"), ("803c394", "meta-root-3")], ids=["0.5.0", "0.1.0"]
+)
+def test_a_cluster_with_a_lost_member_is_converted_by_the_command_that_it_names(
+    commit: str, lost: str, tmp_path: Path
+) -> None:
+    """These tests are in this file because a stored cluster has fixed ports, which only one worker can use."""
+    folder, want = stored_cluster(commit, tmp_path)
+    cluster = LocalCluster.load(folder)
+    target = ("--db", cluster.coordinator_addresses[0])
+    try:
+        for record in cluster.records:
+            if record.name != lost:
+                cluster.start(record.name, wait=False)
 
-        def layout() -> dict[bytes, Any]:
-            return {one.start_key: (one.boundary.name, one.stores()) for one in gather(coordinators).regions}
+        def named_command() -> str | None:
+            lines = call("status", *target).stdout.splitlines()
+            commands = (line[line.index("nokv ") :] for line in lines if "nokv upgrade enable" in line)
+            return next((one for one in commands if re.findall(r"--without (\S+)", one) == [lost]), None)
 
-        with nokv.connect(coordinators, timeout_s=60) as db:
-            db.put_many({b"zz/%s" % name: b"v" for name in (b"a", b"a\0", b"a1", b"b", b"c", b"c1")})
-            data = digest(db.scan())
-        earlier = sorted(layout())[1:]
-        ids = {
-            key: json.loads(ok("region", "split", "--key", key, "--json", *target))["child"]["id"]
-            for key in ("zz/a", "zz/b", "zz/c")
-        }
-        ok("region", "merge", "--key", "zz/b", *target)
-        ok("region", "move", ids["zz/c"], 1, 2, 4, *target)
-        before = layout()
+        command = until(named_command, "the status names the way out", limit_s=120)
+        until(lambda: f"--without {lost}" in Path(cluster.get("coordinator-1").log).read_text())
+        until(lambda: "`nokv status` names the missing ones" in Path(cluster.get("store-1").log).read_text())
+        with pytest.raises(nokv.Unavailable), nokv.connect(cluster.coordinator_addresses, timeout_s=1) as db:
+            db.put(b"zz", b"too early")
 
-        plan = call(*enable, "--dry-run", "--json")
-        assert "zz/a" in plan.stderr and "zz/b" not in plan.stderr
-        listed = json.loads(plan.stdout)["boundaries"]
-        assert [key["text"] for key in listed["kept"]] == ["zz/a", "zz/c"]
-        assert len(listed["unknown"]) == len(earlier)
-        assert layout() == before
+        ok(*shlex.split(command, comments=True)[1:])
+        with nokv.connect(cluster.coordinator_addresses, timeout_s=60) as db:
+            assert digest(db.scan()) == want["plain"]
+            db.put(b"zz", b"1")
+        if lost == "meta-root-3":
+            ok("root", "member", "remove", 3, "--db", folder)
+        else:  # It was not lost after all.
+            cluster.start(lost)
+            until(lambda: call("status", *target).returncode == 0, "the cluster is healthy", limit_s=120)
+    finally:
+        ok("cluster", "down", "--db", folder)
 
-        def merge_and_stop(*arguments: Any) -> None:
-            merge(*arguments)
-            raise KeyboardInterrupt
 
-        merge = boundaries.merge_regions
-        with mock.patch.object(boundaries, "merge_regions", merge_and_stop):
-            assert call(*enable).returncode == 130
-        assert b"zz/a" not in layout()
-        ok(*enable)
-        kept = {key: ("OPERATOR", before[key][1]) for key in (b"zz/a", b"zz/c")}
-        assert {key: found for key, found in layout().items() if key.startswith(b"zz")} == kept
-        assert json.loads(ok(*enable, "--json"))["boundaries"]["kept"] == []
-        with nokv.connect(coordinators, timeout_s=60) as db:
-            assert digest(db.scan()) == data
+@pytest.mark.e2e
+@pytest.mark.long(ci=True)
+@pytest.mark.timeout(600)
+def test_a_rolling_upgrade_converts_a_cluster_that_the_previous_release_runs_in_an_older_format(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("PYTHONPATH", raising=False)
+    folder, want = stored_cluster("f9b6f63a", tmp_path)
+    try:
+        subprocess.run([environment_of(PREVIOUS) / "bin/nokv", "cluster", "up", "--db", folder, "--detach"], check=True)
+        refused = call("upgrade", "prepare", "store-1", "--db", folder)
+        assert refused.returncode and "nokv upgrade enable cluster-v5" in refused.stderr
+        assert "format cluster-v5 is on" in ok("upgrade", "restart", "--db", folder)
+        with nokv.connect(LocalCluster.load(folder).coordinator_addresses, timeout_s=60) as db:
+            assert digest(db.scan()) == want["plain"]
+    finally:
+        ok("cluster", "down", "--db", folder)

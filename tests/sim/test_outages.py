@@ -401,7 +401,7 @@ def test_stores_date_their_writes_again_before_a_new_lease_holder_serves_clients
 def test_a_standby_that_the_stores_do_not_reach_leaves_the_lease_to_the_other(way: str, monkeypatch: Any) -> None:
     warnings: list[str] = []
     monkeypatch.setattr(
-        "nokv.cluster.coordinator.node.log.warning", lambda text, *values: warnings.append(text % values)
+        "nokv.cluster.coordinator.campaign.log.warning", lambda text, *values: warnings.append(text % values)
     )
 
     async def script(sim: LivenessSim, db: Any) -> None:

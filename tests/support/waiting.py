@@ -8,6 +8,8 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from nokv.errors import Unavailable
+
 Errors = type[Exception] | tuple[type[Exception], ...]
 
 # An attempt counts for at most this long, so that a starved or stopped machine does not cause a timeout.
@@ -25,6 +27,17 @@ def until(condition: Callable[[], Any], what: str = "", *, limit_s: float = 60, 
             last = error
         time.sleep(pause_s)
     raise AssertionError(f"never came true: {what or condition}; last seen: {last!r}")
+
+
+def until_resolved(problem: Callable[[], object], *, limit_s: float = 60) -> None:
+    """Poll until `problem` returns nothing, and fail with the last one otherwise. Unavailable counts as a problem."""
+
+    def is_resolved() -> bool:
+        if found := problem():
+            raise Unavailable(str(found))
+        return True
+
+    until(is_resolved, "no problem is left", limit_s=limit_s, retry_on=Unavailable)
 
 
 async def async_until(

@@ -219,7 +219,7 @@ def _equal_apart_from_expiry(stores: Mapping[int, str], region: Region, tls: Tls
             checksums = pool.map(partial(checksum, read_ts=read_ts, cut_off_ms=cut_off_ms), stores.values())
             return len(set(checksums)) == 1
         except NoKVError:
-            return False  # The digests decide, for example if a store of an earlier release has no checksums.
+            return False  # The digests decide.
 
 
 def _applied(address: str, region_id: int, tls: Tls | None) -> int:

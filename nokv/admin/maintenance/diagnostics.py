@@ -17,7 +17,7 @@ from nokv.cluster.clients.coordinator import CoordinatorCalls
 from nokv.cluster.clients.store import StoreCalls
 from nokv.cluster.keyspace import AREA_END, AREA_START, disjoint
 from nokv.cluster.metaroot.client import RootCalls
-from nokv.errors import NoKVError, NotFound, NotSupported, Unavailable
+from nokv.errors import NoKVError, NotFound, Unavailable
 from nokv.pb import diagnostics_pb2 as pb
 from nokv.pb.coordinator_pb2 import CoordinatorStatusResponse, ListStoresResponse
 from nokv.rpc.tls import Tls
@@ -98,13 +98,11 @@ class Survey:
     def require(self, *answers: Mapping[str, object]) -> None:
         """Raise the last error if there is no answer at all, because an empty result would then mislead."""
         if self._errors and not any(answers):
-            name, error = self._errors.popitem()
-            if isinstance(error, NotSupported):
-                raise NotSupported(_describe(name, error), hint="upgrade the cluster (docs/guide/upgrading.md)")
+            _, error = self._errors.popitem()
             raise error
 
     def missing(self) -> list[str]:
-        return [_describe(name, self._errors[name]) for name in sorted(self._errors)]
+        return [f"{name}: {self._errors[name]}" for name in sorted(self._errors)]
 
 
 def survey(
@@ -131,12 +129,6 @@ def survey(
 
 def _coordinator_name(coordinator_id: str) -> str:
     return f"coordinator-{coordinator_id.removeprefix('coordinator-')}"
-
-
-def _describe(name: str, error: NoKVError) -> str:
-    if isinstance(error, NotSupported):
-        return f"{name} runs an earlier release, which does not report this"
-    return f"{name}: {error}"
 
 
 # -- statistics -------------------------------------------------------------------------------------------------------
@@ -358,11 +350,7 @@ async def release(cluster: Survey, *, client: str, watchers: bool, dry_run: bool
             hint = "`blockers` lists the clients; a watcher is released with --watchers, and a snapshot without it"
             raise NotFound(f"the client {client} has no {' or '.join(kinds)}", hint=hint)
         if not dry_run:
-            try:
-                await coordinator.release_holds(client, watchers=watchers)
-            except NotSupported:
-                hint = "end the client's process, or upgrade the cluster (docs/guide/upgrading.md)"
-                raise NotSupported("the coordinator is too old to release a hold", hint=hint) from None
+            await coordinator.release_holds(client, watchers=watchers)
     return _hold_row(holds[0])
 
 

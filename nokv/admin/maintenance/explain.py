@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from time import perf_counter_ns
 
-from nokv.admin.maintenance.leader import Waiter
+from nokv.admin.maintenance.leader import NotYet, Waiter
 from nokv.cluster.clients.blocking import AdminClient, CoordinatorAdmin, ask_coordinators
 from nokv.engine.tools.explain import ExplainedStep
-from nokv.errors import DeadlineExceeded, NotLeader, NotSupported, RetryError, Unavailable
+from nokv.errors import DeadlineExceeded, NotLeader, RetryError, Unavailable
 from nokv.pb.coordinator_pb2 import Route
 from nokv.rpc.tls import Tls
 
@@ -19,28 +20,25 @@ def explain_get(
 ) -> tuple[list[ExplainedStep], int | None]:
     """Return the steps of a get, and the value's size or None. Like a client, it retries during an election."""
     began = perf_counter_ns()
-    answers: list[tuple[list[ExplainedStep], int | None]] = []  # gets the result of the attempt that succeeds
     causes: list[str] = []  # the error of each attempt that has failed
 
-    def attempt() -> str:
-        """Trace the get once. Return "" after a success, and otherwise the reason for another attempt."""
+    def attempt() -> tuple[list[ExplainedStep], int | None]:
+        """Trace the get once. Raises NotYet if another attempt may succeed."""
         steps = [ExplainedStep("retries", perf_counter_ns() - began, causes[-1])] if causes else []
         route = _route(coordinators, key, tls, steps)
         try:
-            answers.append((steps, _ask_leader(route, key, tls, steps)))
+            return steps, _ask_leader(route, key, tls, steps)
         except RetryError as error:
             causes.append(str(error))
-            return causes[-1]
-        return ""
+            raise NotYet(str(error)) from error
 
     # The first attempt runs outside the Waiter, so that it raises at once if no coordinator answers.
-    reason_to_retry = attempt()
-    if reason_to_retry:
-        try:
-            Waiter(timeout_s, poll_interval_s=0.1).until(attempt)
-        except DeadlineExceeded as error:
-            raise DeadlineExceeded(str(error), hint=f"nokv status --db {coordinators[0]}") from None
-    return answers[0]
+    with suppress(NotYet):
+        return attempt()
+    try:
+        return Waiter(timeout_s, poll_interval_s=0.1).poll(attempt)
+    except DeadlineExceeded as error:
+        raise DeadlineExceeded(str(error), hint=f"nokv status --db {coordinators[0]}") from None
 
 
 def _route(coordinators: list[str], key: bytes, tls: Tls | None, steps: list[ExplainedStep]) -> Route:
@@ -78,10 +76,7 @@ def _ask_leader(route: Route, key: bytes, tls: Tls | None, steps: list[Explained
 
             # 2. Let it trace the get. The time that it does not account for was spent on the network.
             asked = perf_counter_ns()
-            try:
-                answer = admin.explain_get(region_id, key)
-            except NotSupported:
-                raise NotSupported(f"{name} runs a release that cannot explain a get", hint="upgrade it") from None
+            answer = admin.explain_get(region_id, key)
             network_ns = max(perf_counter_ns() - asked - answer.elapsed_ns, 0)
 
         steps.append(ExplainedStep("leader", asked - began, f"{name} at {store.address}, term {status.term}"))

@@ -94,6 +94,7 @@ class CoordinatorFacts:
     operations: tuple[OperationFacts, ...] = ()  # empty except on the lease holder
     reach: Reach | None = None  # None if it does not know how many stores reach it
     advertised: str = ""  # the address at which stores and clients are told to reach it
+    awaits_conversion: bool = False  # True if it does not serve, because the cluster has an older format
     client_expiries: dict[tuple[str, str], int] = field(default_factory=dict)
     """The time at which each client's certificate expires, in Unix seconds, by the client's name and host."""
 
@@ -484,6 +485,7 @@ def coordinator_facts(address: str, status: CoordinatorStatusResponse) -> Coordi
         operations=tuple(map(_operation, status.operations)),
         reach=reach_from_pb(status.reach) if status.HasField("reach") else None,
         advertised=status.address or address,
+        awaits_conversion=status.awaits_conversion,
         client_expiries={(client.name, client.host): client.expires_at_s for client in status.clients},
     )
 
@@ -574,7 +576,7 @@ async def _ask_coordinators(connections: Connections, addresses: list[str], fact
             facts.loads = {route.region.region_id: (route.reads_per_s, route.writes_per_s) for route in view.routes}
             break
     named = (view.meta_roots for _, view in answers if view is not None and view.meta_roots)
-    facts.meta_roots = next(named, facts.meta_roots)  # A coordinator of release 0.1.0 names none.
+    facts.meta_roots = next(named, facts.meta_roots)
 
 
 async def _ask_coordinator(connections: Connections, address: str, timeout_s: float | None = None) -> _Answer:

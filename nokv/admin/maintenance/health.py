@@ -18,8 +18,10 @@ from dataclasses import dataclass, replace
 from enum import IntEnum
 from typing import TYPE_CHECKING
 
+from nokv.admin.maintenance.conversion import convert_without, missing_members
 from nokv.admin.maintenance.facts import Facts, OperationFacts, RootFacts, StoreFacts, expiring_clients, lease_reporter
 from nokv.api.hints import NO_TARGET, Hint, Needs, Target, aimed
+from nokv.cluster.control import NEWEST_FORMAT
 from nokv.cluster.coordinator.repairs import Basis, empty_stores, wanted_replicas
 from nokv.rpc.region import Peer, PeerRole, Region
 
@@ -192,6 +194,7 @@ def cluster_findings(facts: Facts, voters: Mapping[int, Sequence[int]]) -> list[
     """
     renew = Hint("cert issue CA NAME --renew", needs=Needs.NOTHING)
     findings = [
+        *_judge_format(facts),
         *_judge_meta_roots(facts.meta_roots),
         *_judge_coordinators(facts),
         *_judge_stores(facts),
@@ -232,6 +235,17 @@ def risks(health: Verdict) -> list[str]:
 
 
 # -- meta-roots and coordinators --------------------------------------------------------------------------------------
+def _judge_format(facts: Facts) -> Iterator[Finding]:
+    """Yield the problem of an older cluster that has not been converted yet."""
+    if any(coordinator.awaits_conversion for coordinator in facts.coordinators):
+        missing = missing_members(facts)
+        text = f"no store of this release serves until the cluster is converted to the format {NEWEST_FORMAT}"
+        if missing:
+            text += f", which waits for {_listed(missing)}"
+        command = convert_without(missing) if missing else Hint("upgrade status")
+        yield Finding(Severity.STOPS, text, [command], is_cause=True)
+
+
 def _judge_meta_roots(roots: list[RootFacts]) -> Iterator[Finding]:
     """Yield the problems of the meta-root. All missing members share a sentence, since their number is what matters."""
     if not roots:
@@ -280,10 +294,11 @@ def _judge_coordinators(facts: Facts) -> Iterator[Finding]:
         # If no coordinator has the lease, that has been reported above.
         if saying and (state != "coordinator-degraded" or has_holder):
             yield Finding(Severity.WEAKENS, text.format(_coordinators(saying)), [Hint("root status")])
-    # Only a running store can reach a coordinator.
+    # Only a running store can reach a coordinator, and none tries before the cluster is converted.
     if any(not store.error for store in facts.members()):
         for coordinator in answering:
-            if (reach := coordinator.reach) is not None and not reach.is_whole:
+            reach = coordinator.reach
+            if reach is not None and not reach.is_whole and not coordinator.awaits_conversion:
                 severity = Severity.STOPS if coordinator.holds and not reach.stores else Severity.WEAKENS
                 yield Finding(severity, reach_problem(coordinator.advertised, reach), [_READVERTISE])
 
@@ -303,7 +318,7 @@ def _name(root: RootFacts) -> str:
 
 
 def _votes(root: RootFacts) -> bool:
-    return root.standing in ("voter", "")  # Release 0.1.0 does not report it.
+    return root.standing in ("voter", "")  # The dashboard may not have its first answer yet.
 
 
 def _root_json(root: RootFacts) -> RootRow:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from typing import TypeVar
 
 from nokv.cluster.clients.blocking import AdminClient, ask_coordinators, first_answer
 from nokv.cluster.clients.store import RegionStatus
@@ -14,17 +15,25 @@ from nokv.rpc.tls import Tls
 
 __all__ = [
     "NoLeader",
+    "NotYet",
     "Waiter",
     "find_leader",
     "leader_among",
     "leader_soon",
     "leader_status",
+    "require",
     "route_of",
     "with_leader",
 ]
 
 LEADER_HOPS_MAX = 5
 """Maximum number of leader hints that `find_leader` follows."""
+
+_T = TypeVar("_T")
+
+
+class NotYet(Unavailable):
+    """Something that a command waits for has not happened yet. `Waiter.poll` then tries again."""
 
 
 class NoLeader(Unavailable):
@@ -47,19 +56,17 @@ class Waiter:
     progress: Callable[[], object] = lambda: None
     """Returns a value that changes while the awaited work advances. Each change starts `wait_s` again."""
 
-    def until(self, waits_for: Callable[[], str]) -> None:
-        """Poll until `waits_for()` returns "". After `wait_s` without progress, raise DeadlineExceeded.
+    def poll(self, attempt: Callable[[], _T]) -> _T:
+        """Call `attempt` until it returns, and return its result. It raises NotYet or another Unavailable until then.
 
-        While it has to wait, `waits_for` returns the reason or raises Unavailable.
+        Raises DeadlineExceeded with the last reason after `wait_s` without progress.
         """
         deadline, seen = self.monotonic() + self.wait_s, self.progress()
         while True:
             try:
-                reason = waits_for()
+                return attempt()
             except Unavailable as error:
                 reason = str(error)
-            if not reason:
-                return
             if self.wait_s and (now := self.progress()) != seen:
                 deadline, seen = self.monotonic() + self.wait_s, now
             elif self.monotonic() >= deadline:
@@ -72,6 +79,12 @@ class Waiter:
     def left(self) -> float:
         """Return the timeout for a single call that itself waits for a commit."""
         return max(self.wait_s, 5.0)
+
+
+def require(condition: object, problem: str) -> None:
+    """Raise NotYet with the text `problem` unless `condition` is true."""
+    if not condition:
+        raise NotYet(problem)
 
 
 def route_of(coordinators: list[str], key: bytes, tls: Tls | None) -> tuple[Region, str]:
@@ -141,17 +154,16 @@ def leader_soon(
     region_id: int,
     waiter: Waiter,
     tls: Tls | None = None,
-    waits_for: Callable[[RegionStatus], str] = lambda _status: "",
+    check: Callable[[RegionStatus], None] = lambda _status: None,
 ) -> RegionStatus:
-    """Return the status from the region's leader, waiting for an election and until `waits_for` that status is ""."""
-    found: list[RegionStatus] = []  # holds only the newest status
+    """Return the status from the region's leader. Wait for an election, and while `check` raises NotYet for it."""
 
-    def attempt() -> str:
-        found[:] = [leader_status(address, region_id, tls)]
-        return waits_for(found[0])
+    def attempt() -> RegionStatus:
+        status = leader_status(address, region_id, tls)
+        check(status)
+        return status
 
-    waiter.until(attempt)
-    return found[0]
+    return waiter.poll(attempt)
 
 
 def with_leader(
@@ -165,17 +177,14 @@ def with_leader(
 
     `act` must be safe to repeat, because it is retried if the leader or the region changes, or if the leader is busy.
     """
-    done: list[RegionStatus] = []
 
-    def attempt() -> str:
+    def attempt() -> RegionStatus:
         try:
             client, found = find_leader(address, region_id, tls)
             with client:
                 act(client, found)
-            done.append(found)
         except (NotLeader, Busy, EpochNotMatch) as error:  # Busy means a lagging learner, or another change.
-            return str(error)
-        return ""
+            raise NotYet(str(error)) from error
+        return found
 
-    replace(waiter, wait_s=waiter.left()).until(attempt)
-    return done[-1]
+    return replace(waiter, wait_s=waiter.left()).poll(attempt)

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 from nokv.admin.maintenance.connections import Connections, connected
 from nokv.admin.maintenance.facts import store_status
 from nokv.cluster.control import STORE_SILENT_MS
-from nokv.cluster.coordinator.node import Freshness
+from nokv.cluster.coordinator.follower import Freshness
 from nokv.cluster.coordinator.view import Route
 from nokv.cluster.metaroot.events import StoreLeft
 from nokv.errors import NotFound, NotTrusted, Unavailable

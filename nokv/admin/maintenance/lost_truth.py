@@ -6,7 +6,7 @@ import time
 
 from nokv.admin.maintenance.reports import RootRecovery
 from nokv.cluster.clients.blocking import AdminClient
-from nokv.cluster.control import FORMAT_V4, FORMAT_V5
+from nokv.cluster.control import NEWEST_FORMAT
 from nokv.cluster.keytext import format_raw_key
 from nokv.cluster.metaroot.directory import read_stopped
 from nokv.cluster.metaroot.recovery import StoreReport, survey
@@ -68,8 +68,7 @@ def plan_from_stores(
                 status.incarnation,
                 status.token,
                 status.newest_timestamp,
-                format_v4=FORMAT_V4 in status.release.enabled,
-                format_v5=FORMAT_V5 in status.release.enabled,
+                is_converted=NEWEST_FORMAT in status.release.enabled,
             )
         )
 

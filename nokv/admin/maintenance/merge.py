@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from nokv.admin.maintenance.facts import gather
 from nokv.admin.maintenance.health import region_json
-from nokv.admin.maintenance.leader import Waiter, leader_status, route_of, with_leader
+from nokv.admin.maintenance.leader import NotYet, Waiter, leader_status, route_of, with_leader
 from nokv.admin.maintenance.move import gather_led, led_region, move_region
 from nokv.admin.maintenance.reports import Merge
 from nokv.cluster.clients.blocking import AdminClient
@@ -49,15 +49,14 @@ def merge_regions(
     with_leader(address, target_id, waiter, merge, tls)
 
     # 3. Wait until a client would find the merged region.
-    def waits_for() -> str:
+    def check_routed() -> None:
         known, _ = route_of(coordinators, source.start_key, tls)
         if known.region_id == source_id:
-            return f"the coordinators have not heard yet that region {source_id} is a part of region {target_id}"
+            raise NotYet(f"the coordinators have not heard yet that region {source_id} is a part of region {target_id}")
         leader_status(address, target_id, tls)  # This raises while the region has no leader.
-        return ""
 
     if waiter.wait_s:
-        waiter.until(waits_for)
+        waiter.poll(check_routed)
     return {"region": region_json(made[-1]), "merged": source_id}
 
 

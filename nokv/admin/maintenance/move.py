@@ -1,7 +1,7 @@
 """Moves the replicas of a region to the given stores, for `nokv region move`, `region merge` and `migrate expand`.
 
-Each step is chosen from the region's current state, so repeating an interrupted move continues it. With
-cluster-v4 the coordinator takes the same steps, so it finishes the move even without the command.
+Each step is chosen from the region's current state, so repeating an interrupted move continues it. The
+coordinator takes the same steps, so it finishes the move even without the command.
 
 The leader divides a large region for the copy. Its parts inherit the move, and the command merges them again.
 """
@@ -13,7 +13,7 @@ from dataclasses import replace
 from itertools import dropwhile, takewhile
 
 from nokv.admin.maintenance.facts import Facts, gather
-from nokv.admin.maintenance.leader import Waiter, leader_among, route_of
+from nokv.admin.maintenance.leader import NotYet, Waiter, leader_among, route_of
 from nokv.admin.maintenance.meter import CopyMeter, ShowProgress
 from nokv.cluster.clients.blocking import AdminClient, ask_coordinators
 from nokv.cluster.clients.store import RegionStatus
@@ -57,7 +57,7 @@ def move_region(
     def new_peer(store_id: int) -> tuple[int, str]:
         return ask_coordinators(coordinators, lambda coordinator: coordinator.alloc_id(), tls), addresses[store_id]
 
-    def waits_for() -> str:
+    def advance() -> None:
         nonlocal region, address
         members = [addresses[one] for one in sorted(region.stores() | stores) if one in addresses]
         try:
@@ -66,18 +66,20 @@ def move_region(
             region, address = status.region, status.address
             with leader:
                 step = take_next_step(leader, status, stores, waiter.left(), new_peer)
-                return step.reason if step is not None else finish_parts(leader)
+                if step is not None:
+                    raise NotYet(step.reason)
+                finish_parts(leader)
         except (NotLeader, Busy, EpochNotMatch, RegionNotFound) as error:
-            return str(error)
+            raise NotYet(str(error)) from error
 
-    def finish_parts(leader: AdminClient) -> str:
-        """Merge the parts into the region once they have all moved. Return what is still missing, or ""."""
+    def finish_parts(leader: AdminClient) -> None:
+        """Merge the parts into the region once they have all moved. Raises NotYet until then."""
         nonlocal region
         parts = [region]
         while parts[-1].end_key and whole.contains(parts[-1].end_key):
             part, _ = route_of(coordinators, parts[-1].end_key, tls)
             if part.start_key != parts[-1].end_key or part.destination or part.former_voters:
-                return f"the part in region {part.region_id} is still moving"
+                raise NotYet(f"the part in region {part.region_id} is still moving")
             if part.stores() != stores:
                 raise PreconditionFailed(f"the part in region {part.region_id} has not moved", hint="move it too")
             parts.append(part)
@@ -85,12 +87,11 @@ def move_region(
             for part in takewhile(lambda part: part.boundary is Boundary.AUTOMATIC, parts[1:]):
                 region = leader.merge_regions(region_id, part.region_id, waiter.left())
         except PreconditionFailed as error:  # A member may lag for a moment.
-            return f"the data has moved, but its parts are not merged yet: {error}"
-        return ""
+            raise NotYet(f"the data has moved, but its parts are not merged yet: {error}") from error
 
     targets = [addresses[number] for number in stores - region.voter_stores()]
     meter = CopyMeter(targets, len(targets) * facts.leaders[region_id].used_bytes, show, tls)
-    replace(waiter, progress=meter.arrived).until(waits_for)
+    replace(waiter, progress=meter.arrived).poll(advance)
     return region
 
 
@@ -128,7 +129,7 @@ def take_next_step(
         considered = stores | region.voter_stores()
         region = replace(region, peers=tuple(peer for peer in region.peers if peer.store_id in considered))
     silent = {peer.store_id for peer in region.peers if peer.peer_id in inactive}
-    step = next_step(region, status.leader_store_id, stores, can_swap=status.format_v4, silent=silent)
+    step = next_step(region, status.leader_store_id, stores, silent=silent)
     if step is None:
         return None
     if step.kind == WAIT:

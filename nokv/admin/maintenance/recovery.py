@@ -24,11 +24,10 @@ from nokv.api.hints import Hint, Needs
 from nokv.cluster.coordinator.repairs import USUAL_REPLICAS
 from nokv.cluster.coordinator.wire import PROBLEMS_MAX
 from nokv.cluster.keyspace import KeyRange
-from nokv.cluster.metaroot.events import RegionPublished
 from nokv.cluster.raftstore.data.outdated import key_ranges, without
 from nokv.cluster.raftstore.meta.localmeta import LocalMeta
 from nokv.cluster.raftstore.offline.recover import RegionLeft, adopt_regions, regions_left
-from nokv.errors import NotSupported, PreconditionFailed, UsageError, WrongCluster
+from nokv.errors import PreconditionFailed, UsageError, WrongCluster
 from nokv.rpc.region import EPOCH_JUMP, Peer, PeerRole, Region, RegionEpoch
 from nokv.rpc.region_wire import region_from_pb
 
@@ -198,10 +197,7 @@ class Recovery:
         with probe.connections.coordinator(plan.state.holder) as coordinator:
             for start in range(0, len(recovered), REGIONS_PER_BATCH):
                 batch = recovered[start : start + REGIONS_PER_BATCH]
-                try:
-                    lost_starts = await coordinator.recover_regions(batch, plan.lost_stores)
-                except NotSupported:  # Release 0.5.0 fences a lost store only when that starts.
-                    await coordinator.publish_all([RegionPublished(region) for region in batch])
+                lost_starts = await coordinator.recover_regions(batch, plan.lost_stores)
         adopt_regions(self._db, self._store_id, recovered, plan.neighbours, lost_starts)
 
     async def _evidence(self, probe: LivenessProbe) -> _Evidence:

@@ -184,11 +184,6 @@ class Repair:
         deadline = probe.monotonic() + min(self._wait_s, ELECTION_S)
         while True:
             state = await probe.state()
-            if not state.status.plans_repairs:
-                raise PreconditionFailed(
-                    f"the coordinator at {state.holder} runs a release that plans no repairs",
-                    hint="upgrade the coordinators first, or use the command of their release",
-                )
             if leaving:
                 state.store(leaving)  # This raises NotFound for an unknown id.
             if not self._request.replicas:

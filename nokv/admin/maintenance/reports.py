@@ -394,6 +394,7 @@ class CoordinatorStatus(_Answer, total=False):
     replicas: int
     replicas_up_to: bool
     plans_repairs: bool
+    awaits_conversion: bool
     rooted_replicas: int
     coordinators: list[str]
     reach: dict[str, int]
@@ -423,14 +424,9 @@ class ReleaseRow(TypedDict):
     enabled: NotRequired[bool]
 
 
-class BoundaryKeys(TypedDict):
-    kept: list[bytes]
-    unknown: list[bytes]
-
-
 class UpgradeStatus(FormatRow):
-    """The inherited keys describe the first format that is off, or the last one if all are on."""
+    """The inherited keys describe the newest format."""
 
+    missing: list[str]  # the names of the silent processes that a conversion waits for
     formats: list[FormatRow]
     processes: list[ReleaseRow]
-    boundaries: NotRequired[BoundaryKeys]  # only from `upgrade enable`

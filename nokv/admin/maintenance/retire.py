@@ -45,8 +45,6 @@ async def drain_store(probe: LivenessProbe, store_id: int, *, undo: bool = False
 
 def _drain_obstacle(state: ClusterState, store_id: int) -> str:
     """Return the reason why the replicas of a store cannot move away, or ""."""
-    if not (state.status.replicas or state.status.plans_repairs):
-        return "the coordinators move no replicas: start them with --replicas 3"
     replicas = default_replicas(state, store_id)
     others = [view for number, view in state.stores.items() if number != store_id]
     staying = sum(view.liveness == "up" and not view.drains for view in others)

@@ -4,18 +4,19 @@ from __future__ import annotations
 
 import itertools
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TypeVar, cast
 
 from nokv.admin.maintenance.messages import message_values
 from nokv.admin.maintenance.reports import RootMember, RootMembers
 from nokv.cluster.clients.blocking import RootAdmin
+from nokv.cluster.control import FORMATS
 from nokv.cluster.metaroot.client import CHANGE_S
 from nokv.errors import Busy, Indeterminate, NotLeader, Unavailable
 from nokv.pb import root_pb2
 from nokv.rpc.tls import Tls
 
-__all__ = ["change_member", "enable_format", "members_now"]
+__all__ = ["change_member", "convert", "members_now"]
 
 WAIT_S = 20.0
 PAUSE_S = 0.2
@@ -31,9 +32,17 @@ def change_member(
     )
 
 
-def enable_format(addresses: list[str], name: str, tls: Tls | None = None) -> None:
-    """Turn on a format. The leader checks only the other meta-roots; `upgrade.py` checks coordinators and stores."""
-    _at_leader(addresses, tls, lambda root: root.enable_format(name, timeout_s=CHANGE_S))
+def convert(addresses: list[str], without: Sequence[int], tls: Tls | None = None) -> None:
+    """Record the newest format. The meta-roots with the node ids in `without` need not answer.
+
+    The leader checks only the other meta-roots, so the caller must have checked the coordinators and stores.
+    """
+
+    def enable_all(root: RootAdmin) -> None:
+        for name in FORMATS:  # A leader of the previous release switches them on one by one.
+            root.enable_format(name, without, timeout_s=CHANGE_S)
+
+    _at_leader(addresses, tls, enable_all)
 
 
 def members_now(

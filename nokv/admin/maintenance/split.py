@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from nokv.admin.maintenance.health import region_json
-from nokv.admin.maintenance.leader import Waiter, leader_status, route_of, with_leader
+from nokv.admin.maintenance.leader import NotYet, Waiter, leader_status, route_of, with_leader
 from nokv.admin.maintenance.move import gather_led
 from nokv.admin.maintenance.reports import Split
 from nokv.cluster.clients.blocking import AdminClient
@@ -48,15 +48,14 @@ def split_region(coordinators: list[str], key: bytes, region_id: int, waiter: Wa
     parent, child = made[-1]
 
     # 3. Wait until a client would find the new region.
-    def waits_for() -> str:
+    def check_routed() -> None:
         known, _ = route_of(coordinators, child.start_key, tls)
         if known.region_id != child.region_id and known.epoch.version < child.epoch.version:
-            return f"the coordinators have not heard of region {child.region_id} yet"
+            raise NotYet(f"the coordinators have not heard of region {child.region_id} yet")
         leader_status(address, child.region_id, tls)  # This raises while the region has no leader.
-        return ""
 
     if waiter.wait_s:
-        waiter.until(waits_for)
+        waiter.poll(check_routed)
     return {"region": region_json(parent), "child": region_json(child), "split_key": child.start_key}
 
 

@@ -12,14 +12,14 @@ __all__ = ["is_moving", "move_row"]
 
 
 def is_moving(region: Region) -> bool:
-    """Return True during a move. Without the format cluster-v4, its only sign is a learner."""
+    """Return True during a move. The only sign of an expansion is a learner."""
     return bool(region.destination or region.former_voters or region.stores() - region.voter_stores())
 
 
 def move_row(region: Region, progress: Sequence[Progress], *, has_leader: bool) -> MoveRow:
     """Return where the region moves, and what it waits for. Only the leader's store knows the members' `progress`."""
     learners = {peer.store_id for peer in region.peers if peer.role is PeerRole.LEARNER}
-    # During a swap, the voters are the new ones already. Without cluster-v4, no region records its destination.
+    # During a swap, the voters are the new ones already. An expansion records no destination.
     stores = region.voter_stores() if region.former_voters else (set(region.destination) or learners)
     by_store = {peer.store_id: member for member in progress if (peer := region.peer(member.peer_id)) is not None}
     silent = {number for number in stores if number in by_store and not by_store[number].active}

@@ -1,28 +1,25 @@
-"""Supports a rolling upgrade: reports each process's release, prepares one for stopping, and enables new formats.
+"""Supports an upgrade: reports each process's release, prepares one for stopping, and converts an older cluster.
 
-Each process reports its version and the named formats that it supports. Releases 0.1.0 and 0.2.0 report nothing, so
-`_release` recognizes them by their responses.
+`conversion.py` explains what a conversion waits for.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from nokv.admin.maintenance.boundaries import Boundaries, unrecorded_boundaries
+from nokv._version import __version__
+from nokv.admin.maintenance.conversion import convert_without, heard_stores, required_members
 from nokv.admin.maintenance.facts import Facts, gather
 from nokv.admin.maintenance.health import disruptions, judge
-from nokv.admin.maintenance.leader import Waiter
+from nokv.admin.maintenance.leader import NotYet, Waiter
 from nokv.admin.maintenance.reports import FormatRow, ReleaseRow, UpgradeStatus
-from nokv.admin.maintenance.root_members import enable_format
-from nokv.admin.maintenance.truth import read_truth
+from nokv.admin.maintenance.root_members import convert
 from nokv.cluster.clients.blocking import AdminClient, CoordinatorAdmin, RootAdmin
 from nokv.cluster.clients.store import RegionStatus
-from nokv.cluster.control import FORMAT_V2, FORMAT_V3, FORMATS, Release, no_rolling_upgrade
-from nokv.cluster.release import release_from_pb
+from nokv.cluster.control import FORMATS, NEWEST_FORMAT, PREVIOUS_RELEASE, is_too_old, no_rolling_upgrade
 from nokv.errors import NoKVError, NotFound, PreconditionFailed, RetryError, Unavailable, UsageError
-from nokv.pb import meta_pb2
 from nokv.rpc.region import PeerRole
 from nokv.rpc.tls import Tls
 
@@ -32,6 +29,8 @@ SETTLE_S = 1.0
 """After a leader transfer, active clients find the new leader within this time."""
 RESUME_S = 2.0
 """Once timestamps are handed out again, the calls that have waited for them finish within this time."""
+UNNAMED_RELEASE = "0.2.0 or earlier"
+"""The release of a process that reports none."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,11 +42,7 @@ class Upgrade:
     meta_roots: Mapping[int, str] | None = None
 
     def status(self) -> UpgradeStatus:
-        """Return the release of each process, and for each format whether it is on and what keeps it off.
-
-        The top-level `format`, `enabled` and `blockers` describe the first format that is off, or the last one if all
-        are on.
-        """
+        """Return the release of each process, whether the cluster is converted, and what keeps it from that."""
         return self._status(self._facts())
 
     def _status(self, facts: Facts) -> UpgradeStatus:
@@ -60,51 +55,46 @@ class Upgrade:
         processes += [self._about("meta-root", f"meta-root-{root.node_id}", root.address) for root in facts.meta_roots]
         processes += [self._about("store", f"store-{store.store_id}", store.address) for store in facts.members()]
 
-        unknown = [] if facts.meta_roots else ["the meta-roots are not known, or cannot be reached from here"]
-        formats = _formats(processes, unknown)
-        first = next((row for row in formats if not row["enabled"]), formats[-1])
+        # A format is on as soon as one process knows that it is.
+        enabled = {name for process in processes for name in process["formats_enabled"]}
+        blockers = [] if NEWEST_FORMAT in enabled else _blockers(facts, processes)
+        formats = [
+            FormatRow(format=name, enabled=name in enabled, blockers=[] if name in enabled else blockers)
+            for name in FORMATS
+        ]
         for process in processes:
-            process["enabled"] = first["format"] in process["formats_enabled"]
-        return {
-            "format": first["format"],
-            "enabled": first["enabled"],
-            "blockers": first["blockers"],
-            "formats": formats,
-            "processes": processes,
-        }
+            process["enabled"] = NEWEST_FORMAT in process["formats_enabled"]
+        missing = [one["name"] for one in _silent_members(facts, processes)] if blockers else []
+        return {**formats[-1], "missing": missing, "formats": formats, "processes": processes}
 
     def _about(self, role: str, name: str, address: str) -> ReleaseRow:
         """Ask one process for its release. A coordinator that answers gets its own id as its name."""
         row = ReleaseRow(name=name, role=role, address=address, release=None, formats=[], formats_enabled=[])
         status: Any
-        # `since_0_2` is True if the answer has a field that release 0.2.0 added.
         try:
             if role == "coordinator":
                 with CoordinatorAdmin(address, tls=self.tls) as coordinator:
                     status = coordinator.status()
                 name = status.coordinator_id
-                since_0_2 = bool(status.format)
             elif role == "meta-root":
                 with RootAdmin(address, tls=self.tls) as root:
                     status = root.status()
-                since_0_2 = bool(status.format)
             else:
                 with AdminClient(address, tls=self.tls) as store:
                     status = store.execution_status(brief=True)
-                since_0_2 = status.HasField("figures")
         except NoKVError as error:
             return {**row, "error": str(error)}
-        release = _release(status.release, status.cluster_id, since_0_2=since_0_2)
+        release = status.release
         row["formats"] = list(release.formats)
         row["formats_enabled"] = list(release.enabled)
-        return {**row, "name": name, "release": release.version}
+        return {**row, "name": name, "release": release.version or UNNAMED_RELEASE}
 
     def _facts(self) -> Facts:
         return gather(self.coordinators, meta_roots=self.meta_roots, tls=self.tls)
 
     # -- one process --------------------------------------------------------------------------------------------------
     def wait_healthy(self, waiter: Waiter) -> None:
-        waiter.until(lambda: _obstacle(self._facts()))
+        waiter.poll(lambda: _check_settled(self._facts()))
 
     def prepare(self, name: str, waiter: Waiter) -> list[str]:
         """Wait until the process `name` may be stopped, and move the leaders away if it is a store.
@@ -115,19 +105,21 @@ class Upgrade:
         Returns a warning for whatever will still pause, because the cluster has too few processes to continue without
         it.
         """
-        roles: dict[str, str] = {}  # `waits_for` fills in the role of each process by its name.
 
-        def waits_for() -> str:
-            processes = self.status()["processes"]
-            _refuse_earlier(processes)
+        def roles_once_safe() -> dict[str, str]:
             facts = self._facts()
-            if obstacle := _obstacle(facts) or self._timestamp_obstacle(facts):
-                return obstacle
-            roles.update({one["name"]: one["role"] for one in processes})
-            silent = name.startswith("meta-root-") and "meta-root" not in roles.values()
-            return "the meta-roots do not answer, or cannot be reached from here" if silent else ""
+            status = self._status(facts)
+            _refuse_earlier(status["processes"])
+            roles = {one["name"]: one["role"] for one in status["processes"]}
+            if roles.get(name) in ("meta-root", "store"):
+                _check_converted(status)
+            _check_settled(facts)
+            self._check_timestamps(facts)
+            if name.startswith("meta-root-") and "meta-root" not in roles.values():
+                raise NotYet("the meta-roots do not answer, or cannot be reached from here")
+            return roles
 
-        waiter.until(waits_for)
+        roles = waiter.poll(roles_once_safe)
         if name not in roles:
             raise NotFound(f"no process {name!r} is known", hint=f"one of: {', '.join(roles)}")
 
@@ -139,11 +131,11 @@ class Upgrade:
         enough = list(roles.values()).count(roles[name]) >= needed
         return [] if enough else [f"scans, snapshots and new clients may wait while {name} is down"]
 
-    def _timestamp_obstacle(self, facts: Facts) -> str:
-        """Return why the lease holder gives clients no timestamp, or "" if it does.
+    def _check_timestamps(self, facts: Facts) -> None:
+        """Raise NotYet if the lease holder gives clients no timestamp.
 
-        `_obstacle` reports a cluster without a holder. The caller's address for the holder is preferred, because the
-        advertised one may not be reachable from here.
+        `_check_settled` reports a cluster without a holder. The caller's address for the holder is preferred, because
+        the advertised one may not be reachable from here.
         """
         holders = [one.address for one in facts.coordinators if one.holds]
         holders += [one.holder_address for one in facts.coordinators if one.holder_address]
@@ -152,8 +144,7 @@ class Upgrade:
                 with CoordinatorAdmin(holders[0], tls=self.tls) as holder:
                     holder.tso(hold_ms=1)
         except (RetryError, Unavailable) as error:
-            return f"no timestamps are handed out yet: {error}"
-        return ""
+            raise NotYet(f"no timestamps are handed out yet: {error}") from error
 
     def _hand_over(self, store_id: int, waiter: Waiter) -> list[str]:
         """Move the store's leaders to other voters. Return a warning for each region that needs this store."""
@@ -168,7 +159,7 @@ class Upgrade:
         led = {region_id for region_id in store.leads if voter_counts[region_id] > 1}
         with AdminClient(store.address, tls=self.tls) as client:
 
-            def waits_for() -> str:
+            def move_leaders() -> None:
                 # Each region is moved once: a coordinator may send leaders back, and a store that is new enough to
                 # have many regions hands those over itself when it stops.
                 for region_id in sorted(led):
@@ -178,12 +169,11 @@ class Upgrade:
                             reason = f"store {store_id} is about to be upgraded"
                             client.transfer_leader(region_id, _best_successor(status), waiter.left(), reason=reason)
                         except (RetryError, PreconditionFailed) as error:
-                            return str(error)
+                            raise NotYet(str(error)) from error
                     led.remove(region_id)
-                return ""
 
             if led:
-                waiter.until(waits_for)
+                waiter.poll(move_leaders)
                 waiter.sleep(SETTLE_S)
 
         # 2. A region with fewer than three voters has no majority without this one.
@@ -193,111 +183,117 @@ class Upgrade:
         ]
 
     # -- the format ---------------------------------------------------------------------------------------------------
-    def finish(self) -> str:
-        """Switch on the formats without which this release cannot serve, or return what is missing for that.
+    def finish(self) -> None:
+        """Convert the cluster unless it has the newest format. A coordinator calls this when it starts.
 
-        Raises MemberRefused if a process still runs an earlier release. Every meta-root and every store with a replica
-        has to answer, because a silent one might come back with such a release.
+        Raises MemberRefused if a process runs a release that is too old, and PreconditionFailed if one is missing.
         """
         facts = self._facts()
-        processes = self._status(facts)["processes"]
-        _refuse_earlier(processes)
-        roots = [process for process in processes if process["role"] == "meta-root"]
-        hosts = {f"store-{peer.store_id}" for region in facts.regions for peer in region.peers}
-        for process in (*roots, *(process for process in processes if process["name"] in hosts)):
-            if not process["release"]:
-                return f"{process['name']} does not answer at {process['address']}"
-        if not roots:
-            return "the meta-roots do not answer"
-        for name in (FORMAT_V2, FORMAT_V3):
-            enable_format([process["address"] for process in roots], name, self.tls)
-        return ""
+        status = self._status(facts)
+        _refuse_earlier(status["processes"])
+        if not any(one["role"] == "meta-root" and one["release"] for one in status["processes"]):
+            raise PreconditionFailed("the meta-roots do not answer")
+        if not _is_recorded(status):
+            _check_members(facts, status["processes"], without=())
+            convert([root.address for root in facts.meta_roots], (), self.tls)
 
-    def boundaries(self) -> Boundaries:
-        """Return the boundaries that cluster-v5 lets stores remove, although an operator has or may have made them."""
-        if not (roots := self._facts().meta_roots):  # `enable` refuses that, unless the format is on already.
-            return Boundaries([], [])
-        truth = read_truth([root.address for root in roots], self.tls)
-        regions = truth.state.ranges.overlapping(b"", b"")
-        return unrecorded_boundaries((record.event for record in truth.records), regions)
+    def enable(
+        self, name: str, waiter: Waiter, agreed: Callable[[], bool] = lambda: True, without: Collection[str] = ()
+    ) -> UpgradeStatus:
+        """Convert the cluster, and return the status once the running processes know that. It is safe to repeat this.
 
-    def enable(self, name: str, waiter: Waiter, agreed: Callable[[], bool] = lambda: True) -> UpgradeStatus:
-        """Turn the format on permanently, and return the status once every process uses it. Safe to repeat.
-
-        `agreed` is called after all checks and before the change, and cancels it by returning False.
+        Every `name` of a format leads to the newest one. The processes named in `without` need not answer. `agreed` is
+        called after all checks and before the change, and cancels it by returning False.
         """
         if name not in FORMATS:
             raise UsageError(f"there is no format {name!r}", hint=f"this release has: {', '.join(FORMATS)}")
+        facts = self._facts()
+        status = self._status(facts)
+        members = [one["name"] for one in status["processes"] if one["role"] != "coordinator"]
+        if unknown := sorted(set(without).difference(members)):
+            raise NotFound(f"no store or meta-root {unknown[0]!r} is known", hint=f"one of: {', '.join(members)}")
 
-        # 1. A format that is still off needs the support of every process, and the user's agreement.
-        status = self.status()
-        state = next(one for one in status["formats"] if one["format"] == name)
-        if not state["enabled"]:
-            if state["blockers"]:
-                hint = "every process has to answer and to support the format; `nokv upgrade status` lists them"
-                raise PreconditionFailed(f"{name} stays off: {'; '.join(state['blockers'])}", hint=hint)
+        if not _is_recorded(status):
+            _refuse_earlier(status["processes"])
+            _check_members(facts, status["processes"], without)
             if not agreed():
                 return status
+            lost_roots = [root.node_id for root in facts.meta_roots if f"meta-root-{root.node_id}" in without]
+            convert([root.address for root in facts.meta_roots if not root.error], lost_roots, self.tls)
 
-        # 2. Record it in the rooted log. A recovered log may have lost a format that the stores use already.
-        roots = [one for one in status["processes"] if one["role"] == "meta-root"]
-        if roots and not any(name in one["formats_enabled"] for one in roots):
-            enable_format([one["address"] for one in roots], name, self.tls)
+        def status_once_known() -> UpgradeStatus:
+            status = self.status()
+            for one in status["processes"]:
+                if one["release"] and not one["enabled"]:
+                    raise NotYet(f"{NEWEST_FORMAT} is on, and {one['name']} does not use it yet")
+            return status
 
-        # 3. Wait until every process uses it.
-        def waits_for() -> str:
-            status.update(self.status())
-            late = [one["name"] for one in status["processes"] if name not in one["formats_enabled"]]
-            return f"{name} is on, and {late[0]} does not use it yet" if late else ""
-
-        waiter.until(waits_for)
-        return status
+        return waiter.poll(status_once_known)
 
 
-def _release(reported: meta_pb2.Release, cluster_id: str, *, since_0_2: bool) -> Release:
-    """Return what a process reports, or what is known about the two releases that report nothing.
-
-    `since_0_2` says that the answer has a field that release 0.2.0 added.
-    """
-    if (release := release_from_pb(reported)) is not None:
-        return release
-    if not since_0_2:
-        return Release("0.1.0")
-    return Release("0.2.0", formats=(FORMAT_V2,), enabled=(FORMAT_V2,) if cluster_id else ())
+def _is_recorded(status: UpgradeStatus) -> bool:
+    """Return True if the rooted log has the newest format. A recovered log may lack it although the stores have it."""
+    return any(one["enabled"] for one in status["processes"] if one["role"] != "store")
 
 
 def _refuse_earlier(processes: list[ReleaseRow]) -> None:
     """Raise MemberRefused if one of the processes runs a release that this one cannot run beside."""
     for process in processes:
-        if process["release"] and Release(process["release"]).is_too_old:
+        if process["release"] and is_too_old(process["release"]):
             raise no_rolling_upgrade(process["name"])
 
 
-def _formats(processes: list[ReleaseRow], common_blockers: list[str]) -> list[FormatRow]:
-    """Return the state of each format of this release. A format is on as soon as one process knows that it is."""
-    formats: list[FormatRow] = []
-    for name in FORMATS:
-        blockers = [
-            f"{one['name']} runs release {one['release']}" if one["release"] else f"{one['name']} does not answer"
-            for one in processes
-            if name not in one["formats"]
-        ]
-        blockers += common_blockers
-        blockers += [f"{one['format']} has to be switched on first" for one in formats if not one["enabled"]]
-        enabled = any(name in one["formats_enabled"] for one in processes)
-        formats.append({"format": name, "enabled": enabled, "blockers": blockers})
-    return formats
+def _silent_members(facts: Facts, processes: list[ReleaseRow]) -> list[ReleaseRow]:
+    """Return the processes that a conversion waits for."""
+    required = required_members(facts)
+    return [one for one in processes if one["name"] in required and not one["release"]]
 
 
-def _obstacle(facts: Facts) -> str:
-    """Return a problem or a voter that has not caught up yet, or "" if another process may be stopped."""
+def _blockers(facts: Facts, processes: list[ReleaseRow]) -> list[str]:
+    """Return the reasons why the cluster cannot be converted now."""
+    old = [one for one in processes if one["release"] and is_too_old(one["release"])]
+    blockers = [f"{one['name']} runs release {one['release']}" for one in old]
+    blockers += [f"{one['name']} does not answer" for one in _silent_members(facts, processes)]
+    return blockers if facts.meta_roots else [*blockers, "the meta-roots are not known, or cannot be reached from here"]
+
+
+def _check_members(facts: Facts, processes: list[ReleaseRow], without: Collection[str]) -> None:
+    """Raise PreconditionFailed unless each member that a conversion needs answers, or is silent and in `without`."""
+    if all(root.error for root in facts.meta_roots):
+        raise PreconditionFailed("the meta-roots do not answer, or cannot be reached from here")
+    silent = _silent_members(facts, processes)
+    heard = heard_stores(facts)
+    for one in silent:
+        if one["name"] in heard:
+            raise PreconditionFailed(
+                f"{one['name']} does not answer at {one['address']}, but it has just sent a heartbeat",
+                hint="stop it, or start it with this release",
+            )
+    if missing := [one for one in silent if one["name"] not in without]:
+        raise PreconditionFailed(
+            ", and ".join(f"{one['name']} does not answer at {one['address']}" for one in missing),
+            hint=convert_without(one["name"] for one in silent),
+        )
+
+
+def _check_converted(status: UpgradeStatus) -> None:
+    """Raise unless the cluster has the newest format, without which a restarted store would not serve."""
+    if status["enabled"]:
+        return
+    problem = f"the cluster does not have the format {NEWEST_FORMAT} yet, and this release serves in no other"
+    if any(one["role"] == "coordinator" and one["release"] == __version__ for one in status["processes"]):
+        raise NotYet("; ".join([problem, *status["blockers"]]))  # That coordinator is converting it.
+    raise PreconditionFailed(f"{problem}; release {PREVIOUS_RELEASE} runs with it too", hint=convert_without([]))
+
+
+def _check_settled(facts: Facts) -> None:
+    """Raise NotYet if the cluster has a problem or a voter has not caught up, so that no process may be stopped."""
     if problems := disruptions(judge(facts)):
-        return problems[0]
+        raise NotYet(problems[0])
     for region_id, status in facts.leaders.items():
         for peer in status.progress:
             if not peer.learner and peer.state != "replicate" and peer.match_index < status.commit_index:
-                return f"peer {peer.peer_id} of region {region_id} has not caught up"
-    return ""
+                raise NotYet(f"peer {peer.peer_id} of region {region_id} has not caught up")
 
 
 def _best_successor(status: RegionStatus) -> int:

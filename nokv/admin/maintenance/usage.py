@@ -21,9 +21,7 @@ ATTEMPTS_MAX = 4
 def cluster_usage(
     coordinators: list[str], spans: Sequence[KeyRange], prefix_bytes: int, tls: Tls | None, timeout_s: float
 ) -> list[admin_pb2.PrefixUsage]:
-    """Return the estimates for these raw ranges. A prefix comes once from each store that has answered for it.
-
-    Raise NotSupported if a store runs a release without such estimates."""
+    """Return the estimates for these raw ranges. A prefix comes once from each store that has answered for it."""
     avoided: set[str] = set()  # the addresses of the stores that have failed to answer
 
     def ask(address: str, region_ids: list[int]) -> Sequence[admin_pb2.PrefixUsage]:

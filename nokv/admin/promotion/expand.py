@@ -32,7 +32,7 @@ from enum import Enum
 from functools import partial
 from typing import NoReturn, TypeVar
 
-from nokv.admin.maintenance.leader import Waiter, leader_soon, with_leader
+from nokv.admin.maintenance.leader import NotYet, Waiter, leader_soon, with_leader
 from nokv.admin.maintenance.meter import CopyMeter, ShowProgress
 from nokv.admin.maintenance.move import check_room, take_next_step
 from nokv.admin.promotion.checkpoint import Rollout, Stage
@@ -143,9 +143,7 @@ def expand(
         name = format_target(batch[-1])
         log.advance(Stage.TARGET_PENDING, current=name, completed=len(result.targets))
         if parts is None:
-            voters = batch
-            if before.format_v4:  # With cluster-v4, all targets get their votes at the end, in one joint change.
-                voters = targets if batch is batches[-1] else []
+            voters = targets if batch is batches[-1] else []  # All get their votes at the end, in one joint change.
             outcome = _replicate_whole(_Expansion(address, region_id, batch, waiter, say, tls), voters)
         else:
             _replicate_parts(parts, batch, result, waiter, say, tls)
@@ -209,7 +207,7 @@ class _Expansion:
     def wait_for_data(self) -> None:
         for target in self.targets:
             with AdminClient(target.address, tls=self.tls) as client:
-                self.waiter.until(partial(self._awaited_data, client, target))
+                self.waiter.poll(partial(self._check_data, client, target))
 
     def give_votes(self) -> None:
         """Make voters of the targets, which have their data. The region's other learners stay as they are."""
@@ -225,8 +223,8 @@ class _Expansion:
                 self.say(f"{format_target(target)}: hosted, applied {index}; promoting to voter")
             with_leader(self.address, self.region_id, self.waiter, self._promote, self.tls)
             for target, client in clients.items():
-                awaited = partial(self._awaited_vote, client, target)
-                leader_soon(self.address, self.region_id, self.waiter, self.tls, awaited)
+                check = partial(self._check_vote, client, target)
+                leader_soon(self.address, self.region_id, self.waiter, self.tls, check)
                 state = "voter; leader and target agree" if target in learners else "already a hosted voter"
                 self.say(f"{format_target(target)}: {state}")
 
@@ -243,24 +241,22 @@ class _Expansion:
                 return
             status = leader.region_status(self.region_id)
 
-    def _awaited_data(self, client: AdminClient, target: Target) -> str:
-        """Return "" if the target has the region's data, and otherwise what it lacks."""
+    def _check_data(self, client: AdminClient, target: Target) -> None:
+        """Raise NotYet unless the target has the region's data."""
         status = client.region_status(self.region_id)
         if not status.hosted:
-            return f"target {format_target(target)} does not host region {self.region_id} yet"
+            raise NotYet(f"target {format_target(target)} does not host region {self.region_id} yet")
         if status.local_peer_id != target.peer_id:
             raise disagree("the target", f"it hosts peer {status.local_peer_id}, not {target.peer_id}")
         if status.applied_index < max(1, self.applied_before):
-            return f"target {format_target(target)} has applied {status.applied_index} of {self.applied_before}"
-        return ""
+            raise NotYet(f"target {format_target(target)} has applied {status.applied_index} of {self.applied_before}")
 
-    def _awaited_vote(self, client: AdminClient, target: Target, leader: RegionStatus) -> str:
-        """Return "" if both the leader and the target list the peer as a voter, and otherwise which does not."""
+    def _check_vote(self, client: AdminClient, target: Target, leader: RegionStatus) -> None:
+        """Raise NotYet unless both the leader and the target list the peer as a voter."""
         for side, region in (("leader", leader.region), ("target", client.region_status(self.region_id).region)):
             peer = region.peer(target.peer_id) if region is not None else None
             if peer is None or peer.role is not PeerRole.VOTER:
-                return f"the {side} does not show peer {target.peer_id} as a voter"
-        return ""
+                raise NotYet(f"the {side} does not show peer {target.peer_id} as a voter")
 
 
 def _replicate_whole(expansion: _Expansion, voters: Sequence[Target]) -> _Outcome:
@@ -359,7 +355,7 @@ def _check_target(client: AdminClient, region: Region, target: Target, waiter: W
     regions = (region, *parts)
     listed = {(known.region_id, peer.peer_id) for known in regions if (peer := known.peer_on(target.store_id))}
 
-    def waits_for() -> str:
+    def check_empty() -> None:
         for hosted in client.hosted_regions():
             peer = hosted.peer_on(target.store_id)
             is_listed = peer is not None and (hosted.region_id, peer.peer_id) in listed
@@ -369,12 +365,11 @@ def _check_target(client: AdminClient, region: Region, target: Target, waiter: W
             # Another promoted directory may have the same region id, but its region has a single peer.
             is_older = hosted.epoch.conf_version < region.epoch.conf_version
             if hosted.region_id == region.region_id and len(hosted.peers) > 1 and is_older:
-                return f"store {target.store_id} is still removing its old replica ({name})"
+                raise NotYet(f"store {target.store_id} is still removing its old replica ({name})")
             raise PreconditionFailed(
                 f"target {format_target(target)} is not empty: it hosts {name}, with data of its own; both stay as "
                 "they are",
                 hint="expand to an empty store; to copy the data of this one: nokv export, nokv import",
             )
-        return ""
 
-    waiter.until(waits_for)
+    waiter.poll(check_empty)

@@ -117,7 +117,7 @@ class Parts:
     def _refresh(self) -> None:
         """Ask the store for the present parts, and for the sizes of the new ones."""
 
-        def ask() -> str:
+        def ask() -> None:
             with AdminClient(self.address, tls=self._tls) as store:
                 hosted = [
                     region
@@ -128,9 +128,8 @@ class Parts:
                     if (key := (region.region_id, region.epoch.version)) not in self._sizes:
                         self._sizes[key] = store.region_status(region.region_id).used_bytes
             self.regions = sorted(hosted, key=lambda region: region.start_key)
-            return ""  # Nothing is left to wait for. `until` only repeats the call while the store is unavailable.
 
-        self._waiter.until(ask)
+        self._waiter.poll(ask)  # It repeats the call while the store is unavailable.
 
 
 def targets_in(part: Region, targets: Sequence[Target]) -> list[Target]:

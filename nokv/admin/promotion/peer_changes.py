@@ -2,7 +2,7 @@
 
 Both check the request, record it, make the leader take the step, and wait until the leader and the peer's store agree.
 
-Each command has a function `waits_for`, which describes what is still missing, or returns "" once it is done.
+Each command has a function `check_done`, which describes what is still missing, or returns "" once it is done.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from nokv.admin.maintenance.leader import Waiter, leader_soon, with_leader
+from nokv.admin.maintenance.leader import NotYet, Waiter, leader_soon, with_leader
 from nokv.admin.promotion.checkpoint import Rollout, Stage
 from nokv.admin.promotion.remaining import StoreRegions
 from nokv.admin.promotion.reports import PeerChange, membership
@@ -56,12 +56,11 @@ def transfer_leader(request: PeerRequest) -> PeerChange:
         request.say(f"region {region_id}: peer {status.leader_peer_id} hands over to peer {peer_id}")
         leader.transfer_leader(region_id, peer_id, request.waiter.left())
 
-    def waits_for(status: RegionStatus) -> str:
+    def check_done(status: RegionStatus) -> None:
         if status.leader_peer_id != peer_id:
-            return f"the elected leader is still peer {status.leader_peer_id}"
+            raise NotYet(f"the elected leader is still peer {status.leader_peer_id}")
         if (seen := _ask_target(request)) is not None and not (seen.is_leader and seen.local_peer_id == peer_id):
-            return f"the target disagrees: at {request.target_address} peer {seen.leader_peer_id} leads"
-        return ""
+            raise NotYet(f"the target disagrees: at {request.target_address} peer {seen.leader_peer_id} leads")
 
     # 1. Check the request against the present state of the region.
     before, preview = _check(Stage.TRANSFER_STARTED, request, check_transfer)
@@ -70,7 +69,7 @@ def transfer_leader(request: PeerRequest) -> PeerChange:
 
     # 2. Transfer. `after` is None if the caller does not want to wait.
     result: PeerChange = {"region_id": region_id, "leader_before": before.leader_peer_id}
-    after = _change(Stage.TRANSFER_STARTED, Stage.TRANSFER_FINISHED, request, before.address, transfer, waits_for)
+    after = _change(Stage.TRANSFER_STARTED, Stage.TRANSFER_FINISHED, request, before.address, transfer, check_done)
     if after is None:
         return {**result, "leader": 0, "outcome": "started"}
 
@@ -96,18 +95,17 @@ def remove_peer(request: PeerRequest) -> PeerChange:
             request.say(f"region {region_id}: removing peer {peer_id}")
             leader.remove_peer(region_id, peer_id, request.waiter.left())
 
-    def waits_for(status: RegionStatus) -> str:
+    def check_done(status: RegionStatus) -> None:
         assert status.region is not None
         if status.region.peer(peer_id) is not None:
-            return f"the leader still shows peer {peer_id}"
+            raise NotYet(f"the leader still shows peer {peer_id}")
         try:
             seen = _ask_target(request)
         except Unavailable:  # a dead store is the usual reason to remove its peer
             request.say(f"{request.target_address} does not answer: it will remove its replica when it is back")
-            return ""
+            return
         if seen is not None and seen.hosted and seen.local_peer_id == peer_id:
-            return f"the target disagrees: {request.target_address} still hosts peer {peer_id}"
-        return ""
+            raise NotYet(f"the target disagrees: {request.target_address} still hosts peer {peer_id}")
 
     # 1. Check the request against the present state of the region.
     before, preview = _check(Stage.REMOVAL_STARTED, request, check_removal)
@@ -117,7 +115,7 @@ def remove_peer(request: PeerRequest) -> PeerChange:
         return {**result, **preview}
 
     # 2. Remove the peer. `after` is None if the caller does not want to wait.
-    after = _change(Stage.REMOVAL_STARTED, Stage.REMOVAL_FINISHED, request, before.address, remove, waits_for)
+    after = _change(Stage.REMOVAL_STARTED, Stage.REMOVAL_FINISHED, request, before.address, remove, check_done)
     if after is None:
         return {**result, "outcome": "started"}
 
@@ -213,9 +211,9 @@ def _change(
     request: PeerRequest,
     address: str,
     act: Callable[[AdminClient, RegionStatus], None],
-    waits_for: Callable[[RegionStatus], str],
+    check_done: Callable[[RegionStatus], None],
 ) -> RegionStatus | None:
-    """Run `act` on the leader, and wait until `waits_for` its status is "". Return that, or None if nothing waits.
+    """Run `act` on the leader, and return its status once `check_done` accepts that, or None if nothing waits.
 
     `address` is the leader's, because the store that the user has named may be the one that leaves.
     """
@@ -224,7 +222,7 @@ def _change(
     with_leader(address, region_id, waiter, act, request.tls)
     if not waiter.wait_s:
         return None
-    after = leader_soon(address, region_id, waiter, request.tls, waits_for)
+    after = leader_soon(address, region_id, waiter, request.tls, check_done)
     log.advance(finished, last_finished=f"{finished.step} {request.peer_id}")
     return after
 

@@ -20,8 +20,8 @@ from typing import Any
 from nokv.cluster.clients.dating import DatingStream
 from nokv.cluster.clients.learning import LearnedCoordinators, follows_same_log
 from nokv.cluster.clients.reachability import CoordinatorReachability
-from nokv.cluster.control import LeaderReport, RangeSafePoints, StoreOperation, StoreRecord, StoreReport
-from nokv.cluster.coordinator.node import Freshness
+from nokv.cluster.control import LeaderReport, RangeSafePoints, StoreOperation, StoreRecord, StoreReport, is_too_old
+from nokv.cluster.coordinator.follower import Freshness
 from nokv.cluster.coordinator.view import Route
 from nokv.cluster.coordinator.wire import (
     operation_from_pb,
@@ -34,7 +34,7 @@ from nokv.cluster.metaroot import legacy
 from nokv.cluster.metaroot.changes import Transition
 from nokv.cluster.metaroot.events import NO_TOKEN, RootEvent, RootToken, TransitionPhase
 from nokv.cluster.metaroot.wire import Assessment, assessment_from_pb, event_to_pb, token_from_pb, token_to_pb
-from nokv.errors import MemberRefused, NoKVError, NotFound, PreconditionFailed, Unavailable, WrongCluster
+from nokv.errors import MemberRefused, NoKVError, NotFound, NotSupported, PreconditionFailed, Unavailable, WrongCluster
 from nokv.pb import coordinator_pb2 as pb
 from nokv.pb import coordinator_pb2_grpc, diagnostics_pb2, root_pb2
 from nokv.rpc.callers import Dial, Dispatcher, Redirector, dial_plain, unary
@@ -93,14 +93,12 @@ class CoordinatorCalls:
         self.timestamp_fence = 0  # the lease holder hands out no timestamp from this one on, until it raises it
         self.addresses: Mapping[int, str] = {}  # of the stores, by id
         self.lost_starts: Mapping[int, int] = {}  # store -> the incarnation with which it was declared lost
-        self.format_v4 = self.format_v5 = False
         self.views: dict[str, str] = {}  # coordinator's address -> an id that changes when it has lost its reports
 
         # What the next heartbeat says or compares.
         self._membership_epoch = 0  # the version of `addresses`
         self._holder_view = ""  # the id of the view of the last lease holder that answered
         self._standbys = 0  # the number of coordinators without the lease that answered the last heartbeat
-        self._missed_holder = False  # True if the lease holder did not answer the last heartbeat
 
         # The connections, and which coordinators they lead to.
         self._timeout_s = timeout_s
@@ -162,9 +160,7 @@ class CoordinatorCalls:
         self._learned.before_heartbeat()
         request = report_to_pb(report, self._membership_epoch)
         request.standbys = self._standbys
-        request.missed_holder = self._missed_holder
         request.reached.CopyFrom(self._reachability.take_report())
-        self._missed_holder = True  # unless the lease holder answers
         by_address: dict[str, pb.StoreHeartbeatResponse] = await self._everywhere("StoreHeartbeat", request)
 
         # 2. Note who has answered. Only the lease holder gives a timestamp.
@@ -172,7 +168,6 @@ class CoordinatorCalls:
         self._reachability.answered(by_address)
         answers = list(by_address.values())
         holder = max(answers, key=lambda answer: answer.timestamp)
-        self._missed_holder = not holder.timestamp
         self._standbys = sum(not answer.timestamp for answer in answers) if len(self._coordinators.addresses) > 1 else 0
         self.views = {address: answer.view for address, answer in by_address.items()}
 
@@ -182,8 +177,6 @@ class CoordinatorCalls:
         self.lost_starts = holder.lost_starts
         self.safe_point = max(self.safe_point, *(answer.safe_point for answer in answers))
         self.range_safe_points = range_safe_points_from_pb(max(answers, key=lambda answer: answer.safe_point).horizon)
-        self.format_v4 = any(answer.format_v4 for answer in answers)
-        self.format_v5 = any(answer.format_v5 for answer in answers)
 
         # 4. An answer lists the stores' addresses only if they are newer than the epoch in the request.
         newest = max(answers, key=lambda answer: answer.membership_epoch)
@@ -197,9 +190,14 @@ class CoordinatorCalls:
         return holder.timestamp, [operation_from_pb(operation) for answer in answers for operation in answer.operations]
 
     async def store_identity(self, store_id: int) -> StoreRecord:
-        """Return the rooted log's record of a store id. Raises NotSupported for coordinators of release 0.1.0."""
+        """Return the rooted log's record of a store id."""
         request = pb.StoreIdentityRequest(store_id=store_id, supports_v4=True, supports_v5=True)
-        answers = list((await self._everywhere("StoreIdentity", request, limit_s=2.0)).values())
+        try:
+            answers = list((await self._everywhere("StoreIdentity", request, limit_s=2.0)).values())
+        except NotSupported:
+            return StoreRecord("", has_old_coordinator=True)
+        # The previous release and those before it name their version only in their status.
+        statuses = [] if all(answer.version for answer in answers) else await self._known_statuses()
         # The cluster may have been founded between two answers, so the older one may have no cluster id.
         newest = max(answers, key=lambda answer: (answer.incarnation, bool(answer.cluster_id)))
         numbers = [answer.heartbeat_number for answer in answers if answer.incarnation == newest.incarnation]
@@ -211,10 +209,8 @@ class CoordinatorCalls:
             lost=newest.lost or legacy.says_lost(newest.token),
             heard_ms=min(answer.heard_ms for answer in answers),
             heartbeat_number=max(numbers),
-            switches_formats=all(answer.switches_formats for answer in answers),
-            v3=any(answer.format_v3 for answer in answers),
-            v4=any(answer.format_v4 for answer in answers),
-            v5=any(answer.format_v5 for answer in answers),
+            is_converted=any(answer.format_v5 for answer in answers),
+            has_old_coordinator=any(is_too_old(status.release.version) for status in statuses),
         )
 
     async def slow_stores(self) -> set[int]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable, Mapping
 
-from nokv.cluster.coordinator.node import CatchUp
+from nokv.cluster.coordinator.follower import CatchUp
 from nokv.errors import Busy
 from nokv.pb import coordinator_pb2 as pb
 

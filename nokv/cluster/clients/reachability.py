@@ -35,11 +35,10 @@ class CoordinatorReachability:
         """Return the record for a heartbeat. The next one is empty, unless `answered` is called in between."""
         report = pb.ReachedCoordinators(configured=len(self._coordinators.addresses))
         for answer in self._answers.values():
-            if answer.coordinator_id:  # Release 0.4.0 does not name itself.
-                at_advertised = self._is_at_advertised(answer)
-                report.answered.add(
-                    id=answer.coordinator_id, reach=answer.reach, at_advertised=at_advertised, address=answer.address
-                )
+            at_advertised = self._is_at_advertised(answer)
+            report.answered.add(
+                id=answer.coordinator_id, reach=answer.reach, at_advertised=at_advertised, address=answer.address
+            )
         self._answers = {}
         return report
 

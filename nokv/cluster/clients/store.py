@@ -48,8 +48,6 @@ class RegionStatus:
     mode: str
     used_bytes: int = 0
     keys: int = 0
-    format_v4: bool = False
-    """True if the store knows that the format cluster-v4 is on, so that it can swap voters."""
     merged_into: int = 0  # the id of the region that has absorbed this one, or 0
 
     @property
@@ -99,7 +97,6 @@ class StoreCalls:
             mode=answer.mode,
             used_bytes=answer.used_bytes,
             keys=answer.keys,
-            format_v4=answer.format_v4,
             merged_into=answer.merged_into,
         )
 
@@ -224,18 +221,18 @@ class StoreCalls:
     async def usage(
         self, region_ids: Sequence[int], spans: Sequence[tuple[bytes, bytes]], prefix_bytes: int
     ) -> admin_pb2.UsageResponse:
-        """Estimate the data of regions by prefix. A store of an earlier release raises NotSupported."""
+        """Estimate the data of regions by prefix."""
         request = admin_pb2.UsageRequest(region_ids=region_ids, prefix_bytes=prefix_bytes)
         for low, high in spans:
             request.spans.add(low=low, high=high)
         return await self._call("Usage", request)
 
     async def explain_get(self, region_id: int, key: bytes) -> admin_pb2.ExplainGetResponse:
-        """Run a get and return the time of each stage. A store of an earlier release raises NotSupported."""
+        """Run a get and return the time of each stage."""
         return await self._call("ExplainGet", admin_pb2.ExplainGetRequest(region_id=region_id, key=key))
 
     async def measure(self, for_s: float) -> None:
-        """Make the store time its operations for `for_s` seconds. A store of an earlier release raises NotSupported."""
+        """Make the store time its operations for `for_s` seconds."""
         await self._call("Measure", admin_pb2.MeasureRequest(for_ms=int(for_s * 1000)))
 
     async def measured(self) -> dict[tuple[str, str], Passed]:
@@ -270,11 +267,11 @@ class StoreCalls:
         return RegionDigest(answer.digest, answer.keys, answer.bytes, answer.applied_index)
 
     async def range_checksum(self, request: admin_pb2.RangeChecksumRequest) -> admin_pb2.RangeChecksumResponse:
-        """Return the checksums of a range's first page. A store of an earlier release raises NotSupported."""
+        """Return the checksums of a range's first page."""
         return await self._call("RangeChecksum", request)
 
     async def reach_store(self, address: str, store_id: int) -> None:
-        """Make the store call another one, and raise its error. A store of an earlier release raises NotSupported."""
+        """Make the store call another one, and raise its error."""
         await self._call("ReachStore", admin_pb2.ReachStoreRequest(address=address, store_id=store_id))
 
     async def _change(self, method: str, request: object, timeout_s: float | None) -> Region:

@@ -13,7 +13,8 @@ import asyncio
 import logging
 from collections.abc import Iterable, Mapping
 
-from nokv.cluster.coordinator.node import CatchUp, CoordinatorNode
+from nokv.cluster.coordinator.follower import CatchUp
+from nokv.cluster.coordinator.node import CoordinatorNode
 from nokv.cluster.coordinator.placement import host_of
 from nokv.errors import NoKVError
 from nokv.pb import coordinator_pb2 as pb
@@ -70,7 +71,7 @@ class Discovery:
     async def run(self) -> None:
         """In each round, follow the truth if it is current, and otherwise ask the other coordinators for meta-roots."""
         while True:
-            if self._node.catch_up() is CatchUp.CURRENT:
+            if self._node.follower.catch_up() is CatchUp.CURRENT:
                 await self._follow_truth()
             elif self._root_addresses and (self._node.cluster.value or self._folder):
                 # Without an id or a site's certificate, a store of another cluster could lead this coordinator there.

@@ -28,7 +28,7 @@ VERDICT_NS = 10_000_000_000
 
 @dataclass(frozen=True, slots=True)
 class Disk:
-    """The disk of a store. `size_bytes` is 0 if the store has not measured it, as in release 0.4.0."""
+    """The disk of a store. `size_bytes` is 0 if the store has not measured it."""
 
     free_bytes: int = 0
     size_bytes: int = 0

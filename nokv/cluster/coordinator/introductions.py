@@ -9,7 +9,8 @@ from __future__ import annotations
 import asyncio
 import logging
 
-from nokv.cluster.coordinator.node import CatchUp, CoordinatorNode
+from nokv.cluster.coordinator.follower import CatchUp
+from nokv.cluster.coordinator.node import CoordinatorNode
 from nokv.errors import NoKVError
 from nokv.pb import admin_pb2
 from nokv.rpc.callers import Dial
@@ -32,11 +33,11 @@ async def introduce_forever(node: CoordinatorNode, dial: Dial) -> None:
     """Keep calling the silent stores, while the coordinator follows the rooted log."""
     while True:
         await asyncio.sleep(PAUSE_S)
-        if node.catch_up() is not CatchUp.CURRENT:
+        if node.follower.catch_up() is not CatchUp.CURRENT:
             continue  # The view may have outdated addresses of the stores.
         truth = node.view.truth
         calls = []
-        for store_id in sorted(node.silent_stores(SILENCE_NS)):
+        for store_id in sorted(node.stores.silent(SILENCE_NS)):
             request = admin_pb2.MeetCoordinatorRequest(
                 address=node.lease.address,
                 coordinator_id=node.coordinator_id,
@@ -55,5 +56,5 @@ async def _introduce(dial: Dial, address: str, request: admin_pb2.MeetCoordinato
             await method(channel, admin_pb2.DESCRIPTOR, "Admin", "MeetCoordinator")(request, timeout=TIMEOUT_S)
         finally:
             await channel.close(None)
-    except (RpcError, NoKVError) as error:  # The store is down, refuses, or runs release 0.5.0. Its silence is logged.
+    except (RpcError, NoKVError) as error:  # The store is down or refuses. Its silence is logged.
         log.debug("the store at %s has not accepted this coordinator: %s", address, error)

@@ -4,8 +4,6 @@ Each new store first gets a learner, which counts in no majority. Then one swap 
 joint consensus. It needs a majority of the old voters and one of the new voters, and nothing else. So at every step,
 the region survives each failure that it survives both before and after the move, however its stores share machines
 and zones.
-
-A swap needs the format cluster-v4. Without that, voters are added and removed in turn.
 """
 
 from __future__ import annotations
@@ -48,7 +46,7 @@ class ReplicaStep:
 
 
 def next_step(
-    region: Region, leader_store: int, stores: Set[int], *, can_swap: bool, silent: Container[int] = ()
+    region: Region, leader_store: int, stores: Set[int], *, silent: Container[int] = ()
 ) -> ReplicaStep | None:
     """Return the next step towards a voter on each of `stores` and no other replica, or None if that is reached.
 
@@ -74,12 +72,12 @@ def next_step(
     leaving = [peer for peer in region.peers if peer.store_id not in stores]
     staying = [peer for peer in region.peers if peer not in learners and peer not in leaving]
     changing = learners + leaving
-    if can_swap and len(changing) > 1:
+    if len(changing) > 1:
         reason = f"the replicas on stores {', '.join(map(str, destination))} become the voters"
         return ReplicaStep(SWAP_VOTERS, changing[0].store_id, changing[0].peer_id, reason, destination)
 
-    # 4. Without a swap, a learner is promoted before the voter that it replaces is removed.
-    if learners and (len(learners) >= len(leaving) or not staying):
+    # 4. A single vote changes without a swap.
+    if learners:
         first = learners[0]
         return ReplicaStep(
             PROMOTE, first.store_id, first.peer_id, f"the replica on store {first.store_id} does not vote yet"
@@ -87,8 +85,8 @@ def next_step(
     if not leaving:
         return None
 
-    # 5. Silent voters leave first and the leader last. It cannot remove itself, so it hands over before that.
-    removal = _removal(min(leaving, key=lambda peer: (peer.store_id == leader_store, peer.store_id not in silent)))
+    # 5. The leader cannot remove itself, so it hands over first.
+    removal = _removal(leaving[0])
     if removal.store_id != leader_store:
         return removal
     successor = min(reversed(staying), key=lambda peer: peer.store_id in silent)  # The newest voter is preferred.

@@ -85,7 +85,7 @@ def wanted_replicas(
 
     `option` is the coordinators' `--replicas`, and `rooted` is the number in the rooted log. Each may be 0.
     `counts` has the numbers of voters that the regions have now. They decide while an operator raises the number by
-    hand, in a cluster that has shrunk or never had three replicas, and without cluster-v4.
+    hand, and in a cluster that has shrunk or never had three replicas.
     """
     # The most voters that a region has, without the extra one of a move that is under way.
     most = max(counts, default=1)

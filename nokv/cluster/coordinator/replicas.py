@@ -2,7 +2,7 @@
 
 Pure; times and the view are passed in. `placement.py` chooses the stores of one region, and `moves.py` the steps that
 lead there. This module looks at all regions: it adds up each store's load, enforces the limits, and notices where an
-operator may be at work. With cluster-v4, a region's descriptor records its move, so this planner also finishes the
+operator may be at work. A region's descriptor records its move, so this planner also finishes the
 moves that an earlier coordinator or an interrupted command has begun.
 
 Neighbours on the same stores form a *run*, which those stores can join into one region. Fewer regions are faster, so
@@ -256,7 +256,7 @@ class ReplicaPlanner:
                 continue
             if (move.stores - region.voter_stores()) & silent:
                 continue
-            step = next_step(region, leader_store, move.stores, can_swap=truth.format_v4, silent=silent)
+            step = next_step(region, leader_store, move.stores, silent=silent)
             if step is not None and step.kind != WAIT:
                 yield PlannedStep(region, leader_store, replace(step, reason=move.reason))
 
@@ -586,7 +586,7 @@ def _running_move(region: Region, own: Move | None, *, is_requested: bool) -> Mo
     if own is None or own.stores == region.voter_stores() == region.stores():
         return None
 
-    # The descriptor records no move, as before cluster-v4. The planner's choice stands while the members are somewhere
+    # The descriptor records no move yet, or none is needed. The planner's choice stands while the members are somewhere
     # between its origin and its destination. Anything else is the work of an operator.
     origin = own.region.stores()
     staying, involved = origin & own.stores, origin | own.stores

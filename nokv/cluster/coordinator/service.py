@@ -14,13 +14,17 @@ from typing import Any, NoReturn
 
 import grpc
 
-from nokv.cluster.control import FORMAT_V4, FORMAT_V5, LeaderReport, no_way_back
+from nokv._version import __version__
+from nokv.cluster.control import LeaderReport, no_way_back
+from nokv.cluster.coordinator.campaign import NotLeaseHolder
 from nokv.cluster.coordinator.discovery import Discovery
-from nokv.cluster.coordinator.node import CoordinatorNode, Freshness, NotLeaseHolder
+from nokv.cluster.coordinator.follower import Freshness
+from nokv.cluster.coordinator.node import CoordinatorNode
 from nokv.cluster.coordinator.repairs import RepairRequest
 from nokv.cluster.coordinator.wire import (
     PROBLEM_CHARS_MAX,
     contact_from_pb,
+    is_from_old_store,
     operation_to_pb,
     range_safe_points_to_pb,
     reach_to_pb,
@@ -43,7 +47,7 @@ from nokv.cluster.metaroot.wire import (
     token_from_pb,
     token_to_pb,
 )
-from nokv.cluster.release import formats_on, own_release
+from nokv.cluster.release import own_release
 from nokv.cluster.timestamps import physical_ms
 from nokv.env.ports import Clock
 from nokv.errors import NoKVError, NotFound, UsageError
@@ -166,9 +170,9 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
             current=token_to_pb(node.view.current),
             root_lag=max(0, node.view.lag),
             degraded=node.degraded().value,
-            served_by_lease_holder=node.holds_lease(),
+            served_by_lease_holder=node.campaign.holds_lease(),
             source="truth",
-            catch_up=node.catch_up().value,
+            catch_up=node.follower.catch_up().value,
             freshness=freshness,
             cluster_id=node.view.truth.cluster_id,
             coordinators=() if self._discovery is None else self._discovery.coordinators,
@@ -177,7 +181,7 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
     async def _ensure(self, request: _RouteRequest) -> None:
         """Wait until the view is as fresh as the request demands. Raises Unavailable."""
         freshness, at_least = _freshness(request.freshness), token_from_pb(request.at_least)
-        await self._node.ensure(freshness, at_least=at_least, max_lag=request.max_lag)
+        await self._node.follower.ensure(freshness, at_least=at_least, max_lag=request.max_lag)
 
     # -- routes -------------------------------------------------------------------------------------------------------
     async def GetRegionByKey(self, request: pb.GetRegionByKeyRequest, context: Context) -> pb.RouteResponse:
@@ -202,21 +206,26 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
 
     # -- heartbeats ---------------------------------------------------------------------------------------------------
     async def StoreHeartbeat(self, request: pb.StoreHeartbeatRequest, context: Context) -> pb.StoreHeartbeatResponse:
+        if self._node.refuses_old_stores and is_from_old_store(request):
+            raise no_way_back(f"store {request.store.store_id}")
+
         # 1. Note which coordinators the store reaches, and then process its report.
         if self._discovery is not None:
             self._discovery.heard_of(rival.address for rival in request.reached.answered if rival.at_advertised)
-        contact = contact_from_pb(request, self._node.coordinator_id, holder=self._node.is_named_holder())
-        self._node.fitness.heard_store(request.store.store_id, contact)
+        contact = contact_from_pb(request, self._node.coordinator_id)
+        self._node.campaign.fitness.heard_store(request.store.store_id, contact)
         timestamp, operations = self._node.store_heartbeat(report_from_pb(request))
 
         # 2. Answer. The list of stores is sent only if the store's copy is out of date.
         truth = self._node.view.truth
         stores_changed = truth.membership_epoch > request.membership_epoch
-        safe_point = self._node.safe_point()
-        by_range = self._node.range_safe_points  # It says more than `safe_point` only if watchers keep some ranges.
+        safe_point = self._node.holds.safe_point()
+        by_range = (
+            self._node.holds.range_safe_points
+        )  # It says more than `safe_point` only if watchers keep some ranges.
         return pb.StoreHeartbeatResponse(
             timestamp=timestamp,
-            timestamp_fence=self._node.timestamp_fence if timestamp else 0,
+            timestamp_fence=self._node.oracle.allocator.fence if timestamp else 0,
             operations=[operation_to_pb(operation) for operation in operations],
             safe_point=safe_point,
             horizon=range_safe_points_to_pb(by_range) if safe_point and by_range.kept else None,
@@ -229,7 +238,7 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
             format_v5=truth.format_v5,
             coordinator_id=self._node.coordinator_id,
             address=self._node.lease.address,
-            reach=reach_to_pb(self._node.claimed_reach()),
+            reach=reach_to_pb(self._node.campaign.claimed_reach()),
         )
 
     async def RegionHeartbeat(self, request: pb.RegionHeartbeatRequest, context: Context) -> pb.RegionHeartbeatResponse:
@@ -242,7 +251,7 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
     # -- ids and timestamps -------------------------------------------------------------------------------------------
     async def AllocId(self, request: pb.AllocIdRequest, context: Context) -> pb.AllocIdResponse:
         count = request.count or 1
-        first, era = await self._node.alloc_id(count, timeout_s=_timeout_s(context))
+        first, era = await self._node.ids.alloc_id(count, timeout_s=_timeout_s(context))
         return pb.AllocIdResponse(first=first, count=count, era=era)
 
     async def GetTimestamp(self, request: pb.TsoRequest, context: Context) -> pb.TsoResponse:
@@ -264,24 +273,24 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
         """Renew the hold of `request.held`, or else allocate and hold new timestamps. Return (timestamp, era)."""
         client = _client_name(request, context)
         if request.held:
-            return self._node.renew_hold(request.held, request.hold_ms, client)
+            return self._node.holds.renew_hold(request.held, request.hold_ms, client)
         return await self._new_timestamps(request, client, context)
 
     async def _hold_for_watcher(self, request: pb.TsoRequest, context: Context) -> tuple[int, int]:
         """Hold a watcher's position, which for a new watcher is a new timestamp. Return (position, era)."""
         ranges = watched_from_pb(request)
-        self._node.suspend_write_leases(request.hold_ms)
+        self._node.oracle.suspend_write_leases(request.hold_ms)
         first = request.held
         if not first:
             first, _ = await self._new_timestamps(request, "", context)  # Only the position is listed as the client's.
         client = _client_name(request, context)
         resumes = not request.never_resumes
-        return first, self._node.hold_position(first, ranges, client, request.hold_ms, resumes=resumes)
+        return first, self._node.holds.hold_position(first, ranges, client, request.hold_ms, resumes=resumes)
 
     def _new_timestamps(self, request: pb.TsoRequest, client: str, context: Context) -> Awaitable[tuple[int, int]]:
         """Allocate and hold timestamps. Those that only identify commits need not wait for the stores' write leases."""
         for_writes = request.purpose == pb.TSO_IDS
-        return self._node.read_timestamp(
+        return self._node.holds.read_timestamp(
             request.count or 1, request.hold_ms, client, timeout_s=_timeout_s(context), for_writes=for_writes
         )
 
@@ -315,7 +324,7 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
         try:
             async for request in request_iterator:
                 count = request.count or 1
-                first, era = await self._node.read_timestamp(count, request.hold_ms, client)
+                first, era = await self._node.holds.read_timestamp(count, request.hold_ms, client)
                 yield pb.TsoResponse(first=first, count=count, era=era)
         except NoKVError as error:
             await _abort(context, error)
@@ -324,7 +333,7 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
         """Answer a request at once. Return False to leave it to `Tso`, which waits or reports the error."""
         count = request.count or 1
         try:
-            allocated = self._node.try_read_timestamp(count, request.hold_ms, client)
+            allocated = self._node.holds.try_read_timestamp(count, request.hold_ms, client)
         except NoKVError:
             return False
         if allocated is None:
@@ -345,7 +354,7 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
             async for request in request_iterator:
                 was_answered = answer(request)
                 if not was_answered:
-                    first, lease_ms = await node.write_timestamp(request.count, lessee, timeout_s=STORE_WAIT_S)
+                    first, lease_ms = await node.oracle.write_timestamp(request.count, lessee, timeout_s=STORE_WAIT_S)
                     yield pb.DateWritesResponse(first=first, lease_ms=lease_ms)
         except NoKVError as error:
             await _abort(context, error)
@@ -353,11 +362,11 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
     def _answer_store(self, context: Any, lessee: Lessee, request: pb.DateWritesRequest) -> bool:
         """Handle a message at once. Return False to leave it to `DateWrites`, which waits or reports the error."""
         if request.released:
-            self._node.release_write_lease(lessee)
+            self._node.oracle.release_write_lease(lessee)
             return True
         lessee.wanted_ms = request.lease_ms
         try:
-            allocated = self._node.try_write_timestamp(request.count, lessee)
+            allocated = self._node.oracle.try_write_timestamp(request.count, lessee)
         except NoKVError:
             return False
         if allocated is None:
@@ -368,25 +377,25 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
     # -- truth --------------------------------------------------------------------------------------------------------
     async def PutStore(self, request: pb.PutStoreRequest, context: Context) -> pb.PutStoreResponse:
         store = store_from_pb(request.store)
-        published = await self._node.publish([StoreJoined(store)])
+        published = await self._node.publisher.publish([StoreJoined(store)])
         return pb.PutStoreResponse(store=store_to_pb(store), token=token_to_pb(published.token))
 
     async def PublishRootEvent(
         self, request: pb.PublishRootEventRequest, context: Context
     ) -> pb.PublishRootEventResponse:
-        published = await self._node.publish(events_from_pb(request.events))
+        published = await self._node.publisher.publish(events_from_pb(request.events))
         return pb.PublishRootEventResponse(token=token_to_pb(published.token), already=published.already)
 
     async def AssessRootEvent(
         self, request: pb.AssessRootEventRequest, context: Context
     ) -> root_pb2.RootAssessResponse:
-        assessment = await self._node.assess(
+        assessment = await self._node.publisher.assess(
             events_from_pb(request.events), expected_revision=request.expected_revision
         )
         return assessment_to_pb(assessment)
 
     async def ListTransitions(self, request: pb.ListTransitionsRequest, context: Context) -> pb.ListTransitionsResponse:
-        await self._node.ensure(_freshness(request.freshness))
+        await self._node.follower.ensure(_freshness(request.freshness))
         if request.phase and request.phase not in _PHASES:
             raise UsageError(f"unknown phase {request.phase[:64]!r}", hint=f"one of {', '.join(_PHASES)}")
         matching = [
@@ -398,12 +407,14 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
         return pb.ListTransitionsResponse(transitions=matching, view=self._info(request.freshness))
 
     async def RemoveRegion(self, request: pb.RemoveRegionRequest, context: Context) -> pb.RemoveRegionResponse:
-        await self._node.remove_region(request.region_id)
+        await self._node.publisher.remove_region(request.region_id)
         return pb.RemoveRegionResponse()
 
     async def RecoverRegions(self, request: pb.RecoverRegionsRequest, context: Context) -> pb.RecoverRegionsResponse:
         regions = [region_from_pb(region) for region in request.regions]
-        return pb.RecoverRegionsResponse(lost_starts=await self._node.recover_regions(regions, request.lost_store_ids))
+        return pb.RecoverRegionsResponse(
+            lost_starts=await self._node.publisher.recover_regions(regions, request.lost_store_ids)
+        )
 
     async def RequestRepair(self, request: pb.RequestRepairRequest, context: Context) -> pb.RequestRepairResponse:
         wanted = RepairRequest(request.replicas, request.successor_store_id) if request.replicas else None
@@ -411,19 +422,17 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
         return pb.RequestRepairResponse()
 
     async def GetStore(self, request: pb.GetStoreRequest, context: Context) -> pb.GetStoreResponse:
-        await self._node.ensure(Freshness.BEST_EFFORT)
+        await self._node.follower.ensure(Freshness.BEST_EFFORT)
         store = self._node.view.truth.stores.get(request.store_id)
         if store is None:
             raise NotFound(f"no store {request.store_id}")
         return pb.GetStoreResponse(store=store_to_pb(store), view=self._info())
 
     async def StoreIdentity(self, request: pb.StoreIdentityRequest, context: Context) -> pb.StoreIdentityResponse:
-        cluster_id, started, address, heard_ms = await self._node.store_identity(request.store_id)
+        cluster_id, started, address, heard_ms = await self._node.stores.identity(request.store_id)
         truth = self._node.view.truth
-        if truth.format_v5 and not request.supports_v5:
-            raise no_way_back(f"store {request.store_id}", FORMAT_V5)
-        if truth.format_v4 and not request.supports_v4:
-            raise no_way_back(f"store {request.store_id}", FORMAT_V4)
+        if truth.is_converted and not request.supports_v5:
+            raise no_way_back(f"store {request.store_id}")
         return pb.StoreIdentityResponse(
             cluster_id=cluster_id,
             incarnation=started.number,
@@ -435,11 +444,12 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
             format_v5=truth.format_v5,
             lost=started.lost,
             switches_formats=True,
+            version=__version__,
             heartbeat_number=self._node.view.heartbeat_number(request.store_id, started.number),
         )
 
     async def ListStores(self, request: pb.ListStoresRequest, context: Context) -> pb.ListStoresResponse:
-        await self._node.ensure(Freshness.BEST_EFFORT)
+        await self._node.follower.ensure(Freshness.BEST_EFFORT)
         view, now = self._node.view, self._clock.monotonic_ns()
         stores = []
         for store_id, store in sorted(view.truth.stores.items()):
@@ -459,7 +469,7 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
 
     async def Holds(self, request: diagnostics_pb2.HoldsRequest, context: Context) -> diagnostics_pb2.HoldsResponse:
         now_ns = self._clock.monotonic_ns()
-        report = self._node.holds()
+        report = self._node.holds.report()
         response = diagnostics_pb2.HoldsResponse(unknown_for_ms=report.unknown_for_ns // 1_000_000)
         if report.safe_point:
             response.safe_point = report.safe_point
@@ -480,27 +490,27 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
     ) -> diagnostics_pb2.ReleaseHoldsResponse:
         if not request.client:
             raise UsageError("the request names no client")
-        self._node.release_holds(request.client, watchers=request.watchers)
+        self._node.holds.release_holds(request.client, watchers=request.watchers)
         return diagnostics_pb2.ReleaseHoldsResponse()
 
     async def ReportStall(
         self, request: diagnostics_pb2.ReportStallRequest, context: Context
     ) -> diagnostics_pb2.ReportStallResponse:
-        self._node.store_stalled(request.store_id, request.detail[:PROBLEM_CHARS_MAX])
+        self._node.stores.record_stall(request.store_id, request.detail[:PROBLEM_CHARS_MAX])
         return diagnostics_pb2.ReportStallResponse()
 
     async def Status(self, request: pb.CoordinatorStatusRequest, context: Context) -> pb.CoordinatorStatusResponse:
         stats = self._node.stats()
-        reach = self._node.fitness.settled_reach
+        reach = self._node.campaign.fitness.settled_reach
         truth = self._node.view.truth
         return pb.CoordinatorStatusResponse(
             coordinator_id=self._node.coordinator_id,
-            lease_holder=self._node.holds_lease(),
+            lease_holder=self._node.campaign.holds_lease(),
             lease=lease_to_pb(truth.lease) if truth.lease is not None else None,
             view=self._info(),
             id_next=stats["id_next"],
             tso_last=stats["tso_last"],
-            reads_served=self._node.reads_served,
+            reads_served=self._node.follower.reads_served,
             region_count=len(truth.ranges),
             store_count=len(truth.stores),
             operations_pending=len(self._node.scheduler.pending),
@@ -508,9 +518,8 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
             operations_ended=self._node.scheduler.ended,
             cluster_id=truth.cluster_id,
             format=FORMAT_VERSION,
-            release=own_release(
-                formats_on(truth.cluster_id, v3=truth.format_v3, v4=truth.format_v4, v5=truth.format_v5)
-            ),
+            release=own_release(is_converted=truth.is_converted),
+            awaits_conversion=bool(truth.stores) and not truth.is_converted,
             meta_roots=[root_peer_to_pb(root) for root in truth.roots.values() or self._roots if root.address],
             replicas=self._node.scheduler.replicas,
             operations=map(under_way_to_pb, self._node.scheduler.pending[:OPERATIONS_MAX]),

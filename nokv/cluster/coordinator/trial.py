@@ -67,7 +67,7 @@ class SpreadTrial:
 
 
 def _totals(reports: Iterable[StoreReport]) -> _Totals | None:
-    """Add up the reports. Return None if one is from an earlier release, which does not report its rate."""
+    """Add up the reports. Return None if a store has not measured its load yet."""
     operations_per_s = cpu_percent = 0
     for report in reports:
         if report.operations_per_s is None or report.cpu_percent is None:

@@ -14,7 +14,7 @@ once would move the cluster's time ahead and expire values early. It never waits
 
 from __future__ import annotations
 
-from nokv.cluster.timestamps import LOGICAL_BITS, compose, logical, physical_ms
+from nokv.cluster.timestamps import LOGICAL_BITS, compose, physical_ms
 
 __all__ = ["TSO_COUNT_MAX", "TsoAllocator"]
 
@@ -67,15 +67,10 @@ class TsoAllocator:
         """Ask for no fence that is more than one window from now, because this coordinator is going to stop."""
         self._ends_ns = now_ns + self.window_ms * 1_000_000
 
-    def next_fence(self, now_ns: int, now_ms: int, hold_s: int = 0) -> int | None:
-        """Return the fence to append now, or None if more than half the window is left or no timestamps are requested.
-
-        The logical part of the fence is `hold_s`, with which a cluster without cluster-v4 tells a successor how long
-        readers may hold their timestamps. If that has increased, a new fence is due at once.
-        """
+    def next_fence(self, now_ns: int, now_ms: int) -> int | None:
+        """Return the fence to append now, or None if more than half the window is left or no timestamps are wanted."""
         # 1. An idle era needs no further fence, and none may be appended before the predecessor's time has passed.
-        urgent = hold_s > logical(self.fence)
-        if (self.fence and self._unused and not urgent) or now_ns < self._opens_ns:
+        if (self.fence and self._unused) or now_ns < self._opens_ns:
             return None
 
         # 2. Follow a wall clock that is ahead.
@@ -87,9 +82,9 @@ class TsoAllocator:
         physical = max(self._physical(now_ns), physical_ms(self.last + 1))
         end_ms = physical + self.window_ms if self._ends_ns is None else self._physical(self._ends_ns)
         has_half_left = self.fence > compose(physical + self.window_ms // 2)
-        if (has_half_left or self.fence >= compose(end_ms)) and not urgent:
+        if has_half_left or self.fence >= compose(end_ms):
             return None
-        return compose(max(end_ms, physical_ms(self.fence)), hold_s)
+        return compose(end_ms)
 
     def extend(self, fence: int) -> None:
         """Extend the window to `fence`, which the rooted log has recorded for this era."""

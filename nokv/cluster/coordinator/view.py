@@ -52,7 +52,7 @@ DOWN_AFTER_NS = 300_000_000_000
 STALL_NS = 5_000_000_000
 """The report of a stall counts for this long. A store that is still stalled repeats it several times meanwhile."""
 MEASURED_WITHIN_NS = 15_000_000_000
-"""For this long, a size of 0 from a new leader is ignored. Release 0.6.0 does not flag a size as unmeasured."""
+"""For this long, a size of 0 from a new leader is ignored."""
 
 
 class RegionSize(NamedTuple):
@@ -199,7 +199,7 @@ class ClusterView:
         return {store_id: start.number for store_id, start in starts if start.lost}
 
     def drains(self, store_id: int) -> bool:
-        """Return True if the log records that the store drains. One of release 0.5.0 says so only in its heartbeats."""
+        """Return True if the store drains. Its heartbeats may say so before the log does."""
         started, seen = self.truth.incarnations.get(store_id), self.stores.get(store_id)
         if started is not None and started.drains:
             return True

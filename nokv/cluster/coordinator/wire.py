@@ -32,6 +32,7 @@ from nokv.rpc.region_wire import peer_from_pb, peer_to_pb, region_from_pb, regio
 __all__ = [
     "PROBLEM_CHARS_MAX",
     "contact_from_pb",
+    "is_from_old_store",
     "operation_from_pb",
     "operation_to_pb",
     "range_safe_points_from_pb",
@@ -173,7 +174,7 @@ def report_from_pb(message: coordinator_pb2.StoreHeartbeatRequest) -> StoreRepor
 
 
 def watched_from_pb(request: coordinator_pb2.TsoRequest) -> list[KeyRange]:
-    """Return the ranges of a watcher. A client of release 0.5.0 names none, so it may watch any key."""
+    """Return the ranges of a watcher. One that names none may watch any key."""
     if not request.HasField("watched"):
         return [(b"", b"")]
     if len(request.watched.ranges) > WATCHED_RANGES_MAX:
@@ -201,10 +202,14 @@ def reach_from_pb(message: coordinator_pb2.Reach) -> Reach:
     return Reach(message.stores, message.advertised)
 
 
-def contact_from_pb(message: coordinator_pb2.StoreHeartbeatRequest, coordinator_id: str, *, holder: bool) -> Contact:
-    """Return what a heartbeat says about one coordinator and its rivals. `holder` is True if it has the lease."""
-    if not message.HasField("reached"):  # A store of release 0.4.0 only says whether the holder has answered.
-        return Contact(answered=not (holder and message.missed_holder), standbys=message.standbys)
+def is_from_old_store(message: coordinator_pb2.StoreHeartbeatRequest) -> bool:
+    """Return True if the heartbeat is from a release before the previous one, which names no coordinator's address."""
+    answered = message.reached.answered
+    return not message.HasField("reached") or (bool(answered) and not any(answer.address for answer in answered))
+
+
+def contact_from_pb(message: coordinator_pb2.StoreHeartbeatRequest, coordinator_id: str) -> Contact:
+    """Return what a heartbeat says about one coordinator and its rivals."""
     answered = message.reached.answered
     own = [answer for answer in answered if answer.id == coordinator_id]
     rivals = [answer for answer in answered if answer.id != coordinator_id]

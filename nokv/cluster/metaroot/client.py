@@ -164,9 +164,9 @@ class RootCalls:
         )
         return answer.text
 
-    async def enable_format(self, name: str, *, timeout_s: float | None = None) -> None:
-        """Ask the leader to turn on the format `name`, which earlier releases cannot read. Safe to repeat."""
-        request = root_pb2.RootEnableRequest(name=name)
+    async def enable_format(self, name: str, without: Sequence[int] = (), *, timeout_s: float | None = None) -> None:
+        """Ask the leader to turn on the format `name`. The meta-roots in `without` need not answer. Safe to repeat."""
+        request = root_pb2.RootEnableRequest(name=name, without_node_ids=without)
         await self._dispatcher.call(unary("EnableFormat", request), timeout_s, write=True)
 
     async def close(self) -> None:

@@ -133,10 +133,7 @@ KINDS_OF_VERSION_1 = (
     - {EventKind.STORE_STARTED}
     - KINDS_OF_VERSION_3
 )
-"""The event kinds that release 0.1.0 can read.
-
-Other kinds are refused until the cluster has an id, and it gets an id only when every meta-root can read them.
-"""
+"""The event kinds of a log that release 0.1.0 has stored. Other kinds are refused until the cluster has an id."""
 
 
 class Allocator(Enum):
@@ -210,6 +207,11 @@ class ClusterNamed(RootEvent):
     format_v4: bool = False
     """Switches the format cluster-v4 on in the same way."""
     format_v5: bool = False
+
+    @classmethod
+    def newest(cls, cluster_id: str) -> ClusterNamed:
+        """Return the event that founds a cluster in the newest format, or converts an older one to it."""
+        return cls(cluster_id, format_v3=True, format_v4=True, format_v5=True)
 
 
 @_event(EventKind.REPLICAS_WANTED)

@@ -18,13 +18,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from enum import StrEnum
 from typing import Protocol
 
-from nokv.cluster.control import FORMAT_V2, FORMAT_V3, FORMAT_V4, FORMAT_V5, FORMATS, no_rolling_upgrade
+from nokv.cluster.control import FORMATS, NEWEST_FORMAT, is_too_old, no_rolling_upgrade
 from nokv.cluster.metaroot.client import RootClient
 from nokv.cluster.metaroot.events import ClusterNamed, RootEvent, RootJoined, RootLeft, RootPeer
 from nokv.cluster.metaroot.node import RootNode
@@ -42,7 +42,7 @@ from nokv.cluster.multiraft.membership.driver import ANNOUNCE_S, MembershipDrive
 from nokv.cluster.multiraft.membership.leader import needed_changes, promotable, successor
 from nokv.cluster.raft.confchange import ConfChangeKind, ConfChangeV2, SingleChange
 from nokv.cluster.raft.errors import LogLost
-from nokv.cluster.release import formats_on, own_release, release_from_pb
+from nokv.cluster.release import own_release
 from nokv.errors import Busy, MemberRefused, NoKVError, PreconditionFailed, UsageError, WrongCluster
 from nokv.pb import root_pb2
 from nokv.rpc.callers import Dial
@@ -67,7 +67,7 @@ It is shorter than an offer of the lease (nokv/cluster/coordinator/fitness.py), 
 it."""
 STRANDED_APPENDS = 3
 """Minimum number of redirected appends in that time."""
-_NO_ID_HINT = "it gets one once every meta-root and a coordinator have started with this release"
+_NO_ID_HINT = "it gets one when it is founded or converted; `nokv status` names the members that this waits for"
 
 log = logging.getLogger("nokv.metaroot")
 
@@ -270,8 +270,10 @@ class MemberNode:
         driver, others, loop = self._driver, self._host.others(), asyncio.get_running_loop()
         asked_s = loop.time()
         answers = await self._statuses(others)
-        if (earlier := next(filter(_is_too_old, answers), None)) is not None:
-            self._refuse(no_rolling_upgrade(f"meta-root {earlier.node_id}"))
+        try:
+            _refuse_earlier(answers)
+        except MemberRefused as error:
+            self._refuse(error)
             return
         reports = [report_from_pb(answer) for answer in answers]
         judgement = driver.decide(self._host.local_member(), reports, others)
@@ -459,9 +461,7 @@ class MemberNode:
             first_revision=node.machine.first_revision,
             cluster_id=state.cluster_id,
             format=FORMAT_VERSION,
-            release=own_release(
-                formats_on(state.cluster_id, v3=state.format_v3, v4=state.format_v4, v5=state.format_v5)
-            ),
+            release=own_release(is_converted=state.is_converted),
             standing=standing,
             reason=self.reason,
             directory=me.directory,
@@ -563,36 +563,40 @@ class MemberNode:
             change = [SingleChange(ConfChangeKind.ADD_VOTER, peer_id)]
             await self._change(lambda: [] if peer_id in self._node.voters else change)
 
-    async def _assign_cluster_id(self, *, asked: bool = False) -> None:
-        """Assign the cluster id and record the members, once every member can read these events.
+    async def _assign_cluster_id(self) -> None:
+        """Give a new cluster its id and the newest format, and record the members, once all of them answer.
 
-        A cluster founded by release 0.1.0 has no recorded founders. It gets an id only if a coordinator has `asked`,
-        which has made sure that no store runs that release.
+        A log of release 0.1.0 has no recorded founders. It gets its id when it is converted.
         """
         node, others = self._node, self._host.others()
-        if not (asked or node.machine.state.cluster_id or self._driver.record.founders):
+        if not (node.machine.state.cluster_id or self._driver.record.founders):
             return
         answers = await self._statuses(others)
-        if len(answers) < len(others) or not all(answer.format for answer in answers):
-            return  # A member is silent, or runs release 0.1.0, which reports no format.
+        if len(answers) < len(others):
+            return
+        _refuse_earlier(answers)
+        events: list[RootEvent] = [] if node.machine.state.cluster_id else [ClusterNamed.newest(self._new_cluster_id())]
+        events += self._unrecorded_members(answers)
+        if events:
+            await node.append(events)
 
-        state, record = node.machine.state, self._driver.record
-        # A new cluster begins with the newest format.
-        v3, v4, v5 = (
-            bool(record.founders) and _all_support(name, answers) for name in (FORMAT_V3, FORMAT_V4, FORMAT_V5)
-        )
-        events: list[RootEvent] = []
-        if not state.cluster_id:
-            events.append(ClusterNamed(self._new_cluster_id(), format_v3=v3, format_v4=v4, format_v5=v5))
+    def _unrecorded_members(
+        self, answers: Sequence[root_pb2.RootStatusResponse], lost: Collection[int] = ()
+    ) -> list[RootJoined]:
+        """Return the events that record the voters which the rooted log lacks: this one, and those of `answers`.
+
+        The `lost` ones are recorded without a directory, so that an operator can replace or remove them.
+        """
+        node = self._node
         roots = [self._own_entry()]
         for answer in answers:
             roots.append(RootPeer(answer.node_id, answer.peer_id, node.address(answer.node_id), answer.directory))
+        for peer_id in sorted(node.voters):
+            if (node_id := node_of(peer_id)) in lost:
+                roots.append(RootPeer(node_id, peer_id, node.address(node_id), directory=""))
         # A member that has only just started is recorded next time. One that lost its disk calls Join itself.
-        events += [
-            RootJoined(root) for root in roots if root.peer_id in node.voters and root.node_id not in state.roots
-        ]
-        if events:
-            await node.append(events)
+        recorded = node.machine.state.roots
+        return [RootJoined(root) for root in roots if root.peer_id in node.voters and root.node_id not in recorded]
 
     def _new_cluster_id(self) -> str:
         """Return an id that has the time of the founding, by which watchers tell the positions of an earlier cluster.
@@ -611,32 +615,26 @@ class MemberNode:
             await self._assign_cluster_id()
         return bool(self._node.machine.state.cluster_id)
 
-    async def enable_format(self, name: str) -> None:
-        """Turn on the format `name`. Only the leader can do this, and it is safe to repeat."""
+    async def enable_format(self, name: str, *, without: Collection[int] = ()) -> None:
+        """As the leader, convert the cluster if `name` is the newest format. It is safe to repeat this.
+
+        The caller has checked the stores. Every meta-root must answer, except those with the node ids in `without`.
+        """
         if name not in FORMATS:
             raise UsageError(f"there is no format {name[:64]!r}", hint=f"this release has: {', '.join(FORMATS)}")
-        await self._node.barrier()
-        if name != FORMAT_V2:
-            await self._enable_later_format(name)
-            return
+        node = self._node
+        await node.barrier()
+        if name != NEWEST_FORMAT:
+            return  # The earlier formats come with the newest one.
         async with self._changing:
-            await self._assign_cluster_id(asked=True)
-        if not self._node.machine.state.cluster_id:
-            raise PreconditionFailed(f"{name} stays off: a meta-root is silent, or runs release 0.1.0")
-
-    async def _enable_later_format(self, name: str) -> None:
-        """Turn on a format after cluster-v2, if every meta-root answers and can read it."""
-        cluster_id, others = self._node.machine.state.cluster_id, self._host.others()
-        if not cluster_id:
-            raise PreconditionFailed(f"{name} stays off: the cluster has no id yet")
-        answers = await self._statuses(others)
-        if len(answers) < len(others) or not _all_support(name, answers):
-            raise PreconditionFailed(f"{name} stays off: a meta-root is silent, or runs an earlier release")
-        # The event switches on only the named format. Those that are on already stay on.
-        event = ClusterNamed(
-            cluster_id, format_v3=name == FORMAT_V3, format_v4=name == FORMAT_V4, format_v5=name == FORMAT_V5
-        )
-        await self._node.append([event])
+            others = self._host.others()
+            answers = await self._statuses(others)
+            _refuse_earlier(answers)
+            silent = set(others) - {answer.node_id for answer in answers}
+            if missing := silent.difference(without):
+                raise PreconditionFailed(f"{name} stays off: meta-root {min(missing)} does not answer the leader")
+            cluster_id = node.machine.state.cluster_id or self._new_cluster_id()
+            await node.append([ClusterNamed.newest(cluster_id), *self._unrecorded_members(answers, lost=silent)])
 
     async def join(self, root: RootPeer, *, empty: bool) -> RootPeer:
         """As the leader, record the new address of a member or, if `empty`, give it a peer id for an empty log."""
@@ -799,14 +797,11 @@ class MemberNode:
                         await node.changed.wait()
 
 
-def _is_too_old(status: root_pb2.RootStatusResponse) -> bool:
-    """Return True for a meta-root of a release before 0.4.0. The first two releases report no version."""
-    release = release_from_pb(status.release)
-    return release is None or release.is_too_old
-
-
-def _all_support(name: str, statuses: list[root_pb2.RootStatusResponse]) -> bool:
-    return all(name in status.release.formats for status in statuses)
+def _refuse_earlier(statuses: Sequence[root_pb2.RootStatusResponse]) -> None:
+    """Raise MemberRefused if one of these meta-roots runs a release that this one cannot run beside."""
+    for status in statuses:
+        if is_too_old(status.release.version):
+            raise no_rolling_upgrade(f"meta-root {status.node_id}")
 
 
 def _in_use(node_id: int, address: str) -> MemberRefused:

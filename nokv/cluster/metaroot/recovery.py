@@ -61,8 +61,7 @@ class StoreReport:
     incarnation: int = 0
     token: str = ""
     newest_timestamp: int = 0
-    format_v4: bool = False
-    format_v5: bool = False
+    is_converted: bool = False
 
 
 @dataclass(slots=True)
@@ -185,13 +184,10 @@ def rebuild(
     write_mode(workdir, ModeRecord(CLUSTER, store_id=node_id, role="meta-root"), files)
 
     # 2. Describe the cluster in events. The only meta-root is a founder, so its peer id is its node id.
+    # A coordinator converts the cluster, unless a store knows that this has happened already.
+    is_converted = any(report.is_converted for report in reports)
     events: list[RootEvent] = [
-        ClusterNamed(
-            cluster_id,
-            format_v3=True,
-            format_v4=any(report.format_v4 for report in reports),
-            format_v5=any(report.format_v5 for report in reports),
-        ),
+        ClusterNamed.newest(cluster_id) if is_converted else ClusterNamed(cluster_id),
         RootJoined(RootPeer(node_id, node_id, address, directory)),
     ]
     for report in reports:

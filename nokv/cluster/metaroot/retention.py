@@ -22,17 +22,10 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import pairwise
 
-from nokv.cluster.metaroot.events import (
-    KINDS_OF_VERSION_1,
-    KINDS_OF_VERSION_3,
-    AllocatorFenced,
-    HoldsAnnounced,
-    LeaseRenewed,
-    RootRecord,
-)
+from nokv.cluster.metaroot.events import AllocatorFenced, HoldsAnnounced, LeaseRenewed, RootRecord
 from nokv.errors import NotFound
 
-__all__ = ["RecordLog", "check_chain", "without_newer"]
+__all__ = ["RecordLog", "check_chain"]
 
 
 def check_chain(records: Sequence[RootRecord], last_revision: int) -> bool:
@@ -54,15 +47,6 @@ def _superseding(record: RootRecord) -> tuple[object, ...] | None:
     if isinstance(event, HoldsAnnounced):
         return (event.kind, event.era)
     return None
-
-
-def without_newer(records: Iterable[RootRecord], version: int = 1) -> Iterator[RootRecord]:
-    """Yield only the records whose kinds a reader of an older `version` knows, and count the others as folded."""
-    if version > 2:  # The last new kinds came with version 3.
-        return iter(records)
-    if version == 2:
-        return _without(records, lambda record: record.kind in KINDS_OF_VERSION_3)
-    return _without(records, lambda record: record.kind not in KINDS_OF_VERSION_1)
 
 
 def _without(records: Iterable[RootRecord], is_gone: Callable[[RootRecord], bool]) -> Iterator[RootRecord]:

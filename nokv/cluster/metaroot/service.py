@@ -5,15 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import asdict
-from itertools import islice
 from typing import Any, NoReturn
 
 import grpc
 
-from nokv.cluster.control import FORMAT_V4, FORMAT_V5, no_way_back
+from nokv.cluster.control import no_way_back
 from nokv.cluster.metaroot.membership import MemberNode
 from nokv.cluster.metaroot.node import RootNode
-from nokv.cluster.metaroot.retention import without_newer
 from nokv.cluster.metaroot.wire import (
     FORMAT_VERSION,
     assessment_to_pb,
@@ -104,10 +102,7 @@ class RootService(root_pb2_grpc.RootServicer):
         machine = self._node.machine
         limit = min(request.limit or READ_EVENTS_MAX, READ_EVENTS_MAX)
         start = request.from_revision or machine.first_revision
-        if request.format < FORMAT_VERSION:  # The limit counts only the events that this older reader receives.
-            records = list(islice(without_newer(machine.read(start, len(machine.records)), request.format), limit))
-        else:
-            records = machine.read(start, limit)
+        records = machine.read(start, limit)
         return root_pb2.RootReadResponse(
             events=[record_to_pb(record) for record in records],
             last=token_to_pb(machine.last),
@@ -127,9 +122,8 @@ class RootService(root_pb2_grpc.RootServicer):
         self.tails += 1
         try:
             async for update in self._node.follow(request.from_revision, heartbeat_s=self._tail_heartbeat_s):
-                state = self._node.machine.state
-                if state.format_v4 and 0 < request.format < state.log_version:
-                    raise no_way_back("this subscriber", FORMAT_V5 if state.format_v5 else FORMAT_V4)
+                if self._node.machine.state.is_converted and 0 < request.format < FORMAT_VERSION:
+                    raise no_way_back("this subscriber")
                 last = token_to_pb(update.last)
                 if update.state is None:
                     events = [record_to_pb(record) for record in update.records]
@@ -161,7 +155,7 @@ class RootService(root_pb2_grpc.RootServicer):
         return root_pb2.RootJoinResponse(root=root_peer_to_pb(granted))
 
     async def EnableFormat(self, request: root_pb2.RootEnableRequest, context: Context) -> root_pb2.RootEnableResponse:
-        await self._member.enable_format(request.name)
+        await self._member.enable_format(request.name, without=request.without_node_ids)
         return root_pb2.RootEnableResponse()
 
     async def ChangeMember(self, request: root_pb2.RootChangeRequest, context: Context) -> root_pb2.RootChangeResponse:

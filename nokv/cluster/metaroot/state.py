@@ -42,7 +42,6 @@ from dataclasses import MISSING, dataclass, field, fields, replace
 from itertools import chain, pairwise
 from typing import TypeVar
 
-from nokv.cluster.control import FORMAT_V4, FORMAT_V5
 from nokv.cluster.metaroot import legacy
 from nokv.cluster.metaroot.changes import FINISHED_MAX, FinishedTransition, PendingPeerChange, PendingRangeChange
 from nokv.cluster.metaroot.events import (
@@ -159,7 +158,7 @@ class RootState:
     pending: dict[int, PendingPeerChange] = field(default_factory=dict)  # by region
     finished: dict[str, FinishedTransition] = field(default_factory=dict)  # oldest first
     pending_ranges: dict[int, PendingRangeChange] = field(default_factory=dict)  # under both regions' ids
-    cluster_id: str = ""  # empty until every meta-root can read ClusterNamed
+    cluster_id: str = ""  # empty until all founders have answered, and in a log of release 0.1.0
     incarnations: dict[int, Incarnation] = field(default_factory=dict)  # by store
     roots: dict[int, RootPeer] = field(default_factory=dict)  # by node id, including removed members
     format_v3: bool = False
@@ -258,6 +257,11 @@ class RootState:
         return self.ranges.find(key)
 
     @property
+    def is_converted(self) -> bool:
+        """True if the cluster has the newest format, which is the only one that servers serve in."""
+        return self.format_v5
+
+    @property
     def log_version(self) -> int:
         """The oldest version of the log's format that can hold this state."""
         # A cluster id needs version 2, cluster-v4 version 3, and cluster-v5 version 4. Each requires the one before.
@@ -323,14 +327,9 @@ class RootState:
     # -- one event ----------------------------------------------------------------------------------------------------
     def _apply(self, event: RootEvent, revision: int) -> bool:
         """Apply one event as `revision`, and return NEW or ALREADY. After an error the caller must roll back."""
-        if not self.cluster_id and not isinstance(event, ClusterNamed) and event.kind not in KINDS_OF_VERSION_1:
+        if not self._has_format_for(event):
             raise PreconditionFailed(
-                "a meta-root of the older release may still be a member, and cannot read this event",
-                hint="upgrade all meta-roots; only the older release's events work until the cluster has an id",
-            )
-        if event.kind in KINDS_OF_VERSION_3 and not self.format_v4:
-            raise PreconditionFailed(
-                f"{event.kind.name} needs the format {FORMAT_V4}", hint=f"nokv upgrade enable {FORMAT_V4}"
+                f"{event.kind.name} needs a newer format of the cluster", hint="nokv upgrade status"
             )
         match event:
             case ClusterNamed():
@@ -373,6 +372,12 @@ class RootState:
                 return self._reattached(event)
         return apply_to_regions(self, event, revision)
 
+    def _has_format_for(self, event: RootEvent) -> bool:
+        """Return False for an event that is newer than the log. A stored log may have entries that were so rejected."""
+        if event.kind in KINDS_OF_VERSION_3:
+            return self.format_v4
+        return bool(self.cluster_id) or isinstance(event, ClusterNamed) or event.kind in KINDS_OF_VERSION_1
+
     # -- the cluster ---------------------------------------------------------------------------------------------------
     def _named(self, event: ClusterNamed) -> bool:
         """Give the cluster its id, or switch on a format. An id never changes, and a format is never switched off."""
@@ -387,10 +392,8 @@ class RootState:
             return ALREADY
         if self.cluster_id not in ("", cluster_id):
             raise PreconditionFailed(f"this is cluster {self.cluster_id}: a cluster keeps its id")
-        if format_v4 and not format_v3:
-            raise PreconditionFailed(f"the formats before {FORMAT_V4} have to be switched on first")
-        if format_v5 and not format_v4:
-            raise PreconditionFailed(f"the formats before {FORMAT_V5} have to be switched on first")
+        if not format_v3 >= format_v4 >= format_v5:
+            raise PreconditionFailed("a format needs the formats before it")
         self.cluster_id, self.format_v3, self.format_v4, self.format_v5 = named
         return NEW
 

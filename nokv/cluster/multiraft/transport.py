@@ -66,7 +66,7 @@ class RaftTransport:
 
         `identity()` returns this process's (cluster id, incarnation), which is sent whenever a stream opens.
         `accepts(node_id, cluster_id, incarnation)` returns the reason for refusing a caller, or "". Values that are
-        unknown, or that release 0.1.0 does not send, are "" and 0.
+        unknown are "" and 0.
         """
         self._loop = asyncio.get_running_loop()
         self.endpoint = Endpoint(

@@ -38,10 +38,6 @@ class ControlPort(OraclePort, Protocol):
     """The address of every store, from the latest heartbeat's answer. The object is replaced when it changes."""
     lost_starts: Mapping[int, int]
     """For each store that was declared lost, the incarnation below which it is refused."""
-    format_v4: bool
-    """True if an answer to the latest heartbeat has said that the format cluster-v4 is on."""
-    format_v5: bool
-    """The same for the format cluster-v5."""
 
     @property
     def views(self) -> Mapping[str, str]:
@@ -81,7 +77,7 @@ class ControlPort(OraclePort, Protocol):
         """Allocate `count` consecutive ids that are unique in the cluster, and return the first."""
 
     async def store_identity(self, store_id: int) -> StoreRecord:
-        """Read the store's record from the meta-root. Raises NotSupported for coordinators of release 0.1.0."""
+        """Read the store's record from the meta-root."""
 
     async def all_regions(self) -> list[Region]:
         """Read all regions from the meta-root, bypassing the coordinator's view."""

@@ -66,9 +66,9 @@ class StoreOptions:
     promote_lag_entries: int = 1_000
     """A learner that is more than this many entries behind is not promoted."""
 
-    def size_limits(self, *, format_v5: bool) -> SizeLimits:
+    def size_limits(self) -> SizeLimits:
         """Return the limits of regions. They grow beyond a part only if their parts can join again after a copy."""
-        joins = format_v5 and self.join_after_s and self.merge_after_s
+        joins = self.join_after_s and self.merge_after_s
         split_bytes = self.split_above_bytes
         if split_bytes is None:
             split_bytes = LARGE_REGION_BYTES if joins else self.part_bytes

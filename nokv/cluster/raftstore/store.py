@@ -72,7 +72,7 @@ class RegionStore:
         self.swaps = Swaps(storage.store_id)
         self.exports = RegionExports(storage, router, runtime)
         self.snapshots = RegionSnapshots(storage, replicas, self.merges, runtime)
-        self.topology = RegionTopology(storage.meta, router, self.merges, runtime)
+        self.topology = RegionTopology(router, self.merges, runtime)
         self.outbox = EventOutbox(storage.db, storage.meta, runtime.diagnostics)
 
         checked_reads = CheckedReads(host, timestamps, runtime)
@@ -101,7 +101,7 @@ class RegionStore:
         return self.router.all_hosted()
 
     def size_limits(self) -> SizeLimits:
-        return self.runtime.options.size_limits(format_v5=self.storage.meta.format_v5())
+        return self.runtime.options.size_limits()
 
     def open(self, *, trusted: bool = True) -> None:
         """Check the store's identity, and start its replicas. `Replicas.open` explains `trusted`."""

@@ -16,7 +16,7 @@ from nokv.admin.maintenance.facts import store_facts
 from nokv.admin.maintenance.liveness import ClusterState
 from nokv.admin.promotion.status import status
 from nokv.cluster.clients.blocking import AdminClient
-from nokv.cluster.control import FORMATS
+from nokv.cluster.control import FORMATS, is_too_old
 from nokv.cluster.coordinator.placement import best_target
 from nokv.engine.directory.mode import PREPARING
 from nokv.errors import NotAllowed, PreconditionFailed, Unavailable
@@ -152,6 +152,8 @@ def _check_store(store_id: int, address: str, members: dict[int, str], tls: Tls 
         mismatch = f"store {store_id} runs nokv {release.version}, and this machine {nokv.__version__}"
         if not set(release.enabled) <= set(FORMATS):  # The cluster uses a format that this release lacks.
             raise PreconditionFailed(mismatch, hint="upgrade this machine first")
+        if is_too_old(release.version):
+            raise PreconditionFailed(mismatch, hint="upgrade the cluster first")
         for other_id in sorted(members.keys() - {store_id}):
             try:
                 store.reach_store(members[other_id], other_id)

@@ -73,7 +73,7 @@ from nokv.local.promote.goal import (
 from nokv.local.promote.source import Source, check_destination, joined_cluster_id
 from nokv.local.promote.summary import Summary
 from nokv.local.promote.verify import Verification
-from nokv.local.readiness import awaited_format
+from nokv.local.readiness import check_joined
 from nokv.local.supervisor import Supervisor
 from nokv.rpc.region import Region
 from nokv.rpc.tls import load_tls
@@ -420,7 +420,7 @@ class MigrationRun:
             details.update(self._serve(is_seed=is_seed))
         if others := [record for record in cluster.role("store") if record.id != self._source_id]:
             with self._stage("stores", "start the other stores") as details:
-                self._start_processes(others, await_formats=is_seed)
+                self._start_processes(others, await_joining=is_seed)
                 details["started"] = ", ".join(record.name for record in others)
 
     def _serve(self, *, is_seed: bool) -> dict[str, object]:
@@ -437,7 +437,7 @@ class MigrationRun:
         self._pin.enter_context(self.control.pinned(pinned_ts))
         self._record(replace(self._promotion, pinned_ts=pinned_ts))
         if is_seed:
-            self._start_processes([source], await_formats=cluster.outside is None)
+            self._start_processes([source], await_joining=cluster.outside is None)
         else:  # The region may have other voters already, and then needs their stores.
             self._start_processes(cluster.role("store"))
         leader, region = self.retrying(self._first_region)
@@ -451,10 +451,10 @@ class MigrationRun:
         )
         return {"address": source.address, "leader_peer": leader.leader_peer_id}
 
-    def _start_processes(self, records: list[ProcessRecord], *, await_formats: bool = False) -> None:
+    def _start_processes(self, records: list[ProcessRecord], *, await_joining: bool = False) -> None:
         """Start the processes that do not run, and wait until all are ready.
 
-        With `await_formats`, which is for the stores of a new cluster, also wait until they use all formats.
+        With `await_joining`, which is for the stores of a new cluster, also wait until they have joined it.
         """
         cluster = self.running
         tls = self.control.tls
@@ -464,9 +464,9 @@ class MigrationRun:
                 if not cluster.get(name).is_running:
                     cluster.start(name, wait=False)
         cluster.wait_ready(names, max(self.waiter.wait_s, WAIT_S))
-        if await_formats:
+        if await_joining:
             for record in records:
-                self.waiter.until(partial(awaited_format, record.name, record.address, tls))
+                self.waiter.poll(partial(check_joined, record.name, record.address, tls))
 
     def _read_as_client(self) -> None:
         with nokv.connect(self.control.coordinators, tls_dir=self.running.client_tls_dir) as db:

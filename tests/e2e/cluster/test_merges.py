@@ -32,7 +32,7 @@ from nokv.local.first_start import first_start
 from nokv.local.promote.demo import Ledger, Writer, verify_entries
 from tests.e2e.cluster.test_splits import KEYS, leader_of, split
 from tests.e2e.helpers.commands import call, ok
-from tests.support.waiting import async_until, until
+from tests.support.waiting import async_until, until, until_resolved
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400)]
 
@@ -74,7 +74,7 @@ def test_regions_are_merged_while_their_leaders_die(cluster: LocalCluster) -> No
             ledger.acknowledged(key, b"first " + key)
         db.put_many({key: b"first " + key for key in KEYS})
     for border in BORDERS:
-        Waiter(60.0, 0.2).until(lambda border=border: split(coordinators, border))
+        until_resolved(lambda border=border: split(coordinators, border))
     writer = Writer(coordinators, ledger, KEYS)
     writer.start()
     try:
@@ -88,7 +88,7 @@ def test_regions_are_merged_while_their_leaders_die(cluster: LocalCluster) -> No
                 writer.wait_for(10, 60.0)
                 cluster.start(leader)
             command.join()
-            Waiter(60.0, 0.2).until(lambda border=border: merge(coordinators, border))
+            until_resolved(lambda border=border: merge(coordinators, border))
         writer.wait_for(20, 60.0)
         checked = json.loads(compared("--coordinator", coordinators[0], "--output", "json").stdout)
         assert checked["ok"] and len(checked["regions"]) == 1  # while the writer runs
@@ -119,7 +119,7 @@ def test_neighbours_on_different_stores_are_merged(cluster: LocalCluster) -> Non
         assert "no store 9" in call("region", "move", "1", "2", "3", "9", *where).stderr
         assert "would be left with 1" in call("region", "move", "1", "4", *where).stderr
         assert "stores 2, 3, 4" in ok("region", "move", "1", "2", "3", "4", *where)
-        Waiter(60.0, 0.2).until(lambda: merge(cluster.coordinator_addresses, b"d/"))
+        until_resolved(lambda: merge(cluster.coordinator_addresses, b"d/"))
         assert dict(db.scan()) == dict.fromkeys(KEYS, b"value")
     (region,) = json.loads(compared(*where, "--output", "json").stdout)["regions"]
     assert region["state"] == "equal"
@@ -208,11 +208,11 @@ def test_transactions_go_on_over_regions_that_come_and_go(cluster: LocalCluster)
             thread.start()
         try:
             for _ in range(5):
-                Waiter(60.0, 0.1).until(lambda: split(coordinators, b"c/"))
+                until_resolved(lambda: split(coordinators, b"c/"))
                 before = sum(transfers)
-                Waiter(60.0, 0.05).until(lambda before=before: "" if sum(transfers) > before + 5 or errors else "none")
+                until_resolved(lambda before=before: "" if sum(transfers) > before + 5 or errors else "none")
                 assert sum(int(value) for _, value in db.scan(prefix=b"")) == opening * len(accounts)
-                Waiter(60.0, 0.1).until(lambda: merge(coordinators, b"c/"))
+                until_resolved(lambda: merge(coordinators, b"c/"))
                 assert sum(int(value) for _, value in db.scan(prefix=b"")) == opening * len(accounts)
             until(lambda: min(transfers) > 10 or errors, "both threads make progress")
         finally:

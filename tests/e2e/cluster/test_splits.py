@@ -19,6 +19,7 @@ from nokv.errors import NoKVError
 from nokv.local.cluster import LocalCluster
 from nokv.local.promote.demo import Ledger, Writer, verify_entries
 from tests.e2e.helpers.commands import ok
+from tests.support.waiting import until_resolved
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400)]
 
@@ -48,7 +49,7 @@ def leader_of(coordinators: list[str], key: bytes) -> str:
                 return ""
         return f"the region of {key!r} has no leader"
 
-    Waiter(60.0, 0.1).until(waits_for)
+    until_resolved(waits_for)
     return found[-1]
 
 
@@ -81,7 +82,7 @@ def test_regions_split_while_their_leaders_die(cluster: LocalCluster) -> None:
                 writer.wait_for(10, 60.0)
                 cluster.start(leader)
             command.join()
-            Waiter(60.0, 0.2).until(lambda border=border: split(coordinators, border))
+            until_resolved(lambda border=border: split(coordinators, border))
         writer.wait_for(20, 60.0)
     finally:
         writer.halt()
@@ -96,7 +97,7 @@ def test_regions_split_while_their_leaders_die(cluster: LocalCluster) -> None:
         backwards = [key for key, _ in db.scan(reverse=True)]
         assert backwards == sorted(backwards, reverse=True) and len(backwards) == keys
     for region in found:
-        Waiter(60.0, 0.1).until(lambda region_id=region["id"]: differs(cluster, region_id))
+        until_resolved(lambda region_id=region["id"]: differs(cluster, region_id))
     state = read_truth([record.address for record in cluster.role("meta-root")], None).state
     assert not state.pending_ranges
     ended = {change.phase for change in state.finished.values() if change.transition_id.startswith("split/")}

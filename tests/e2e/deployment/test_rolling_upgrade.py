@@ -27,19 +27,16 @@ import nokv
 from nokv.admin.maintenance.check import check_regions
 from nokv.admin.maintenance.leader import Waiter
 from nokv.admin.maintenance.upgrade import Upgrade
-from nokv.cluster.clients.blocking import CoordinatorAdmin
-from nokv.cluster.keyspace import RESERVED
 from nokv.env.platform import LINUX
 from nokv.local.cluster import LocalCluster, free_ports
 from nokv.rpc.tls import load_tls
 from tests.e2e.helpers.commands import ROOT, call, ok
 from tests.support.releases import PREVIOUS, environment_of
-from tests.support.waiting import until
+from tests.support.waiting import until, until_resolved
 
 # The clients must see no error within their deadlines, and no leader may miss an election timeout.
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.alone, pytest.mark.timeout(1200)]
 
-BROKEN_STREAM = re.compile(r"Indeterminate\(.the connection broke while a write was under way")
 DEPLOY = ROOT / "examples" / "deploy"
 NODES = (1, 2, 3)
 UNITS = ("nokv-coordinator", "nokv-meta-root", "nokv-store")
@@ -107,7 +104,7 @@ def drain(store_id: int) -> None:
         return ""
 
     until(lambda: call("store", "drain", store_id).returncode == 0, "the store drains")
-    Waiter(180, 1.0).until(waits_for)
+    until_resolved(waits_for, limit_s=180)
 
 
 def rooted_kinds() -> set[str]:
@@ -117,8 +114,6 @@ def rooted_kinds() -> set[str]:
 class Machines:
     def __init__(self, top: Path, old: Path, patch: pytest.MonkeyPatch) -> None:
         self._top, self._old, self._patch = top, old, patch
-        self.lacks_v4 = any(old.glob("lib/*/site-packages/nokv-0.[1-6].*"))  # It is True for releases up to 0.6.0.
-        self.lacks_v5 = any(old.glob("lib/*/site-packages/nokv-0.[1-7].*"))
         self._free = free_ports(22)
         self._ports: dict[tuple[int, str], int] = {}
         self._running: dict[tuple[int, str], subprocess.Popen[bytes]] = {}
@@ -172,8 +167,7 @@ class Machines:
             self.run(commands, node)
         upgrade.wait_healthy(Waiter(120))
         status = until(partial(complete_status, upgrade), "every process answers")
-        off = [one["format"] for one in status["formats"] if not one["enabled"]]
-        assert off == ["cluster-v4"] * self.lacks_v4 + ["cluster-v5"] * self.lacks_v5
+        assert status["enabled"]
         return {one["release"] for one in status["processes"]}
 
     def add_store(self, node: int) -> None:
@@ -185,8 +179,6 @@ class Machines:
     def _exec_start(self, unit: str, node: int) -> list[str]:
         settings = dict(re.findall(r"^(\w+)=(.*)$", (DEPLOY / "nokv.env").read_text(), re.MULTILINE))
         (line,) = re.findall(r"ExecStart=(.*)", (DEPLOY / f"{unit}.service").read_text().replace("\\\n", ""))
-        if any(self._old.glob("lib/*/site-packages/nokv-0.1.*")):
-            line = line.replace(" --replicas 3", "")  # That release does not have the option.
         return shlex.split(self.meant(Template(line).substitute(settings, NODE=node, HOST=f"10.0.0.{node}"), node))
 
     def start(self, node: int, unit: str, words: list[str]) -> None:
@@ -210,22 +202,9 @@ class Machines:
 
     def wait_ready(self) -> None:
         logs = list(self._top.glob("nokv-*.log"))
-        Waiter(120).until(lambda: " ".join(log.name for log in logs if "\nready " not in "\n" + log.read_text()))
-
-    def found_cluster(self) -> None:
-        """Start the control plane, and wait until the cluster has its id.
-
-        A store of 0.4.0 or 0.5.0 that starts at the same moment can miss the id until its next start.
-        """
-        for node in NODES:
-            self.run(["systemctl start nokv-meta-root nokv-coordinator"], node)
-
-        def cluster_id() -> str:
-            with CoordinatorAdmin(self.meant("10.0.0.1:2379", 1), tls=load_tls("ca/admin")) as coordinator:
-                return coordinator.status().cluster_id
-
-        self.wait_ready()
-        until(cluster_id, "the cluster is founded", retry_on=nokv.Unavailable)
+        until_resolved(
+            lambda: " ".join(log.name for log in logs if "\nready " not in "\n" + log.read_text()), limit_s=120
+        )
 
     def wait_joined(self) -> None:
         """A store can be ready before the coordinator knows it."""
@@ -235,7 +214,7 @@ class Machines:
             addresses = (self.meant("10.0.0.$NODE:20160", node) for node in NODES)
             return " ".join(address for address in addresses if address not in listed)
 
-        Waiter(60).until(missing)
+        until_resolved(missing)
 
     def close(self) -> None:
         """Kill all servers, and fail with the exit status of each one that had already ended."""
@@ -258,8 +237,6 @@ def machines(tmp_path: Path, old: Path, monkeypatch: pytest.MonkeyPatch) -> Iter
     try:
         for node in NODES:
             found.run(["ln -sfn /opt/nokv/old /opt/nokv/current"], node)
-        if any(old.glob("lib/*/site-packages/nokv-0.[45].*")):
-            found.found_cluster()
         for node in NODES:
             found.run([enable], node)
         found.wait_ready()
@@ -284,8 +261,6 @@ def load(old: Path, coordinators: list[str], tls_dir: str = "", *options: str) -
         reports = [json.loads(client.communicate()[0]) for client in clients]
     print(*reports, sep="\n")
     with nokv.connect(coordinators, tls_dir=tls_dir or None, timeout_s=60) as db:
-        # A released client that writes to a store as it stops can miss the news that the write was never read.
-        reports[0]["errors"] = [error for error in reports[0]["errors"] if not BROKEN_STREAM.search(error)]
         for report in reports:
             assert report["errors"] == []
             for name, count in report["written"].items():
@@ -316,90 +291,53 @@ def watched(coordinators: list[str]) -> Iterator[None]:
     assert counted == list(range(1, len(counted) + 1))
 
 
-@pytest.mark.long(ci=False)  # It builds two more releases.
-@pytest.mark.parametrize("old", ["0.1.0", "0.2.0"], indirect=True)
+@pytest.mark.parametrize("old", [pytest.param("0.8.0", marks=pytest.mark.long(ci=True)), "0.7.0"], indirect=True)
 def test_an_older_cluster_is_refused_while_it_runs_and_starts_once_it_is_stopped(machines: Machines, old: Path) -> None:
-    (settings, _), (link, prepare, *_) = blocks("A rolling upgrade")
-    stop, start = blocks("An upgrade with a stop")
+    (settings, _), (link, prepare, *_), _ = blocks("A rolling upgrade")
+    link_old = link.replace("/new", "/old")
     machines.run([settings])
     coordinators = os.environ["NOKV_COORDINATOR"].split(",")
+    upgrade = Upgrade(coordinators, load_tls("ca/admin"))
 
     def old_client(code: str) -> None:
         program = f"import nokv, sys; db = nokv.connect(sys.argv[1:], tls_dir='ca/admin', timeout_s=60); {code}"
         subprocess.run([old / "bin/python", "-P", "-c", program, *coordinators], check=True)
 
-    old_client(f"db.put(b'b', b'1'); db.put({RESERVED + (256).to_bytes(4, 'big') + b'mine'!r}, b'')")
+    # Each kind of new server gives way, and the old cluster goes on.
+    old_client("db.put(b'b', b'1')")
     assert "stop every process of the cluster" in refusal(machines.meant(prepare, 1))
-    with nokv.connect(coordinators, tls_dir="ca/admin") as db, pytest.raises(nokv.Unavailable, match="cluster-v3"):
-        db.get(b"b")
     for unit in UNITS:
         machines.run([link, f"systemctl restart {unit}"])
         assert "stop every process of the cluster" in machines.last_words(1, unit)
-        machines.run(["ln -sfn /opt/nokv/old /opt/nokv/current", f"systemctl restart {unit}"])
-        Upgrade(coordinators, load_tls("ca/admin")).wait_healthy(Waiter(120))
-        old_client("assert db.get(b'b') == b'1'; db.put(b'c', b'2')")
+        machines.run([link_old, f"systemctl restart {unit}"])
+        upgrade.wait_healthy(Waiter(120))
+    old_client("assert db.get(b'b') == b'1'; db.put(b'c', b'2')")
 
-    for commands in (stop, start):
+    for commands in blocks("An upgrade with a stop")[:2]:
         for node in NODES:
             machines.run(commands, node)
-    upgrade = Upgrade(coordinators, load_tls("ca/admin"))
     assert machines.roll(upgrade, []) == {nokv.__version__}
-    with load(old, coordinators, "ca/admin"), nokv.connect(coordinators, tls_dir="ca/admin", timeout_s=60) as db:
+    with nokv.connect(coordinators, tls_dir="ca/admin", timeout_s=60) as db:
         assert db.get_many([b"b", b"c"]) == [b"1", b"2"]
-        with pytest.raises(nokv.PreconditionFailed, match="the prefix that families reserve"):
-            db.family("users", create=True)
-        old_client(f"db.delete({RESERVED + (256).to_bytes(4, 'big') + b'mine'!r})")
-        db.family("users", create=True).put(b"b", b"Ada")
-        ok("region", "split", "--key", "o")
-        db.run(lambda txn: (txn.put(b"a", LARGE), txn.put(b"z", b"2")))
-        db.delete_range(b"b", b"c")
-        assert (db.get(b"b"), db.family("users").get(b"b")) == (None, b"Ada")
-    check_replicas(coordinators)
-
-
-@pytest.mark.long(ci=False)  # It builds one more release.
-@pytest.mark.parametrize("old", ["0.3.0"], indirect=True)
-def test_a_cluster_of_0_3_needs_a_stop_although_it_has_every_format(machines: Machines, old: Path) -> None:
-    (settings, _), (link, prepare, *_) = blocks("A rolling upgrade")
-    machines.run([settings])
-    coordinators = os.environ["NOKV_COORDINATOR"].split(",")
-    founded = [old / "bin/nokv", "upgrade", "enable", "cluster-v3", "--confirm", "cluster-v3"]
-    until(lambda: subprocess.run([*founded, "--wait", "2"], check=False).returncode == 0, "cluster-v3 is on")
-    program = "import nokv, sys; nokv.connect(sys.argv[1:], tls_dir='ca/admin', timeout_s=60).put(b'b', b'1')"
-    subprocess.run([old / "bin/python", "-P", "-c", program, *coordinators], check=True)
-
-    assert "stop every process of the cluster" in refusal(machines.meant(prepare, 1))
-    for unit in ("nokv-meta-root", "nokv-store"):
-        machines.run([link, f"systemctl restart {unit}"])
-        assert "stop every process of the cluster" in machines.last_words(1, unit)
-
-    for commands in blocks("An upgrade with a stop"):
-        for node in NODES:
-            machines.run(commands, node)
-    assert machines.roll(Upgrade(coordinators, load_tls("ca/admin")), []) == {nokv.__version__}
-    with load(old, coordinators, "ca/admin"), nokv.connect(coordinators, tls_dir="ca/admin", timeout_s=60) as db:
-        assert db.get(b"b") == b"1"
         ok("region", "split", "--key", "o")
         db.run(lambda txn: (txn.put(b"a", LARGE), txn.put(b"z", b"2")))
     check_replicas(coordinators)
 
+    # Now it is the old server that has to give way.
+    machines.run([link_old, "systemctl restart nokv-store"], 3)
+    assert "upgrade it to the release of the other servers" in machines.last_words(3, "nokv-store")
 
-@pytest.mark.parametrize(
-    "old", [pytest.param(PREVIOUS, marks=pytest.mark.long(ci=True)), "0.7.0", "0.6.0", "0.4.0"], indirect=True
-)
-def test_transactions_go_on_through_an_upgrade(machines: Machines, old: Path, request: pytest.FixtureRequest) -> None:
-    """Since 0.7.0, a cluster has `cluster-v4` from the start, so its stores swap voters with those of this release."""
-    before, forward = blocks("A rolling upgrade")
-    (back,) = blocks("Back to the release before")
-    ((enable_v4, enable_v5),) = blocks("Switching the new format on")
+
+@pytest.mark.long(ci=True)
+@pytest.mark.parametrize("old", [PREVIOUS], indirect=True)
+def test_transactions_go_on_through_an_upgrade(machines: Machines, old: Path) -> None:
+    before, forward, back = blocks("A rolling upgrade")
     machines.run(before)
     coordinators = os.environ["NOKV_COORDINATOR"].split(",")
     upgrade = Upgrade(coordinators, load_tls("ca/admin"))
-    founded = [old / "bin/nokv", "upgrade", "enable", "cluster-v3", "--confirm", "cluster-v3"]
-    until(lambda: subprocess.run([*founded, "--wait", "2"], check=False).returncode == 0, "cluster-v3 is on")
     ok("region", "split", "--key", "o")
     roll = partial(machines.roll, upgrade)
-    previous = f"{request.node.callspec.params['old']}.dev0"  # as those commits call themselves
+    previous = f"{PREVIOUS}.dev0"  # as that commit calls itself
 
     with (
         watched(coordinators),
@@ -408,8 +346,6 @@ def test_transactions_go_on_through_an_upgrade(machines: Machines, old: Path, re
     ):
         assert roll(forward, 1, 2) == {previous, nokv.__version__}
         db.family("users", create=True).put(b"b", b"Ada")
-        if machines.lacks_v5:
-            assert f"runs release {previous}" in refusal(enable_v4 if machines.lacks_v4 else enable_v5)
         machines.add_store(4)
         drain(3)
         assert roll(forward, 3) == {nokv.__version__}
@@ -422,20 +358,9 @@ def test_transactions_go_on_through_an_upgrade(machines: Machines, old: Path, re
         assert (db.get(b"large"), db.family("users").get(b"b")) == (LARGE, b"Ada")
         machines.run(["ln -sfn /opt/nokv/new /opt/nokv/current", "systemctl restart nokv-store"], 4)
         assert roll(forward, *NODES) == {nokv.__version__}
-        if machines.lacks_v4:
-            assert "swap-begun" not in rooted_kinds()
-            machines.run([enable_v4])
-            ok("store", "drain", 4, "--undo")
-            drain(3)
         assert {"swap-begun", "store-drain-set", "replicas-wanted", "holds-announced"} <= rooted_kinds()
-        if machines.lacks_v5:
-            machines.run([enable_v5])
-            until(lambda: "merge-committed" in rooted_kinds(), "the two regions join under the load", limit_s=120)
     check_replicas(coordinators)
     run_as_the_container_would(machines, upgrade)
-    if machines.lacks_v5:
-        machines.run(["ln -sfn /opt/nokv/old /opt/nokv/current", "systemctl restart nokv-store"], 3)
-        assert "cluster-v5 is on" in machines.last_words(3, "nokv-store")
 
 
 def run_as_the_container_would(machines: Machines, upgrade: Upgrade) -> None:

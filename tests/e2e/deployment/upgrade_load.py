@@ -1,4 +1,4 @@
-"""Clients that write and read until standard input ends. It runs with release 0.1.0 too.
+"""Clients that write and read until standard input ends. It runs with the previous release too.
 
     python upgrade_load.py PREFIX COORDINATORS TLS_DIR [transactions]
 

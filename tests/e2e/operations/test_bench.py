@@ -31,7 +31,6 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 def test_the_stages_of_an_operation(cluster: LocalCluster) -> None:
     ok("put", "mine", "1", "--dir", cluster.directory)
     found = json.loads(ok("bench", "--dir", cluster.directory, "--callers", 1, "--seconds", 1, "--json"))
-    assert found["stores_without_clocks"] == []
     put, get = found["rows"]
     on_store = ["queue", "log and sync", "followers", "apply", "answer"]
     assert [stage["stage"] for stage in put["stages"]] == ["client", "wire", *on_store]

@@ -19,7 +19,6 @@ from pathlib import Path
 import pytest
 
 import nokv
-from nokv.admin.maintenance.leader import Waiter
 from nokv.cluster.clients.blocking import AdminClient, CoordinatorAdmin, RootAdmin
 from nokv.errors import Unavailable
 from nokv.local.cluster import LocalCluster
@@ -36,6 +35,7 @@ from tests.e2e.helpers.browser import (
     screenshot,
 )
 from tests.e2e.helpers.commands import ok
+from tests.support.waiting import until_resolved
 
 pytestmark = [pytest.mark.e2e, needs_chromium, pytest.mark.timeout(400)]
 
@@ -219,7 +219,7 @@ def who(cluster: LocalCluster, role: str, is_it: Callable[[str], bool], but: str
         found.extend(one.name for one in cluster.role(role) if one.name != but and is_it(one.address))
         return "" if found else f"no {role} leads"
 
-    Waiter(60, 0.03).until(missing)
+    until_resolved(missing)
     return found[0]
 
 

@@ -12,7 +12,6 @@ from typing import Any
 
 import pytest
 
-from nokv.admin.maintenance.leader import Waiter
 from nokv.dashboard.tokens import load_tokens
 from nokv.local import drills
 from nokv.local.cluster import LocalCluster
@@ -21,6 +20,7 @@ from nokv.local.drills import Drill
 from nokv.local.faults import FAULTS, inflict
 from nokv.local.status import settled_status
 from tests.e2e.helpers.commands import call, ok
+from tests.support.waiting import until_resolved
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 DIRECT = urllib.request.build_opener(urllib.request.ProxyHandler({}))
@@ -65,7 +65,7 @@ def test_the_dashboard_sees_everything_with_a_readers_certificate(cluster: Local
             state = json.load(answer)
         return "" if state and state["events"] and state["picture"]["health"]["up"] == 8 else str(state)
 
-    Waiter(60).until(trouble)
+    until_resolved(trouble)
     assert "reader" in call("put", "k", "v", "--dir", cluster.directory, "--tls-dir", certificate).stderr
 
 
@@ -77,7 +77,7 @@ def test_a_partitioned_leader_runs_on_and_finds_itself_alone(cluster: LocalClust
             return "" if json.load(answer)["store"]["leaderless"] else "it still knows a leader"
 
     with inflict(cluster.directory, "partition", victim.name):
-        Waiter(60).until(still_led)
+        until_resolved(still_led)
 
 
 @pytest.mark.parametrize("role", ["meta-root", "coordinator", "store"])

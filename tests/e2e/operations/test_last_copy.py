@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import shlex
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -12,11 +11,9 @@ import pytest
 
 import nokv
 from nokv.cluster.clients.blocking import AdminClient
-from nokv.cluster.raftstore.offline.recover import regions_left
 from nokv.local.cluster import LocalCluster
 from nokv.local.first_start import first_start
 from tests.e2e.helpers.commands import call, ok
-from tests.support.releases import environment_of
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long(ci=True)]
@@ -97,20 +94,3 @@ def test_a_collapse_takes_the_outdated_keys_too(cluster: LocalCluster) -> None:
     ok("migrate", "collapse", "--db", cluster.role("store")[2].workdir, "--workdir", "back", "--partial")
     with nokv.open("back") as db:
         assert dict(db.scan()) == UPPER
-
-
-def test_release_0_8_forgets_the_outdated_ranges_whose_data_it_deletes(cluster: LocalCluster) -> None:
-    def outdated() -> list[bytes]:
-        with nokv.open(record.workdir, mode="cluster", wal_retainers=("raft",)) as db:
-            return [one.region.start_key for one in regions_left(db, 3)]
-
-    record = cluster.role("store")[2]
-    assert outdated() == [b"m"]
-    command = [environment_of("0.8.0") / "bin/nokv", "serve", "--workdir", record.workdir, "--store-id", "3"]
-    command += ["--addr", record.address, "--coordinator-addr", cluster.coordinator_addresses[0]]
-    with subprocess.Popen(command, env={}) as old, AdminClient(record.address) as store:
-        try:
-            until(lambda: json.loads(store.stats().json)["raft"]["ticks"] > 10, retry_on=nokv.Unavailable)
-        finally:
-            old.terminate()
-    assert outdated() == []

@@ -59,7 +59,6 @@ class LastCopySim(RepairSim):
 
     def __init__(self, seed: int) -> None:
         super().__init__(seed)
-        self.format_v4 = True
         self.procedure = PROCEDURES[seed % len(PROCEDURES)]
         self.survivor, self.spare = self.stores[2:]
         self.versions = dict.fromkeys(KEYS, 0)

@@ -20,6 +20,7 @@ from typing import Any
 
 from nokv.admin.maintenance.retire import drain_store
 from nokv.cluster.coordinator import replicas
+from nokv.cluster.coordinator.moves import PROMOTE, SWAP_VOTERS
 from nokv.cluster.raftstore.replica.peer import StorePeer
 from nokv.cluster.raftstore.topology.swaps import Swaps
 from nokv.errors import Busy, NoKVError
@@ -66,7 +67,6 @@ class MoveSim(RepairSim):
 
     def __init__(self, seed: int) -> None:
         super().__init__(seed)
-        self.format_v4 = True
         self.stage, self.loss = CASES[seed % len(CASES)]
         self.zones = [self.stores[first::3] for first in range(3)]
         for name, stores in zip("abc", self.zones, strict=True):
@@ -237,7 +237,18 @@ class MoveSim(RepairSim):
 
 # -- planted bugs -----------------------------------------------------------------------------------------------------
 def _without_swaps(next_step: Any) -> Any:
-    return lambda *arguments, **options: next_step(*arguments, **{**options, "can_swap": False})
+    def one_by_one(region: Any, leader_store: int, stores: Any, **options: Any) -> Any:
+        step = next_step(region, leader_store, stores, **options)
+        if step is None or step.kind != SWAP_VOTERS:
+            return step
+        learners = [peer for peer in region.peers if peer.store_id not in region.voter_stores()]
+        leaving = sorted(region.stores() - stores, key=lambda store_id: store_id == leader_store)
+        if len(learners) >= len(leaving):
+            return replace(step, kind=PROMOTE, store_id=learners[0].store_id, peer_id=learners[0].peer_id)
+        voters = replace(region, peers=tuple(peer for peer in region.peers if peer not in learners))
+        return next_step(voters, leader_store, region.voter_stores() - {leaving[0]}, **options)
+
+    return one_by_one
 
 
 def _only_by_its_proposer(follow: Any) -> Any:

@@ -14,20 +14,18 @@ store. Finally a careful operator follows the manual. The checks are:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from itertools import count
 from typing import Any
-from unittest.mock import patch
 
 import nokv
 from nokv.admin.maintenance.liveness import LivenessProbe
 from nokv.admin.maintenance.recovery import Recovery
 from nokv.admin.maintenance.repair import Goal, Repair
 from nokv.admin.maintenance.retire import drain_store, retire_store, retire_unless_back
-from nokv.cluster.control import FORMAT_V4
 from nokv.cluster.coordinator.node import CoordinatorNode
 from nokv.errors import AmbiguousTimestamp, NoKVError, PreconditionFailed
 from nokv.rpc.region import Region, StoreState
@@ -71,16 +69,6 @@ class RepairSim(ClusterSim):
         self.everywhere = {b"%d-first" % digit for digit in range(10)}
         self.acknowledged: set[bytes] = set()
         self.history: list[str] = []
-        self.format_v4 = seed % 8 < 6
-        """False for a cluster that has been upgraded, and has not switched the new format on yet."""
-
-    @contextmanager
-    def founded(self) -> Iterator[None]:
-        def all_support(name: str, _answers: object) -> bool:
-            return self.format_v4 or name < FORMAT_V4
-
-        with patch("nokv.cluster.metaroot.membership._all_support", all_support), super().founded():
-            yield
 
     def _draw_options(self) -> None:
         super()._draw_options()

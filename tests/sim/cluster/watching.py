@@ -161,7 +161,9 @@ class Follower:
         async def noted_renewal(position, *arguments):
             asked_ns = sim.loop.now_ns
             await renew(position, *arguments)
-            newest_ts = max((one.node._tso.last for one in sim.coordinators if one.node is not None), default=0)
+            newest_ts = max(
+                (one.node.oracle.allocator.last for one in sim.coordinators if one.node is not None), default=0
+            )
             if physical_ms(newest_ts) - physical_ms(position) > LAG_S_MAX * 1000:
                 return
             if sim.loop.now_ns < self._kept_until_ns:  # what was lost before does not come back

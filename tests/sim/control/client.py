@@ -7,7 +7,7 @@ import random
 from collections.abc import Awaitable, Callable
 
 from nokv.cluster.clients.coordinator import CoordinatorClient
-from nokv.cluster.coordinator.node import Freshness
+from nokv.cluster.coordinator.follower import Freshness
 from nokv.cluster.metaroot.client import RootClient
 from nokv.cluster.metaroot.events import (
     NO_TOKEN,

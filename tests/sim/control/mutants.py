@@ -16,9 +16,9 @@ from dataclasses import replace
 from typing import Any
 
 from nokv.cluster.coordinator import lease as lease_module
+from nokv.cluster.coordinator.follower import LogFollower
 from nokv.cluster.coordinator.id_alloc import IdAllocator
 from nokv.cluster.coordinator.lease import LeaseCompetitor, LeaseStep
-from nokv.cluster.coordinator.node import CoordinatorNode
 from nokv.cluster.coordinator.tso import TsoAllocator
 from nokv.cluster.metaroot.client import RootClient, TailUpdate
 from nokv.cluster.metaroot.events import LeaseGranted, LeaseSealed, RootEvent
@@ -149,7 +149,7 @@ def _tail_skips_after_state(original: Any) -> Any:
 
 
 def _stale_view(original: Any) -> Any:
-    async def ensure(self: CoordinatorNode, freshness: object, **options: object) -> None:
+    async def ensure(self: LogFollower, freshness: object, **options: object) -> None:
         self.reads_served += 1
 
     return ensure
@@ -241,7 +241,7 @@ CONTROL_MUTANTS: dict[str, tuple[Patch, ...]] = {
     "take_over_early": ((lease_module, "takeover_ns", _take_over_early),),
     "token_goes_back": ((RootClient, "tail", _forgetful_tail),),
     "tail_skips_after_state": ((RootService, "Tail", _tail_skips_after_state),),
-    "stale_view": ((CoordinatorNode, "ensure", _stale_view),),
+    "stale_view": ((LogFollower, "ensure", _stale_view),),
     "acknowledge_when_proposed": ((RootNode, "append", _acknowledge_when_proposed),),
     "log_not_synced": ((RaftLog, "sync", _log_not_synced),),
     "ask_only_the_first": ((Failover, "_order", _ask_only_the_first),),

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import tempfile
 from pathlib import Path
@@ -11,7 +10,6 @@ import pytest
 
 import nokv
 from nokv.cli.main import run
-from tests.unit.client.fake_cluster import FakeCluster
 
 
 def test_bench(tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
@@ -34,26 +32,6 @@ def test_bench_in_a_directory(tmp_path: Path, capsys: pytest.CaptureFixture[str]
     assert run(["bench", "--workdir", str(path)]) == 4
     assert "already exists" in capsys.readouterr().err
     assert sorted(p.name for p in path.iterdir()) == before
-
-
-@pytest.mark.long(ci=True)
-async def test_a_cluster_whose_stores_have_no_clocks(capsys: pytest.CaptureFixture[str]) -> None:
-    """The stores run an earlier release, and the table must say so."""
-    cluster = FakeCluster()
-    await cluster.start(2)
-    arguments = ["bench", "--coordinator", cluster.coordinator_address, "--callers", "2", "--seconds", "0.1"]
-    try:
-        assert await asyncio.to_thread(run, [*arguments, "--json"]) == 0
-        found = json.loads(capsys.readouterr().out)
-        assert len(found["stores_without_clocks"]) == 2
-        assert [[stage["stage"] for stage in row["stages"]] for row in found["rows"]] == [
-            ["client", "wire and store"]
-        ] * 2
-        assert await asyncio.to_thread(run, arguments) == 0
-        assert "stores of an earlier release do not report" in capsys.readouterr().out
-        assert cluster.data() == {}
-    finally:
-        await cluster.stop()
 
 
 def test_options_that_do_not_fit_together(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -109,11 +109,9 @@ def test_the_lock_brings_what_other_commands_have_changed(tmp_path: Path) -> Non
         assert len(waiting.role("store")) == 4
 
 
-def test_a_new_cluster_is_ready_when_every_store_uses_all_formats(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_new_cluster_is_ready_when_every_store_has_joined_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = LocalCluster.create(tmp_path / "c", meta_roots=1, stores=2)
-    answers = {store.address: [[], ["cluster-v2"], list(FORMATS)] for store in cluster.role("store")}
+    answers = {store.address: [[], [], list(FORMATS)] for store in cluster.role("store")}
 
     def status(store: AdminClient, **_options: object) -> admin_pb2.ExecutionStatusResponse:
         return admin_pb2.ExecutionStatusResponse(release=meta_pb2.Release(enabled=answers[store.address].pop(0)))

@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from nokv.api.hints import Hint, Target
+from nokv.api.hints import Target
 from nokv.cli.commands.cluster.local import dir_option
 from nokv.cli.confirm import ask_name, confirm_option, dry_run_option
 from nokv.cli.main import LazyGroup
 from nokv.cli.options import wait_option
-from nokv.cli.output import emit, note, output_option, raw_key_text, table
+from nokv.cli.output import emit, note, output_option, table
 from nokv.cli.target import cluster_options, current_tls, current_tls_dir, load_cluster
-from nokv.cluster.control import FORMAT_V5, FORMATS
+from nokv.cluster.control import NEWEST_FORMAT, PREVIOUS_RELEASE
 
 if TYPE_CHECKING:
     from nokv.admin.maintenance.leader import Waiter
@@ -24,17 +24,11 @@ if TYPE_CHECKING:
 
 __all__ = ["upgrade"]
 
-KEYS_SHOWN_MAX = 20
-_UNKNOWN_ORIGIN = (
-    "Regions will join across these boundaries, whose origin is not recorded. To keep one, run "
-    "`nokv region merge --key KEY` afterwards if it still exists, and then `nokv region split --key KEY`:"
-)
-
 COMMANDS = {
-    "status": (".cluster.upgrade:status", "Show each process's release and the enabled formats."),
+    "status": (".cluster.upgrade:status", "Show each process's release and the cluster's format."),
     "prepare": (".cluster.upgrade:prepare", "Make it safe to restart one process."),
     "restart": (".cluster.upgrade:restart", "Restart a local cluster with this release, one process at a time."),
-    "enable": (".cluster.upgrade:enable", "Enable a new format, which rules out a downgrade."),
+    "enable": (".cluster.upgrade:enable", "Convert an older cluster, even if a member is lost."),
 }
 
 
@@ -70,7 +64,7 @@ def _upgrade(coordinators: list[str]) -> Upgrade:
 @cluster_options
 @output_option
 def status(coordinators: list[str], output: str) -> None:
-    """Show the release of each process, the formats that it supports, and which formats are enabled.
+    """Show the release of each process, the formats that it supports, and whether the cluster is converted.
 
     Name every coordinator, separated by commas.
 
@@ -87,21 +81,23 @@ def _text(payload: UpgradeStatus) -> str:
         for row in payload["processes"]
     ]
     lines = [table(["process", "address", "release", "supports"], rows), ""]
-    for row in payload["formats"]:
-        name = row["format"]
-        if row["enabled"]:
-            lines.append(f"format {name} is on: no process can go back to release {FORMATS[name]}")
-            continue
-        lines.append(f"format {name} is off: every process can go back to release {FORMATS[name]}")
-        lines += [f"  not yet: {blocker}" for blocker in row["blockers"]] or [f"  next: {_enable_command(name)}"]
+    if payload["enabled"]:
+        lines.append(f"format {NEWEST_FORMAT} is on")
+    else:
+        lines.append(f"format {NEWEST_FORMAT} is off, and servers of this release do not serve until it is on")
+        lines += [f"  not yet: {blocker}" for blocker in payload["blockers"]]
+        if len(payload["missing"]) == len(payload["blockers"]):  # Nothing else is in the way.
+            lines.append(f"  next: {_enable_command(payload['missing'])}")
     return "\n".join(lines)
 
 
-def _enable_command(name: str) -> str:
-    """Return the command that switches a format on in the cluster that the running command addresses."""
+def _enable_command(without: list[str]) -> str:
+    """Return the command that converts the cluster which the running command addresses."""
+    from nokv.admin.maintenance.conversion import convert_without
+
     given = click.get_current_context().params
     db = given.get("directory") or ",".join(given.get("coordinator") or ())
-    return Hint("upgrade enable {}", name, target=Target(db, current_tls_dir() or ""))
+    return convert_without(without).at(Target(db, current_tls_dir() or ""))
 
 
 @click.command()
@@ -138,52 +134,43 @@ def restart(directory: str, waiter: Waiter, output: str) -> None:
 
 @click.command()
 @click.argument("name", metavar="FORMAT")
+@click.option(
+    "--without",
+    multiple=True,
+    metavar="NAME",
+    help="Do not wait for this store or meta-root, such as store-3, because it is lost for good. May be repeated.",
+)
 @cluster_options
 @confirm_option
 @dry_run_option
 @waiter_option
 @output_option
-def enable(name: str, coordinators: list[str], confirm: str, dry_run: bool, waiter: Waiter, output: str) -> None:
-    """Enable FORMAT permanently. This is refused until every process supports it.
+def enable(
+    name: str,
+    without: tuple[str, ...],
+    coordinators: list[str],
+    confirm: str,
+    dry_run: bool,
+    waiter: Waiter,
+    output: str,
+) -> None:
+    """Convert an older cluster to the newest format, cluster-v5. The name of an earlier FORMAT does the same.
 
-    A new cluster has all formats. An upgraded one enables those before cluster-v4 by itself.
-
-    With cluster-v5, regions that are being written join. The boundaries that you have made with release 0.8.0 or later
-    stay, and those of unknown origin are listed.
+    A coordinator of this release does that by itself once every meta-root and every store with a replica answers. Use
+    this command if one of them is lost for good, or before a rolling upgrade that does not begin with a coordinator.
 
     \b
     Example:
-      nokv upgrade enable cluster-v5 --db 10.0.0.1:2379
+      nokv upgrade enable cluster-v5 --without store-3 --db 10.0.0.1:2379
     """
-    from nokv.admin.maintenance.boundaries import Boundaries, keep_boundary
-
-    cluster = _upgrade(coordinators)
-
-    def boundaries() -> Boundaries:
-        return cluster.boundaries() if name == FORMAT_V5 else Boundaries([], [])
 
     def agreed() -> bool:
-        """Show what changes, and ask. `enable` calls this once nothing blocks the format."""
-        before = boundaries()
-        _list_keys(before.requested, "These boundaries from `nokv region split` will be kept:")
-        _list_keys(before.unknown, _UNKNOWN_ORIGIN)
-        note(f"{name} can be switched on. After that, no process can go back to release {FORMATS[name]}.")
+        """Say what changes, and ask. `enable` calls this once nothing blocks the conversion."""
+        note(
+            f"The cluster can be converted to {NEWEST_FORMAT}. It then needs release {PREVIOUS_RELEASE} or a later one."
+        )
         if not dry_run:
             ask_name(name, confirm)
         return not dry_run
 
-    payload = cluster.enable(name, waiter, agreed)
-    after = boundaries()
-    for number, key in enumerate(() if dry_run else after.requested, 1):
-        note(f"keeping boundary {number:,} of {len(after.requested):,}, at {raw_key_text(key)}")
-        keep_boundary(coordinators, key, waiter, current_tls())
-    payload["boundaries"] = {"kept": after.requested, "unknown": after.unknown}
-    emit("upgrade-status", payload, output, _text)
-
-
-def _list_keys(keys: list[bytes], heading: str) -> None:
-    lines = [f"  {raw_key_text(key)}" for key in keys[:KEYS_SHOWN_MAX]]
-    if len(keys) > KEYS_SHOWN_MAX:
-        lines.append(f"  and {len(keys) - KEYS_SHOWN_MAX:,} more, which --json lists")
-    if lines:
-        note("\n".join([heading, *lines]))
+    emit("upgrade-status", _upgrade(coordinators).enable(name, waiter, agreed, without), output, _text)

@@ -24,7 +24,7 @@ from nokv.cli.target import current_tls, current_tls_dir
 from nokv.client.aio import AsyncClusterClient
 from nokv.client.load import ClientTimer, ClusterLoad
 from nokv.cluster.clients.blocking import AdminClient, ask_coordinators
-from nokv.errors import NoKVError, NotSupported, Unavailable
+from nokv.errors import NoKVError, Unavailable
 
 if TYPE_CHECKING:
     from nokv.env.stopwatch import Passed
@@ -84,7 +84,7 @@ def bench_cluster(
                 latencies_s = sorted(await load.run(operation, count, seconds))
                 stages = await _run_measured(timed, timer, clocks, operation, count, seconds / 2)
                 rows.append(_row(operation, count, seconds, latencies_s, stages))
-        return {"keys": keys, "value_bytes": value_bytes, "rows": rows, "stores_without_clocks": clocks.older}
+        return {"keys": keys, "value_bytes": value_bytes, "rows": rows}
 
     emit("bench-cluster", asyncio.run(work()), output, lambda payload: "\n".join(_text(payload)))
 
@@ -112,9 +112,6 @@ def _text(payload: dict[str, Any]) -> Iterator[str]:
         yield _stage_table(
             f"{row['verb']}, {row['callers']} at a time", [StageTime(**stage) for stage in row["stages"]]
         )
-    if payload["stores_without_clocks"]:
-        yield ""
-        yield f"stores of an earlier release do not report their stages: {', '.join(payload['stores_without_clocks'])}"
 
 
 def _stage_table(title: str, stages: Sequence[StageTime]) -> str:
@@ -135,28 +132,22 @@ class StageTime:
 
 
 class StoreClocks:
-    """Starts and reads the stage timers of all stores of a cluster. Its methods block.
-
-    `older` lists the addresses of the stores whose release has no timers.
-    """
+    """Starts and reads the stage timers of all stores of a cluster. Its methods block."""
 
     def __init__(self, coordinators: Sequence[str], tls: Tls | None) -> None:
         stores = ask_coordinators(coordinators, lambda coordinator: coordinator.stores(), tls).stores
-        self.older: list[str] = []
         self._addresses = [view.store.address for view in stores if view.store.address]
         self._tls = tls
         self._begun: list[str] = []
 
     def begin(self, for_s: float) -> None:
         """Make the stores time their requests for at most `for_s` seconds."""
-        self.older, self._begun = [], []
+        self._begun = []
         for address in self._addresses:
             try:
                 with AdminClient(address, tls=self._tls) as store:
                     store.measure(for_s)
                 self._begun.append(address)
-            except NotSupported:
-                self.older.append(address)
             except Unavailable:
                 continue  # a store that is down leads no region
 

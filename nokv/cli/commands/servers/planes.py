@@ -23,7 +23,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import click
-from click.core import ParameterSource
 
 from nokv.cli.commands.servers.options import (
     certificate_options,
@@ -62,8 +61,6 @@ Settle = Callable[[str, str | None], DaemonOptions]
 """The function `settle(addr, workdir)` that a server's command receives. See `server_options`."""
 
 MIB = 1 << 20
-EARLIER_LEASE_TTL_S = 10.0
-"""The default of release 0.3.0. It still applies if --lease-renew-before alone needs a longer lease."""
 ZONE_CHARACTERS_MAX = 64
 ENGINE_LIMITS = ("write_buffer_bytes", "wal_segment_bytes")
 """The names in NOKV_STORE_OPTIONS that are options of the engine. All others are fields of `StoreOptions`."""
@@ -368,11 +365,8 @@ def coordinator(
         )
 
     # 3. The lease must be renewed before it ends.
-    is_ttl_default = click.get_current_context().get_parameter_source("lease_ttl_s") is ParameterSource.DEFAULT
-    if renew_s >= lease_ttl_s and is_ttl_default:
-        lease_ttl_s = EARLIER_LEASE_TTL_S
     if renew_s >= lease_ttl_s:
-        raise UsageError("--lease-renew-before must be smaller than --lease-ttl")
+        raise UsageError("--lease-renew-before must be smaller than --lease-ttl", hint="give a larger --lease-ttl too")
 
     # 4. Run it.
     daemon = settle(addr, workdir)

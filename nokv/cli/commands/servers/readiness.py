@@ -35,9 +35,9 @@ async def _own_problems(server: UpgradingCoordinator, tls: Tls | None) -> list[s
     """Return the reason why this coordinator cannot serve, or an empty list."""
     assert server.node is not None
     # `truth` is the metadata from the meta-root, and `reach` says how many of the stores reach this coordinator.
-    truth, reach = server.node.view.truth, server.node.fitness.reach
-    if server.waits_for:  # It is still finishing an upgrade.
-        return [server.waits_for]
+    truth, reach = server.node.view.truth, server.node.campaign.fitness.reach
+    if server.obstacle is not None:
+        return [server.obstacle]
     if truth.lease is None:
         return ["no coordinator holds the lease"]
     stores = {key: store.address for key, store in truth.stores.items() if store.state is not StoreState.TOMBSTONE}

@@ -116,7 +116,7 @@ class Report:
     """Another member's report about itself and the cluster.
 
     `matches` maps peer ids to their acknowledged log index, and only a leader fills it. `empty` is True if the member
-    has no log or, for release 0.1.0, which creates its log at once, a log without events. `incarnations` maps directory
+    has no log or, in a directory of release 0.1.0, a log without events. `incarnations` maps directory
     ids to the newest incarnation that it knows of, and has its own while it takes part. `founders` maps the node ids of
     the cluster's founders to their directory ids. `roots` has the recorded members, including the removed ones, and
     `members` the node ids of the present ones.

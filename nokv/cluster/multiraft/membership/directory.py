@@ -28,7 +28,7 @@ __all__ = [
 
 MEMBER_FILE = "root/MEMBER.json"
 HOME_FILE = "root/HOME.json"
-"""Only releases up to 0.3.0 use this file, and they write it again if it is missing or its stamp is outdated."""
+"""A file that directories of releases up to 0.3.0 have. It is not read."""
 INCARNATIONS_FILE = "root/INCARNATIONS.json"
 FORMAT = 1
 MEMBER_BYTES_MAX = 16 << 10

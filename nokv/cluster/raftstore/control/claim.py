@@ -18,8 +18,7 @@ import logging
 from collections.abc import Callable
 from dataclasses import replace
 
-from nokv.cluster.control import FORMAT_V3, StoreRecord, declared_lost, no_rolling_upgrade
-from nokv.cluster.metaroot import legacy
+from nokv.cluster.control import NEWEST_FORMAT, StoreRecord, declared_lost, no_rolling_upgrade
 from nokv.cluster.metaroot.events import StoreDrainSet, StoreStarted
 from nokv.cluster.multiraft.syncs import LogSyncs
 from nokv.cluster.raftstore.control_port import ControlPort
@@ -28,13 +27,17 @@ from nokv.cluster.raftstore.peer_stores import PeerStores
 from nokv.cluster.raftstore.plans.identity import StartVerdict, in_the_way, judge, owner_may_live
 from nokv.cluster.raftstore.plans.rebuild import LossReason, LostReplica
 from nokv.cluster.raftstore.storage import Storage
-from nokv.engine import server_api
-from nokv.errors import MemberRefused, NotSupported, ReadOnly, Unavailable, WrongCluster
+from nokv.errors import MemberRefused, ReadOnly, Unavailable, WrongCluster
 from nokv.rpc.region import Region, StoreState
 
 __all__ = ["StoreIdClaim"]
 
 logger = logging.getLogger("nokv.raftstore")
+
+_AWAITS_CONVERSION = (
+    f"the cluster does not have the format {NEWEST_FORMAT} yet, which it gets once every meta-root and every store "
+    "with a replica runs; `nokv status` names the missing ones, and the command to use if they are lost for good"
+)
 
 
 class StoreIdClaim:
@@ -72,11 +75,11 @@ class StoreIdClaim:
         storage = self._storage
 
         # 1. Compare this directory with what the truth has recorded about the store.
-        record = await self._read_record()
-        # The format must be on, either in the record or because this directory has seen that earlier.
-        has_seen_v3 = bool(record.cluster_id and self.identity.cluster_id) and storage.meta.format_v3()
-        if not record.v3 and not has_seen_v3:
-            self.waits_for = f"the format {FORMAT_V3} is not on yet; the coordinator's log says why"
+        record = await self._control.store_identity(storage.store_id)
+        if record.has_old_coordinator and not self.allowed:  # A stray coordinator must not end a store that serves.
+            raise no_rolling_upgrade("a coordinator")
+        if not record.is_converted:
+            self.waits_for = _AWAITS_CONVERSION
             return
         verdict = judge(self.identity, record, self.heartbeat_number)
         if verdict is StartVerdict.WRONG_CLUSTER:
@@ -114,25 +117,13 @@ class StoreIdClaim:
 
         # 4. Take the next incarnation.
         await self._take_incarnation(record, lost)
-        if not storage.meta.format_v3():
-            storage.meta.save_format_v3()
-            server_api.set_table_format(storage.db, None)
-        storage.meta.learn_formats(v4=record.v4, v5=record.v5)
+        if not storage.meta.is_converted():
+            storage.meta.save_converted()
         self.done = True
         self.allowed = True
         self.waits_for = ""
         for replica in lost:
             logger.warning("%s", replica.text)
-
-    async def _read_record(self) -> StoreRecord:
-        """Return the truth's record of this store. Raises if the coordinator is too old to run beside this release."""
-        try:
-            record = await self._control.store_identity(self._storage.store_id)
-        except NotSupported:
-            record = StoreRecord("", switches_formats=False)
-        if not record.switches_formats:
-            raise no_rolling_upgrade("a coordinator")
-        return record
 
     def _check_still_owner(self, record: StoreRecord, verdict: StartVerdict) -> None:
         """Raise MemberRefused if a process that already serves turns out not to be the store.
@@ -158,8 +149,6 @@ class StoreIdClaim:
     async def _take_incarnation(self, record: StoreRecord, lost: list[LostReplica]) -> None:
         """Run the three steps of a start that plans/identity.py describes."""
         storage, token = self._storage, self._make_token()
-        if storage.drains and not record.v4:  # Before cluster-v4, only the token can say that a store drains.
-            token = legacy.draining_token(token)
         self.identity = self.identity.asking(token)
         # Save this before asking the meta-root. Once it has granted the token, nothing else shows that these replicas
         # are lost.
@@ -170,21 +159,18 @@ class StoreIdClaim:
         was_granted = not record.lost and record.token == self.identity.next_token
         number = record.incarnation if was_granted else record.incarnation + 1
         try:
-            await self._publish_start(number, format_v4=record.v4)
+            await self._publish_start(number)
         except MemberRefused as error:
             raise Unavailable(f"another process starts as store {storage.store_id} now: {error}") from None
         self.identity = self.identity.granted(record.cluster_id, number)
         storage.meta.save_identity(self.identity)
 
-    async def _publish_start(self, number: int, *, format_v4: bool) -> None:
+    async def _publish_start(self, number: int) -> None:
         """Record the start with this incarnation `number` in the truth, together with whether the store drains."""
         storage, token = self._storage, self.identity.next_token
         started = StoreStarted(storage.store_id, number, token, storage.address)
-        drains = legacy.says_drains(token) or (format_v4 and storage.drains)
-        if format_v4:
-            await self._control.publish_all([started, StoreDrainSet(storage.store_id, drains)])
-        else:
-            await self._control.publish(started)
+        drains = storage.drains
+        await self._control.publish_all([started, StoreDrainSet(storage.store_id, drains)])
         self._recorded_drains = drains
 
     async def check_regions(self) -> list[Region]:
@@ -213,8 +199,8 @@ class StoreIdClaim:
         acknowledgement from it.
         """
         storage = self._storage
-        if self._replicas.waiting and not storage.meta.format_v3():
-            self.waits_for = f"no coordinator has confirmed that the format {FORMAT_V3} is on"
+        if self._replicas.waiting and not storage.meta.is_converted():
+            self.waits_for = f"no coordinator has confirmed that the cluster has the format {NEWEST_FORMAT}"
             return
         if self.identity.incarnation:
             others = {peer.store_id for region in self._replicas.waiting for peer in region.peers} - {storage.store_id}

@@ -175,11 +175,10 @@ class Heartbeats:
         timestamps.range_safe_points = control.range_safe_points
 
     def _learn_cluster(self) -> None:
-        """Record what the last answer says about the other stores, and about the formats that are on."""
+        """Record what the last answer says about the other stores."""
         storage, control = self._storage, self._control
         if control.addresses is not self._known_addresses:
             self._known_addresses = control.addresses
             storage.other_stores.learn_addresses(dict(control.addresses))
         for store_id, incarnation in sorted(control.lost_starts.items()):
             storage.other_stores.learn_start(store_id, incarnation)
-        storage.meta.learn_formats(v4=control.format_v4, v5=control.format_v5)

@@ -41,7 +41,6 @@ from nokv.cluster.raftstore.replica.rounds import Rounds
 from nokv.cluster.raftstore.replica.timestamps import HeardTimestamps
 from nokv.cluster.raftstore.runtime import Runtime
 from nokv.cluster.raftstore.storage import Storage
-from nokv.engine import server_api
 from nokv.errors import Corruption
 from nokv.rpc.region import Region, RegionState
 
@@ -108,8 +107,8 @@ class Replicas:
         """Start the replicas that the local metadata describes.
 
         If `trusted` is false, it is not known yet whether this directory is the store's newest. Replicas that have
-        other members then wait until `trust` is called. So do all replicas that an earlier release has left without
-        the format cluster-v3, because their first write may rule out the way back.
+        other members then wait until `trust` is called. So do all replicas until the cluster is converted, because
+        they would write in the newest format.
         """
         storage = self._storage
         restart_stats = self._runtime.diagnostics.restart
@@ -123,13 +122,10 @@ class Replicas:
                     storage.raftlog.group(region.region_id).remove()
                 continue
             restart_stats.region_count += 1
-            if trusted or (len(region.peers) == 1 and storage.meta.format_v3()):
+            if trusted or (len(region.peers) == 1 and storage.meta.is_converted()):
                 self.open_peer(region)
             else:
                 self.waiting.append(region)
-        if self.waiting and not storage.meta.format_v3():
-            # Every release reads this format, so a flush does not rule out the way back.
-            server_api.set_table_format(storage.db, 2)
         self.catching_up.add(self.router.all_hosted())
         if trusted:
             storage.gaps.clear()

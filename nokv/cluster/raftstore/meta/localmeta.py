@@ -90,9 +90,7 @@ _HEARTBEAT_KEY = b"heartbeat"
 _COORDINATORS_KEY = b"coordinators"
 _PROMISE_KEY = b"promise"
 _DRAINS_KEY = b"drains"
-_FORMAT_V3_KEY = b"format-v3"
-_FORMAT_V4_KEY = b"format-v4"
-_FORMAT_V5_KEY = b"format-v5"
+_FORMAT_KEYS = (b"format-v3", b"format-v4", b"format-v5")
 _REGION = b"region/"
 _APPLIED = b"applied/"
 _ADDRESS = b"address/"
@@ -426,15 +424,9 @@ class LocalMeta:
         data = self.family.get(_PROMISE_KEY)
         return 0 if data is None else decode_promise(data)
 
-    def format_v3(self) -> bool:
-        """Return True if this store has learnt that the format cluster-v3 is on."""
-        return self.family.get(_FORMAT_V3_KEY) is not None
-
-    def format_v4(self) -> bool:
-        return self.family.get(_FORMAT_V4_KEY) is not None
-
-    def format_v5(self) -> bool:
-        return self.family.get(_FORMAT_V5_KEY) is not None
+    def is_converted(self) -> bool:
+        """Return True if this store has learnt that its cluster has the newest format."""
+        return self.family.get(_FORMAT_KEYS[-1]) is not None
 
     def drains(self) -> bool:
         """Return True if this store has been told to give all its replicas away."""
@@ -555,15 +547,9 @@ class LocalMeta:
     def save_vote_promise(self, promise_ns: int) -> None:
         self._save({_PROMISE_KEY: encode_promise(promise_ns)})
 
-    def save_format_v3(self) -> None:
-        self._save({_FORMAT_V3_KEY: b""})
-
-    def learn_formats(self, *, v4: bool = False, v5: bool = False) -> None:
-        """Record that these formats are on, unless that is known already. A format is never turned off again."""
-        if v4 and not self.format_v4():
-            self._save({_FORMAT_V4_KEY: b""})
-        if v5 and not self.format_v5():
-            self._save({_FORMAT_V5_KEY: b""})
+    def save_converted(self) -> None:
+        """Record that the cluster has the newest format, and therefore all earlier ones."""
+        self._save(dict.fromkeys(_FORMAT_KEYS, b""))
 
     def save_drains(self, wanted: bool) -> None:
         self._save({_DRAINS_KEY: b"" if wanted else None})

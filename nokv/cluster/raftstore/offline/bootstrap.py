@@ -56,7 +56,7 @@ def write_seed_catalog(db: DB, region: Region, store_id: int, families: Sequence
 
     state = ApplyState(RAFT_INIT_INDEX, RAFT_INIT_TERM, SEED_TS, from_snapshot=True, conf_state=_conf_state(region))
     meta.save_ident(StoreIdent(store_id, ident.address if ident is not None else ""))
-    meta.save_format_v3()
+    meta.save_converted()
     with meta.durably() as batch:
         meta.put_region(batch, region)
         meta.put_applied(batch, region.region_id, state)

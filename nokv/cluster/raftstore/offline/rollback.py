@@ -112,7 +112,7 @@ def _change_anything(entries: Iterable[Entry]) -> bool:
 def forget_store(db: DB) -> None:
     """Durably remove the Raft groups and the records of the store. It is safe to repeat.
 
-    The cluster's own families stay, empty, because release 0.1.0 cannot open a directory that has dropped one.
+    The cluster's own families stay, and are empty.
     """
     log = RaftLog.open(server_api.wal_of(db))
     for group_id in log.group_ids():

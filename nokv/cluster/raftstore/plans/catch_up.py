@@ -228,7 +228,7 @@ class CatchUps:
         if copy is None or copy.export is None or copy.export.snapshot.data != snapshot.data:
             return None
         if copy.export.has_links and peer_id in copy.offered_to:
-            # The peer has not taken the linked tables. It may be unable to renumber them, or run an earlier release.
+            # The peer has not taken the linked tables. It may be unable to renumber them.
             successor = self._start_over(copy)
             successor.may_link = False
             return None

@@ -290,7 +290,7 @@ def check_majority(region: Region, change: MembershipChange, members: Sequence[M
 
 
 def _version_of(change: MembershipChange) -> int:
-    """Return 2 for a change that needs the format cluster-v4, and otherwise 1."""
+    """Return the lowest version of the encoding that can hold the change."""
     return 2 if change.destination or change.kind in (ChangeKind.BEGIN_SWAP, ChangeKind.END_SWAP) else 1
 
 

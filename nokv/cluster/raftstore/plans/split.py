@@ -22,7 +22,7 @@ __all__ = ["RegionSplit", "decode_split", "encode_split", "is_admin", "members_o
 _ADMIN_BATCH = 17
 _ADMIN_KIND_BYTE = bytes([_ADMIN_BATCH])
 _CODES = {Boundary.AUTOMATIC: (1, 1), Boundary.OPERATOR: (2, 6), Boundary.LOAD: (2, 7)}
-"""The version and the command of the entry that makes each kind of boundary. Version 2 needs cluster-v5."""
+"""The version and the command of the entry that makes each kind of boundary."""
 _BOUNDARIES = {code: boundary for boundary, code in _CODES.items()}
 # The version, the kind, the proposal's id, the command, the epoch, the child's id, its number of peers, the key's size.
 _HEAD = struct.Struct("<BBQBQQQHI")

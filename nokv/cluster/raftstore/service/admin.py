@@ -169,9 +169,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
 
     async def SplitRegion(self, request: admin_pb2.SplitRegionRequest, context: Any) -> admin_pb2.SplitRegionResponse:
         splitter = self._operations.splitter
-        # `nokv migrate expand` of release 0.7.0 lacks the field, and asks for such a split by leaving out the key.
-        for_copy = request.for_copy if request.HasField("for_copy") else not request.key
-        split = splitter.split_for_copy if for_copy else splitter.split
+        split = splitter.split_for_copy if request.for_copy else splitter.split
         async with self._members.lock(request.region_id):
             region, child = await split(request.region_id, request.key, _timeout_s(context))
         return admin_pb2.SplitRegionResponse(region=region_to_pb(region), child=region_to_pb(child))

@@ -17,7 +17,7 @@ from nokv.cluster.raftstore.data.sizes import region_size
 from nokv.cluster.raftstore.operations.runner import OperationRunner
 from nokv.cluster.raftstore.replica.leadership import members_seen_by
 from nokv.cluster.raftstore.store import RegionStore
-from nokv.cluster.release import formats_on, own_release
+from nokv.cluster.release import own_release
 from nokv.env.platform import resident_bytes
 from nokv.pb import admin_pb2
 from nokv.rpc.region_wire import region_to_pb
@@ -57,7 +57,7 @@ def region_status(store: RegionStore, region_id: int, mode: str) -> admin_pb2.Re
         used_bytes=size.used_bytes,
         keys=size.keys,
         operations_per_s=sum(store.loads.of(region_id)),
-        format_v4=store.storage.meta.format_v4(),
+        format_v4=True,
     )
     active = {member.peer_id: member.active for member in members_seen_by(peer)}
     for peer_id, progress in status.progress.items():
@@ -79,9 +79,8 @@ def execution_status(
     diagnostics = store.runtime.diagnostics
     response = admin_pb2.ExecutionStatusResponse(store_id=store.storage.store_id, mode=link.mode)
     response.cluster_id = link.cluster_id
-    meta = store.storage.meta
-    enabled = formats_on(link.cluster_id, v3=meta.format_v3(), v4=meta.format_v4(), v5=meta.format_v5())
-    response.release.CopyFrom(own_release(enabled))
+    # A seed has the newest format by itself, but knows nothing of a cluster before it has learnt the id.
+    response.release.CopyFrom(own_release(is_converted=bool(link.cluster_id) and store.storage.meta.is_converted()))
     response.leader_region_ids.extend(peer.region_id for peer in store.leaders.led())
     response.problems.extend(filter(None, [*link.problems(), link.heartbeats.problem]))
     if tls is not None:

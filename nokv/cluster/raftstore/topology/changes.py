@@ -10,10 +10,8 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from functools import partial
 
-from nokv.cluster.control import FORMAT_V4
 from nokv.cluster.raftstore.diagnostics import AdmissionKind, AdmissionOutcome, TopologyOutcome, admission_outcome
 from nokv.cluster.raftstore.hosting.router import Router
-from nokv.cluster.raftstore.meta.localmeta import LocalMeta
 from nokv.cluster.raftstore.plans.membership import (
     MembershipChange,
     MembersMissing,
@@ -29,7 +27,7 @@ from nokv.cluster.raftstore.replica.leadership import members_seen_by, transfer_
 from nokv.cluster.raftstore.replica.peer import ChangeDone, StorePeer
 from nokv.cluster.raftstore.runtime import Runtime
 from nokv.cluster.raftstore.topology.merges import Merges
-from nokv.errors import Busy, NoKVError, PreconditionFailed
+from nokv.errors import Busy, NoKVError
 from nokv.rpc.region import Boundary, Peer, PeerRole, Region
 
 __all__ = ["Change", "RegionTopology"]
@@ -40,8 +38,7 @@ Change = MembershipChange | RegionSplit | MergePlan
 class RegionTopology:
     """Plans membership changes, splits, merges and leader transfers for all regions of one store."""
 
-    def __init__(self, meta: LocalMeta, router: Router, merges: Merges, runtime: Runtime) -> None:
-        self._meta = meta
+    def __init__(self, router: Router, merges: Merges, runtime: Runtime) -> None:
         self._router = router
         self._merges = merges
         self._runtime = runtime
@@ -51,13 +48,12 @@ class RegionTopology:
     def plan_addition(
         self, region_id: int, peer: Peer, address: str = "", destination: Collection[int] = ()
     ) -> MembershipChange:
-        """Plan the addition of `peer` as a learner. With cluster-v4, the descriptor records the move's `destination`.
+        """Plan the addition of `peer` as a learner. The descriptor records the move's `destination`.
 
         Like every plan, it is checked against the applied descriptor of the local replica, which must be the leader. A
         NoKVError says why the change is not possible.
         """
-        recorded = destination if self._meta.format_v4() else ()
-        return self._plan(region_id, lambda leader: plan_addition(leader.region, peer, address, recorded))
+        return self._plan(region_id, lambda leader: plan_addition(leader.region, peer, address, destination))
 
     def plan_promotion(self, region_id: int, peer_id: int) -> MembershipChange:
         def decide(leader: StorePeer) -> MembershipChange:
@@ -78,8 +74,6 @@ class RegionTopology:
 
     def plan_swap(self, region_id: int, store_ids: Collection[int], conf_version: int) -> MembershipChange:
         def decide(leader: StorePeer) -> MembershipChange:
-            if not self._meta.format_v4():
-                raise PreconditionFailed(f"a swap of voters needs the format {FORMAT_V4}", hint="nokv upgrade status")
             region, members = leader.region, members_seen_by(leader)
             if region.epoch.conf_version != conf_version:
                 raise Busy(f"the members of region {region_id} have changed meanwhile")
@@ -110,9 +104,8 @@ class RegionTopology:
         self, region_id: int, key: bytes, first_id: int, boundary: Boundary = Boundary.AUTOMATIC
     ) -> RegionSplit:
         """Plan a split at `key`. The unused ids from `first_id` on go to the new region and to each of its peers."""
-        recorded = boundary if self._meta.format_v5() else Boundary.AUTOMATIC
         with self._admitting(region_id):
-            split = RegionSplit.of(self._unchanging(region_id).region, key, first_id, recorded)
+            split = RegionSplit.of(self._unchanging(region_id).region, key, first_id, boundary)
         self._diagnostics.transition(split.transition_id, kind="split", region_id=region_id)
         return split
 

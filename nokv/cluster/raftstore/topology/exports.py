@@ -64,7 +64,7 @@ class RegionExports:
     def _request_of(self, peer: StorePeer) -> SnapshotRequest:
         """Describe the region and its members to `catch_ups`, which decides how it is copied."""
         region, runtime = peer.region, self._runtime
-        limits = runtime.options.size_limits(format_v5=self._storage.meta.format_v5())
+        limits = runtime.options.size_limits()
         following, lagging = _stores_by_progress(peer)
         return SnapshotRequest(
             region,

@@ -146,7 +146,7 @@ def test_a_meta_root_that_is_missing_is_named_with_what_the_next_loss_costs(fact
         ("silent", False),
         ("up", True),
     ]
-    facts.meta_roots += [RootFacts(4, "r:4"), RootFacts(5, "r:5")]  # from a release that reports no standing
+    facts.meta_roots += [RootFacts(4, "r:4"), RootFacts(5, "r:5")]  # They have not been asked yet.
     assert judge(facts)["problems"] == [
         "meta-root-2 does not answer: 2 more losses stop scans, snapshots and changes of the cluster"
     ]

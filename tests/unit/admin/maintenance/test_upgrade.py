@@ -1,8 +1,9 @@
-"""Tests of `Upgrade.status` and `enable` with responses from stores of several releases."""
+"""Tests of `Upgrade` with responses from servers of several releases."""
 
 from __future__ import annotations
 
 from contextlib import nullcontext
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -10,84 +11,127 @@ import pytest
 import nokv
 from nokv.admin.maintenance import upgrade
 from nokv.admin.maintenance.facts import CoordinatorFacts, Facts, RootFacts, StoreFacts
+from nokv.admin.maintenance.health import judge
 from nokv.admin.maintenance.leader import Waiter
-from nokv.pb.admin_pb2 import ExecutionStatusResponse, StoreFigures
+from nokv.cluster.control import FORMATS
+from nokv.errors import DeadlineExceeded, MemberRefused, NotFound
 from nokv.pb.meta_pb2 import Release
-from nokv.pb.root_pb2 import RootStatusResponse
 from nokv.rpc.region import Peer, Region
 
 REGION = Region(1, b"", b"", peers=(Peer(11, 1), Peer(12, 2)))
-BOTH = ["cluster-v2", "later"]
-FIRST = ExecutionStatusResponse()
-SECOND = ExecutionStatusResponse(figures=StoreFigures())
-SECOND_ON = ExecutionStatusResponse(figures=StoreFigures(), cluster_id="c")
 
 
-def reporting(version, formats, enabled=()):
-    return ExecutionStatusResponse(release=Release(version=version, formats=formats, enabled=enabled))
+def reporting(version=nokv.__version__, enabled=()):
+    return Release(version=version, formats=FORMATS, enabled=enabled)
+
+
+NEW, CONVERTED = reporting(), reporting(enabled=FORMATS)
 
 
 @pytest.fixture
-def cluster(monkeypatch):
-    """Return a function that builds an `Upgrade` from one meta-root and one response per store.
+def conversions(monkeypatch):
+    """Return the list that gets the ids of the lost meta-roots of each conversion."""
+    found = []
+    monkeypatch.setattr(upgrade, "convert", lambda _addresses, without, _tls: found.append(list(without)))
+    return found
 
-    A response of None stands for a store that does not answer.
+
+@pytest.fixture
+def cluster(monkeypatch, conversions):
+    """Return a function that builds an `Upgrade` from the release of each store and meta-root.
+
+    None stands for a process that does not answer. Only the stores 1 and 2 have a replica.
     """
 
-    def make(*answers):
-        def store(address, tls):
-            if (answer := answers[int(address) - 1]) is None:
-                raise nokv.Unavailable("no answer")
-            return nullcontext(SimpleNamespace(execution_status=lambda brief: answer))
+    def make(*stores, roots=(NEW,), heard=(), coordinator=NEW):
+        releases = {f"s{number}": one for number, one in enumerate(stores, 1)} | {"c": coordinator}
+        releases |= {f"r{number}": one for number, one in enumerate(roots, 1)}
 
-        root = SimpleNamespace(status=lambda: RootStatusResponse(release=Release(version="9", formats=BOTH)))
-        stores = {number: StoreFacts(number, str(number)) for number in range(1, len(answers) + 1)}
-        monkeypatch.setattr(upgrade, "FORMATS", {"cluster-v2": "0.1.0", "later": "0.2.0"})
-        monkeypatch.setattr(upgrade, "gather", lambda *_, **__: Facts(0, [], [RootFacts(1, "root")], stores, [REGION]))
-        monkeypatch.setattr(upgrade, "RootAdmin", lambda address, tls: nullcontext(root))
-        monkeypatch.setattr(upgrade, "AdminClient", store)
-        return upgrade.Upgrade([])
+        def connect(address, tls):
+            if (release := releases[address]) is None:
+                raise nokv.Unavailable("no answer")
+            status = SimpleNamespace(release=CONVERTED if conversions else release, coordinator_id="c")
+            return nullcontext(SimpleNamespace(status=lambda: status, execution_status=lambda brief: status))
+
+        def error(address):
+            return "no answer" if releases[address] is None else ""
+
+        facts = Facts(0, [CoordinatorFacts("c", awaits_conversion=True)], regions=[REGION])
+        facts.meta_roots = [RootFacts(n, f"r{n}", error(f"r{n}")) for n in range(1, len(roots) + 1)]
+        for n in range(1, len(stores) + 1):
+            facts.stores[n] = StoreFacts(n, f"s{n}", error(f"s{n}"), silent_ms=100 if n in heard else None)
+        monkeypatch.setattr(upgrade, "gather", lambda *_, **__: facts)
+        for client in ("RootAdmin", "AdminClient", "CoordinatorAdmin"):
+            monkeypatch.setattr(upgrade, client, connect)
+        return upgrade.Upgrade(["c"])
 
     return make
 
 
-def test_reported_versions_are_shown_and_silent_releases_are_recognised(cluster):
-    status = cluster(FIRST, SECOND, reporting("7.1", [*BOTH, "future"]), None).status()
-    assert [(one["release"], one["formats"]) for one in status["processes"][1:]] == [
-        ("0.1.0", []),
-        ("0.2.0", ["cluster-v2"]),
-        ("7.1", [*BOTH, "future"]),
-        (None, []),
-    ]
-    assert (status["format"], status["enabled"]) == ("cluster-v2", False)
-    assert status["blockers"] == ["store-1 runs release 0.1.0", "store-4 does not answer"]
+def test_the_status_names_each_release_and_what_a_conversion_waits_for(cluster):
+    status = cluster(Release(), None, reporting("7.1"), None).status()
+    assert [one["release"] for one in status["processes"][2:]] == ["0.2.0 or earlier", None, "7.1", None]
+    assert (status["format"], status["enabled"], status["missing"]) == ("cluster-v5", False, ["store-2"])
+    assert status["blockers"] == ["store-1 runs release 0.2.0 or earlier", "store-2 does not answer"]
 
 
-def test_release_0_2_0_blocks_only_the_formats_after_its_own(cluster):
-    status = cluster(SECOND_ON, reporting("9", BOTH, ["cluster-v2"])).status()
-    assert status["formats"] == [
-        {"format": "cluster-v2", "enabled": True, "blockers": []},
-        {"format": "later", "enabled": False, "blockers": ["store-1 runs release 0.2.0"]},
-    ]
-    assert (status["format"], status["enabled"]) == ("later", False)
+@pytest.mark.parametrize("earlier", [Release(), reporting("0.3.0.dev0"), reporting("0.8.0.dev0", FORMATS)])
+def test_nothing_is_upgraded_beside_a_release_before_the_previous_one(cluster, conversions, earlier):
+    both = cluster(NEW, earlier)
+    enable = partial(both.enable, "cluster-v5", Waiter(0), without=["store-2"])
+    for action in (both.finish, enable, lambda: both.prepare("store-1", Waiter(0))):
+        with pytest.raises(MemberRefused, match=r"store-2 runs an earlier release than 0.9.0[^$]*stop every process"):
+            action()
+    assert not conversions
 
 
-def test_the_reported_formats_decide_and_not_the_version(cluster):
-    with pytest.raises(nokv.PreconditionFailed, match=r"later stays off: store-2 runs release 9\n"):
-        cluster(reporting("9", BOTH, ["cluster-v2"]), reporting("9", ["cluster-v2"])).enable("later", Waiter(0))
+def test_a_cluster_is_converted_once_every_store_with_a_replica_answers(cluster, conversions):
+    with pytest.raises(nokv.PreconditionFailed, match="store-2 does not answer at s2"):
+        cluster(NEW, None, NEW).finish()
+    assert not conversions
+    cluster(NEW, reporting("0.9.0.dev0"), None).finish()
+    cluster(NEW, None).finish()  # A converted cluster waits for nobody.
+    assert conversions == [[]]
 
 
-def test_formats_are_switched_on_in_order(cluster):
-    with pytest.raises(nokv.PreconditionFailed, match="cluster-v2 has to be switched on first"):
-        cluster(reporting("9", BOTH)).enable("later", Waiter(0))
+def test_the_command_in_the_status_converts_a_cluster_that_has_lost_members(cluster, conversions):
+    damaged = cluster(NEW, None, roots=(NEW, NEW, None))
+    health = judge(upgrade.gather())
+    assert "converted to the format cluster-v5, which waits for meta-root-3 and store-2" in health["problems"][0]
+    assert health["next"][0].words[-4:] == ("--without", "meta-root-3", "--without", "store-2")
+
+    with pytest.raises(nokv.PreconditionFailed, match="meta-root-3 does not answer") as refusal:
+        damaged.enable("cluster-v5", Waiter(0), without=["store-2"])
+    assert refusal.value.hint.words == health["next"][0].words
+    with pytest.raises(NotFound, match="store-9"):
+        damaged.enable("cluster-v5", Waiter(0), without=["store-9"])
+    lost = ["store-2", "meta-root-3"]
+    assert not damaged.enable("cluster-v5", Waiter(0), lambda: False, lost)["enabled"] and not conversions
+    assert damaged.enable("cluster-v5", Waiter(0), without=lost)["enabled"] and conversions == [[3]]
+
+
+@pytest.mark.parametrize("store_id", [2, 3], ids=["with a replica", "without"])
+def test_a_store_that_sends_heartbeats_is_not_left_out(cluster, conversions, store_id):
+    with pytest.raises(nokv.PreconditionFailed, match=f"store-{store_id} .* has just sent a heartbeat"):
+        cluster(NEW, None, None, heard=[store_id]).enable("cluster-v5", Waiter(0), without=["store-2", "store-3"])
+    assert not conversions
+
+
+@pytest.mark.parametrize("name", ["store-1", "meta-root-1"])
+def test_no_store_is_restarted_in_a_cluster_that_has_an_older_format(cluster, name):
+    previous = reporting("0.9.0.dev0", FORMATS[:-1])
+    with pytest.raises(nokv.PreconditionFailed, match="nokv upgrade enable cluster-v5 --confirm cluster-v5"):
+        cluster(previous, roots=[previous], coordinator=previous).prepare(name, Waiter(60))
+    with pytest.raises(DeadlineExceeded, match="does not have the format cluster-v5 yet"):  # It waits for that.
+        cluster(previous, roots=[previous]).prepare(name, Waiter(0))
 
 
 def test_prepare_waits_for_meta_roots_that_are_silent_for_a_moment(cluster, monkeypatch):
     coordinator = {"name": "coordinator-1", "role": "coordinator", "release": "9", "formats_enabled": []}
     roots = [{**coordinator, "name": f"meta-root-{number}", "role": "meta-root"} for number in (1, 2, 3)]
     answers = [[coordinator], [coordinator, *roots]]
-    monkeypatch.setattr(upgrade, "_obstacle", lambda _facts: "")
-    monkeypatch.setattr(upgrade.Upgrade, "status", lambda _self: {"processes": answers.pop(0)})
+    monkeypatch.setattr(upgrade, "_check_settled", lambda _facts: None)
+    monkeypatch.setattr(upgrade.Upgrade, "_status", lambda *_: {"enabled": True, "processes": answers.pop(0)})
     assert cluster().prepare("meta-root-2", Waiter(sleep=lambda _: None)) == []
 
 
@@ -111,23 +155,6 @@ def test_prepare_lets_the_calls_finish_that_have_waited_for_a_new_lease_holder(m
 
     monkeypatch.setattr(upgrade, "CoordinatorAdmin", coordinator)
     monkeypatch.setattr(upgrade, "gather", lambda *_, **__: Facts(0, [standby], [], {}, []))
-    monkeypatch.setattr(upgrade.Upgrade, "status", lambda _self: {"processes": processes})
+    monkeypatch.setattr(upgrade.Upgrade, "_status", lambda *_: {"enabled": True, "processes": processes})
     assert upgrade.Upgrade([]).prepare(f"{role}-1", Waiter(poll_interval_s=0.1, sleep=events.append)) == []
     assert events == [0.1, 0.1, "a timestamp from the holder", upgrade.RESUME_S]
-
-
-@pytest.mark.parametrize(
-    "earlier", [FIRST, SECOND_ON, reporting("0.3.0.dev0", [*BOTH, "cluster-v3"], [*BOTH, "cluster-v3"])]
-)
-def test_nothing_is_upgraded_beside_a_release_before_0_4(cluster, earlier):
-    both = cluster(reporting("9", BOTH), earlier)
-    for step in (both.finish, lambda: both.prepare("store-1", Waiter(0))):
-        with pytest.raises(nokv.errors.MemberRefused, match=r"store-2 runs an earlier release[^$]*stop every process"):
-            step()
-
-
-def test_the_formats_go_on_once_every_store_with_a_replica_answers(cluster, monkeypatch):
-    enabled, new = [], reporting("9", BOTH)
-    monkeypatch.setattr(upgrade, "enable_format", lambda _roots, name, _tls: enabled.append(name))
-    assert cluster(new, None, new).finish() == "store-2 does not answer at 2" and not enabled
-    assert cluster(new, new, None).finish() == "" and enabled == ["cluster-v2", "cluster-v3"]

@@ -125,22 +125,32 @@ class FakeStore(admin_pb2_grpc.AdminServicer):
 
     def PromotePeer(self, request, context):
         self._leads(context)
-        self.picture.calls.append(f"promote {request.peer_id}")
+        return self._give_votes([request.peer_id], context)
+
+    def SwapVoters(self, request, context):
+        self._leads(context)
+        region = self.picture.region
+        assert region.voter_stores() <= set(request.store_ids)  # An expansion only adds voters.
+        new_stores = sorted(set(request.store_ids) - region.voter_stores())
+        return self._give_votes([region.peer_on(store_id).peer_id for store_id in new_stores], context)
+
+    def _give_votes(self, peer_ids: list[int], context) -> admin_pb2.MembershipResponse:
+        self.picture.calls.append(f"promote {' '.join(map(str, peer_ids))}")
         if "learner-lags-once" in self.picture.faults:
             self.picture.faults.remove("learner-lags-once")
-            context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, f"learner {request.peer_id} is 2005 entries behind")
+            context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, f"learner {peer_ids[0]} is 2005 entries behind")
         peers = self.picture.region.peers
         if "promotion-is-lost" in self.picture.faults:
             return admin_pb2.MembershipResponse(region=region_pb(self.picture.region))
         before = [store.hosted for store in self.picture.stores.values()]
         answer = self._publish(
             self.picture.region.with_peers(
-                tuple(replace(p, role=PeerRole.VOTER) if p.peer_id == request.peer_id else p for p in peers)
+                tuple(replace(p, role=PeerRole.VOTER) if p.peer_id in peer_ids else p for p in peers)
             )
         )
         if "target-misses-promotion" in self.picture.faults:
             for store, old in zip(self.picture.stores.values(), before, strict=True):
-                if store.peer is not None and store.peer.peer_id == request.peer_id:
+                if store.peer is not None and store.peer.peer_id in peer_ids:
                     store.hosted = old
         return answer
 

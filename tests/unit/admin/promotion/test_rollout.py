@@ -94,7 +94,7 @@ def test_any_text_is_a_target_or_a_usage_error(text: str) -> None:
 # -- expand -----------------------------------------------------------------------------------------------------------
 def test_targets_run_one_after_the_other_through_a_learner(picture: Any, workdir: str) -> None:
     result = run_expand(picture, log=RolloutLog(workdir))
-    assert picture.calls == ["add 201", "promote 201", "add 301", "promote 301"]
+    assert picture.calls == ["add 201", "add 301", "promote 201 301"]
     assert [t["outcome"] for t in result.targets] == ["hosted", "hosted"]
     assert [m["peer_id"] for m in result.membership_before] == [101]
     assert [(m["peer_id"], m["role"]) for m in result.membership_after] == [
@@ -134,7 +134,7 @@ def test_a_rerun_continues_after_a_stop_anywhere(picture: Any, workdir: str, fai
         assert checkpoint.rollout.pending
         assert checkpoint.rollout.command == "again"
     run_expand(picture, log=RolloutLog(workdir))
-    assert sorted(picture.calls) == ["add 201", "add 301", "promote 201", "promote 301"]
+    assert sorted(picture.calls) == ["add 201", "add 301", "promote 201 301"]
     assert len(picture.region.peers) == 3
 
 
@@ -161,7 +161,7 @@ def test_a_learner_that_is_behind_is_waited_for(picture: Any) -> None:
     """Under load a learner lags until it catches up. The rejected promotion changed nothing, so it can be retried."""
     picture.faults.add("learner-lags-once")
     run_expand(picture)
-    assert picture.calls == ["add 201", "promote 201", "promote 201", "add 301", "promote 301"]
+    assert picture.calls == ["add 201", "add 301", "promote 201 301", "promote 201 301"]
 
 
 @pytest.mark.sample(1)

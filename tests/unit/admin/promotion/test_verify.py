@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 import nokv
-from nokv.admin.maintenance.leader import Waiter
+from nokv.admin.maintenance.leader import NotYet, Waiter
 from nokv.admin.promotion import oversize
 from nokv.admin.promotion.init import init
 from nokv.admin.promotion.original import keep_original, open_original
@@ -88,8 +88,12 @@ def test_a_wait_ends_only_when_progress_stops() -> None:
     pauses: list[float] = []
     arrived = itertools.chain(range(101), itertools.repeat(100))
     waiter = Waiter(5, 1, pauses.append, lambda: sum(pauses), lambda: next(arrived))
+
+    def copy() -> None:
+        raise NotYet("copying")
+
     with pytest.raises(DeadlineExceeded, match="copying"):
-        waiter.until(lambda: "copying")
+        waiter.poll(copy)
     assert sum(pauses) == 104
 
 

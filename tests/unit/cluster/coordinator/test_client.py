@@ -9,8 +9,8 @@ from nokv.cluster.clients.coordinator import CoordinatorCalls
 from nokv.pb.coordinator_pb2 import StoreIdentityResponse
 
 ANSWERS = {
-    "before": StoreIdentityResponse(switches_formats=True),
-    "after": StoreIdentityResponse(switches_formats=True, cluster_id="c1", format_v3=True),
+    "before": StoreIdentityResponse(version="1.0.0"),
+    "after": StoreIdentityResponse(version="1.0.0", cluster_id="c1", format_v5=True),
 }
 
 
@@ -25,4 +25,4 @@ class Coordinators:
 @pytest.mark.parametrize("addresses", list(permutations(ANSWERS)))
 def test_a_store_that_starts_while_the_cluster_is_founded_learns_its_id(addresses):
     record = asyncio.run(CoordinatorCalls(Coordinators(addresses), 1.0).store_identity(2))
-    assert (record.cluster_id, record.v3) == ("c1", True)
+    assert (record.cluster_id, record.is_converted) == ("c1", True)

@@ -6,7 +6,7 @@ import pytest
 
 from nokv.cluster.control import Reach
 from nokv.cluster.coordinator.fitness import CHECK_NS, Contact, Fitness
-from nokv.cluster.coordinator.wire import contact_from_pb
+from nokv.cluster.coordinator.wire import contact_from_pb, is_from_old_store
 from nokv.pb.coordinator_pb2 import StoreHeartbeatRequest
 
 S = 1_000_000_000
@@ -90,13 +90,15 @@ def test_a_pause_of_the_holder_is_no_silence_of_the_stores() -> None:
     assert not holder.run(1, {}) and holder.fitness.reach == Reach(4, 4)
 
 
-def test_a_heartbeat_of_the_previous_release_counts_unless_it_has_missed_the_holder() -> None:
-    heartbeat = StoreHeartbeatRequest(standbys=1, missed_holder=True)
-    assert contact_from_pb(heartbeat, "c1", holder=False) == Contact(standbys=1)
-    assert contact_from_pb(heartbeat, "c1", holder=True) == Contact(answered=False, standbys=1)
+def test_a_store_before_the_previous_release_is_recognised_by_its_heartbeat() -> None:
+    def heartbeat(*answered: dict[str, str]) -> StoreHeartbeatRequest:
+        return StoreHeartbeatRequest(reached={"configured": 1, "answered": answered})
+
+    assert is_from_old_store(StoreHeartbeatRequest()) and is_from_old_store(heartbeat({"id": "c1"}))
+    assert not is_from_old_store(heartbeat()) and not is_from_old_store(heartbeat({"id": "c1", "address": "c:1"}))
 
 
-def test_a_coordinator_of_the_previous_release_is_a_rival_of_unknown_reach() -> None:
+def test_a_coordinator_that_has_not_answered_is_a_rival_of_unknown_reach() -> None:
     answered = [{"id": "c1", "reach": {"stores": 3}, "at_advertised": True}]
     heartbeat = StoreHeartbeatRequest(standbys=1, reached={"configured": 2, "answered": answered})
-    assert contact_from_pb(heartbeat, "c1", holder=True) == Contact(standbys=1, knows_all_rivals=False, coordinators=2)
+    assert contact_from_pb(heartbeat, "c1") == Contact(standbys=1, knows_all_rivals=False, coordinators=2)

@@ -18,11 +18,11 @@ SUBSETS = [frozenset(one) for size in range(1, 6) for one in combinations(range(
 MEMBERS = ["1", "1 2", "1 2 3", "1 2 3 4l", "1 2 3 4", "1 2 3 4 5"]
 
 
-def walk(region: Region, stores: frozenset[int], *, can_swap: bool) -> Iterator[Region]:
+def walk(region: Region, stores: frozenset[int]) -> Iterator[Region]:
     """Yield the descriptor after each change of a move, which begins with the leader on store 1."""
     leader_store = 1
     for _ in range(20):
-        step = moves.next_step(region, leader_store, stores, can_swap=can_swap)
+        step = moves.next_step(region, leader_store, stores)
         if step is None:
             assert region.stores() == region.voter_stores() == stores and not region.destination
             return
@@ -30,7 +30,7 @@ def walk(region: Region, stores: frozenset[int], *, can_swap: bool) -> Iterator[
         match step.kind:
             case moves.ADD_LEARNER:
                 learner = Peer(100 + step.store_id, step.store_id)
-                change = membership.plan_addition(region, learner, "", step.destination if can_swap else ())
+                change = membership.plan_addition(region, learner, "", step.destination)
             case moves.PROMOTE:
                 change = membership.plan_promotion(region, step.peer_id)
             case moves.REMOVE_PEER:
@@ -44,7 +44,6 @@ def walk(region: Region, stores: frozenset[int], *, can_swap: bool) -> Iterator[
                 leader_store = step.store_id
                 continue
         encoded = membership.encode_change(change)
-        assert can_swap or encoded[0] == 1  # Release 0.6.0 reads no other version.
         region = membership.decode_change(encoded).apply_to(region)
         yield region
     raise AssertionError(f"the steps of {region} do not end")
@@ -56,25 +55,16 @@ def test_every_step_survives_each_failure_that_both_ends_survive(members: str) -
     enough_before = [alive for alive in SUBSETS if before.has_majority(alive)]
     for stores in SUBSETS:
         enough = [alive for alive in enough_before if 2 * len(alive & stores) > len(stores)]
-        for region in walk(before, stores, can_swap=True):
+        for region in walk(before, stores):
             assert all(map(region.has_majority, enough)), (stores, region)
 
 
-@pytest.mark.parametrize("members", MEMBERS)
-def test_without_swaps_the_number_of_voters_stays_near_both_ends(members: str) -> None:
-    before = region_of(members)
-    for stores in SUBSETS:
-        fewest, most = sorted((len(before.voter_stores()), len(stores)))
-        assert all(fewest <= len(one.voter_stores()) <= most + 1 for one in walk(before, stores, can_swap=False))
-
-
-def test_without_swaps_a_silent_voter_leaves_first_and_does_not_get_the_leadership() -> None:
-    assert moves.next_step(region_of("1 2 3 4 5l"), 1, {1, 4, 5}, can_swap=False, silent={3}).store_id == 3
-    assert moves.next_step(region_of("1 2 3 4"), 1, {2, 3, 4}, can_swap=False, silent={4}).store_id == 3
+def test_a_leader_that_leaves_does_not_hand_over_to_a_silent_voter() -> None:
+    assert moves.next_step(region_of("1 2 3 4"), 1, {2, 3, 4}, silent={4}).store_id == 3
 
 
 def test_a_change_that_leads_elsewhere_takes_the_move_back() -> None:
-    _, moving, *_ = walk(region_of("1 2 3"), frozenset({1, 4, 5}), can_swap=True)
+    _, moving, *_ = walk(region_of("1 2 3"), frozenset({1, 4, 5}))
     assert moving.destination == (1, 4, 5)
     assert membership.plan_removal(moving, 104, leader_peer_id=11).apply_to(moving).destination == (1, 2, 3)
     expanded = membership.plan_addition(moving, Peer(106, 6)).apply_to(moving)

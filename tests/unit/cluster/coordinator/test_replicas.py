@@ -194,12 +194,11 @@ class PlacementWorld:
     peer_ids: int = 1_000
     moves: int = 0
     automatic: bool = True
-    format_v4: bool = True
     copy_s: tuple[int, int] = (1, 10)
 
     def __post_init__(self) -> None:
         self.view = ClusterView()
-        self.truth(ClusterNamed("c", format_v3=True, format_v4=self.format_v4))
+        self.truth(ClusterNamed.newest("c"))
         self.forget()
 
     def forget(self) -> None:
@@ -323,7 +322,7 @@ class PlacementWorld:
             return
         elif operation.kind == "add-learner":
             if target not in self.dead:
-                self.add_learner(region, target, operation.step.destination if self.format_v4 else ())
+                self.add_learner(region, target, operation.step.destination)
         elif operation.kind == "remove-peer":
             leader = region.peer_on(store_id)
             self.change(
@@ -390,9 +389,7 @@ class PlacementWorld:
 def test_a_cluster_comes_to_rest_with_everything_in_its_place(seed: int) -> None:
     """Stores join, die and drain, data grows, coordinators are replaced, and messages are lost."""
     rng = random.Random(seed)
-    world = PlacementWorld(
-        rng, wanted=rng.choice([3, 3, 5]), zones=() if seed % 3 else ("a", "b", "c", "d", "e"), format_v4=seed % 4 != 1
-    )
+    world = PlacementWorld(rng, wanted=rng.choice([3, 3, 5]), zones=() if seed % 3 else ("a", "b", "c", "d", "e"))
     for _ in range(world.wanted):
         world.join()
     world.bootstrap(rng.randint(40, 60), 60 * MB)
@@ -529,9 +526,9 @@ def test_a_recovered_region_is_replicated_at_once_when_the_lost_stores_have_retu
     assert world.regions()[0].voter_stores() == {1, 2, 3}
 
 
-def manual_world(*, format_v4: bool = True) -> PlacementWorld:
+def manual_world() -> PlacementWorld:
     """Return a world with one region on three of five stores, whose coordinator runs without `--replicas`."""
-    world = PlacementWorld(random.Random(1), automatic=False, format_v4=format_v4, copy_s=(20, 20))
+    world = PlacementWorld(random.Random(1), automatic=False, copy_s=(20, 20))
     for _ in range(5):
         world.join()
     world.bootstrap(1, 60 * MB)
@@ -543,10 +540,10 @@ def roles(world: PlacementWorld) -> str:
     return " ".join(sorted(f"{peer.store_id}{'l' * (peer.role is PeerRole.LEARNER)}" for peer in region.peers))
 
 
-@pytest.mark.parametrize(("format_v4", "forgets"), [(True, False), (True, True), (False, False)])
+@pytest.mark.parametrize("forgets", [False, True])
 @pytest.mark.parametrize(("dead", "result"), [(set(), "1 2 4"), ({4}, "1 2 3")])
-def test_the_move_of_an_undone_drain_is_finished_or_taken_back(format_v4, forgets, dead, result) -> None:
-    world = manual_world(format_v4=format_v4)
+def test_the_move_of_an_undone_drain_is_finished_or_taken_back(forgets, dead, result) -> None:
+    world = manual_world()
     world.copy_s = (1_000, 1_000) if dead else world.copy_s
     world.drains.add(3)
     world.run(10)

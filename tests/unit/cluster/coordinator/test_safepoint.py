@@ -6,7 +6,7 @@ from nokv.cluster.coordinator import positions
 from nokv.cluster.coordinator.positions import BOUND_BYTES_MAX, RANGES_MAX
 from nokv.cluster.coordinator.safepoint import HOLD_MS_MAX, LAG_RETENTIONS_MAX, SafePoint
 from nokv.cluster.metaroot.events import HoldTimes
-from nokv.cluster.metaroot.legacy import decode_holds, encode_holds
+from nokv.cluster.metaroot.legacy import decode_holds
 from nokv.cluster.raftstore.meta.range_safe_points import highest_in, lowest_in
 
 ALL_KEYS = [(b"", b"")]
@@ -78,7 +78,7 @@ def test_the_position_of_a_watcher_is_held_for_the_retention_and_across_a_hand_o
     assert point.kept_for_watchers_s(9000 * TS, (hour_ms - 1) * MS) == 4
 
     successor = SafePoint(3600)
-    successor.begin(decode_holds(encode_holds(point.hold_times(0), 0)), 0)
+    successor.begin(point.hold_times(0), 0)
     assert successor.advance(9000 * TS, (hour_ms - 1) * MS) == 0
     for one in (point, successor):
         assert one.advance(9000 * TS, hour_ms * MS) == 9000 * TS
@@ -121,18 +121,22 @@ def test_a_successor_with_a_lower_retention_waits_only_for_the_readers():
     point, successor = SafePoint(86_400), SafePoint(5)
     point.hold(TS, 75_000, 0)
     point.hold_position(TS, ALL_KEYS, 86_400, TS, 0)
-    successor.begin(decode_holds(encode_holds(point.hold_times(0), 0)), 0)
-    assert successor.advance(9000 * TS, 75_000 * MS) == 0
-    assert successor.kept_for_watchers_s(9000 * TS, 75_000 * MS) == 75
+    successor.begin(point.hold_times(0), 0)
+    assert successor.advance(9000 * TS, 74_000 * MS) == 0
+    assert successor.kept_for_watchers_s(9000 * TS, 74_000 * MS) == 74
     assert successor.advance(9000 * TS, 90_000 * MS) == 9000 * TS
-    successor.begin(decode_holds(86_400), 0)  # as release 0.5.0 says it
+    successor.begin(decode_holds(86_400), 0)  # as release 0.5.0 has stored it
     assert successor.unknown_for_ns(0) == HOLD_MS_MAX * MS
+
+
+def test_the_hold_times_in_a_fence_from_before_cluster_v4_are_read():
+    assert [decode_holds(stored) for stored in (0, 75, 1_007)] == [(600, 0), (75, 0), (90, 1_005)]
 
 
 def test_the_announced_duration_covers_every_hold_for_any_successor():
     for seed in range(30):
         random, point = Random(seed), SafePoint()
-        now_ns = announced_s = readers_ns = watchers_ns = 0
+        now_ns = readers_ns = watchers_ns = 0
         for _ in range(100):
             now_ns += random.randrange(100_000) * MS
             if random.random() < 0.8:
@@ -141,14 +145,9 @@ def test_the_announced_duration_covers_every_hold_for_any_successor():
             else:
                 point.hold_position(TS, ALL_KEYS, for_s := random.choice([75, 300, 900]), TS, now_ns)
                 watchers_ns = max(watchers_ns, now_ns + for_s * 1000 * MS)
-            wanted_s = encode_holds(point.hold_times(now_ns), announced_s)
-            if wanted_s > announced_s or random.random() < 0.3:  # Only a greater value is announced at once.
-                announced_s = wanted_s
-            assert encode_holds(point.hold_times(now_ns), announced_s) <= announced_s, seed
-            assert now_ns + announced_s * 1000 * MS >= max(readers_ns, watchers_ns), seed  # for release 0.5.0
             for retention_s, until_ns in ((1, readers_ns), (900, watchers_ns)):
                 successor = SafePoint(retention_s)
-                successor.begin(decode_holds(announced_s), now_ns)
+                successor.begin(point.hold_times(now_ns), now_ns)
                 assert now_ns + successor.unknown_for_ns(now_ns) >= until_ns, seed
 
 

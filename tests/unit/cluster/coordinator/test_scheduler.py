@@ -51,7 +51,7 @@ class HeartbeatCluster:
         self.view.advance(records)
 
     def store_report(self, store_id: int) -> StoreReport:
-        """Without `us_per_op` the stores report no processor use, like those of release 0.2.0, so leaders spread."""
+        """Without `us_per_op` the stores report no processor use, so leaders spread."""
         if self.us_per_op is None:
             return StoreReport(Store(store_id, ""))
         work = sum(load if self.lead[region] == store_id else load / 4 for region, load in self.loads.items())

@@ -14,7 +14,8 @@ import pytest
 from nokv.cli.main import run
 from nokv.cluster.clients.coordinator import CoordinatorClient
 from nokv.cluster.control import LeaderReport, StoreReport
-from nokv.cluster.coordinator.node import Freshness, NotLeaseHolder
+from nokv.cluster.coordinator.campaign import NotLeaseHolder
+from nokv.cluster.coordinator.follower import Freshness
 from nokv.cluster.coordinator.server import CoordinatorConfig, CoordinatorServer
 from nokv.cluster.metaroot.events import (
     EventKind,
@@ -84,7 +85,7 @@ class Coordinators:
         return server
 
     def holders(self) -> list[str]:
-        return [n for n, s in self.servers.items() if s.node is not None and s.node.holds_lease()]
+        return [n for n, s in self.servers.items() if s.node is not None and s.node.campaign.holds_lease()]
 
     async def holder(self, but: str = "") -> str:
         def found() -> str:
@@ -260,7 +261,7 @@ async def test_a_standby_takes_over_and_answers_before(tmp_path: Path) -> None:
         node = coordinators.servers[standby].node
         assert node is not None
         with pytest.raises(NotLeaseHolder) as refused:
-            await node.alloc_id(1)
+            await node.ids.alloc_id(1)
         assert refused.value.address == coordinators.addresses[holder]
         via_standby = CoordinatorClient([address])
         last_id, last_ts = await via_standby.alloc_id(), await via_standby.tso()  # redirected
@@ -373,7 +374,7 @@ async def test_freshness_is_never_downgraded(tmp_path: Path) -> None:
             assert (view.degraded, view.catch_up, view.by_lease_holder) == ("view-only", "stalled", False)
         await refuses(hasty, *({"freshness": f, "max_lag": 10_000} for f in (Freshness.BOUNDED, Freshness.STRONG)))
         with pytest.raises(NotLeader):
-            await node.tso(1)
+            await node.oracle.tso(1)
         await client.close()
         await hasty.close()
 
@@ -386,11 +387,11 @@ async def test_service_comes_back_with_the_truth(tmp_path: Path) -> None:
         node = coordinators.servers["c1"].node
         assert node is not None
         await roots.stop(1)
-        await eventually(lambda: not node.holds_lease(), "without the log the lease runs out")
+        await eventually(lambda: not node.campaign.holds_lease(), "without the log the lease runs out")
         await roots.start(1)
         await client.region_by_key(b"a", freshness=Freshness.STRONG)
         assert await client.tso() > 0
-        await eventually(lambda: node.catch_up().value == "current", "it has caught up")
+        await eventually(lambda: node.follower.catch_up().value == "current", "it has caught up")
         await client.close()
 
 

@@ -85,7 +85,7 @@ async def test_a_coordinator_that_is_its_own_root_reads_the_same_way(
         await client.append([store(7)])
         node = server.node
         assert node is not None
-        await eventually(node.holds_lease, "it serves")
+        await eventually(node.campaign.holds_lease, "it serves")
         assert await cli("audit", "--addr", server.address) == 0
         await client.close()
         await server.stop()

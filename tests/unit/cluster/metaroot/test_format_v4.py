@@ -1,4 +1,4 @@
-"""The events of the format cluster-v4, and the encodings that stand in for them while it is off."""
+"""The events of the format cluster-v4, and the encodings that stand in for them in older logs."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from dataclasses import replace
 import pytest
 
 from nokv.cluster.metaroot import events
-from nokv.cluster.metaroot.retention import without_newer
 from nokv.cluster.metaroot.state import Incarnation, fold
 from nokv.cluster.metaroot.wire import RootBatch, decode_batch, encode_batch, state_from_pb, state_to_pb
 from nokv.errors import MemberRefused, PreconditionFailed
@@ -32,10 +31,10 @@ def log() -> Log:
     return log
 
 
-def test_the_new_events_wait_for_the_format_and_reach_no_older_reader(log: Log) -> None:
+def test_the_new_events_wait_for_the_format(log: Log) -> None:
     assert {event.kind for event in NEW_EVENTS} == events.KINDS_OF_VERSION_3
     for event in NEW_EVENTS:
-        with pytest.raises(PreconditionFailed, match="cluster-v4"):
+        with pytest.raises(PreconditionFailed, match="needs a newer format"):
             log.append(event)
     for event in (ENABLE, *NEW_EVENTS):
         entry = encode_batch(RootBatch(1, 2, [event]))
@@ -43,7 +42,6 @@ def test_the_new_events_wait_for_the_format_and_reach_no_older_reader(log: Log) 
         assert log.append(event) == 1
         assert state_from_pb(state_to_pb(log.state)) == fold(log.records) == log.state
     assert log.append(*NEW_EVENTS) == 1  # Only an announcement of holds counts again.
-    assert list(without_newer(log.records, 2))[-1].event == ENABLE
 
 
 def test_a_lost_store_needs_a_new_start(log: Log) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from nokv.cluster.metaroot import events
-from nokv.cluster.metaroot.retention import without_newer
 from nokv.cluster.metaroot.wire import RootBatch, decode_batch, encode_batch, state_from_pb, state_to_pb
 from nokv.cluster.raftstore.plans.merge import after_merge
 from nokv.cluster.raftstore.plans.split import RegionSplit
@@ -16,16 +15,15 @@ from tests.unit.cluster.metaroot.test_state import S1, WHOLE, Log
 ENABLE = events.ClusterNamed("c", format_v5=True)
 
 
-def test_the_format_follows_its_predecessor_and_hides_no_event_from_its_readers() -> None:
+def test_the_format_follows_its_predecessor() -> None:
     log = Log()
     log.append(events.ClusterNamed("c", format_v3=True))
-    with pytest.raises(PreconditionFailed, match="before cluster-v5"):
+    with pytest.raises(PreconditionFailed, match="needs the formats before it"):
         log.append(ENABLE)
     log.append(events.ClusterNamed("c", format_v4=True), events.ReplicasWanted(3), ENABLE)
     entry = encode_batch(RootBatch(1, 2, [ENABLE]))
     assert (entry[0], decode_batch(entry).events, log.state.log_version) == (4, [ENABLE], 4)
     assert state_from_pb(state_to_pb(log.state)) == log.state
-    assert list(without_newer(log.records, 3)) == log.records
 
 
 def test_a_split_may_be_reported_again_after_its_parent_was_merged_away() -> None:

@@ -5,21 +5,17 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-import grpc.aio
 import pytest
 
 from nokv.cluster.metaroot.client import RootClient, TailUpdate
 from nokv.cluster.metaroot.events import (
-    EventKind,
     PeerAdded,
     RegionBootstrapped,
     RegionPublished,
     StoreJoined,
-    StoreStarted,
 )
 from nokv.cluster.metaroot.server import RootConfig, RootServer
 from nokv.cluster.metaroot.state import fold
-from nokv.cluster.metaroot.wire import record_from_pb
 from nokv.errors import (
     Corruption,
     EpochNotMatch,
@@ -34,7 +30,6 @@ from nokv.errors import (
     UsageError,
     WrongCluster,
 )
-from nokv.pb import root_pb2, root_pb2_grpc
 from nokv.rpc.callers import dial_plain
 from nokv.rpc.client import with_cluster
 from nokv.rpc.cluster import ClusterId, founded_ms
@@ -334,24 +329,3 @@ async def test_a_cluster_is_named_once_and_its_members_refuse_another(tmp_path: 
             await stranger.close()
         await client.close()
         await other.close()
-
-
-async def test_a_reader_of_the_first_release_never_meets_a_new_event(tmp_path: Path) -> None:
-    """`nokv root log` of release 0.1.0 can still read the log."""
-    async with Roots(tmp_path, 1) as roots, asyncio.timeout(30):
-        client = roots.client()
-        await client.append([store(1)])
-        await client.append([StoreStarted(1, 1, "token", "moved:1")])
-        await client.append([store(2)])
-        async with grpc.aio.insecure_channel(roots.peers[1]) as channel:
-            stub = root_pb2_grpc.RootStub(channel)
-            answer = await stub.Read(root_pb2.RootReadRequest(from_revision=1))
-            records = [record_from_pb(event) for event in answer.events]
-            assert [(r.kind, r.token.revision, r.folded) for r in records] == [
-                (EventKind.STORE_JOINED, 3, 2),
-                (EventKind.STORE_JOINED, 5, 1),
-            ]
-            for start, limit, expected in ((1, 1, records[:1]), (1, 2, records), (4, 1, records[1:]), (6, 1, [])):
-                page = await stub.Read(root_pb2.RootReadRequest(from_revision=start, limit=limit))
-                assert [record_from_pb(event) for event in page.events] == expected
-        await client.close()

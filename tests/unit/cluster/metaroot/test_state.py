@@ -368,7 +368,7 @@ def test_who_may_act_as_a_store(
 
 
 def test_a_cluster_keeps_its_id_and_new_events_wait_for_it(log: Log) -> None:
-    with pytest.raises(PreconditionFailed, match="older release"):
+    with pytest.raises(PreconditionFailed, match="needs a newer format"):
         log.append(started(1, "a"))
     assert log.append(ClusterNamed("c")) == 1
     assert log.append(ClusterNamed("c")) == 0

@@ -71,7 +71,7 @@ def test_every_kind_has_a_wire_form() -> None:
 
 
 def test_what_the_release_before_can_read_is_written_as_it_did() -> None:
-    """The previous release rejects version 2, so it must not be written until a rolling upgrade has finished."""
+    """An entry has the lowest version that can hold its events, as in the logs that are stored."""
     joined = StoreJoined(Store(1, "127.0.0.1:1"))
     for events, version in (([joined], 1), ([joined, ClusterNamed("c")], 2), ([StoreStarted(1, 1, "t", "a:1")], 2)):
         assert encode_batch(RootBatch(1, 2, events))[0] == version

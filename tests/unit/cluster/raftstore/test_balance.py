@@ -46,7 +46,7 @@ def lay_out(workdir: Path, store_id: int) -> None:
             db.family(name, create=True)
         meta, log = LocalMeta(db, create=True), RaftLog.open(cast(WalPort, db.wal))
         meta.save_ident(StoreIdent(store_id, ""))
-        meta.save_format_v3()
+        meta.save_converted()
         with meta.durably() as batch:
             for region in REGIONS:
                 conf = ConfState(voters=tuple(p.peer_id for p in region.peers))

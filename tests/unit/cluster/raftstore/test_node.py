@@ -33,6 +33,7 @@ from nokv.cluster.metaroot.events import (
     PeerRemoved,
     RegionBootstrapped,
     RootEvent,
+    StoreDrainSet,
     StoreStarted,
     TransitionPhase,
 )
@@ -69,22 +70,22 @@ class MemoryControl:
         self.timestamp = 1_000_000 << 18
         self.safe_point = self.timestamp_fence = 0
         self.lost_starts = {}
-        self.format_v4 = self.format_v5 = False
         self.range_safe_points = RangeSafePoints()
         self.views = {"": "1"}
         self.addresses: dict[int, str] = {}
         self.heartbeat_numbers: dict[tuple[int, int], int] = {}  # by (store, incarnation)
         self.hidden = False  # the regions are not known yet
-        self.formats = {"v3": True}
+        self.formats = {"is_converted": True}
         self.ids = 1000
-        self.state.apply([ClusterNamed("c1")], term=1, index=1)
+        self.state.apply([ClusterNamed.newest("c1")], term=1, index=1)
 
     def _check(self) -> None:
         if self.down:
             raise Unavailable("the coordinator is down")
 
     def _append(self, event: RootEvent) -> None:
-        if self.state.apply([event], term=1, index=self.state.last.index + 1) and type(event) is not StoreStarted:
+        is_new = self.state.apply([event], term=1, index=self.state.last.index + 1)
+        if is_new and not isinstance(event, (StoreStarted, StoreDrainSet)):
             self.events.append(event)
 
     async def put_store(self, store: Store) -> None:
@@ -114,6 +115,10 @@ class MemoryControl:
     async def publish(self, event: RootEvent) -> None:
         self._check()
         self._append(event)
+
+    async def publish_all(self, events: Sequence[RootEvent]) -> None:
+        for event in events:
+            await self.publish(event)
 
     async def planned_changes(self, region_id: int) -> list[Transition]:
         self._check()

@@ -90,7 +90,6 @@ def test_a_split_keeps_what_waits_already(sim: Sim) -> None:
     for region, event in ((later, promoted), (parent, split), (GROWN, ADDED)):
         store.store.storage.meta.put_event(batch, region, event)
     store.db.write(batch, sync=True)
-    # Release 0.1.0 takes the last eight bytes of a key as one number, and deletes the record by this number.
     assert {len(key) for key, _ in records(store)} == {len(OLD_KEY)}
     assert [epoch for epoch, _ in store.store.storage.meta.events(1)] == [
         region.epoch for region in (GROWN, parent, later)

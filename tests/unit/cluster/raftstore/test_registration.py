@@ -5,18 +5,16 @@ from __future__ import annotations
 import asyncio
 import shutil
 from collections.abc import AsyncIterator
-from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
 
-from nokv.cluster.raftstore.control import registrar
 from nokv.cluster.raftstore.meta.localmeta import LocalMeta
 from nokv.engine.directory.mode import read_mode
-from nokv.engine.tools.inspect import table_properties
 from nokv.env.files import OsFiles
 from nokv.errors import MemberRefused
 from nokv.pb import admin_pb2
+from tests.support.waiting import async_until
 from tests.unit.cluster.raftstore.test_node import MemoryControl, NodeCluster, node, seed
 
 
@@ -130,52 +128,22 @@ async def test_a_directory_without_the_format_serves_nothing_until_it_is_on(tmp_
     cluster, workdir = NodeCluster(tmp_path), tmp_path / "store-1"
     cluster.control = truth = MemoryControl()
     with monkeypatch.context() as earlier_release:
-        earlier_release.setattr(LocalMeta, "save_format_v3", lambda self: None)
+        earlier_release.setattr(LocalMeta, "save_converted", lambda self: None)
         seed(workdir, {b"k": b"old"})
-    for v3 in (False, True):
-        truth.formats = {"switches_formats": False, "v3": v3}
+    for is_converted in (False, True):
+        truth.formats = {"has_old_coordinator": True, "is_converted": is_converted}
         refused = node(workdir, 1, truth)
-        with pytest.raises(MemberRefused, match=r"a coordinator runs an earlier release than 0\.4\.0"):
+        with pytest.raises(MemberRefused, match=r"a coordinator runs an earlier release than 0\.9\.0"):
             await refused.start()
         await refused.stop()
     truth.formats = {}
     try:
         await cluster.start(1)
         store = cluster.nodes[1].store
-        assert not store.hosted() and not store.storage.meta.format_v3()
-        truth.formats = {"v3": True}
+        assert not store.hosted() and not store.storage.meta.is_converted()
+        await async_until(lambda: "`nokv status` names the missing ones" in cluster.nodes[1].waits_for())
+        truth.formats = {"is_converted": True}
         await cluster.leads(1)
-        assert await cluster.clients[1].get(1, [b"k"]) == [b"old"] and store.storage.meta.format_v3()
+        assert await cluster.clients[1].get(1, [b"k"]) == [b"old"] and store.storage.meta.is_converted()
     finally:
         await cluster.close()
-
-
-@pytest.mark.parametrize("is_refused", [True, False])
-async def test_the_earlier_release_can_read_the_tables_until_the_format_is_on(tmp_path, monkeypatch, is_refused):
-    cluster, workdir = NodeCluster(tmp_path), tmp_path / "store-1"
-    cluster.control = truth = MemoryControl()
-    with monkeypatch.context() as earlier_release:  # Its promotion did not record the format.
-        earlier_release.setattr(LocalMeta, "save_format_v3", lambda self: None)
-        seed(workdir, {b"k": b"old"})
-    before = set(workdir.glob("*.sst"))
-
-    def newest_format():
-        tables = set(workdir.glob("*.sst")) - before
-        return max(table_properties(OsFiles(), str(path))["format_version"] for path in tables)
-
-    truth.formats = {"switches_formats": not is_refused}
-    # A start must wait for its refusal, but need not wait for a format that stays off.
-    monkeypatch.setattr(registrar, "FIRST_WAIT_S", 30 if is_refused else 0)
-    early = node(workdir, 1, truth)
-    early.config.coordinators = ["127.0.0.1:1"]  # A start records them, so the stop has something to flush.
-    with pytest.raises(MemberRefused) if is_refused else nullcontext():
-        await early.start()
-    await early.stop()
-    assert newest_format() <= 2
-    truth.formats = {"v3": True}
-    try:
-        await cluster.start(1)
-        await cluster.leads(1)
-    finally:
-        await cluster.close()
-    assert newest_format() == 4

@@ -10,9 +10,7 @@ from dataclasses import replace
 import pytest
 
 from nokv.client.txn.commit import Committer
-from nokv.cluster.coordinator.safepoint import SafePoint
 from nokv.cluster.coordinator.tso import TsoAllocator
-from nokv.cluster.metaroot.legacy import decode_holds, encode_holds
 from nokv.cluster.mvcc import requests as mvcc_requests
 from nokv.cluster.mvcc.requests import (
     Prewrite,
@@ -20,7 +18,7 @@ from nokv.cluster.mvcc.requests import (
 )
 from nokv.cluster.raftstore.locks.reaper import LockReaper
 from nokv.cluster.raftstore.replica import step_queue
-from nokv.cluster.timestamps import compose, logical, physical_ms
+from nokv.cluster.timestamps import compose
 from nokv.errors import Indeterminate
 from tests.sim.cluster.checks import confirmed_leaders
 from tests.sim.cluster.clients import connect
@@ -120,17 +118,11 @@ def test_small_neighbours_merge_unless_they_are_written():
     play(sim, program)
 
 
-def test_the_fence_tells_a_successor_how_long_to_wait_and_to_keep_old_versions():
-    holds, tso = SafePoint(), TsoAllocator(window_ms=3000)
+def test_the_fence_tells_a_successor_how_long_to_wait():
+    tso = TsoAllocator(window_ms=3000)
     tso.begin(1, 0, 10_000)
-    tso.extend(tso.next_fence(0, 10_000, encode_holds(holds.hold_times(0), 0)))
-    assert (physical_ms(tso.fence), logical(tso.fence)) == (13_000, 15)
-    holds.hold(compose(10_000), 75_000, 0)
-    fence = tso.next_fence(0, 10_000, encode_holds(holds.hold_times(0), 0))
-    assert fence > tso.fence and logical(fence) == 75
-
-    holds.begin(decode_holds(logical(fence)), 0)
-    assert [holds.advance(fence, seconds * SECOND_NS) for seconds in (74, 75)] == [0, fence]
+    fence = tso.next_fence(0, 10_000)
+    assert fence == compose(13_000)
     for wall_ms, wait_s in ((11_000, 2), (0, 3), (20_000, 0)):
         successor = TsoAllocator(window_ms=3000)
         successor.begin(fence, 0, wall_ms, inherited=True)

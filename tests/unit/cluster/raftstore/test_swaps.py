@@ -36,9 +36,6 @@ def sim(tmp_path: Path) -> Iterator[Sim]:
 
 def test_an_impossible_swap_is_refused(sim: Sim) -> None:
     store = sim.leader().store
-    with pytest.raises(PreconditionFailed, match="cluster-v4"):
-        store.topology.plan_swap(1, [1, 2, 4], CONF_VERSION)
-    store.storage.meta.learn_formats(v4=True)
     for store_ids in ([], [1, 2, 3], [1, 2, 5]):
         with pytest.raises(PreconditionFailed):
             store.topology.plan_swap(1, store_ids, CONF_VERSION)
@@ -52,7 +49,6 @@ def test_an_impossible_swap_is_refused(sim: Sim) -> None:
 
 def test_a_joint_configuration_travels_in_a_snapshot_and_outlasts_a_restart(sim: Sim) -> None:
     store, behind = sim.leader().store, sim.stores[2]
-    store.storage.meta.learn_formats(v4=True)
     behind.crash()
     with pytest.MonkeyPatch.context() as paused:
         paused.setattr(Swaps, "tick", lambda self: None)
