@@ -60,7 +60,7 @@ NETWORK_FILES = frozenset(
         "nokv/backup/cluster_scans.py",
         "nokv/backup/cluster_tail.py",
         "nokv/backup/transfer/cluster.py",
-        "nokv/cache/memoize.py",
+        "nokv/cache/memoize/memo.py",
         "nokv/cli/commands/cluster/locks.py",
         "nokv/cli/commands/data/bench_cluster.py",
         "nokv/cli/commands/servers/readiness.py",

@@ -38,10 +38,10 @@ from nokv._ext.shared.cacheget import CacheCore
 from nokv.api.arguments import several
 from nokv.api.numeric import python_scalar
 from nokv.api.units import byte_count, seconds
-from nokv.cache.codec import encode_key, make_serializer, renewed
+from nokv.cache.codec import MISSING, encode_key, make_serializer, renewed
 from nokv.cache.directory import DirectoryStore
 from nokv.cache.entries import Entries
-from nokv.cache.memoize import MISSING, Leases, Memo, ignored_arguments, memoized
+from nokv.cache.memoize.leases import Leases
 from nokv.cache.settings import SIZE_LIMIT_MIN, Settings
 from nokv.cache.store import FALLBACK, Batch, Store
 from nokv.client.address import Address, AddressLike, locate
@@ -55,7 +55,7 @@ if TYPE_CHECKING:
 
     from nokv.api import Store as Database
     from nokv.api import Transaction
-    from nokv.cache.memoize import Memoized
+    from nokv.cache.memoize.memo import Memoized
 
 __all__ = ["Cache", "atomically", "entries_of", "exclusively", "open_cache", "portable_serializer"]
 
@@ -338,12 +338,17 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
         """Return a decorator that caches the results of a function or coroutine function. While one caller in any
         process computes a result, the others wait for it for up to `wait` seconds. None means no limit.
 
-        The cache key consists of `name` (by default the function's full name) and the arguments, or what `key` returns
-        for them. `ignore` leaves out the arguments with these names or positions. `function.__cache_key__(*args)`
-        returns the key, and `function.cache_clear()` removes all results. If the cache fails, the function runs."""
+        Two calls share a result only if they run the same code, with the same defaults, captured values and `self`, on
+        arguments of the same exact types and values. `name` stands for the code, and for captured objects that have no
+        value, such as connections. `key` returns what stands for the arguments. `ignore` leaves out the arguments with
+        these names or positions, and the captured variables with these names.
+
+        `function.__cache_key__(*args)` returns the key, and `function.cache_clear()` removes all results. If the cache
+        fails, the function runs."""
+        from nokv.cache.memoize.keys import Keys, ignored_names
+        from nokv.cache.memoize.memo import Memo, memoized
+
         ignored = {ignore} if isinstance(ignore, str | int) else set(ignore or ())
-        if ignored and key is not None:
-            raise UsageError("key and ignore both say what identifies a call", hint="give one of them")
         wait = None if wait is None else seconds(wait, "wait")
         if wait is not None and not wait >= 0:
             raise UsageError(f"wait={wait!r} is not a time", hint="seconds, 0 for no waiting, or None for no limit")
@@ -351,8 +356,8 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
         encode_key(tag, self._serializer)
 
         def decorate(function: Callable[P, T]) -> Memoized[P, T]:
-            memo = Memo(self, function, name=name, key=key, expire=expire, tag=tag, wait=wait)
-            memo.ignored = ignored_arguments(function, ignored) if ignored else frozenset()
+            keys = Keys(function, name, key, ignored_names(function, ignored, key) if ignored else ())
+            memo = Memo(self, keys, expire=expire, tag=tag, wait=wait)
             wrapper = memoized(memo)
             wrapper.cache_clear = memo.clear
             return cast("Memoized[P, T]", wrapper)
@@ -434,9 +439,6 @@ def open_cache(
     cache = kind.__new__(kind)
     cache._open(location, changes, serializer, namespace, options)
     return cache
-
-
-_reopen = open_cache  # a cache that release 0.4.0 has pickled names this function
 
 
 def portable_serializer(serializer: Any) -> Any:

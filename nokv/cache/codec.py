@@ -13,25 +13,24 @@ import struct
 from binascii import a2b_base64, b2a_base64
 from collections.abc import Callable
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 from nokv.api.numeric import python_scalar
 from nokv.cache.classes import class_name
-from nokv.cache.objects import UnknownClass, Use, describe, restore
+from nokv.cache.objects import UnknownClass, Use, describe, numpy_parts, restore
 from nokv.errors import Corruption, UsageError
 
 if TYPE_CHECKING:
     import ast
 
-    from nokv.cache.stable_pickle import SetForms
-
 __all__ = [
     "HEAD_BYTES",
+    "MISSING",
+    "Exact",
     "Malformed",
     "Pickled",
     "Record",
     "Serializer",
-    "converts_numpy",
     "decode_key",
     "decode_value",
     "encode_entry",
@@ -42,6 +41,8 @@ __all__ = [
     "renewed",
     "stable_repr",
 ]
+
+MISSING: Any = object()  # the default of a read, by which a caller tells a miss from a stored None
 
 # The kinds of entries. The high four bits are the format's version.
 BYTES, TEXT, INTEGER, JSON, PICKLE, SERIALIZED, RECORD, KEYED = range(0x10, 0x18)
@@ -89,6 +90,13 @@ class Pickled:
         self.data = data
 
 
+class Exact:
+    """A value whose scalars of numpy are stored with their own types, and not as their Python equals."""
+
+    def __init__(self, value: Any) -> None:
+        self.value = value
+
+
 def make_serializer(given: Any) -> Serializer | None:
     """Interpret the argument `serializer` of a cache."""
     if not isinstance(given, str):
@@ -105,54 +113,42 @@ def make_serializer(given: Any) -> Serializer | None:
 
 
 # -- keys -------------------------------------------------------------------------------------------------------------
-def stable_repr(value: Any, serializer: Serializer | None = None, use: Use = Use.KEY) -> str:
-    """Return a text that is the same for equal values in every process. Raises UsageError for unsupported types.
-
-    An argument of a memoized function also has another text if its dicts have another order, or if it has attributes
-    that `==` ignores."""
+def stable_repr(value: Any, serializer: Serializer | None = None) -> str:
+    """Return a text that is the same for equal values in every process. Raises UsageError for unsupported types."""
     try:
-        return _repr(value, serializer, use, texts={}, pickled={})
+        return _repr(value, serializer, texts={})
     except RecursionError:
         message = f"this {type(value).__name__} contains itself or is nested too deeply to be part of a cache key"
-        raise UsageError(message, hint="leave it out of memoize's key") from None
+        raise UsageError(message, hint="use a simpler key") from None
 
 
-def converts_numpy(serializer: Serializer | None, use: Use) -> bool:
-    """Return True if numpy's scalars stand for their Python equals. Otherwise the serializer identifies them."""
-    return serializer is None or (use is Use.ARGUMENT and serializer.kind != PICKLE)
-
-
-def _repr(value: Any, serializer: Serializer | None, use: Use, texts: SetForms, pickled: SetForms) -> str:
+def _repr(value: Any, serializer: Serializer | None, texts: dict[int, tuple[object, str]]) -> str:
     """Do the work of `stable_repr`.
 
-    Many objects may refer to one large set, so each set is encoded only once. `texts` remembers the results of this
-    function by the set's id, and `pickled` those of `stable_pickle`."""
+    Many objects may refer to one large set, so each set is encoded only once. `texts` has the results by id."""
     # 1. The built-in types
     kind = type(value)
     if kind in SCALARS:
         return repr(value)
-    inner = partial(_repr, serializer=serializer, use=use, texts=texts, pickled=pickled)
+    inner = partial(_repr, serializer=serializer, texts=texts)
     if kind is tuple or kind is list:
         items = "".join([f"{item!r}," if type(item) in SCALARS else f"{inner(item)}," for item in value])
         return f"({items})" if kind is tuple else f"[{items}]"
     if kind is dict:
-        pairs = [f"{inner(key)}:{inner(item)}" for key, item in value.items()]
-        return "{" + ",".join(pairs if use is Use.ARGUMENT else sorted(pairs)) + "}"
+        return "{" + ",".join(sorted(f"{inner(key)}:{inner(item)}" for key, item in value.items())) + "}"
     if kind is set or kind is frozenset:
         if id(value) not in texts:
             members = ",".join(sorted(map(inner, value)))
             literal = "{" + members + "}" if value else "set()"
             texts[id(value)] = value, literal  # the set is kept alive, so that no other object gets its id
         _, text = texts[id(value)]
-        return str(text)
-    if converts_numpy(serializer, use) and (plain := python_scalar(value)) is not value:
+        return text
+    if serializer is None and (plain := python_scalar(value)) is not value:
         return inner(plain)
 
-    # 2. The classes that objects.py can take apart. Only pickle is known to keep the whole state of an object, so this
-    # is preferred to any other serializer.
-    may_lose_state = use is Use.ARGUMENT and serializer is not None and serializer.kind != PICKLE
+    # 2. The classes that objects.py can take apart
     try:
-        if (described := describe(value, use, records=serializer is None or may_lose_state)) is not None:
+        if (described := describe(value, Use.KEY, records=serializer is None)) is not None:
             type_name, parts = described
             return type_name + inner(tuple(parts))
     except Exception:  # a serializer may raise anything
@@ -164,20 +160,9 @@ def _repr(value: Any, serializer: Serializer | None, use: Use, texts: SetForms, 
     if serializer is None:
         raise UsageError(
             f"a {kind.__name__} cannot be part of a cache key",
-            hint="use the standard types, open the cache with a serializer, or leave it out of memoize's key",
+            hint="use the standard types, or open the cache with a serializer",
         )
-    if use is Use.ARGUMENT and serializer.kind == PICKLE:
-        from nokv.cache.stable_pickle import stable_pickle
-
-        data = stable_pickle(value, PICKLE_PROTOCOL, pickled)
-    else:
-        data = serializer.dumps(value)
-    if may_lose_state and not _is_preserved(value, serializer.loads(data)):
-        raise UsageError(
-            f"the serializer does not preserve this {kind.__name__}, so it cannot tell it from other arguments",
-            hint="pass a function as memoize's key",
-        )
-    return "serialized" + inner((serializer.kind, class_name(kind), data))
+    return "serialized" + inner((serializer.kind, class_name(kind), serializer.dumps(value)))
 
 
 def _chooses_state(kind: type) -> bool:
@@ -185,15 +170,6 @@ def _chooses_state(kind: type) -> bool:
     method = getattr(kind, "__getstate__", None)
     # A frozen dataclass with slots gets a method that saves only its fields.
     return method is not object.__getstate__ and getattr(method, "__module__", None) != "dataclasses"
-
-
-def _is_preserved(value: Any, loaded: Any) -> bool:
-    """Return True if `loaded` is equal to `value`, or has the same attributes if their class does not define `==`."""
-    from nokv.api.equality import attributes, difference
-
-    if type(loaded) is type(value) and cast(object, type(value).__eq__) is object.__eq__:
-        return difference(attributes(value), attributes(loaded)) is None
-    return difference(value, loaded) is None
 
 
 def encode_key(key: Any, serializer: Serializer | None = None) -> bytes:
@@ -275,7 +251,8 @@ def encode_entry(
         code, body = serializer.kind, serializer.dumps(value)
     else:
         dumps, _ = _json()
-        code, body = JSON, dumps(_to_json(value)).encode(errors="surrogatepass")
+        tree = _to_json(value.value, exact=True) if kind is Exact else _to_json(value, exact=False)
+        code, body = JSON, dumps(tree).encode(errors="surrogatepass")
     if expires_ms or tag:
         return b"".join((HEAD.pack(code | DETAILED, access_time), DETAILS.pack(expires_ms, len(tag)), tag, body))
     return HEAD.pack(code, access_time) + body
@@ -365,26 +342,28 @@ def _load(kind: int, data: bytes, serializer: Serializer | None) -> Any:
     raise Malformed("a cache entry has an unknown format", found=kind, hint="delete it, or clear the cache")
 
 
-def _to_json(value: Any) -> Any:
+def _to_json(value: Any, exact: bool) -> Any:
     """Return a form of `value` for JSON. Types that JSON lacks become {"": [type name, content]}, so that every value
-    is restored exactly."""
+    is restored exactly. Only with `exact` does that hold for a scalar of numpy."""
     kind = type(value)
     if kind is bytes:
         return {"": ["bytes", b2a_base64(value, newline=False).decode()]}
     if kind in SCALARS:
         return value
     if kind is list:
-        return [_to_json(item) for item in value]
+        return [_to_json(item, exact) for item in value]
     if kind is dict and all(type(key) is str and key for key in value):
-        return {key: _to_json(item) for key, item in value.items()}
+        return {key: _to_json(item, exact) for key, item in value.items()}
     if kind in _COLLECTIONS.values():
         items = map(list, value.items()) if kind is dict else value
-        return {"": [kind.__name__, [_to_json(item) for item in items]]}
+        return {"": [kind.__name__, [_to_json(item, exact) for item in items]]}
     if (described := describe(value)) is not None:
         type_name, parts = described
-        return {"": [type_name, _to_json(parts)]}
+        return {"": [type_name, _to_json(parts, exact)]}
+    if exact and (scalar := numpy_parts(value)) is not None:
+        return {"": ["numpy", _to_json(scalar, exact)]}
     if (plain := python_scalar(value)) is not value:
-        return _to_json(plain)
+        return _to_json(plain, exact)
     raise UsageError(
         f"a {kind.__name__} cannot be stored in this cache",
         hint='store the standard types, or open the cache with serializer="pickle" or a serializer of your own',

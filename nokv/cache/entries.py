@@ -16,6 +16,7 @@ from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, TypeAlias, cast
 
 from nokv.cache.codec import (
+    MISSING,
     Malformed,
     Serializer,
     decode_key,
@@ -25,7 +26,6 @@ from nokv.cache.codec import (
     entry_details,
     long_key,
 )
-from nokv.cache.memoize import MISSING
 from nokv.cache.objects import UnknownClass
 from nokv.cache.store import Batch, Store, scan
 from nokv.cache.sweeper import ENTRY_OVERHEAD

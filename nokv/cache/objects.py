@@ -1,8 +1,8 @@
 """Takes objects of the standard types apart into plain values, and puts them together again, without pickle.
 
-A stored name never makes this module import anything but the standard modules below. An object of the program's own
-classes is restored only if the program has loaded its class (classes.py). No constructor of a named tuple or a
-dataclass is called. A msgspec struct or a pydantic model is decoded by its library, which validates it.
+A stored name never makes this module import anything but numpy and the standard modules below. An object of the
+program's own classes is restored only if the program has loaded its class (classes.py). No constructor of a named tuple
+or a dataclass is called. A msgspec struct or a pydantic model is decoded by its library, which validates it.
 
 An object becomes the name of its *family* and a list of *parts*. The family is a standard type such as "Decimal", or
 "enum", "namedtuple", "dataclass", "struct" or "model". For these five, the first part is the name of the class.
@@ -10,18 +10,19 @@ An object becomes the name of its *family* and a list of *parts*. The family is 
 
 import contextlib
 import enum
+import sys
 from collections.abc import Callable
 from importlib import import_module
 from types import MemberDescriptorType
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
-from nokv.cache.classes import argument_name, class_name, find_class, stored_name
+from nokv.cache.classes import class_name, find_class, stored_name
 from nokv.errors import UsageError
 
 if TYPE_CHECKING:
     from nokv.api.records import Functions
 
-__all__ = ["UnknownClass", "Use", "describe", "restore"]
+__all__ = ["UnknownClass", "Use", "describe", "numpy_parts", "restore", "standard_parts"]
 
 Parts = list[Any]
 
@@ -37,8 +38,6 @@ class Use(enum.Enum):
     """It must come back equal."""
     KEY = enum.auto()
     """It must come back equal, and equal objects must have the same parts."""
-    ARGUMENT = enum.auto()
-    """It is never restored. Objects that a memoized function could tell apart must have different parts."""
 
 
 def _text(value: Any) -> Parts:
@@ -88,49 +87,55 @@ _STANDARD = {
 
 _RECORDS = ("struct", "model")  # msgspec's and pydantic's, which are stored as a typed view stores them
 
-# Objects that cannot be stored, but that arguments often hold. Each function returns what tells two of them apart.
-_ARGUMENTS_ONLY: dict[str, Callable[[Any], Parts]] = {
-    "logging:Logger": lambda logger: [logger.name],
-    "logging:RootLogger": lambda logger: [],
-    "re:Pattern": lambda pattern: [pattern.pattern, pattern.flags],
-    "builtins:type": lambda kind: [argument_name(kind)],
-    "typing:_GenericAlias": lambda alias: [alias.__origin__, alias.__args__],  # `Query[str](...)` has one
-    "types:GenericAlias": lambda alias: [alias.__origin__, alias.__args__],
-}
-_LOCKS = ("_thread:lock", "_thread:RLock")  # They hold no data, and pickle refuses them too.
-
 
 def describe(value: Any, use: Use = Use.VALUE, *, records: bool = True) -> tuple[str, Parts] | None:
     """Return the name and the parts from which `restore` makes `value`, or None if it cannot be taken apart.
 
-    Without `records`, structs, models and the objects that only arguments may hold are left to the serializer."""
+    Without `records`, structs and models are left to the serializer."""
+    if (parts := standard_parts(value)) is not None:
+        return type(value).__name__, parts
+    family = _family(type(value))
+    if family is None or family in _STANDARD or (family in _RECORDS and not records):
+        return None
+    return family, _parts(value, family, use)
+
+
+def standard_parts(value: Any) -> Parts | None:
+    """Return the parts of an object of a standard type such as `Decimal`, or None for any other."""
     kind = type(value)
-    family = _family(kind)
-
-    # An argument is never restored, so some objects without a family can be described too.
-    if family is None and use is Use.ARGUMENT:
-        name = class_name(kind)
-        if name in _LOCKS:
-            return "lock", []
-        if records and name in _ARGUMENTS_ONLY:
-            return kind.__name__, _ARGUMENTS_ONLY[name](value)
-    if family is None or (family == "ZoneInfo" and value.key is None):  # A zone from a file has no name.
+    standard = _STANDARD.get(kind.__name__)
+    if standard is None or kind.__module__.partition(".")[0] != standard.module:
         return None
-
-    # A function can also see the attributes that the parts leave out.
-    others = _other_attributes(value, family) if use is Use.ARGUMENT else {}
-    if family in _RECORDS and not records and not others:
+    if kind.__name__ == "ZoneInfo" and value.key is None:  # A zone from a file has no name.
         return None
-    parts = _parts(value, family, use)
-    return family, [*parts, others] if others else parts
+    return standard.parts(value)
+
+
+def numpy_parts(value: Any) -> Parts | None:
+    """Return the parts of the family "numpy" for a scalar of numpy, or None for a record and for any other object."""
+    numpy = sys.modules.get("numpy")
+    if numpy is None or not isinstance(value, numpy.generic) or value.dtype.kind == "V":
+        return None
+    if value.dtype.kind in "SU":
+        return [value.dtype.kind, str(value) if value.dtype.kind == "U" else bytes(value)]
+    # The letter tells `longlong` from `int64`, but lacks the unit of a time.
+    return [value.dtype.str if value.dtype.kind in "mM" else value.dtype.char, value.tobytes()]
+
+
+def _numpy_scalar(dtype: str, data: bytes | str) -> Any:
+    try:
+        numpy = import_module("numpy")
+    except ImportError:
+        raise UnknownClass("the cache has a scalar of numpy, which is not installed", hint="install numpy") from None
+    if dtype in ("S", "U"):
+        return numpy.dtype(dtype).type(data)
+    return numpy.frombuffer(data, dtype)[0]
 
 
 def _parts(value: Any, family: str, use: Use) -> Parts:
-    """Return the parts of an object of this family."""
-    if family in _STANDARD:
-        return _STANDARD[family].parts(value)
+    """Return the parts of an object of one of the program's classes."""
     kind = type(value)
-    name = argument_name(kind) if use is Use.ARGUMENT else stored_name(kind)
+    name = stored_name(kind)
     if family == "enum":  # A combination of flags has no name of its own.
         return [name, value.name] if value.name in kind.__members__ else [name, None, value.value]
     if family == "namedtuple":
@@ -142,7 +147,7 @@ def _parts(value: Any, family: str, use: Use) -> Parts:
 
 def _record_parts(value: Any, use: Use) -> Parts:
     """Return the JSON of a struct or a model, and the state beyond it that matters for `use`."""
-    from nokv.cache.record_state import argument_parts, key_json, supplement
+    from nokv.cache.record_state import key_json, supplement
 
     kind = type(value)
     try:
@@ -150,21 +155,11 @@ def _record_parts(value: Any, use: Use) -> Parts:
         json = encode(value)
     except (TypeError, ValueError, OverflowError) as error:
         raise UsageError(f"this {kind.__name__} cannot be cached: {error}", hint='use serializer="pickle"') from error
-    if use is Use.ARGUMENT:
-        return argument_parts(value, json)
     if use is Use.KEY:
         return [key_json(value, json, decode).decode()]
     if state := supplement(value):
         return [json.decode(), state]
     return [json.decode()]
-
-
-def _other_attributes(value: Any, family: str) -> dict[str, Any]:
-    """Return the attributes that the program has set, and that the parts of `value` leave out."""
-    if family in ("enum", "dataclass") or not getattr(value, "__dict__", None):
-        return {}
-    fields = type(value).model_fields if family == "model" else ()
-    return {name: item for name, item in sorted(vars(value).items()) if name not in fields}
 
 
 def _dataclass_parts(value: Any, use: Use) -> Parts:
@@ -191,6 +186,8 @@ def restore(name: str, parts: Parts) -> Any:
     """Return the object that `describe` took apart. Raises UnknownClass, and errors of many types for wrong parts."""
     if (standard := _STANDARD.get(name)) is not None:
         return standard.make(getattr(import_module(standard.module), name), *parts)
+    if name == "numpy":
+        return _numpy_scalar(*parts)
     title, *other_parts = parts
     kind: Any = find_class(title)
     if not isinstance(kind, type) or _family(kind) != name:

@@ -1,14 +1,14 @@
 """The state of a pydantic model or a msgspec struct that its JSON leaves out, and that `==` ignores.
 
 Programs still depend on it: `model_dump(exclude_unset=True)` asks which fields were set, and the sum of a time and a
-duration depends on the time's zone. A stored record therefore has a supplement, and a memoized argument a digest.
+duration depends on the time's zone. A stored record therefore has a supplement.
 
 A record may hold thousands of objects, and a Python call for each would cost far more than their JSON. So all objects
 of one class are taken apart together, into one *column* of values for each field. Annotations are not consulted,
 because a `str` field may hold an enum.
 
-There are three entry points: `supplement` and its inverse for a value, `key_json` for a key, and `argument_parts` for
-an argument of a memoized function. A *plain* value is one that JSON has as it is, and a set is *shuffled* if its order
+There are three entry points: `supplement` and its inverse for a value, `key_json` for a key, and `changed_type` for
+the result of a memoized function. A *plain* value is one that JSON has as it is, and a set is *shuffled* if its order
 depends on the process's hash seed.
 """
 
@@ -19,32 +19,25 @@ import dataclasses
 import enum
 import functools
 import json
-import marshal
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
-from datetime import date, datetime, time, timedelta, tzinfo
+from datetime import datetime
 from decimal import Decimal
 from itertools import chain
 from operator import attrgetter
-from types import ModuleType
 from typing import Any
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
-from nokv.api.equality import COLLECTIONS, attributes, is_record
-from nokv.cache.classes import argument_name, class_name
+from nokv.api.equality import COLLECTIONS, is_record
+from nokv.cache.classes import class_name
 
-__all__ = ["argument_parts", "key_json", "supplement", "with_supplement"]
+__all__ = ["changed_type", "key_json", "supplement", "with_supplement"]
 
 _PLAIN = frozenset({str, int, float, bool, type(None)})
 _CONTAINERS = (dict, *COLLECTIONS)
 _SETS = (set, frozenset)
-_SHOWN_BY_REPR = frozenset({bytes, date, timedelta, Decimal, UUID, ModuleType})
-_MARSHAL_VERSION = 2  # Later versions of that format depend on which objects are shared or interned.
 _UNSET = "-"  # A supplement lists a model's unset fields under this key, which cannot be the name of a field.
-_PICKLE_PROTOCOL = 4  # The digests depend on it, so it must not follow Python's default.
-_IMMUTABLE_TYPE = 1 << 8  # Py_TPFLAGS_IMMUTABLETYPE
-_extra = attrgetter("__pydantic_extra__")
 _fields_set = attrgetter("__pydantic_fields_set__")
 _zone = attrgetter("tzinfo")
 
@@ -169,7 +162,7 @@ def _shuffled_sets(values: list[Any]) -> Iterator[Any]:
 
 
 def _is_shuffled(items: Any) -> bool:
-    """Return True if the order of a set may differ between processes. Other sets keep the keys of earlier releases."""
+    """Return True if the order of a set may differ between processes. Other sets are stored in their own order."""
     return len(items) > 1 and not all(map(_has_fixed_hash, items))
 
 
@@ -177,151 +170,21 @@ def _has_fixed_hash(item: Any) -> bool:
     return all(map(_has_fixed_hash, item)) if isinstance(item, tuple) else isinstance(item, (int, float, Decimal, UUID))
 
 
-def argument_parts(value: Any, data: bytes) -> list[Any]:
-    """Return values that differ for two records that a function can tell apart.
-
-    The caller has checked that the JSON `data` is decoded to an equal record."""
-    import hashlib
-
-    outline = _Outline()
-    outline.add([value], _Known.IN_JSON)
-    if outline.has_shuffled_sets:  # The JSON then differs between processes.
-        data = b""
-        outline.replace_json()
-    digest = hashlib.sha256(marshal.dumps([data, outline.plain], _MARSHAL_VERSION)).hexdigest()
-    return [digest, *outline.others]
-
-
-class _Known(enum.Enum):
-    """How much the JSON of an argument says about one of its parts."""
-
-    IN_JSON = enum.auto()
-    DERIVED = enum.auto()
-    """The part is equal to the one that is decoded from the JSON. But it is private, or the JSON is not used."""
-    NOTHING = enum.auto()
-    """An enclosing model has its own `==`, so an excluded field or a private attribute may have any value."""
-
-
-class _Outline:
-    """The classes, the shape and the plain values of an argument.
-
-    It is only hashed and never read back, so it need not be decodable. It must be equal in all processes for equal
-    arguments, and differ for arguments that a function can tell apart."""
-
-    def __init__(self) -> None:
-        self.plain: list[Any] = []
-        self.others: list[Any] = []  # the objects that neither the JSON nor `==` covers
-        self.has_shuffled_sets = False
-        self._left_to_json: list[list[Any]] = []  # groups of objects whose values only the JSON has
-
-    def replace_json(self) -> None:
-        """Add the values that `add` has left to the JSON."""
-        for group in self._left_to_json:
-            if type(group[0]) in _SHOWN_BY_REPR:
-                self.plain.append(list(map(repr, group)))
-            elif isinstance(group[0], enum.Enum):
-                self.add([member._value_ for member in group], _Known.DERIVED)
-            else:
-                self.add(group, _Known.DERIVED)
-
-    def add(self, values: list[Any], known: _Known) -> None:
-        """Add one column of values."""
-        groups = _by_class(values)
-        if not groups:
-            self.plain.append(values)
-        elif any(len(group) < len(values) for group in groups.values()):
-            # The column is mixed. Keep its plain values, and mark the place of each other one by its class.
-            marks = {kind: (number,) for number, kind in enumerate(groups)}
-            self.plain.append(list(map(marks.get, map(type, values), values)))  # marks.get(type(value), value)
-        for kind, group in groups.items():
-            self.plain.append(class_name(kind))
-            self._add_group(kind, group, known)
-
-    def _add_group(self, kind: Any, group: list[Any], known: _Known) -> None:
-        """Add objects of one class: first the state that is no field or item, and then the columns of those."""
-        if issubclass(kind, (datetime, time)):
-            self._add_zones(list(map(_zone, group)))
-            self.plain.append([each.fold for each in group])
-            if known is _Known.IN_JSON:
-                self._left_to_json.append(group)
-            else:
-                self.plain.append([each.isoformat() for each in group])
-        elif issubclass(kind, _CONTAINERS):
-            self.plain.append(list(map(len, group)))
-            self.has_shuffled_sets |= issubclass(kind, _SETS) and any(map(_is_shuffled, group))
-            if issubclass(kind, dict):
-                self.add(list(chain.from_iterable(group)), known)
-        elif is_record(group[0]):
-            self._add_attributes(kind, group)
-            if _is_model(kind):
-                known = known if _compares_all(kind) else _Known.NOTHING
-                self._add_model_state(kind, group, known)
-        elif known is _Known.IN_JSON:
-            self._left_to_json.append(group)
-        else:
-            self._add_opaque(kind, group)
-        for column in _columns(kind, group):
-            self.add(column, known)
-
-    def _add_opaque(self, kind: Any, group: list[Any]) -> None:
-        """Add objects that the JSON may lack. Even a derived one may come from elsewhere, such as the current user.
-
-        A repr may omit state, and so may the attributes of a compiled class. A pickle has it, and is never loaded."""
-        import pickle
-
-        from nokv.cache.stable_pickle import SetForms, stable_pickle
-
-        if kind is object:  # Sentinels differ only in their identity, so the argument gets no key.
-            self._add_others(group)
-            return
-        is_compiled = _is_compiled(kind)
-        if _has_repr(kind):
-            self.plain.append(list(map(repr, group)))
-        elif not is_compiled:
-            self._add_others(map(attributes, group))
-            return
-        try:
-            sets: SetForms = {}
-            self.plain.append([stable_pickle(each, _PICKLE_PROTOCOL, sets) for each in group])
-        except (pickle.PicklingError, AttributeError, TypeError, RuntimeError, ValueError):
-            self._add_others(group if is_compiled else map(attributes, group))
-
-    def _add_zones(self, zones: list[tzinfo | None]) -> None:
-        """Add time zones. Many times share one zone, so each gets its text only once."""
-        distinct = dict(zip(map(id, zones), zones, strict=True))
-        if all(_has_repr(type(zone)) for zone in distinct.values()):
-            texts = {identity: repr(zone) for identity, zone in distinct.items()}
-            self.plain.append(list(map(texts.get, map(id, zones))))
-        else:
-            self._add_others(
-                repr(zone) if _has_repr(type(zone)) else (argument_name(type(zone)), attributes(zone)) for zone in zones
-            )
-
-    def _add_attributes(self, kind: type, records: list[Any]) -> None:
-        """Add the attributes that are no fields."""
-        fields = set(_field_names(kind))
-        if hasattr(records[0], "__dict__") and not all(map(fields.issuperset, map(vars, records))):
-            self._add_others({name: item for name, item in vars(one).items() if name not in fields} for one in records)
-
-    def _add_model_state(self, kind: type, models: list[Any], known: _Known) -> None:
-        """Add what pydantic keeps beside the fields: which were set, the private attributes, and the extra fields."""
-        have_unset = _have_unset_fields(kind, models)
-        self.plain.append([sorted(_fields_set(model)) for model in models] if have_unset else False)
-        private = [getattr(model, "__pydantic_private__", None) for model in models]
-        if known is _Known.NOTHING:
-            self._add_others(private)
-        else:
-            self.add(private, _Known.DERIVED)
-        if any(extra := list(map(_extra, models))):
-            if known is _Known.IN_JSON:
-                self._left_to_json.append([{len(self.plain): extra}])  # The position says whose they are.
-            else:
-                self.add(extra, known)
-
-    def _add_others(self, objects: Iterable[Any]) -> None:
-        """Leave objects to the caller, who encodes them as parts of a key, and note their place."""
-        self.plain.append(len(self.others))
-        self.others.append(list(objects))
+def changed_type(given: list[Any], found: list[Any]) -> str | None:
+    """Return a clause that names a part of the values `given` whose type differs in `found`, or None if none does."""
+    if len(given) != len(found):
+        return "a collection would come back with another size"
+    if list(map(type, given)) != list(map(type, found)):
+        old, new = next(pair for pair in zip(map(type, given), map(type, found), strict=True) if pair[0] is not pair[1])
+        return f"a {old.__name__} would come back as a {new.__name__}"
+    found_groups = _by_class(found)
+    for kind, group in _by_class(given).items():
+        columns = zip(_columns(kind, group), _columns(kind, found_groups[kind]), strict=True)
+        keys = [(list(chain(*group)), list(chain(*found_groups[kind])))] if issubclass(kind, dict) else []
+        for old_column, new_column in chain(columns, keys):
+            if (change := changed_type(old_column, new_column)) is not None:
+                return change
+    return None
 
 
 def _by_class(values: list[Any]) -> dict[type, list[Any]]:
@@ -402,20 +265,6 @@ def _field_names(kind: Any) -> tuple[str, ...]:
 @functools.lru_cache(maxsize=256)
 def _is_model(kind: type) -> bool:
     return hasattr(kind, "model_fields_set")
-
-
-def _compares_all(model: Any) -> bool:
-    """Return True if a model has pydantic's own `==`, which compares all fields and private attributes."""
-    return getattr(model.__eq__, "__module__", "").startswith("pydantic.")
-
-
-def _is_compiled(kind: Any) -> bool:
-    """Return True if the class or a base is not written in Python, so that it may have state outside its attributes."""
-    return kind.__new__ is not object.__new__ or any(base.__flags__ & _IMMUTABLE_TYPE for base in kind.__mro__[:-1])
-
-
-def _has_repr(kind: Any) -> bool:
-    return kind.__repr__ is not object.__repr__
 
 
 def _have_unset_fields(kind: type, group: list[Any]) -> bool:

@@ -1,8 +1,8 @@
 """The interface of the package diskcache, on `nokv.Cache`. docs/reference/cache.md lists the differences.
 
 Read core.py first, which has `Cache`. disk.py has the serializer hooks, ordering.py the order of keys and queues,
-persistent.py `Deque` and `Index`, and recipes.py the locks and decorators. importing.py reads the directories that
-diskcache has written.
+persistent.py `Deque` and `Index`, and recipes.py the locks and decorators. memoizing.py has the two decorators that
+store results, and importing.py reads the directories that diskcache has written.
 """
 
 from nokv.compat.diskcache.core import (

@@ -20,18 +20,16 @@ import time
 import warnings
 import weakref
 from collections.abc import Callable, Collection, Iterator
-from itertools import chain
 from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
 
 from nokv._ext.shared.cacheget import FrontCore
 from nokv.api.units import byte_count
 from nokv.cache import cache as native
-from nokv.cache.codec import PICKLE, Pickled, Record, make_serializer, stable_repr
+from nokv.cache.codec import MISSING, PICKLE, Pickled, Record, make_serializer
 from nokv.cache.directory import DirectoryStore
 from nokv.cache.entries import ROWS_PER_TRANSACTION, Entries, Unpacked
-from nokv.cache.memoize import MISSING, Memo, memoized
-from nokv.cache.objects import Use
 from nokv.cache.store import FALLBACK
+from nokv.compat.diskcache.call_keys import args_to_key, full_name
 from nokv.compat.diskcache.disk import (
     ENOVAL,
     MODE_BINARY,
@@ -537,13 +535,9 @@ class Cache(FrontCore):
         """Return a decorator that caches a function's results. Callers never wait for each other."""
         if callable(name):
             raise TypeError("name cannot be callable")
-        key = functools.partial(kept_arguments, ignore) if ignore else None
+        from nokv.compat.diskcache.memoizing import memoize
 
-        def decorate(function: Any) -> Any:
-            memo = _Memo(self, function, name=name, key=key, expire=expire, tag=tag)
-            return memoized(memo.also_imported(name, typed, ignore))
-
-        return decorate
+        return memoize(self, name, typed, expire, tag, ignore)
 
     # -- settings and statistics --------------------------------------------------------------------------------------
     def reset(self, key: str, value: Any = ENOVAL, update: bool = True) -> Any:
@@ -739,61 +733,6 @@ class Cache(FrontCore):
 # As in diskcache, each standard setting, counter and measure is also an attribute, such as `cache.size_limit`.
 for _name in (*DEFAULT_SETTINGS, *COUNTERS, *MEASURES):
     setattr(Cache, _name, _Setting(_name))
-
-
-class _Memo(Memo):
-    """Also finds the results that diskcache has stored, after they were imported."""
-
-    _imported: tuple[Any, ...] | None = None  # `base`, `typed` and `ignore` for `args_to_key`
-
-    def also_imported(self, name: str | None, typed: bool, ignore: Collection[int | str]) -> Self:
-        """Remember the arguments of `memoize` from which diskcache has built this function's keys."""
-        self._imported = (full_name(self.function) if name is None else name,), typed, ignore
-        return self
-
-    def call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        if (entry := self.entry_of(args, kwargs)) is None:
-            return self.function(*args, **kwargs)
-        value = self.get(entry)
-        if value is MISSING:
-            value = self._get_imported(args, kwargs)
-        if value is MISSING:
-            value = self.function(*args, **kwargs)
-            self.put(entry, value)
-        return value
-
-    def _get_imported(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        """Return the result that diskcache has stored for this call, or MISSING."""
-        if self._imported is None or not self.cache._store.settings.get("imported"):
-            return MISSING
-        base, typed, ignore = self._imported
-        key = args_to_key(base, args, kwargs, typed, ignore)
-        with contextlib.suppress(Exception):  # the serializer refuses a part, so the import has stored no such key
-            # An imported key does not record the order of a dict, so it is used only if the order cannot matter.
-            if stable_repr(key, self._serializer) == stable_repr(key, self._serializer, Use.ARGUMENT):
-                return self.get(key)
-        return MISSING
-
-
-def full_name(func: Callable[..., Any]) -> str:
-    """Return the module and the qualified name of a function."""
-    return f"{func.__module__}.{func.__qualname__}"
-
-
-def args_to_key(
-    base: tuple[Any, ...], args: tuple[Any, ...], kwargs: dict[str, Any], typed: bool, ignore: Collection[int | str]
-) -> tuple[Any, ...]:
-    """Return the key that diskcache gives to a call of a memoized function."""
-    values, named = kept_arguments(ignore, *args, **kwargs)
-    types = [type(value) for value in (*values, *named.values())] if typed else []
-    # None separates the positional arguments from the named ones.
-    return (*base, *values, None, *chain.from_iterable(named.items()), *types)
-
-
-def kept_arguments(ignore: Collection[int | str], /, *args: Any, **kwargs: Any) -> tuple[list[Any], dict[str, Any]]:
-    """Return the arguments whose positions and names are not in `ignore`."""
-    named = {word: kwargs[word] for word in sorted(kwargs) if word not in ignore}
-    return [value for place, value in enumerate(args) if place not in ignore], named
 
 
 def _is_own_argument(name: str) -> bool:

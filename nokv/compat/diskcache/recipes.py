@@ -6,7 +6,6 @@ They assume that their keys are not evicted, which `eviction_policy="none"` guar
 from __future__ import annotations
 
 import functools
-import math
 import os
 import threading
 import time
@@ -14,9 +13,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection
 from typing import Any
 
-from nokv.cache.memoize import MISSING, Memo, memoized
-from nokv.compat.diskcache.core import Cache, full_name, kept_arguments
-from nokv.errors import NoKVError
+from nokv.compat.diskcache.call_keys import full_name
+from nokv.compat.diskcache.core import Cache
 
 __all__ = ["Averager", "BoundedSemaphore", "Lock", "RLock", "barrier", "memoize_stampede", "throttle"]
 
@@ -208,45 +206,6 @@ def memoize_stampede(
     Lowenstein, "Optimal Probabilistic Cache Stampede Prevention", 2015)."""
     if callable(name):
         raise TypeError("name cannot be callable")
-    key = functools.partial(kept_arguments, ignore) if ignore else None
+    from nokv.compat.diskcache import memoizing
 
-    def decorate(function: Callable[..., Any]) -> Any:
-        memo = _EarlyMemo(cache, function, name, key, expire, tag)
-        memo.beta = beta
-        memo.name = f"{memo.name}~"  # its entries differ from those of `memoize`
-        return memoized(memo)
-
-    return decorate
-
-
-class _EarlyMemo(Memo):
-    """Stores (result, seconds that it took, time of its expiry)."""
-
-    beta: float
-
-    def call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        import random
-
-        if (entry := self.entry_of(args, kwargs)) is None:
-            return self.function(*args, **kwargs)
-        if (found := self.get(entry)) is MISSING:
-            return self._compute(entry, args, kwargs)
-
-        # Return the stored result. If a random time ahead reaches its expiry, also compute it again.
-        value, took_s, expires_at = found
-        head_start_s = -took_s * self.beta * math.log(1 - random.random())  # exponentially distributed
-        if time.time() + head_start_s >= expires_at:
-            try:  # Only the caller that adds this marker starts a thread. It lasts as long as the last computation.
-                first = self.cache.add(f"{entry}~", None, took_s, retry=True)
-            except NoKVError:
-                first = False
-            if first:
-                threading.Thread(target=self._compute, args=(entry, args, kwargs), daemon=True).start()
-        return value
-
-    def _compute(self, entry: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        """Call the function, and store and return its result."""
-        began = time.monotonic()
-        value = self.function(*args, **kwargs)
-        self.put(entry, (value, time.monotonic() - began, time.time() + (self.expire or math.inf)))
-        return value
+    return memoizing.memoize_stampede(cache, name, expire, tag, beta, ignore)

@@ -11,8 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 from nokv.cache.cache import Cache, entries_of
-from nokv.cache.codec import Record
-from nokv.cache.memoize import MISSING
+from nokv.cache.codec import MISSING, Record
 from nokv.errors import NotSupported, UsageError
 
 __all__ = ["Connection"]

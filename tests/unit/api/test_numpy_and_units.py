@@ -121,7 +121,7 @@ def test_a_cache_takes_scalars_as_keys_values_and_arguments(memory_path):
             for argument in (scalar, plain):
                 function(argument)
                 function(1, [argument], named=argument)
-            assert len(runs) == 2
+            assert len(runs) == 4  # A function can tell a scalar from its Python equal.
 
 
 def test_a_cache_takes_scalars_as_steps_and_times(memory_path):

@@ -7,7 +7,6 @@ import io
 import ipaddress
 import logging
 import os
-import pickle
 import re
 import sqlite3
 import subprocess
@@ -26,8 +25,7 @@ import pytest
 
 import nokv
 from nokv.cache import codec
-from nokv.cache.record_state import argument_parts, key_json
-from nokv.cache.stable_pickle import stable_pickle
+from nokv.cache.record_state import key_json
 from nokv.compat import diskcache
 
 T = TypeVar("T")
@@ -141,8 +139,6 @@ def test_each_argument_has_its_own_cached_result(tmp_path, serializer):
     arguments += [Account(since=date(2026, 1, day)) for day in (1, 2)]
     texts = [("read", "read"), ("read", Mode.read), (Mode.read, "read"), (Mode.read, Mode.read)]
     arguments += [Order([Line(text) for text in pair]) for pair in texts]
-    if serializer == "pickle":
-        arguments += [Client("a"), Client("b")]
     numbers = iter(range(len(arguments)))
     with nokv.Cache(tmp_path, serializer=serializer) as cache:
         number_of = cache.memoize()(lambda _: next(numbers))
@@ -183,18 +179,20 @@ def test_a_private_attribute_that_cannot_be_read_prevents_caching(cache):
             assert identity_of(Query()) == id(source)
 
 
-def test_a_longer_record_takes_no_more_python_calls():
+def test_a_longer_record_takes_no_more_python_calls(cache):
+    key_of = cache.memoize()(repr).__cache_key__
+
     def calls(count):
         order, files = Order([Line("pen", datetime(2026, 1, 5)) for _ in range(count)]), []
         sys.setprofile(lambda frame, event, _: event == "call" and files.append(frame.f_code.co_filename))
         try:
             codec.encode_entry(order, 0, 0, b"", None)
-            codec.stable_repr(order, use=codec.Use.ARGUMENT)
+            key_of(order)
         finally:
             sys.setprofile(None)
-        return sum(file.endswith("record_state.py") for file in files)
+        return sum(file.endswith(("record_state.py", "fingerprint.py")) for file in files)
 
-    assert calls(10) >= calls(100) > 0
+    assert calls(20) >= calls(200) > 0
 
 
 async def test_an_argument_without_a_key_warns_once_and_is_not_cached(cache, tmp_path, caplog):
@@ -301,14 +299,13 @@ def test_equal_sets_are_sorted_although_a_serializer_changes_one():
     assert key_json(value, b'{"x":["b","a"],"y":["B","A"]}', decode) == b'{"x":["a","b"],"y":["A","B"]}'
 
 
-def test_a_set_does_not_make_an_argument_pickle_its_other_fields(cache, monkeypatch):
+def test_a_model_with_a_set_is_told_apart_by_a_module_an_enum_or_an_extra_field(cache):
     class Task(Tagged):
         module: pydantic.ImportString = os
         level: enum.Enum("Level", "low high") | None = None
         at: datetime | None = None
         parent: Tagged = Tagged()
 
-    monkeypatch.setattr("nokv.cache.stable_pickle.stable_pickle", lambda *_: pytest.fail("a field was pickled"))
     tasks = [Task(module="re"), Task(module="io"), Task(level=1), Task(level=2), Task(days=[date.min])]
     tasks += [Task(at=datetime.min), Task(at=datetime.max), Task(parent=Tagged(), x=1), Task(parent=Tagged(x=1))]
     numbers = iter(range(len(tasks)))
@@ -331,14 +328,14 @@ class Labelled(msgspec.Struct):
     item: Any = None
 
 
-def test_a_struct_with_a_set_is_told_apart_by_an_object_of_attrs():
+def test_a_struct_with_a_set_is_told_apart_by_an_object_of_attrs(cache):
+    key_of = cache.memoize()(repr).__cache_key__
     first, second = (Labelled({"a", "b"}, Slotted(number)) for number in (1, 2))
-    assert argument_parts(first, msgspec.json.encode(first)) != argument_parts(second, msgspec.json.encode(second))
+    assert key_of(first) != key_of(second)
 
 
 def test_a_set_of_numbers_keeps_the_key_that_release_0_7_0_gave_it():
     record = Labelled({1, 2, 300})
-    assert argument_parts(record, msgspec.json.encode(record)) != argument_parts(record, b"")  # The JSON counts.
     assert b'{"labels":[1,2,300],"item":null}' in codec.encode_key(record)
 
 
@@ -373,9 +370,3 @@ def test_records_with_sets_have_the_same_keys_in_every_process(tmp_path):
     command = [sys.executable, "-c", KEYS_OF_SETS, tmp_path]
     first, second = (subprocess.check_output(command, env=os.environ | {"PYTHONHASHSEED": seed}) for seed in "12")
     assert first.splitlines() == second.splitlines()
-
-
-def test_an_argument_without_a_set_takes_no_python_call_for_each_item(monkeypatch):
-    monkeypatch.setattr("nokv.cache.stable_pickle._Pickler", None)
-    numbers = list(range(100_000))  # Their bytes include the opcodes of sets.
-    assert stable_pickle(numbers, 5) == pickle.dumps(numbers, 5)

@@ -20,8 +20,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import nokv
-from nokv.cache import codec, memoize, sweeper
+from nokv.cache import codec, sweeper
 from nokv.cache.eviction import Census
+from nokv.cache.memoize import leases
 from nokv.engine.options import make_options
 from tests.support.waiting import until
 from tests.unit.cache.test_types import OBJECTS
@@ -182,7 +183,7 @@ def test_one_caller_computes_and_a_dead_one_is_replaced(cache, monkeypatch):
     with ThreadPoolExecutor(4) as pool:
         assert set(pool.map(lambda _: (together.wait(), double(1))[1], range(4))) == {(1, 1)}
     assert double.__cache_key__({"a", "b"}, x=1, y=2) == double.__cache_key__({"b", "a"}, y=2, x=1)
-    monkeypatch.setattr(memoize, "LEASE_MS", 50)
+    monkeypatch.setattr(leases, "LEASE_MS", 50)
     assert cache._leases.take(double.__cache_key__(2))
     cache._leases.forked()  # nothing renews the lease any more
     assert double(2) == (2, 2) and calls == [1, 2]

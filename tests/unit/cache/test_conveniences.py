@@ -8,7 +8,6 @@ import cloudpickle
 import pytest
 
 import nokv
-from nokv.cache import stable_pickle
 
 
 def test_many_keys_at_once(cache):
@@ -75,7 +74,7 @@ def test_mistakes_in_ignore_are_refused(cache):
 
 
 def test_cache_clear_removes_the_results_of_one_function(cache, monkeypatch):
-    monkeypatch.setattr("nokv.cache.memoize._received", {})
+    monkeypatch.setattr("nokv.cache.memoize.memo._received", {})
     first, longer = cache.memoize(name="f")(len), cache.memoize(name="f2")(len)
     keyed = cache.memoize(name="f", key=str)(len)
     cache["f"] = 1
@@ -97,16 +96,14 @@ class Page:
 
 
 @pytest.mark.parametrize("kind", [Document, Page])
-@pytest.mark.parametrize("hashed_from", [100, 101])
-def test_a_set_that_many_objects_share_is_sorted_once(tmp_path, monkeypatch, kind, hashed_from):
-    monkeypatch.setattr(stable_pickle, "HASHED_ITEMS_MIN", hashed_from)
+@pytest.mark.parametrize("count", [10, 100])
+def test_a_set_that_many_objects_share_is_sorted_once(tmp_path, monkeypatch, kind, count):
     sizes = []
-    for module in (stable_pickle, nokv.cache.codec):
-        counting = lambda items, **options: sizes.append(len(found := sorted(items, **options))) or found  # noqa: E731
-        monkeypatch.setattr(module, "sorted", counting, raising=False)
+    counting = lambda items: sizes.append(len(found := sorted(items))) or found  # noqa: E731
+    monkeypatch.setattr("nokv.cache.memoize.fingerprint.sorted", counting, raising=False)
     words = {f"word{number}" for number in range(100)}
     with nokv.Cache(tmp_path, serializer="pickle") as cache:
         key = cache.memoize(name="f")(len).__cache_key__
-        shared = key([kind(words) for _ in range(10)])
+        shared = key([kind(words) for _ in range(count)])
         assert sizes.count(100) == 1
-        assert shared != key([kind(words - {"word1"}) for _ in range(10)])
+        assert shared != key([kind(words - {"word1"}) for _ in range(count)])

@@ -115,7 +115,7 @@ def test_a_result_that_cannot_be_stored_or_loaded_is_returned(cache, caplog):
 def test_waiters_go_on_side_by_side_after_a_call_without_a_result(cache, outcome):
     first, together = threading.Lock(), threading.Barrier(4, timeout=30)
 
-    @cache.memoize()
+    @cache.memoize(ignore="waiting")
     def rates():
         if not first.acquire(blocking=False):
             together.wait()  # in a line, they would never meet
@@ -159,7 +159,7 @@ def test_a_memoized_function_is_sent_to_workers(tmp_path, kind):
         token = cache.memoize()(lambda n: os.urandom(8))
         task = cloudpickle.dumps(token)
         assert pickle.loads(task)(7) == pickle.loads(task)(7) == token(7) != token(8)
-    from nokv.cache.memoize import _received
+    from nokv.cache.memoize.memo import _received
 
     assert len(_received) == 1
     _received.popitem()[1].close()

@@ -135,8 +135,8 @@ def test_keys_of_any_length(cache):
 def test_the_order_of_a_dict_counts_in_a_call_only(cache):
     first, second = {"a": 1, "b": 2}, {"b": 2, "a": 1}
     names = cache.memoize(name="names")(lambda *args, **kwargs: repr((args, kwargs)))
-    assert names([first]) != names([second]) and names(x=first) != names(x=second) and names(**first) == names(**second)
-    assert names.__cache_key__(first, z=None) == "names({'a':1,'b':2},){'z':None}"  # as in release 0.3.0
+    assert names([first]) != names([second]) and names(x=first) != names(x=second) and names(**first) != names(**second)
+    assert names.__cache_key__(first, z=None) == "names({'a':1,'b':2},){'z':None}"  # Stored entries have such keys.
     cache[first] = 1
     assert cache[second] == 1
 

@@ -1,0 +1,473 @@
+"""Turns the arguments of a call, and a function with all that it carries, into texts.
+
+Two objects get the same text only if they have the same exact class and the same state, at every depth. Neither `==`
+nor a serializer is asked, because both call things equal that a function can tell apart. Equal objects normally get the
+same text in every process. Where they do not, the price is a miss.
+
+Some objects have no value that could be read: a connection, a generator, a web application. As an argument, such an
+object leaves its call without a key. If a function has captured it, its identity stands for it, as it would with
+`functools.lru_cache`, and the function's results stay within this process.
+
+A text is never parsed, so it only has to be unambiguous. Long texts are replaced by their hashes.
+"""
+
+from __future__ import annotations
+
+import copyreg
+import enum
+import functools
+import hashlib
+import logging
+import marshal
+import struct
+import sys
+from collections import deque
+from collections.abc import Callable, Collection
+from contextvars import ContextVar
+from itertools import chain
+from operator import attrgetter
+from types import BuiltinFunctionType, CodeType, FunctionType, MappingProxyType, MethodType, ModuleType
+from typing import Any
+
+from nokv.cache.classes import argument_name, class_name
+from nokv.cache.codec import SCALARS
+from nokv.cache.memoize.bytecode import TALLY_TYPES, Usage, code_digest, usage_of
+from nokv.cache.memoize.identities import Identity, find_identity, identity_of
+from nokv.cache.memoize.kinds import Kind, is_library, is_published, kind_of, package_of, self_usage, with_methods
+from nokv.cache.objects import standard_parts
+from nokv.errors import UsageError
+
+__all__ = ["Fingerprint", "Role", "Watch", "shortened"]
+
+Watch = tuple[Callable[[Any, str], Any], Any, str, Any]
+"""(read, owner, name, value): a text is still right as long as `read(owner, name) is value`."""
+
+TEXT_CHARACTERS_MAX = 200  # a longer text is replaced by its hash
+COLUMN_ITEMS_MIN = 16  # a collection of this size is taken apart class by class, instead of item by item
+
+_MARSHAL_VERSION = 2  # Later versions of that format depend on which objects are shared or interned.
+_PICKLE_PROTOCOL = 4
+_UNUSED = Usage()
+_VOUCHED = "?"  # stands for an object without a value if the function has a name of its own
+_BUILT_IN = (*SCALARS, tuple, list, dict, set, frozenset, deque)
+_MUTABLE_STANDARD = ("bytearray", "OrderedDict", "Counter", "deque")
+_SHOWN_BY_REPR = ("datetime:date", "datetime:timedelta", "decimal:Decimal", "uuid:UUID")
+_LOCKS = ("_thread:lock", "_thread:RLock")  # They hold no data.
+_NEVER_DATA = ("nokv", "unittest", "mock")  # Handles and mocks can be taken apart, but their parts say nothing.
+# These show the contents of another object. Each function returns those contents.
+_VIEWS: dict[type, Callable[[Any], Any]] = {
+    MappingProxyType: dict,
+    type({}.keys()): list,
+    type({}.values()): list,
+    type({}.items()): list,
+    memoryview: lambda view: (view.format, view.shape, view.tobytes()),
+    ContextVar: lambda variable: (variable.name, variable.get(...)),
+    functools.partial: lambda call: (call.func, call.args, call.keywords),
+}
+
+
+class Role(enum.Enum):
+    """The place of an object in a call, which decides what happens if it has no value."""
+
+    ARGUMENT = enum.auto()
+    """UsageError is raised."""
+    DATA = enum.auto()
+    """UsageError is raised, also for a lock or a function. This finds out whether a library's object is mere data."""
+    CAPTURED = enum.auto()
+    """Its identity stands for it."""
+    VOUCHED = enum.auto()
+    """It is left out, because the program has given the function a name, or because a library's decorator holds it."""
+
+
+def shortened(text: str) -> str:
+    """Return `text`, or its hash if it is long."""
+    return text if len(text) <= TEXT_CHARACTERS_MAX else _hashed(text.encode(errors="surrogatepass"))
+
+
+def _hashed(data: bytes) -> str:
+    return f"#{hashlib.sha256(data).hexdigest()}"
+
+
+class Fingerprint:
+    """Makes the texts for one call. `package` is that of the memoized function, and `cache` the cache that it uses."""
+
+    def __init__(self, role: Role, package: str, cache: object) -> None:
+        self._role = role
+        self._package = package
+        self._cache = cache
+        # The text of each object by its id, so that a shared object is read once and a cycle ends. The object is kept,
+        # so that no other one gets its id.
+        self._texts: dict[int, tuple[object, str]] = {}
+        self._in_columns: set[int] = set()  # the ids of the objects that `_columns` has taken apart
+        self._kept: list[object] = []  # those objects
+        self._class_names: dict[type, str] = {}
+        self.identities: list[Identity] = []
+        """The texts can be made again only while the caller holds these."""
+        self.watches: list[Watch] = []
+        self.is_watchable = True
+        """False once an object was read that can change without `watches` showing it."""
+
+    # -- values -------------------------------------------------------------------------------------------------------
+    def text(self, value: Any, usage: Usage = _UNUSED) -> str:
+        """Return the text of any object. `usage` is what the function that has captured it does with it."""
+        cls = type(value)
+        if cls in SCALARS:
+            if cls is float and value != value:  # `repr` hides the sign of a NaN
+                return f"nan({struct.pack('>d', value).hex()})"
+            if (cls is str or cls is bytes) and len(value) > TEXT_CHARACTERS_MAX:
+                return _hashed(marshal.dumps(value, _MARSHAL_VERSION))
+            return repr(value)
+        if (known := self._texts.get(id(value))) is None:
+            self._texts[id(value)] = value, f"@{len(self._texts)}"  # for the references to it from within itself
+            known = self._texts[id(value)] = value, shortened(self._compound(value, usage))
+        return known[1]
+
+    def _compound(self, value: Any, usage: Usage) -> str:
+        """Return the text of an object that is no scalar."""
+        # 1. Collections and the other standard types
+        cls = type(value)
+        if cls is tuple:
+            return f"({self._items(value)})"
+        if cls is frozenset or cls is set:
+            self.is_watchable &= cls is frozenset
+            return f"{cls.__name__}{{{','.join(sorted(map(self.text, value)))}}}"
+        if cls is list:
+            self.is_watchable = False
+            return f"[{self._items(value)}]"
+        if cls is dict:
+            return self._members(value, value, usage)
+        if (parts := standard_parts(value)) is not None:
+            if cls.__name__ not in _MUTABLE_STANDARD:
+                return f"{cls.__name__}({self._items(parts)})"
+            self.is_watchable = False
+            if issubclass(cls, dict):
+                parts = [self._members(value, dict(value.items()), usage)]
+            return f"{cls.__name__}({self._items(parts)}){self._attributes(value, kind_of(cls), usage)}"
+
+        # 2. Code, and the objects that a name identifies
+        if cls is FunctionType or cls is MethodType or cls is BuiltinFunctionType:
+            return self.function(value)
+        if issubclass(cls, type):
+            return f"class({self._class_name(value)})"
+        if issubclass(cls, ModuleType):
+            return f"module({value.__name__})"
+        if issubclass(cls, enum.Enum):
+            return f"{self._class_name(cls)}({value._name_!r},{self.text(value._value_)})"
+        if issubclass(cls, logging.Logger):
+            return f"logger({value.name!r})"
+        if value is ... or value is NotImplemented:
+            return repr(value)
+        if value is self._cache:
+            return "cache"
+        if self._role is not Role.DATA and class_name(cls) in _LOCKS:
+            return "lock"
+
+        # 3. All others
+        if cls in _VIEWS:
+            self.is_watchable = False
+            return f"{cls.__name__}({self.text(_VIEWS[cls](value))})"
+        if self._role is Role.ARGUMENT or self._role is Role.DATA:
+            return self._state(value, kind_of(cls))
+        return self._captured(value, kind_of(cls), usage)
+
+    def _items(self, items: Collection[Any]) -> str:
+        if len(items) >= COLUMN_ITEMS_MIN:
+            return self._column(list(items))
+        return "".join([f"{self.text(item)}," for item in items])
+
+    def _members(self, owner: object, members: dict[Any, Any], usage: Usage) -> str:
+        """Return the text of the items or attributes of `owner`, in their order.
+
+        A tally among them changes with each call. Other code may read it, so the owner's identity stands for it."""
+        self.is_watchable = False
+        if len(members) >= COLUMN_ITEMS_MIN and not any(name in members for name in usage.parts):
+            members = members.copy()  # Another thread may change it.
+            return f"{{{self._column(list(members))}:{self._column(list(members.values()))}}}"
+        pairs = []
+        for key, item in list(members.items()):
+            part = usage.parts.get(key, _UNUSED)
+            is_tally = part.is_tally and isinstance(item, TALLY_TYPES)
+            pairs.append(f"{self.text(key)}:{self._identity(owner) if is_tally else self.text(item, part)}")
+        return f"{{{','.join(pairs)}}}"
+
+    def _attributes(self, value: object, kind: Kind, usage: Usage) -> str:
+        attributes = kind.attributes(value)
+        self.is_watchable = False
+        return self._members(value, attributes, usage) if attributes else ""
+
+    def _class_name(self, cls: type) -> str:
+        if cls not in self._class_names:
+            self._class_names[cls] = class_name(cls) if self._role is Role.VOUCHED else argument_name(cls)
+        return self._class_names[cls]
+
+    # -- large collections --------------------------------------------------------------------------------------------
+    def _column(self, items: list[Any]) -> str:
+        """Return the text of many items. A Python call for each would make a hit many times slower, so all objects of
+        one class are taken apart together, into one column of values for each of their fields."""
+        classes = dict.fromkeys(map(type, items))
+        if SCALARS.issuperset(classes):
+            return _hashed(marshal.dumps(items, _MARSHAL_VERSION))
+        if len(classes) > 1:
+            numbers = {cls: number for number, cls in enumerate(classes)}
+            groups = [[item for item in items if type(item) is cls] for cls in classes]
+            columns: list[list[Any]] | None = [list(map(numbers.get, map(type, items))), *groups]
+            title = "mixed"
+        else:
+            columns = self._columns(items)
+            title = self._class_name(type(items[0]))
+        if columns is None:
+            return f"each({','.join(map(self.text, items))})"
+        return f"{title}*({','.join(map(self._column, columns))})"
+
+    def _columns(self, items: list[Any]) -> list[list[Any]] | None:
+        """Return the parts of objects of one class, or None if they must be read one by one."""
+        cls = type(items[0])
+        if class_name(cls) in _SHOWN_BY_REPR:
+            return [list(map(repr, items))]
+        if class_name(cls) == "datetime:datetime":
+            return [list(map(read, items)) for read in (cls.isoformat, attrgetter("fold"), attrgetter("tzinfo"))]
+
+        # Columns would repeat a shared object for each reference to it, and a cycle forever.
+        ids = set(map(id, items))
+        if len(ids) < len(items) or not ids.isdisjoint(self._in_columns):
+            return None
+        if cls is tuple or cls is list or cls is dict:
+            columns = [list(map(len, items)), list(chain.from_iterable(items))]
+            columns += [list(chain.from_iterable(map(dict.values, items)))] if cls is dict else []
+        elif cls in (set, frozenset) and {str}.issuperset(map(type, chain.from_iterable(items))):
+            columns = [list(map(sorted, items))]
+        elif (kind := kind_of(cls)).is_record:
+            try:
+                columns = [list(map(slot.__get__, items)) for slot in kind.slots]
+            except AttributeError:  # a slot is not set
+                return None
+            columns.append(list(map(vars, items)) if kind.has_dict else [len(items)])
+        else:
+            return None
+        self._in_columns |= ids
+        self._kept.append(items)
+        self.is_watchable &= cls is tuple or cls is frozenset
+        return columns
+
+    # -- objects ------------------------------------------------------------------------------------------------------
+    def _state(self, value: Any, kind: Kind) -> str:
+        """Return the text of an object's whole state. Raise UsageError, or any error of its class, if it has none."""
+        cls = type(value)
+        if kind.package in _NEVER_DATA or _is_sentinel(value, kind):
+            raise self._refusal(value)
+        # A library such as pandas knows which attributes of its values are mere caches. The program's own
+        # `__getstate__` is not asked, because it often leaves out the connection that tells two objects apart.
+        knows_state = kind.has_equality and kind.has_pickle_hook and is_library(cls.__module__, self._package)
+        if kind.is_compiled or (knows_state and not kind.is_record):
+            return self._reduced(value, kind, _UNUSED)
+        return f"{self._class_name(cls)}({self._attributes(value, kind, _UNUSED)})"
+
+    def _reduced(self, value: Any, kind: Kind, usage: Usage) -> str:
+        """Return the text of the parts that pickle would store for an object. Nothing is pickled."""
+        cls = type(value)
+        try:
+            reduce = copyreg.dispatch_table.get(cls)
+            parts = reduce(value) if reduce else value.__reduce_ex__(_PICKLE_PROTOCOL)
+        except TypeError as error:
+            raise self._refusal(value) from error
+        if isinstance(parts, str):  # the name of a global
+            return f"{self._class_name(cls)}({getattr(value, '__module__', None)!r},{parts!r})"
+        make, arguments, state, items, pairs = (*parts, None, None, None)[:5]
+        # A method that makes the object is only named, because its code and `self` say nothing about the value.
+        texts = [repr(getattr(make, "__qualname__", None)), self.text(arguments), self.text(state, usage)]
+        texts += [self.text(list(items or ())), self._members(value, dict(pairs or ()), usage)]
+        attributes = self._attributes(value, kind, usage) if kind.is_compiled else ""
+        return f"{self._class_name(cls)}({','.join(texts)}){attributes}"
+
+    def _captured(self, value: Any, kind: Kind, usage: Usage) -> str:
+        """Return the text of an object that a function has captured: its state if it has one, or else its identity."""
+        cls = type(value)
+        if isinstance(value, _BUILT_IN) and issubclass(cls, _BUILT_IN):
+            return self._reduced(value, kind, usage)
+        if not is_library(cls.__module__, self._package):
+            needs_identity = kind.is_compiled or _is_sentinel(value, kind)
+            attributes = self._attributes(value, kind, with_methods(usage, cls))
+            return f"{self._class_name(cls)}({self._identity(value) if needs_identity else ''}{attributes})"
+        if callable(value) and kind.package not in _NEVER_DATA and hasattr(value, "__wrapped__"):
+            return self.function(value)
+        if kind.is_compiled and callable(value) and is_published(value):
+            return f"{value.__module__}.{value.__qualname__}"
+
+        # A library's object that does not compare by value is rarely data if it is compiled or comes with Python.
+        may_be_data = kind.has_equality or not (kind.is_compiled or kind.package in sys.stdlib_module_names)
+        if may_be_data and find_identity(value) is None and (data := self._as_data(value)) is not None:
+            self.is_watchable = False
+            return data
+
+        # The state of a service changes all the time, so only the attributes that the function names count with it.
+        if not usage.parts or not kind.has_dict or kind.package in _NEVER_DATA:
+            return self._identity(value)
+        named = {name: item for name, item in kind.attributes(value).items() if name in usage.parts}
+        return self._identity(value) + self._members(value, named, usage)
+
+    def _as_data(self, value: object) -> str | None:
+        """Return the text of an object that consists of data only, or None."""
+        try:
+            return Fingerprint(Role.DATA, self._package, self._cache).text(value)
+        except Exception:  # a class may raise anything when it is asked for its state
+            return None
+
+    def _identity(self, value: object) -> str:
+        if self._role is Role.ARGUMENT or self._role is Role.DATA:
+            raise self._refusal(value)
+        self.identities.append(identity := identity_of(value))
+        return _VOUCHED if self._role is Role.VOUCHED else f"<{identity.name}>"
+
+    def _refusal(self, value: object) -> UsageError:
+        return UsageError(
+            f"a {type(value).__name__} cannot be part of a cache key, because it cannot be told from others",
+            hint="leave the argument out with memoize's ignore= or key=",
+        )
+
+    # -- functions ----------------------------------------------------------------------------------------------------
+    def function(self, function: Any, *, with_code: bool = True, ignored: Collection[object] = ()) -> str:
+        """Return the text of a callable: its code, its defaults, its captured values and its `self`.
+
+        Without `with_code`, the code of this callable and of those that it wraps is left out. The text is then empty if
+        nothing else remains. `ignored` has the names of their variables to leave out, and may include "self"."""
+        cls = type(function)
+        if cls is MethodType:
+            usage = _self_usage(function.__func__)
+            owner = "" if "self" in ignored else self._variable("self", function.__self__, usage)
+            return owner + self.function(function.__func__, with_code=with_code, ignored=ignored)
+        if cls is BuiltinFunctionType:
+            has_owner = function.__self__ is not None and not isinstance(function.__self__, ModuleType)
+            owner = self._variable("self", function.__self__, _UNUSED) if has_owner else ""
+            return f"{function.__module__}.{function.__qualname__}({owner})" if with_code else owner
+        if cls is not FunctionType:
+            return self._callable_object(function, with_code, ignored)
+
+        module = function.__globals__.get("__name__")  # `functools.wraps` changes `__module__`
+        wrapped = vars(function).get("__wrapped__")
+        from_library = is_library(module, self._package)
+        if from_library and wrapped is None and is_published(function):
+            return f"{module}.{function.__qualname__}" if with_code else ""
+        if self._role is Role.DATA:
+            raise self._refusal(function)
+        self._texts.setdefault(id(function), (function, f"@{len(self._texts)}"))
+        inner = "" if wrapped is None else self.function(wrapped, with_code=with_code, ignored=ignored)
+        if wrapped is not None and package_of(module) == "nokv":  # Our own decorators do not change a result.
+            return inner
+
+        code = self._watched(function, "__code__")
+        if from_library and wrapped is not None:
+            state = self._decorator_state(lambda apart: apart._variables(function, code, wrapped, ignored))
+        else:
+            state = self._variables(function, code, wrapped, ignored)
+        if not with_code:
+            return state + inner
+        return f"def {'__main__' if module == '__mp_main__' else module}.{_code_text(code)}({state}{inner})"
+
+    def _callable_object(self, function: Any, with_code: bool, ignored: Collection[object]) -> str:
+        """Do the work of `function` for a class, or for an object with `__call__`."""
+        cls = type(function)
+        if issubclass(cls, type):
+            return self.text(function) if with_code else ""
+        kind = kind_of(cls)
+        if not is_library(cls.__module__, self._package):
+            return (self.function(cls.__call__) if with_code else "") + self.text(function)
+        if cls in _VIEWS or kind.package in _NEVER_DATA or not hasattr(function, "__wrapped__"):
+            return self.text(function)
+
+        # It is a library's decorator, such as `functools.cache`.
+        wrapped = function.__wrapped__
+        inner = self.function(wrapped, with_code=with_code, ignored=ignored)
+        attributes = {name: item for name, item in kind.attributes(function).items() if not name.startswith("__")}
+        state = self._decorator_state(
+            lambda apart: "".join(
+                apart._variable(name, item, _UNUSED) for name, item in attributes.items() if item is not wrapped
+            )
+        )
+        return f"{class_name(cls)}({state}{inner})" if with_code else state + inner
+
+    def _decorator_state(self, read: Callable[[Fingerprint], str]) -> str:
+        """Return `read` of a fingerprint for what a library's decorator holds. Its settings count. The objects that it
+        works with, such as the statistics of retries, do not keep the results within this process."""
+        apart = Fingerprint(Role.VOUCHED, self._package, self._cache)
+        apart._texts = self._texts.copy()
+        text = read(apart)
+        self.identities += apart.identities
+        self.watches += apart.watches
+        self.is_watchable &= apart.is_watchable
+        return text
+
+    def _variables(self, function: FunctionType, code: CodeType, wrapped: object, ignored: Collection[object]) -> str:
+        """Return the text of a function's defaults and captured variables, except for the function that it wraps."""
+        usages, texts = usage_of(code).parts, []
+        positional = code.co_varnames[: code.co_argcount]
+        defaults = dict(
+            zip(reversed(positional), reversed(self._watched(function, "__defaults__") or ()), strict=False)
+        )
+        for name in (keywords := self._watched(function, "__kwdefaults__")) or ():
+            defaults[name] = self._watched(keywords, name, dict.get)
+        for name, value in defaults.items():
+            if name in ignored:
+                continue
+            if type(value) is object and (known := _global_name(function, value)):  # a sentinel such as MISSING
+                texts.append(f"{name}={known};")
+            elif value is not None:  # The keys that a function with a name had in release 0.9.0 stay valid.
+                texts.append(self._variable(name, value, usages.get(name, _UNUSED)))
+
+        for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
+            if name in ignored:
+                continue
+            try:
+                value = cell.cell_contents
+            except ValueError:  # The variable has no value yet.
+                self.is_watchable = False
+                continue
+            self.watches.append((getattr, cell, "cell_contents", value))
+            if value is not wrapped or wrapped is None:
+                texts.append(self._variable(name, value, usages.get(name, _UNUSED), cell))
+        return "".join(texts)
+
+    def _variable(self, name: str, value: object, usage: Usage, cell: object = None) -> str:
+        """Return the text of a default, a captured variable or `self`. It is empty if the value cannot matter."""
+        is_plain = value is None or type(value) in TALLY_TYPES or _is_counter(value)
+        if is_plain and usage.is_written and not usage.is_read:
+            return ""
+        if is_plain and usage.is_tally:  # The result may depend on it, so two tallies never stand for each other.
+            text = self._identity(cell if isinstance(value, int | float | str) and cell is not None else value)
+        else:
+            text = self.text(value, usage)
+        return "" if text in (_VOUCHED, _VOUCHED + "{}") else f"{name}={text};"
+
+    def _watched(self, owner: object, name: str, read: Callable[[Any, str], Any] = getattr) -> Any:
+        value = read(owner, name)
+        self.watches.append((read, owner, name, value))
+        return value
+
+
+def _is_counter(value: object) -> bool:
+    """Return True for the collections of the module `collections` that programs count with."""
+    return class_name(type(value)) in ("collections:Counter", "collections:defaultdict", "collections:OrderedDict")
+
+
+def _is_sentinel(value: object, kind: Kind) -> bool:
+    """Return True for an object that has nothing but its identity."""
+    if type(value) is object:
+        return True
+    return not (kind.is_compiled or kind.has_equality or kind.has_methods or kind.attributes(value))
+
+
+def _global_name(function: FunctionType, value: object) -> str | None:
+    """Return the name under which the function's code refers to `value` as a global, or None."""
+    return next((name for name in function.__code__.co_names if function.__globals__.get(name) is value), None)
+
+
+_self_usage = functools.lru_cache(maxsize=1024)(self_usage)
+
+
+def _code_text(code: CodeType) -> str:
+    return f"{code.co_qualname}:{_cached_digest(code, id(code))}"
+
+
+@functools.lru_cache(maxsize=1024)
+def _cached_digest(code: CodeType, _identity: int) -> str:
+    """Return `code_digest(code)`. The id is part of the cache's key, so that `==` of code objects does not decide."""
+    return code_digest(code)

@@ -1,0 +1,451 @@
+"""Two calls share a result only if they have the same code, defaults, captured values, `self` and arguments, and a hit
+has the types of the first result."""
+
+import asyncio
+import collections
+import contextvars
+import dataclasses
+import enum
+import functools
+import itertools
+import json
+import math
+import os
+import random
+import sqlite3
+import subprocess
+import sys
+import threading
+from contextlib import closing
+from datetime import UTC, date, datetime, timedelta
+from decimal import Decimal
+from fractions import Fraction
+from types import SimpleNamespace
+from unittest import mock
+
+import msgspec
+import numpy
+import pydantic
+import pytest
+
+import nokv
+from nokv.cache.memoize import fingerprint
+from nokv.compat import diskcache
+
+Level = enum.IntEnum("Level", "low high")
+Pair = collections.namedtuple("Pair", "items")
+
+
+class Text(str):
+    pass
+
+
+class Plain:
+    def __init__(self, items):
+        self.items = items
+
+
+@dataclasses.dataclass
+class Data:
+    items: object = dataclasses.field(compare=False)
+
+
+class Struct(msgspec.Struct):
+    items: object
+
+
+class Model(pydantic.BaseModel):
+    items: object
+
+
+# The members of a group are equal, or become equal in JSON. A function can tell all of them apart.
+LOOKALIKES = [
+    [1, 1.0, True, 1 + 0j, Decimal(1), Decimal("1.0"), Fraction(1), Level.low, numpy.uint8(1), numpy.int64(1)],
+    [0, 0.0, -0.0, False, None, numpy.float32(0), numpy.float64(0), numpy.bool_(False)],
+    ["a", b"a", Text("a"), numpy.str_("a"), numpy.bytes_(b"a"), bytearray(b"a"), "'a'"],
+    [date(2026, 1, 1), datetime(2026, 1, 1), datetime(2026, 1, 1, fold=1), datetime(2026, 1, 1, tzinfo=UTC)],
+    [numpy.datetime64(text) for text in ("2026", "2026-01", "2026-01-01")],
+    [timedelta(1), numpy.timedelta64(1, "D"), numpy.timedelta64(24, "h")],
+    [math.nan, -math.nan, "nan"],
+    [set(), frozenset(), {1, 2}, frozenset({1, 2}), {1.0, 2}, {"a", "b"}, frozenset("ab")],
+    [numpy.zeros(2), numpy.zeros(2, "int64"), numpy.zeros((2, 1))],
+]
+CONTAINERS = [
+    list,
+    tuple,
+    collections.deque,
+    lambda items: collections.deque(items, 100),
+    lambda items: dict(enumerate(items)),
+    lambda items: dict(reversed(list(enumerate(items)))) | {"a": 1, "b": 2},
+    lambda items: dict(enumerate(items)) | {"b": 2, "a": 1},
+    lambda items: collections.OrderedDict(enumerate(items)),
+    lambda items: collections.defaultdict(list, enumerate(items)),
+    lambda items: collections.defaultdict(set, enumerate(items)),
+    lambda items: SimpleNamespace(items=items),
+    lambda items: Model(items=items),
+    *(Pair, Plain, Data, Struct),
+]
+
+
+def draw(rng, depth=0):
+    """Return the recipe of a value. Values are the same exactly if their recipes are equal."""
+    if depth == 3 or rng.random() < 0.3:
+        group = rng.randrange(len(LOOKALIKES))
+        return "leaf", group, rng.randrange(len(LOOKALIKES[group]))
+    return "container", rng.randrange(len(CONTAINERS)), tuple(draw(rng, depth + 1) for _ in range(rng.randrange(4)))
+
+
+def vary(rng, recipe):
+    """Return a recipe in which one part is replaced by one that looks like it."""
+    kind, number, content = recipe
+    if kind == "leaf":
+        return kind, number, rng.randrange(len(LOOKALIKES[number]))
+    if not content or rng.random() < 0.3:
+        return kind, rng.randrange(len(CONTAINERS)), content
+    place = rng.randrange(len(content))
+    return kind, number, (*content[:place], vary(rng, content[place]), *content[place + 1 :])
+
+
+def build(recipe):
+    kind, number, content = recipe
+    return LOOKALIKES[number][content] if kind == "leaf" else CONTAINERS[number](list(map(build, content)))
+
+
+def shape(value):
+    """Return the types of a value at every depth."""
+    if isinstance(value, dict):
+        return type(value), [(shape(key), shape(item)) for key, item in value.items()]
+    if isinstance(value, list | tuple | collections.deque):
+        return type(value), list(map(shape, value))
+    if isinstance(value, Plain | Data | Struct | Model | SimpleNamespace):
+        return type(value), shape(value.items)
+    return type(value), repr(sorted(map(repr, value)) if isinstance(value, set | frozenset) else value)
+
+
+NUMBERS = itertools.count()
+
+
+class Owner:
+    def __init__(self, value):
+        self.value = value
+
+    def number(self):
+        return next(NUMBERS)
+
+
+def capturing(value):
+    return lambda: (value, next(NUMBERS))[1]
+
+
+def wrapping(value):
+    @functools.wraps(inner := capturing(value))
+    def wrapper():
+        return inner()
+
+    return wrapper
+
+
+# Each makes one call that depends on a value. The call returns a new number if it is computed.
+CALLS = [
+    lambda memoize, value: memoize(lambda _: next(NUMBERS))(value),
+    lambda memoize, value: memoize(lambda _: next(NUMBERS))(_=value),
+    lambda memoize, value: memoize(lambda _=value: next(NUMBERS))(),
+    lambda memoize, value: memoize(lambda *, _=value: next(NUMBERS))(),
+    lambda memoize, value: memoize(capturing(value))(),
+    lambda memoize, value: memoize(wrapping(value))(),
+    lambda memoize, value: memoize(Owner(value).number)(),
+]
+DECORATORS = {
+    "json": (nokv.Cache, {}, lambda cache: cache.memoize()),
+    "pickle": (nokv.Cache, {"serializer": "pickle"}, lambda cache: cache.memoize()),
+    "diskcache": (diskcache.Cache, {}, lambda cache: cache.memoize()),
+    "JSONDisk": (diskcache.Cache, {"disk": diskcache.JSONDisk}, lambda cache: cache.memoize()),
+    "stampede": (diskcache.FanoutCache, {}, lambda cache: diskcache.memoize_stampede(cache, 1e6)),
+}
+
+
+@pytest.fixture(params=DECORATORS)
+def memoize(request, memory_path):
+    kind, options, decorator = DECORATORS[request.param]
+    with kind(memory_path, **options) as cache:
+        yield decorator(cache)
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_calls_share_a_result_exactly_if_their_values_are_the_same(memoize, monkeypatch, seed):
+    rng, results = random.Random(seed), {}
+    monkeypatch.setattr(fingerprint, "COLUMN_ITEMS_MIN", (2, 16)[seed % 2])
+    for _ in range(25):
+        call, first = rng.choice(CALLS), draw(rng)
+        for recipe in 2 * [first, *(vary(rng, first) for _ in range(4))]:
+            result = call(memoize, build(recipe))
+            assert results.setdefault((call, recipe), result) == result, f"seed {seed}: {recipe} was computed again"
+    assert len(set(results.values())) == len(results), f"seed {seed}"
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_a_hit_has_the_types_of_the_first_result(memoize, seed):
+    rng = random.Random(seed)
+    recipes = [draw(rng, depth=1) for _ in range(60)]
+    value = memoize(lambda number: build(recipes[number]))
+    for number, recipe in enumerate(recipes):
+        assert shape(value(number)) == shape(value(number)) == shape(build(recipe)), f"seed {seed}"
+
+
+def test_scalars_of_numpy_are_cached_with_their_types(cache):
+    scalars = [each for group in LOOKALIKES for each in group if isinstance(each, numpy.generic)]
+    scalars += [
+        numpy.longlong(0),
+        numpy.str_(""),
+        numpy.float16(0.1),
+        numpy.complex64(1j),
+        numpy.datetime64("NaT", "ns"),
+    ]
+    listed = cache.memoize()(lambda: {"all": scalars})
+    assert shape(listed()) == shape(listed()) and cache.stats()["hits"] == 1
+
+
+def test_a_result_that_a_serializer_would_change_is_not_cached(memory_path, caplog):
+    with nokv.Cache(memory_path, serializer=json) as cache:
+        echo = cache.memoize()(lambda value: value)
+        assert [echo(value) for value in 2 * [[1], [(1,)], {1: 2}]] == 2 * [[1], [(1,)], {1: 2}] and len(cache) == 1
+    assert "a tuple would come back as a list" in caplog.text
+
+
+def test_only_a_name_keeps_results_across_a_change_of_the_code(cache):
+    def defined(source, **options):
+        names = {"functools": functools, "__name__": "reports"}
+        exec(source, names)  # noqa: S102
+        return cache.memoize(**options)(names["report"])
+
+    for head in ("", "@functools.cache\n"):
+        old, new = (f"{head}def report():\n return [{number} for _ in 'a']" for number in (1, 2))
+        assert [defined(old)(), defined(new)(), defined(f"# moved\n\n{old}")()] == [[1], [2], [1]]
+        assert defined(old, name=f"{head}report")() == defined(new, name=f"{head}report")() == [1]
+    assert cache.stats()["hits"] == 4
+
+
+def test_a_name_does_not_join_closures_with_other_values(cache):
+    assert [cache.memoize(name="one")(capturing(value))() for value in "aba"].count(next(NUMBERS) - 2) == 2
+
+
+def test_a_change_of_a_captured_value_gives_a_new_result(memoize):
+    class Tariff:
+        factor = 1
+
+        def __init__(self, connection):
+            self.connection, self.calls = connection, 0
+
+        def price(self):
+            self.calls += 1
+            return self.factor
+
+    with closing(sqlite3.connect(":memory:")) as connection:
+        rate, rates, weights, tariff = 1, {"eur": [1], "calls": 0}, numpy.ones(1), Tariff(connection)
+        local, context = threading.local(), contextvars.ContextVar("rate")
+
+        @memoize
+        def total():
+            rates["calls"] += 1
+            return rate + rates["eur"][0] + int(weights[0]) + tariff.price() + local.rate + context.get()
+
+        local.rate = 1
+        context.set(1)
+        method, constant = memoize(tariff.price), memoize(lambda: rate)
+        assert (total(), total(), rates["calls"], method(), constant()) == (6, 6, 1, 1, 1)
+        rate = 2
+        assert (total(), constant()) == (7, 2)
+        rates["eur"][0] = 2
+        assert total() == 8
+        weights[0] = 2
+        assert total() == 9
+        tariff.factor = 2
+        assert (total(), method()) == (10, 2)
+        local.rate = 2
+        assert total() == 11
+        context.set(2)
+        assert total() == 12
+
+
+async def test_a_result_is_not_stored_if_a_captured_value_changed_meanwhile(cache):
+    customer, started, changed = "ada", asyncio.Event(), asyncio.Event()
+
+    @cache.memoize()
+    async def invoices():
+        started.set()
+        await changed.wait()
+        return customer
+
+    call = asyncio.ensure_future(invoices())
+    await started.wait()
+    customer = "bob"
+    changed.set()
+    assert await call == "bob"
+    customer = "ada"
+    assert await invoices() == "ada"
+
+
+def test_a_closure_may_count_its_calls(memoize):
+    class Service:
+        def __init__(self):
+            self.log, self.calls, self.lock = [], 0, threading.Lock()
+
+        def fetch(self, key):
+            with self.lock:
+                self.calls = self.calls + 1
+                self.note(key)
+
+        def note(self, key):
+            self.log.append(key)
+
+    listed, cell, named, by_key, count, total = [], [0], {"calls": 0}, {}, 0, 0
+    counter, spy, service, numbers = collections.Counter(), mock.MagicMock(), Service(), itertools.count()
+
+    @memoize
+    def double(key):
+        nonlocal count, total
+        count += 1
+        total += len(listed)
+        listed.append(key)
+        cell[0] += 1
+        named["calls"] += 1
+        by_key[key] = by_key.get(key, 0) + 1
+        counter[key] += 1
+        spy(key)
+        service.fetch(key)
+        return [2 * key, next(numbers)]
+
+    assert [double(key) for key in (1, 2, 1, 2)] == 2 * [[2, 0], [4, 1]] and count == 2
+
+
+def test_equal_closures_share_results_although_they_count_in_one_list(memoize):
+    calls, count = [], 0
+
+    def greeter(name):
+        @memoize
+        def greet():
+            nonlocal count
+            count += 1
+            calls.append(name)
+            return name
+
+        return greet
+
+    assert [greeter(name)() for name in "abab"] == list("abab") and calls == list("ab")
+
+
+def test_closures_that_read_what_they_have_collected_share_nothing(memoize):
+    def conversation():
+        history = []
+        return memoize(lambda question: history.append(question) or list(history))
+
+    first, second = conversation(), conversation()
+    assert [first("a"), first("c"), second("b"), second("c")] == [["a"], ["a", "c"], ["b"], ["b", "c"]]
+
+
+def test_an_object_with_a_method_add_is_no_tally(memoize):
+    class Adder(Plain):
+        def add(self, number):
+            return self.items + number
+
+    def adding(adder):
+        return memoize(lambda number: adder.add(number))
+
+    assert [adding(Adder(start))(1) for start in (1, 2)] == [2, 3]
+
+
+def test_each_captured_connection_has_its_own_results(memoize):
+    runs = []
+
+    def reader(connection):
+        return memoize(lambda: runs.append(1) or connection.execute("PRAGMA user_version").fetchone()[0])
+
+    for version in range(20):  # A later connection often has the address of an earlier one.
+        with closing(sqlite3.connect(":memory:")) as connection:
+            connection.execute(f"PRAGMA user_version = {version}")
+            first, second = reader(connection), reader(connection)
+            assert [first(), first(), second()] == 3 * [version] and len(runs) == version + 1
+
+
+def test_a_closure_may_call_itself(memoize):
+    calls = []
+
+    @memoize
+    def fibonacci(n):
+        calls.append(n)
+        return n if n < 2 else fibonacci(n - 1) + fibonacci(n - 2)
+
+    assert fibonacci(20) == 6765 and len(calls) == 21
+
+
+def test_the_order_of_keywords_counts_if_the_function_can_see_it(memoize):
+    columns, named = memoize(lambda **columns: list(columns)), memoize(lambda a, b: next(NUMBERS))
+    assert [columns(a=1, b=2), columns(b=2, a=1)] == [["a", "b"], ["b", "a"]] and named(a=1, b=2) == named(b=2, a=1)
+
+
+def test_ignore_leaves_out_the_variables_of_the_function_only(cache):
+    table, other = [1], Owner(1).number
+    first = cache.memoize(ignore=["table", "self"])(lambda self: (table[0], other()))
+    result = first("a")
+    table[0] = 2
+    assert first("b") == result
+    other = Owner(2).number
+    assert first("a") != result
+
+
+def test_a_function_with_constant_values_is_read_only_once(cache, monkeypatch):
+    function = cache.memoize()(capturing(("a", date.min)))
+    first = function()
+    monkeypatch.setattr(fingerprint.Fingerprint, "function", None)
+    assert function() == first
+
+
+SCRIPT = """
+import functools, sqlite3, sys, threading, nokv
+cache = nokv.Cache(sys.argv[1])
+UNSET = object()
+def scaled(factor):
+    return lambda function: functools.wraps(function)(lambda *args: factor * function(*args))
+class Account:
+    def __init__(self, name):
+        self.name, self.roles, self.lock = name, {"reader", "writer", "owner"}, threading.Lock()
+    def total(self):
+        return print("method") or 1
+@cache.memoize()
+@scaled(2)
+@functools.singledispatch
+def wrapped(word, default=UNSET):
+    return print("wrapped") or int(word in {"tea", "ink", "pen"} or default is UNSET)
+def create_app(cache, customer, connection):
+    calls = []
+    @cache.memoize()
+    def page(depth):
+        calls.append(print("closure"))
+        return [customer, "key" in cache, depth and page(depth - 1)]
+    @cache.memoize(name="rows")
+    def rows():
+        return print("named") or connection.total_changes
+    return page(1), rows()
+wrapped("tea"), cache.memoize()(Account("ada").total)(), create_app(cache, "ada", sqlite3.connect(":memory:"))
+cache.close()
+"""
+
+
+def test_results_are_shared_between_processes(memory_path):
+    def run(seed):
+        command = [sys.executable, "-c", SCRIPT, memory_path]
+        return subprocess.check_output(command, env=os.environ | {"PYTHONHASHSEED": seed}, text=True).split()
+
+    assert [run("1"), run("2")] == [["wrapped", "method", "closure", "closure", "named"], []]
+
+
+def test_entries_under_the_weaker_keys_of_earlier_releases_are_not_found(cache):
+    def brighter(pixel):
+        return pixel + 100
+
+    cache[f"{__name__}.{brighter.__qualname__}(200,)"] = 44
+    cache["kind({1,2},)"] = "frozenset"
+    assert cache.memoize()(brighter)(200) == 300
+    assert cache.memoize(name="kind")(lambda items: type(items).__name__)({1, 2}) == "set"
+    cache.memoize()(brighter).cache_clear()
+    assert not any("brighter" in key for key in cache)
