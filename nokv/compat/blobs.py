@@ -52,12 +52,14 @@ class Blobs:
         bounds = {"prefix": (_SIZE, *start)} if end is None else {"start": (_SIZE, *start), "end": (_SIZE, *end)}
         return ((key[1:], size) for key, size in self._sizes.scan(**bounds, reverse=reverse, limit=limit))
 
-    def items(self, prefix: Key) -> Iterator[tuple[Key, bytes]]:
-        """Yield the keys that begin with these parts, with their values."""
-        rows = self._pieces.scan(prefix=(_DATA, *prefix))
+    def items(self, start: Key, end: Key | None = None, *, reverse: bool = False) -> Iterator[tuple[Key, bytes]]:
+        """Yield the keys that `sizes` lists for the same bounds, with their values."""
+        bounds = {"prefix": (_DATA, *start)} if end is None else {"start": (_DATA, *start), "end": (_DATA, *end)}
+        rows = self._pieces.scan(**bounds, reverse=reverse)
         pieces = ((tuple(key), piece) for (_kind, *key, _number), piece in rows)
         for key, of_key in groupby(pieces, itemgetter(0)):
-            yield key, b"".join(piece for _, piece in of_key)
+            found = [piece for _, piece in of_key]
+            yield key, b"".join(reversed(found) if reverse else found)
 
     def read(self, key: Key, start: int = 0, stop: int | None = None) -> bytes | None:
         """Return `value[start:stop]`, or None if the key is missing. Neither bound may be negative."""

@@ -19,9 +19,11 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
-from itertools import islice
-from typing import Any, NamedTuple
+import random
+from collections.abc import AsyncIterator, Container, Iterable, Iterator, Mapping, Sequence
+from itertools import groupby, islice
+from operator import itemgetter
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from langchain_core.runnables import RunnableConfig
 from langgraph.checkpoint.base import (
@@ -31,16 +33,20 @@ from langgraph.checkpoint.base import (
     Checkpoint,
     CheckpointMetadata,
     CheckpointTuple,
+    PendingWrite,
     get_checkpoint_id,
     get_checkpoint_metadata,
 )
 from langgraph.checkpoint.serde.base import SerializerProtocol
 
-from nokv.compat.blobs import Blobs
+from nokv.compat.blobs import Blobs, Key
+
+if TYPE_CHECKING:  # The oldest supported version of LangGraph lacks this name.
+    from langgraph.checkpoint.base import DeltaChannelHistory
 
 __all__ = ["NoKVSaver"]
 
-_HEAD, _STATE, _WRITE = "head", "state", "write"
+_KINDS = _HEAD, _STATE, _WRITE = "head", "state", "write"
 _KEY_TYPES = (str, str, str, str, str, int)  # kind, thread, namespace, checkpoint, task, index
 _NO_TASK = ("", 0)  # the task and the index in the key of a head or a state
 
@@ -53,7 +59,50 @@ class _Place(NamedTuple):
     checkpoint_id: str
 
 
-class NoKVSaver(BaseCheckpointSaver[int]):
+class _TextVersion(str):
+    """The version of a channel as LangGraph's own checkpointers write it: a counter, a dot and a random fraction.
+
+    A graph compares all versions of a thread. It may also ask for a first version, which is an integer, in a thread
+    that was copied from such a checkpointer. So this text can be compared with a number too."""
+
+    __slots__ = ()
+
+    @property
+    def counter(self) -> int:
+        return int(self.partition(".")[0] or 0)  # A graph takes the empty text for the version before the first.
+
+    def __lt__(self, other: Any) -> bool:
+        return super().__lt__(other) if isinstance(other, str) else bool(self.counter < other)
+
+    def __gt__(self, other: Any) -> bool:
+        return super().__gt__(other) if isinstance(other, str) else bool(self.counter > other)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return str, (str(self),)
+
+
+class _Backwards:
+    """Reads the records of one kind in a thread and a namespace, going back from `last_id` or from the newest."""
+
+    def __init__(self, blobs: Blobs, prefix: Key, last_id: str | None) -> None:
+        end = (*prefix, last_id + "\0") if last_id else (*prefix[:-1], prefix[-1] + "\0")
+        self._groups = groupby(blobs.items(prefix, end, reverse=True), lambda item: _place_of(item[0]).checkpoint_id)
+        self._next: tuple[str, Iterator[tuple[Key, bytes]]] | None = None  # a group that was too old for the last call
+
+    def take(self, checkpoint_id: str | None) -> list[tuple[Key, bytes]]:
+        """Return the records of a checkpoint, or with None of the next one. Each call must name an older one."""
+        while group := self._next or next(self._groups, None):
+            found_id, records = group
+            if checkpoint_id and found_id < checkpoint_id:
+                self._next = group
+                break
+            self._next = None
+            if not checkpoint_id or found_id == checkpoint_id:
+                return list(records)
+        return []
+
+
+class NoKVSaver(BaseCheckpointSaver[int | str]):
     """Keeps checkpoints in one family of `db`, which `nokv.open` or `nokv.connect` has returned.
 
     The same object serves blocking graphs and those that run on asyncio, whose calls it makes on threads. Each call
@@ -121,13 +170,73 @@ class NoKVSaver(BaseCheckpointSaver[int]):
 
         state = blobs.read((_STATE, *place, *_NO_TASK))
         assert state is not None, "the head and the state are written together"
-        writes = []
-        for (*_, task_id, _index), record in blobs.items((_WRITE, *place)):
-            value, (channel, _task_path) = self._decode(record)
-            writes.append((task_id, channel, value))
+        writes = self._pending_writes(blobs.items((_WRITE, *place)))
         parent = _config_of(place._replace(checkpoint_id=parent_id)) if parent_id else None
         checkpoint, _no_fields = self._decode(state)
+        for versions in (checkpoint.get("channel_versions", {}), *checkpoint.get("versions_seen", {}).values()):
+            versions.update({name: _TextVersion(each) for name, each in versions.items() if isinstance(each, str)})
         return CheckpointTuple(_config_of(place), checkpoint, metadata, parent, writes)
+
+    def _pending_writes(
+        self, records: Iterable[tuple[Key, bytes]], channels: Container[str] | None = None
+    ) -> Sequence[PendingWrite]:
+        """Return the writes of one checkpoint to these channels, or to all, in the order in which a graph applies them.
+
+        That is the order of the tasks' paths. The keys have only the tasks' ids, which are hashes."""
+        writes = []
+        for (*_, task_id, index), record in records:
+            channel, task_path = _fields(record)
+            if channels is None or channel in channels:
+                value, _ = self._decode(record)
+                writes.append(((task_path, task_id, index), (task_id, channel, value)))
+        return [write for _order, write in sorted(writes, key=itemgetter(0))]
+
+    # -- the history of a DeltaChannel --------------------------------------------------------------------------------
+    def get_delta_channel_history(
+        self, *, config: RunnableConfig, channels: Sequence[str]
+    ) -> Mapping[str, DeltaChannelHistory]:
+        """Return for each channel its value in the nearest ancestor of a checkpoint that has one, and the writes since.
+
+        The base class loads each ancestor by itself, which takes several requests to a cluster for each step."""
+        histories: dict[str, DeltaChannelHistory] = {channel: {"writes": []} for channel in channels}
+        remaining = set(channels)
+        with self.db.snapshot() as snapshot:
+            for state, records in self._ancestors(self._blobs.within(snapshot), config) if channels else ():
+                for write in reversed(self._pending_writes(records, remaining)):
+                    _task_id, channel, _value = write
+                    histories[channel]["writes"].append(write)
+                checkpoint, _no_fields = self._decode(state)
+                for channel in remaining & checkpoint["channel_values"].keys():
+                    histories[channel]["seed"] = checkpoint["channel_values"][channel]
+                    remaining.remove(channel)
+                if not remaining:
+                    break
+        for history in histories.values():
+            history["writes"].reverse()
+        return histories
+
+    def _ancestors(self, blobs: Blobs, config: RunnableConfig) -> Iterator[tuple[bytes, Sequence[tuple[Key, bytes]]]]:
+        """Yield the records of the state and of the writes of each ancestor of a checkpoint, the nearest first.
+
+        Ids rise with time, so three scans that go back side by side meet all ancestors. They pass over the checkpoints
+        of other branches, and begin again if a parent's id is not lower than its child's."""
+        thread, namespace = _thread_of(config), config["configurable"].get("checkpoint_ns", "")
+        wanted, is_ancestor = get_checkpoint_id(config), False
+        while True:
+            heads, states, writes = (_Backwards(blobs, (kind, thread, namespace), wanted) for kind in _KINDS)
+            while found := heads.take(wanted):
+                ((key, head),) = found
+                checkpoint_id = _place_of(key).checkpoint_id
+                if is_ancestor:
+                    ((_, state),) = states.take(checkpoint_id)
+                    yield state, writes.take(checkpoint_id)
+                (wanted,), is_ancestor = _fields(head), True
+                if not wanted or wanted == checkpoint_id:
+                    return
+                if wanted > checkpoint_id:
+                    break
+            else:
+                return
 
     # -- writing ------------------------------------------------------------------------------------------------------
     def put(
@@ -174,10 +283,16 @@ class NoKVSaver(BaseCheckpointSaver[int]):
 
     def delete_thread(self, thread_id: str) -> None:
         def delete(transaction: object) -> None:
-            for kind in (_HEAD, _STATE, _WRITE):
+            for kind in _KINDS:
                 self._blobs.within(transaction).delete_range((kind, str(thread_id)))
 
         self.db.run(delete)
+
+    def get_next_version(self, current: int | str | None, channel: None) -> int | str:
+        """Return the version of a channel after `current`, in the same form. A new thread has integers."""
+        if not isinstance(current, str):
+            return (current or 0) + 1
+        return _TextVersion(f"{_TextVersion(current).counter + 1:032}.{random.random():016}")
 
     def _encode(self, value: object, *fields: str | None) -> bytes:
         """Return a record: a JSON line with the serializer's type and `fields`, and then the serialized value."""
@@ -206,6 +321,11 @@ class NoKVSaver(BaseCheckpointSaver[int]):
         while (checkpoint := await asyncio.to_thread(next, found, None)) is not None:
             yield checkpoint
 
+    async def aget_delta_channel_history(
+        self, *, config: RunnableConfig, channels: Sequence[str]
+    ) -> Mapping[str, DeltaChannelHistory]:
+        return await asyncio.to_thread(self.get_delta_channel_history, config=config, channels=channels)
+
     async def aput(
         self,
         config: RunnableConfig,
@@ -222,6 +342,12 @@ class NoKVSaver(BaseCheckpointSaver[int]):
 
     async def adelete_thread(self, thread_id: str) -> None:
         await asyncio.to_thread(self.delete_thread, thread_id)
+
+
+def _fields(record: bytes) -> Sequence[Any]:
+    """Return the fields of a record, without decoding its value."""
+    _kind, *fields = json.loads(record[: record.index(b"\n")])
+    return fields
 
 
 def _place_of(key: tuple[Any, ...]) -> _Place:
