@@ -40,6 +40,7 @@ from nokv.api.numeric import python_scalar
 from nokv.api.units import byte_count, seconds
 from nokv.cache.codec import MISSING, encode_key, make_serializer, renewed
 from nokv.cache.directory import DirectoryStore
+from nokv.cache.diskcache_files import NotImported
 from nokv.cache.entries import Entries
 from nokv.cache.memoize.leases import Leases
 from nokv.cache.settings import SIZE_LIMIT_MIN, Settings
@@ -108,7 +109,16 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
             changes = {"size_limit": int(limit), "eviction_policy": "least-recently-used", "cull_limit": 10}
         self._open(location, changes, serializer, namespace, options | {"read_only": read_only})
 
-    def _open(self, location: Any, changes: Settings, serializer: Any, namespace: str, options: dict[str, Any]) -> None:
+    def _open(
+        self,
+        location: Any,
+        changes: Settings,
+        serializer: Any,
+        namespace: str,
+        options: dict[str, Any],
+        *,
+        may_import: bool = False,
+    ) -> None:
         """Open the store for a cluster or a directory. `changes` are the settings that replace the stored ones."""
         if "/" in namespace:
             raise UsageError(f"the namespace {namespace!r} contains a slash")
@@ -134,7 +144,11 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
         self._entries = Entries(store, self._serializer)
         self._texts = self._entries.name_prefix + encode_key("")  # the prefix of text keys, for the compiled `get`
         self._leases = Leases(store)
-        store.open()
+        try:
+            store.open()
+        except NotImported:
+            if not may_import:  # Otherwise each call raises this error, until the program has imported the entries.
+                raise
 
     @property
     def size_limit(self) -> int | None:
@@ -224,9 +238,11 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
     def set_many(
         self, items: Mapping[Any, Any] | Iterable[tuple[Any, Any]], expire: Expire = None, *, tag: Any = None
     ) -> bool:
-        """Store a mapping or pairs as `set` does, in few writes. Return False if a value is too large to be kept."""
+        """Store a mapping or pairs as `set` does, in few writes. Return False if a value is too large to be kept.
+
+        Each entry lives for `expire` seconds from its own write, however long `items` takes to yield it."""
         store = self._store
-        expires_ms = _deadline(expire)
+        expires_ms = _deadline(expire)  # `_set_together` replaces it
         encoded_tag = self._encode_tag(tag)
         batch: list[tuple[bytes, bytes]] = []
         batch_bytes = 0
@@ -239,18 +255,26 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
                 batch.append((name, entry))
                 continue
             # The entry that overfills a batch is written alone, because it may be so large that it needs room first.
-            all_kept &= self._set_together(batch, expires_ms)
+            all_kept &= self._set_together(batch, expire)
             batch, batch_bytes = [], 0
             with store.room_for(name, len(entry)) if len(entry) > store.large_bytes else contextlib.nullcontext():
-                all_kept &= self._set_together([(name, entry)], expires_ms)
-        all_kept &= self._set_together(batch, expires_ms)
+                all_kept &= self._set_together([(name, entry)], expire)
+        all_kept &= self._set_together(batch, expire)
         return all_kept
 
-    def _set_together(self, batch: list[tuple[bytes, bytes]], expires_ms: int) -> bool:
+    def _set_together(self, batch: list[tuple[bytes, bytes]], expire: Expire) -> bool:
         """Write (name, entry) pairs in one transaction. Return False if one is too large to be kept."""
-        sizes = self._store.write(
-            lambda txn: [self._entries.put(txn, name, entry, expires_ms) for name, entry in batch]
-        )
+
+        def put_all(txn: Transaction) -> list[int]:
+            expires_ms, access_time = _deadline(expire), self._entries.access_time()
+            return [
+                self._entries.put(
+                    txn, name, renewed(entry, access_time, expires_ms) if expires_ms else entry, expires_ms
+                )
+                for name, entry in batch
+            ]
+
+        sizes = self._store.write(put_all)
         self._store.wrote(sum(sizes))
         return all(sizes)
 
@@ -433,11 +457,20 @@ def _view(cache: Cache, batch: Batch) -> Cache:
 
 
 def open_cache(
-    kind: type[Cache], location: Any, changes: Settings, serializer: Any, namespace: str, options: dict[str, Any]
+    kind: type[Cache],
+    location: Any,
+    changes: Settings,
+    serializer: Any,
+    namespace: str,
+    options: dict[str, Any],
+    *,
+    may_import: bool = False,
 ) -> Cache:
-    """Open a cache, and store any `changes` of its settings. The constructor can only change the size limit."""
+    """Open a cache, and store any `changes` of its settings. The constructor can only change the size limit.
+
+    With `may_import`, a folder that has entries of diskcache is refused by the calls of the cache, not here."""
     cache = kind.__new__(kind)
-    cache._open(location, changes, serializer, namespace, options)
+    cache._open(location, changes, serializer, namespace, options, may_import=may_import)
     return cache
 
 

@@ -16,7 +16,6 @@ import contextlib
 import errno
 import os
 import sys
-import warnings
 import weakref
 from collections.abc import Callable, Iterator
 from time import monotonic
@@ -24,20 +23,23 @@ from typing import Any, TypeVar
 
 import nokv
 from nokv.cache.codec import Malformed
+from nokv.cache.diskcache_files import require_no_entries
 from nokv.cache.keyspace import database_of
 from nokv.cache.layout import Label, generation_path, generations, survey
 from nokv.cache.settings import Settings, cull_limit_of, limit_of
 from nokv.cache.space import DiskSpace
-from nokv.cache.store import ATTEMPTS_MAX, NOTE_S, UNOPENED, Batch, Store, log
+from nokv.cache.store import ATTEMPTS_MAX, NAMESPACE_DEFAULT, NOTE_S, UNOPENED, Batch, Store, log
 from nokv.cache.sweeper import STEPS_PER_LIMIT, Sweeper, engine_options
 from nokv.engine.copies import forget
+from nokv.engine.directory.checks import typed_os_errors
 from nokv.engine.directory.contents import SHARED_DIRECTORY, SHARED_FILES
 from nokv.engine.directory.lock_owner import has_shared_lock
+from nokv.engine.manifest.log import CURRENT
+from nokv.env.files import OsFiles
 from nokv.env.ownership import in_the_way
 from nokv.errors import (
     Busy,
     Closed,
-    Conflict,
     Corruption,
     Indeterminate,
     InvariantError,
@@ -48,11 +50,10 @@ from nokv.errors import (
     Unavailable,
 )
 
-__all__ = ["DISKCACHE_FILE", "DirectoryStore"]
+__all__ = ["DirectoryStore", "make_folder"]
 
 T = TypeVar("T")
 
-DISKCACHE_FILE = "cache.db"
 PAGE_FILE = f"{SHARED_DIRECTORY}/{SHARED_FILES[0]}"
 CULL_BYTES_MIN = 1024  # `cull` treats a smaller size limit as this one
 LIST_S = 1.0  # the directory is listed at most this often, to find a later generation
@@ -79,6 +80,7 @@ class DirectoryStore(Store):
         self._refusal: NoKVError | None = None  # the error of a failed open
         self._refused_at = 0.0
         self._space = DiskSpace(self.prefix)
+        self._is_importing = False  # see `importing`
 
     @property
     def hides_failures(self) -> bool:  # type: ignore[override]
@@ -95,13 +97,18 @@ class DirectoryStore(Store):
                 raise
             self.report("its open", error)
 
-        names = (DISKCACHE_FILE, f"000/{DISKCACHE_FILE}")  # of a Cache, and of the first shard of a FanoutCache
-        if not self.settings.get("imported") and any(os.path.isfile(f"{self.location}/{name}") for name in names):
-            message = (
-                f"{self.location} holds a cache of diskcache, whose entries NoKV does not see. To copy them, call "
-                f"nokv.compat.diskcache.Cache({self.location!r}).import_diskcache() once"
-            )
-            warnings.warn(message, stacklevel=4)
+    @contextlib.contextmanager
+    def importing(self) -> Iterator[None]:
+        """Let the block use a folder that has entries of diskcache. Unless it stores the setting "imported", the folder
+        is refused again afterwards."""
+        self._is_importing, self._refusal = True, None
+        try:
+            self.attend()
+            yield
+        finally:
+            self._is_importing = False
+            if not self.settings.get("imported"):
+                self.release()
 
     def _open(self) -> None:
         """Open the newest generation. If it is damaged, make the next one and open that."""
@@ -143,6 +150,11 @@ class DirectoryStore(Store):
         options = engine_options(self.size_limit) | self.options
         if self._generation:  # only healing.py creates a later generation
             options["create"] = False
+        elif not os.path.lexists(f"{path}/{CURRENT}"):  # There is no database yet.
+            self._check_hides_nothing()
+            if not self.read_only and options.get("create", True):
+                with typed_os_errors(path, "created"):
+                    make_folder(path)
         db: Any = nokv.open(path, shared=not self.read_only, read_only=self.read_only, **options)
         try:
             self._options_size_limit = self.size_limit
@@ -154,11 +166,17 @@ class DirectoryStore(Store):
             keyspace = self.locate(db)
             self.load_settings(keyspace)
             self._update_label(db)
+            self._check_hides_nothing()
         except BaseException:
             _close(db)
             raise
         self.db = keyspace
         return True
+
+    def _check_hides_nothing(self) -> None:
+        """Raise NotImported if this cache takes the place of one that diskcache has written."""
+        if self.namespace == NAMESPACE_DEFAULT and not (self._is_importing or self.settings.get("imported")):
+            require_no_entries(self.location)
 
     def _holds_only_caches(self, db: Any) -> bool:
         _, has_other_data = survey(db)
@@ -231,11 +249,7 @@ class DirectoryStore(Store):
                 stack.callback(txn.rollback)
                 batch = Batch(self, txn)
                 yield batch
-                try:
-                    txn.commit()
-                except Conflict as error:
-                    message = "a process of an earlier release wrote during the transaction, which was discarded"
-                    raise Busy(message, hint="try again") from error
+                txn.commit()
         except (Corruption, ReadOnly) as error:
             # The program's block may have used another database, whose errors say nothing about this one.
             is_ours = self.location in f"{error} {getattr(error, 'path', '')}"
@@ -477,6 +491,12 @@ class DirectoryStore(Store):
     def forked(self) -> None:
         super().forked()
         self._transactions = set()
+
+
+def make_folder(path: str) -> None:
+    """Create the folder of a cache unless something has that name. It may hold sessions, so it is closed to others."""
+    if not os.path.lexists(path):
+        OsFiles().makedirs(path, mode=0o700)
 
 
 def _sync_written(db: Any) -> None:

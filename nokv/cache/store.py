@@ -53,6 +53,7 @@ LOG_S = 60.0  # a failure that lasts is logged this often
 ATTEMPTS_MAX = 8  # maximum number of times that a call is repeated because its database has been replaced
 # An unpickled cache gets this option. It holds the sender's settings, which are used if the database has none.
 FALLBACK = "_fallback"
+NAMESPACE_DEFAULT = "cache"
 
 _stores: weakref.WeakSet[Store] = weakref.WeakSet()
 

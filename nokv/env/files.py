@@ -503,8 +503,9 @@ class OsFiles:
     def identity(self, path: str) -> tuple[int, int, int, int, int]:
         return identity(path, *self._place(path))
 
-    def makedirs(self, path: str) -> None:
-        """Create a directory and its missing parents, each with the owner of its parent, and sync their names."""
+    def makedirs(self, path: str, mode: int = 0o777) -> None:
+        """Create a directory and its missing parents, each with the owner of its parent, and sync their names. As with
+        `os.makedirs`, `mode` applies only to the directory itself."""
         missing = []
         while path and not self._is_directory(path):
             missing.append(path)
@@ -513,7 +514,7 @@ class OsFiles:
         for folder in reversed(missing):
             at, name = self._place(folder)
             with contextlib.suppress(FileExistsError), _named(folder):
-                os.mkdir(name, dir_fd=at.fd)
+                os.mkdir(name, mode if folder == missing[0] else 0o777, dir_fd=at.fd)
                 fd = self._open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
                 try:
                     inherit(fd, at, name, permissions=inside)

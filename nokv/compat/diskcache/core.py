@@ -26,7 +26,7 @@ from nokv._ext.shared.cacheget import FrontCore
 from nokv.api.units import byte_count
 from nokv.cache import cache as native
 from nokv.cache.codec import MISSING, PICKLE, Pickled, Record, make_serializer
-from nokv.cache.directory import DirectoryStore
+from nokv.cache.directory import DirectoryStore, make_folder
 from nokv.cache.entries import ROWS_PER_TRANSACTION, Entries, Unpacked
 from nokv.cache.store import FALLBACK
 from nokv.compat.diskcache.call_keys import args_to_key, full_name
@@ -183,12 +183,13 @@ class Cache(FrontCore):
 
         # 3. Open the cache.
         path = os.path.abspath(local_path(self._directory))
-        if not options.get("read_only") and options.get("create", True) and not os.path.lexists(path):
+        if not options.get("read_only") and options.get("create", True):
             try:
-                os.makedirs(path, exist_ok=True)
+                make_folder(path)
             except OSError as error:
                 raise _NoDirectory(f"{path} cannot be created: {error}", hint="check the path") from error
-        self._cache = native.open_cache(native.Cache, path, _checked(settings), serializer, namespace, options)
+        changes = _checked(settings)
+        self._cache = native.open_cache(native.Cache, path, changes, serializer, namespace, options, may_import=True)
         self._store = cast(DirectoryStore, native.entries_of(self._cache).store)
         self._store.set_timeout(timeout)
         self.read_only = self._cache.read_only
@@ -472,15 +473,22 @@ class Cache(FrontCore):
 
     def import_diskcache(self, directory: Any = None) -> tuple[int, int]:
         """Copy the entries that diskcache has stored in `directory`, by default this cache's own. Return the numbers of
-        copied and skipped entries. Nothing is unpickled without `serializer="pickle"`, so pickled keys are skipped."""
+        copied and skipped entries. Nothing is unpickled without `serializer="pickle"`, so pickled keys are skipped.
+
+        If this cache's own directory has such entries, every other call raises UsageError until they are copied."""
         return self._import(directory, added=None)
 
     def _import(self, directory: Any, added: Callable[[native.Cache, Any], None] | None) -> tuple[int, int]:
         """Copy the entries whose keys are missing here. `added` is called in the transaction of each."""
-        from nokv.compat.diskcache.importing import read_rows, read_settings
-
         self._outside_transact("import_diskcache")
         path = self._cache.location if directory is None else local_path(directory)
+        is_own = os.path.realpath(path) == os.path.realpath(self._cache.location)
+        with self._store.importing() if is_own else contextlib.nullcontext():
+            return self._copy(path, added)
+
+    def _copy(self, path: str, added: Callable[[native.Cache, Any], None] | None) -> tuple[int, int]:
+        """Do the work of `_import` on the open cache."""
+        from nokv.compat.diskcache.importing import read_rows, read_settings
 
         # diskcache's limits replace the defaults, but not the limits that the program has chosen here.
         theirs, ours = read_settings(path), DEFAULT_SETTINGS | self._store.settings

@@ -8,6 +8,8 @@ from typing import Any
 from nokv.api.units import byte_count
 from nokv.compat.diskcache.core import ENOVAL, Cache, Disk
 from nokv.compat.diskcache.persistent import Deque, Index
+from nokv.engine.directory.checks import typed_os_errors
+from nokv.env.files import OsFiles
 
 __all__ = ["FanoutCache"]
 
@@ -59,6 +61,9 @@ class FanoutCache(Cache):
     ) -> Cache:
         """Open the cache in the subdirectory for this kind and name."""
         path = os.path.join(self._cache.location, kind, *name.split("/"))
+        if not self.read_only and self._arguments.get("create", True):
+            with typed_os_errors(path, "created"):
+                OsFiles().makedirs(path)  # The folder above decides which users may use it.
         return Cache(path, timeout, disk or type(self._disk), **self._arguments | settings)
 
     def close(self) -> None:

@@ -91,6 +91,10 @@ class Deque(Sequence[Any]):
     def transact(self) -> contextlib.AbstractContextManager[None]:
         return self._cache.transact(retry=True)
 
+    def import_diskcache(self, directory: Any = None) -> tuple[int, int]:
+        """Copy the items of diskcache's `Deque`. See `Cache.import_diskcache`."""
+        return self._cache.import_diskcache(directory)
+
     # -- the ends -----------------------------------------------------------------------------------------------------
     def append(self, value: Any) -> None:
         self._push(value, "back", "front")

@@ -8,6 +8,8 @@ import cloudpickle
 import pytest
 
 import nokv
+from nokv.compat import diskcache
+from tests.support.waiting import until
 
 
 def test_many_keys_at_once(cache):
@@ -107,3 +109,33 @@ def test_a_set_that_many_objects_share_is_sorted_once(tmp_path, monkeypatch, kin
         shared = key([kind(words) for _ in range(count)])
         assert sizes.count(100) == 1
         assert shared != key([kind(words - {"word1"}) for _ in range(count)])
+
+
+def test_set_many_counts_each_expiry_from_its_write(cache, monkeypatch):
+    now_ns = time.time_ns
+
+    def pairs():
+        yield "small", 1
+        yield "large", bytes(200_000)
+        monkeypatch.setattr(time, "time_ns", lambda: now_ns() + 100 * 10**9)
+        yield "late", 2
+
+    began = time.time()
+    assert cache.set_many(pairs(), expire=60, tag="t")
+    value, expiry, tag = cache.peek("late")
+    assert (value, tag) == (2, "t") and expiry >= began + 159
+
+
+@pytest.mark.parametrize("kind", [nokv.Cache, diskcache.Cache, diskcache.FanoutCache])
+def test_a_cache_closes_only_the_folder_that_it_creates(tmp_path, kind):
+    def mode(path):
+        return path.stat().st_mode & 0o777
+
+    own, given = tmp_path / "above/own", tmp_path / "given"
+    given.mkdir()
+    given.chmod(0o775)
+    with kind(own) as cache, kind(given):
+        assert (mode(own), mode(given)) == (0o700, 0o775)
+        own.rename(tmp_path / "moved")
+        until(lambda: cache.set("a", 1) and own.exists())
+        assert mode(own) == 0o700

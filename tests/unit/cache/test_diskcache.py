@@ -3,10 +3,12 @@
 # ruff: noqa: S301
 import collections
 import contextlib
+import functools
 import io
 import pickle
 import random
 import shutil
+import sqlite3
 import subprocess
 import sys
 import threading
@@ -238,16 +240,68 @@ def test_a_directory_of_diskcache_is_imported_on_request(tmp_path, kind):
         theirs.set("expired", 1, expire=-1)
         theirs[theirs.memoize()(square).__cache_key__(3)] = "the old result"
     before = {file: file.read_bytes() for file in tmp_path.rglob("*") if file.is_file()}
-    with pytest.warns(UserWarning, match="import_diskcache"):
-        cache = diskcache.Cache(tmp_path)
-    with cache, pytest.raises(nokv.UsageError, match="pickle"):
+    with diskcache.Cache(tmp_path) as cache, pytest.raises(nokv.UsageError, match="pickle"):
         assert cache.import_diskcache() == (5, 2) and cache.eviction_policy == "none"
         assert {key: cache[key] for key in plain} == plain and all(cache.get(1, expire_time=True, tag=True))
         cache["bomb"]
     with diskcache.Cache(tmp_path, serializer="pickle") as cache:
         assert cache.import_diskcache() == (1, 6) and cache["list"] == [1]
         assert cache.memoize()(square)(3) == "the old result" and cache.memoize()(square)(4) == 16
+        edited = functools.wraps(square)(lambda number: -number)
+        assert cache.memoize()(edited)(3) == -3
     assert all(file.read_bytes() == content for file, content in before.items())
+
+
+def test_a_folder_is_refused_until_the_entries_of_diskcache_are_imported(tmp_path):
+    peer.Deque(["first", "second"], tmp_path / "jobs").cache.close()
+    peer.Index(str(tmp_path / "numbers"), invoice=41).cache.close()
+    with peer.FanoutCache(tmp_path / "shards") as theirs:
+        theirs[3] = "in a later shard"
+    before = set(tmp_path.rglob("*"))
+    jobs, numbers = diskcache.Deque(directory=tmp_path / "jobs"), diskcache.Index(tmp_path / "numbers")
+    with jobs.cache, numbers.cache, diskcache.FanoutCache(tmp_path / "shards") as shards:
+        calls = [jobs.popleft, jobs.__len__, lambda: list(jobs), lambda: jobs.append(1), lambda: numbers.get("invoice")]
+        calls += [
+            lambda: shards.get(3),
+            lambda: 3 in shards,
+            lambda: shards.incr(1),
+            lambda: list(shards),
+            shards.clear,
+        ]
+        calls += [lambda: shards.import_diskcache(tmp_path / "jobs"), lambda: nokv.Cache(tmp_path / "jobs")]
+        calls += [lambda: nokv.Cache(tmp_path / "shards", read_only=True)]
+        for call in calls:
+            with pytest.raises(nokv.UsageError, match="import_diskcache"):
+                call()
+        assert set(tmp_path.rglob("*")) == before
+        assert [each.import_diskcache() for each in (jobs, numbers, shards)] == [(2, 0), (1, 0), (1, 0)]
+        assert (list(jobs), dict(numbers), shards[3]) == (["first", "second"], {"invoice": 41}, "in a later shard")
+    with nokv.Cache(tmp_path / "numbers") as cache:
+        assert cache["invoice"] == 41
+
+
+def test_a_folder_stays_refused_after_an_import_that_has_failed(tmp_path, monkeypatch):
+    peer.Index(str(tmp_path), a=1).cache.close()
+    with diskcache.Cache(tmp_path) as cache:
+        with monkeypatch.context() as patch, pytest.raises(ZeroDivisionError):
+            patch.setattr(cache, "_import_row", lambda *_: 1 / 0)
+            cache.import_diskcache()
+        with pytest.raises(nokv.UsageError, match="import_diskcache"):
+            cache.get("a")
+        assert cache.import_diskcache() == (1, 0) and cache["a"] == 1
+
+
+def test_a_folder_in_which_nothing_would_be_hidden_is_opened(tmp_path):
+    with peer.Cache(tmp_path / "expired", cull_limit=0) as theirs:
+        theirs.set("a", 1, expire=-1)
+    for name in ("text", "tables"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "text/cache.db").write_text("a file of the program" * 10)
+    with contextlib.closing(sqlite3.connect(tmp_path / "tables/cache.db")) as own:
+        own.execute("CREATE TABLE cache (name)")
+    for name in ("expired", "text", "tables"):
+        with nokv.Cache(tmp_path / name) as cache:
+            assert cache.incr("n") == 1
 
 
 def test_an_index_of_diskcache_keeps_its_order(tmp_path):
