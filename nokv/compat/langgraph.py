@@ -102,7 +102,7 @@ class _Backwards:
         return []
 
 
-class NoKVSaver(BaseCheckpointSaver[int | str]):
+class NoKVSaver(BaseCheckpointSaver[Any]):
     """Keeps checkpoints in one family of `db`, which `nokv.open` or `nokv.connect` has returned.
 
     The same object serves blocking graphs and those that run on asyncio, whose calls it makes on threads. Each call
@@ -175,7 +175,7 @@ class NoKVSaver(BaseCheckpointSaver[int | str]):
         checkpoint, _no_fields = self._decode(state)
         for versions in (checkpoint.get("channel_versions", {}), *checkpoint.get("versions_seen", {}).values()):
             versions.update({name: _TextVersion(each) for name, each in versions.items() if isinstance(each, str)})
-        return CheckpointTuple(_config_of(place), checkpoint, metadata, parent, writes)
+        return CheckpointTuple(_config_of(place), checkpoint, metadata, parent, [*writes])
 
     def _pending_writes(
         self, records: Iterable[tuple[Key, bytes]], channels: Container[str] | None = None
@@ -346,8 +346,8 @@ class NoKVSaver(BaseCheckpointSaver[int | str]):
 
 def _fields(record: bytes) -> Sequence[Any]:
     """Return the fields of a record, without decoding its value."""
-    _kind, *fields = json.loads(record[: record.index(b"\n")])
-    return fields
+    line: list[Any] = json.loads(record[: record.index(b"\n")])
+    return line[1:]
 
 
 def _place_of(key: tuple[Any, ...]) -> _Place:

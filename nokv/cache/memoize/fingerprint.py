@@ -49,10 +49,11 @@ _MARSHAL_VERSION = 2  # Later versions of that format depend on which objects ar
 _PICKLE_PROTOCOL = 4
 _UNUSED = Usage()
 _VOUCHED = "?"  # stands for an object without a value if the function has a name of its own
-_BUILT_IN = (*SCALARS, tuple, list, dict, set, frozenset, deque)
+_BUILT_IN: tuple[type, ...] = (*SCALARS, tuple, list, dict, set, frozenset, deque)
 _MUTABLE_STANDARD = ("bytearray", "OrderedDict", "Counter", "deque")
 _SHOWN_BY_REPR = ("datetime:date", "datetime:timedelta", "decimal:Decimal", "uuid:UUID")
 _LOCKS = ("_thread:lock", "_thread:RLock")  # They hold no data.
+_OUR_ATTRIBUTES = ("__cache_key__", "__wrapped__", "cache_clear")  # of a memoized function
 _NEVER_DATA = ("nokv", "unittest", "mock")  # Handles and mocks can be taken apart, but their parts say nothing.
 # These show the contents of another object. Each function returns those contents.
 _VIEWS: dict[type, Callable[[Any], Any]] = {
@@ -125,7 +126,7 @@ class Fingerprint:
     def _compound(self, value: Any, usage: Usage) -> str:
         """Return the text of an object that is no scalar."""
         # 1. Collections and the other standard types
-        cls = type(value)
+        cls: Any = type(value)
         if cls is tuple:
             return f"({self._items(value)})"
         if cls is frozenset or cls is set:
@@ -221,7 +222,7 @@ class Fingerprint:
 
     def _columns(self, items: list[Any]) -> list[list[Any]] | None:
         """Return the parts of objects of one class, or None if they must be read one by one."""
-        cls = type(items[0])
+        cls: Any = type(items[0])
         if class_name(cls) in _SHOWN_BY_REPR:
             return [list(map(repr, items))]
         if class_name(cls) == "datetime:datetime":
@@ -276,13 +277,14 @@ class Fingerprint:
         # A method that makes the object is only named, because its code and `self` say nothing about the value.
         texts = [repr(getattr(make, "__qualname__", None)), self.text(arguments), self.text(state, usage)]
         texts += [self.text(list(items or ())), self._members(value, dict(pairs or ()), usage)]
-        attributes = self._attributes(value, kind, usage) if kind.is_compiled else ""
+        has_chosen_parts = kind.has_pickle_hook and is_library(cls.__module__, self._package)
+        attributes = "" if has_chosen_parts else self._attributes(value, kind, usage)
         return f"{self._class_name(cls)}({','.join(texts)}){attributes}"
 
     def _captured(self, value: Any, kind: Kind, usage: Usage) -> str:
         """Return the text of an object that a function has captured: its state if it has one, or else its identity."""
-        cls = type(value)
-        if isinstance(value, _BUILT_IN) and issubclass(cls, _BUILT_IN):
+        cls: Any = type(value)
+        if issubclass(cls, _BUILT_IN):
             return self._reduced(value, kind, usage)
         if not is_library(cls.__module__, self._package):
             needs_identity = kind.is_compiled or _is_sentinel(value, kind)
@@ -365,7 +367,7 @@ class Fingerprint:
 
     def _callable_object(self, function: Any, with_code: bool, ignored: Collection[object]) -> str:
         """Do the work of `function` for a class, or for an object with `__call__`."""
-        cls = type(function)
+        cls: Any = type(function)
         if issubclass(cls, type):
             return self.text(function) if with_code else ""
         kind = kind_of(cls)
@@ -435,6 +437,8 @@ class Fingerprint:
             text = self._identity(cell if isinstance(value, int | float | str) and cell is not None else value)
         else:
             text = self.text(value, usage)
+        if type(value) is FunctionType and (names := [name for name in usage.parts if name not in _OUR_ATTRIBUTES]):
+            text += self._members(value, {name: vars(value).get(name) for name in names}, usage)
         return "" if text in (_VOUCHED, _VOUCHED + "{}") else f"{name}={text};"
 
     def _watched(self, owner: object, name: str, read: Callable[[Any, str], Any] = getattr) -> Any:

@@ -285,6 +285,23 @@ async def test_a_result_is_not_stored_if_a_captured_value_changed_meanwhile(cach
     assert await invoices() == "ada"
 
 
+def test_an_attribute_of_a_captured_function_is_a_captured_value(cache):
+    def helper():
+        pass
+
+    rate = cache.memoize()(lambda: helper.rate)
+    for helper.rate in (1, 2):
+        assert rate() == helper.rate
+
+
+def test_reading_a_captured_data_frame_does_not_change_the_key(cache):
+    frame = pytest.importorskip("pandas").DataFrame({"price": [1, 2], "name": ["pen", "ink"]})
+    total = cache.memoize()(lambda: int(frame.price.sum() + frame.loc[0].price + frame["name"].str.len().sum()))
+    assert total() == total() == 10 and cache.stats()["hits"] == 1
+    frame.loc[0, "price"] = 2
+    assert total() == 12
+
+
 def test_a_closure_may_count_its_calls(memoize):
     class Service:
         def __init__(self):
