@@ -47,11 +47,9 @@ class Daemon(Protocol):
 
 
 def run_loop(main: Coroutine[Any, Any, T]) -> T:
-    """Like `asyncio.run`, but with uvloop if it is installed, which delivers data without any Python in between."""
-    try:
-        from uvloop import run
-    except ModuleNotFoundError:  # The installation may have only the dependencies of an earlier release.
-        return asyncio.run(main)
+    """Like `asyncio.run`, but with uvloop, which delivers data without any Python in between."""
+    from uvloop import run
+
     before = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)}
     try:
         return run(main)
