@@ -27,6 +27,7 @@ from nokv.gateways.redis.storage.layout import HASH, LIST, STREAM, STRING
 from nokv.local.cluster import LocalCluster
 from tests.e2e.redis_gateway.dumps import LATER_MS, contents, fill, real_redis
 from tests.fuzz.rdb_parser import ENCODED, PACKED, parse, written
+from tests.support.umask import umask_of
 from tests.unit.gateways.redis.wire import Wire
 
 DATA = "--workdir", "data"
@@ -262,3 +263,10 @@ def test_expiring_fields_go_to_valkey_and_back(nokv, tmp_path):
         (tmp_path / "data").rename(tmp_path / "old")
         nokv("redis", "import", "--from", url, *DATA)
     assert stored(nokv) == before
+
+
+def test_an_import_creates_its_directory_as_privately_as_a_gateway(nokv):
+    save()
+    with umask_of(0o022):
+        nokv("redis", "import", "in.rdb", *DATA)
+    assert not os.stat("data").st_mode & 0o077

@@ -46,6 +46,7 @@ from nokv.gateways.redis.server.quota import read_usage
 from nokv.gateways.redis.storage.layout import STREAM, TYPE_NAMES
 from nokv.gateways.redis.storage.sizes import Quota
 from nokv.gateways.redis.storage.stream import show
+from nokv.server.directory import private_directory
 
 __all__ = ["export", "import_"]
 
@@ -236,7 +237,8 @@ def _load(target: Target, steps: Iterator[list[loading.Part]], confirm: str) -> 
 
     async def connect() -> Database:
         try:
-            return open_database(target)
+            with private_directory(target.workdir):  # as a gateway would create it
+                return open_database(target)
         except Locked as error:
             raise Locked(str(error), hint="stop the gateway for the import, and start it again afterwards") from None
 
