@@ -283,6 +283,7 @@ def test_the_cost_of_a_cluster_follows_its_changes(s3, tmp_path, keys):
         tmp_path / "c",
         "--seed",
         tmp_path / "seed",
+        "--no-tls",
         "--stores",
         1,
         "--meta-roots",

@@ -55,7 +55,8 @@ def cluster(memory_path: Path) -> Iterator[LocalCluster]:
             db.put(f"{rng.choice(TABLES)}/{number}".encode(), rng.randbytes(1000))
     ok("migrate", "init", "--workdir", data, "--store", 1, "--region", 1, "--peer", 101)
     directory = Path(tempfile.mkdtemp(prefix="nokv-")) if SCREENSHOTS else memory_path / "c"  # it appears on the page
-    found = LocalCluster.create(directory, coordinators=2, seed=data, options={"store": ["--snapshot-rate", "1"]})
+    options = {"store": ["--snapshot-rate", "1"]}
+    found = LocalCluster.create(directory, coordinators=2, seed=data, no_tls=True, options=options)
     try:
         with pytest.MonkeyPatch.context() as patch:
             patch.setenv("NOKV_STORE_OPTIONS", "write_buffer_bytes=1048576")  # so that there are compactions to see

@@ -62,7 +62,7 @@ def cluster(tmp_path_factory):
         wire.many(*BEFORE_PROMOTION)
         assert gateway.stop() == 0
     nokv_command("migrate", "init", "--workdir", data, "--store", 1, "--region", 1, "--peer", 101)
-    nokv_command("cluster", "up", *where, "--seed", data, "--meta-roots", 1, "--detach")
+    nokv_command("cluster", "up", *where, "--seed", data, "--no-tls", "--meta-roots", 1, "--detach")
     local = LocalCluster.load(folder / "c")
     try:
         seed, *others = (store.address for store in local.role("store"))
