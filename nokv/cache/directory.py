@@ -50,10 +50,11 @@ from nokv.errors import (
     Unavailable,
 )
 
-__all__ = ["DirectoryStore", "make_folder"]
+__all__ = ["FOLDER_MODE", "DirectoryStore"]
 
 T = TypeVar("T")
 
+FOLDER_MODE = 0o700  # of a folder that the cache creates, because it may hold sessions
 PAGE_FILE = f"{SHARED_DIRECTORY}/{SHARED_FILES[0]}"
 CULL_BYTES_MIN = 1024  # `cull` treats a smaller size limit as this one
 LIST_S = 1.0  # the directory is listed at most this often, to find a later generation
@@ -152,9 +153,9 @@ class DirectoryStore(Store):
             options["create"] = False
         elif not os.path.lexists(f"{path}/{CURRENT}"):  # There is no database yet.
             self._check_hides_nothing()
-            if not self.read_only and options.get("create", True):
-                with typed_os_errors(path, "created"):
-                    make_folder(path)
+            if not self.read_only and options.get("create", True) and not os.path.lexists(path):
+                with typed_os_errors(path):
+                    OsFiles().makedirs(path, FOLDER_MODE)
         db: Any = nokv.open(path, shared=not self.read_only, read_only=self.read_only, **options)
         try:
             self._options_size_limit = self.size_limit
@@ -491,12 +492,6 @@ class DirectoryStore(Store):
     def forked(self) -> None:
         super().forked()
         self._transactions = set()
-
-
-def make_folder(path: str) -> None:
-    """Create the folder of a cache unless something has that name. It may hold sessions, so it is closed to others."""
-    if not os.path.lexists(path):
-        OsFiles().makedirs(path, mode=0o700)
 
 
 def _sync_written(db: Any) -> None:

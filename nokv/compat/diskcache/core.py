@@ -26,7 +26,7 @@ from nokv._ext.shared.cacheget import FrontCore
 from nokv.api.units import byte_count
 from nokv.cache import cache as native
 from nokv.cache.codec import MISSING, PICKLE, Pickled, Record, make_serializer
-from nokv.cache.directory import DirectoryStore, make_folder
+from nokv.cache.directory import FOLDER_MODE, DirectoryStore
 from nokv.cache.entries import ROWS_PER_TRANSACTION, Entries, Unpacked
 from nokv.cache.store import FALLBACK
 from nokv.compat.diskcache.call_keys import args_to_key, full_name
@@ -183,9 +183,9 @@ class Cache(FrontCore):
 
         # 3. Open the cache.
         path = os.path.abspath(local_path(self._directory))
-        if not options.get("read_only") and options.get("create", True):
+        if not options.get("read_only") and options.get("create", True) and not os.path.lexists(path):
             try:
-                make_folder(path)
+                os.makedirs(path, FOLDER_MODE, exist_ok=True)
             except OSError as error:
                 raise _NoDirectory(f"{path} cannot be created: {error}", hint="check the path") from error
         changes = _checked(settings)

@@ -62,7 +62,7 @@ class FanoutCache(Cache):
         """Open the cache in the subdirectory for this kind and name."""
         path = os.path.join(self._cache.location, kind, *name.split("/"))
         if not self.read_only and self._arguments.get("create", True):
-            with typed_os_errors(path, "created"):
+            with typed_os_errors(path):
                 OsFiles().makedirs(path)  # The folder above decides which users may use it.
         return Cache(path, timeout, disk or type(self._disk), **self._arguments | settings)
 
