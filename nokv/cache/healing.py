@@ -72,7 +72,7 @@ def replace_generation(location: str, number: int, namespace: str, label: Label)
                 kept = _delete_doubtful(old, copy, report)
             if not kept:
                 _make_folder(copy, location, files)
-                nokv.open(copy, durability="sync").close()
+                nokv.open(copy, durability="sync", single_machine=True).close()
 
             # Make it the current generation.
             label.save()
@@ -150,7 +150,7 @@ def _repair_copy(old: str, copy: str, files: OsFiles) -> RepairReport | None:
     _make_folder(copy, os.path.dirname(copy), files)
     try:
         _copy_files(old, copy, files)
-        report = nokv.repair(copy)
+        report = nokv.repair(copy, single_machine=True)  # the open of the cache has checked the mount
     except (NoKVError, OSError):
         return None
     shutil.rmtree(f"{copy}/lost", ignore_errors=True)
@@ -174,7 +174,7 @@ def _delete_doubtful(old: str, copy: str, report: RepairReport) -> bool:
                 if report.lost_elsewhere:
                     return False
                 damaged = None
-            repaired = stack.enter_context(nokv.open(copy))
+            repaired = stack.enter_context(nokv.open(copy, single_machine=True))
             for start, end in doubtful:
                 for key, value in repaired.scan(start, end):
                     if is_entry(key) and not _confirms(damaged, key, value):

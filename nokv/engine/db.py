@@ -441,7 +441,10 @@ class DB(Core, DirectoryMapping):
         After a clean close this does nothing, because `shelve` may sync that late."""
         if self._closed_synced:
             return
-        self._writable().wal.sync()
+        background = self._writable()
+        background.wal.sync()
+        if background.writer.has_unlogged_writes:
+            self.flush()
 
     # -- families -----------------------------------------------------------------------------------------------------
     def family(self, name: str, *, create: bool = False) -> Family:
@@ -577,7 +580,8 @@ class DB(Core, DirectoryMapping):
 
         `ranges` lists (family, start, end) triples, and None selects everything. The data is read at `snapshot`, or
         else at the time of the call. With `tombstones`, the tables delete these keys instead, and are meant to be
-        ingested before the data that replaces them.
+        ingested before the data that replaces them. Only the owner may read them, unless every user can read the
+        database.
 
         Raises UsageError for an invalid path or range, PreconditionFailed if the directory holds tables, and NotFound
         for an unknown family. Raises Unavailable, and leaves no table behind, if the directory's disk fails or is full.
@@ -610,8 +614,20 @@ class DB(Core, DirectoryMapping):
                     raise NotFound(f"the family {name!r} was made after the snapshot", hint="leave it out of `ranges`")
             self.flush()
             return export_tables(
-                self._versions, directory, ranges, snapshot.sequence, version=self._view.version, tombstones=tombstones
+                self._versions,
+                directory,
+                ranges,
+                snapshot.sequence,
+                files=self._files_for_copy(self._versions),
+                version=self._view.version,
+                tombstones=tombstones,
             )
+
+    def _files_for_copy(self, versions: VersionSet) -> Files:
+        """Return the port through which to copy the tables of `versions`. A copy of private data is private."""
+        from nokv.engine.directory.privacy import files_for_copy
+
+        return files_for_copy(versions.files, self._absolute_path)
 
     def _link_tables(self, directory: str) -> list[ExportedFile]:
         """Flush, and hard-link every live table into `directory`. The errors are those of `export_sst`."""
@@ -714,7 +730,8 @@ class DB(Core, DirectoryMapping):
         """Create an independent database in `directory`, with everything that was written before this call.
 
         Tables are hard-linked, and are copied only if `directory` is on another file system. The checkpoint is durable
-        when this returns. Reads and writes continue meanwhile.
+        when this returns. Reads and writes continue meanwhile. Only the owner may read it, unless every user can read
+        this database.
 
         Raises PreconditionFailed if the directory exists and is not empty, and NotSupported if the database is part of
         a cluster. Raises Unavailable, and leaves nothing behind, if the directory's disk fails or is full. Also raises
@@ -745,7 +762,8 @@ class DB(Core, DirectoryMapping):
         tables = [meta for level in versions.current.files() for meta in level]
         families = dict(versions.families)
         value_files = list(versions.values.metas.values())
-        write_checkpoint(versions.files, self.path, target, tables, families, versions.last_sequence, value_files)
+        files = self._files_for_copy(versions)
+        write_checkpoint(files, self.path, target, tables, families, versions.last_sequence, value_files)
 
     def __reduce__(self) -> Any:
         """Pickle a read-only handle. A copy sees the directory as it is when the copy is unpickled."""
@@ -809,6 +827,7 @@ class DB(Core, DirectoryMapping):
         """Release the directory, and all memory and files that no open iterator uses. Closing twice is harmless.
 
         The memtable is flushed. If it is small or the flush fails, its data stays in the synced log for the next open.
+        Writes with `bulk=True` or `log=False` are not in the log, so this raises ReadOnly if it cannot flush them.
 
         An interrupt (Ctrl-C) ends the wait but not the close. The directory stays locked until no background thread can
         write to it, and another `close` resumes the wait."""

@@ -8,7 +8,14 @@ from collections.abc import Callable, Iterable
 from typing import Unpack
 
 from nokv.engine.db import DB
-from nokv.engine.directory.checks import LOCK_FILE, check_writable, directory_name, held_files, typed_os_errors
+from nokv.engine.directory.checks import (
+    LOCK_FILE,
+    check_locks,
+    check_writable,
+    directory_name,
+    held_files,
+    typed_os_errors,
+)
 from nokv.engine.directory.lock_owner import DYING_S, refusal, wait_for_helper
 from nokv.engine.directory.mode import MODES, STANDALONE, check_open, read_mode
 from nokv.engine.options import DURABILITIES, Durability, EngineOptions, Options, make_options
@@ -48,22 +55,17 @@ def open_db(
 
     `shared=True` lets several processes read and write the directory at once. All of them must pass it.
 
+    A writer refuses a mount that is known not to share its locks between machines, such as sshfs. With
+    `single_machine=True`, the caller vouches that no other machine writes the directory.
+
     `families` names families that are created if they are missing. `mode` is the directory mode that the caller
     expects, and applications leave it unchanged.
 
     Raises NotFound (no database and create=False), Locked, ModeError, Corruption (with file and offset), UsageError,
-    and NotSupported (a newer format, or Python 3.13 without the GIL)."""
+    and NotSupported (a newer format, such a mount, or Python 3.13 without the GIL)."""
     # 1. Check the arguments.
     check_interpreter()
     name = directory_name(path)
-    if name == ":memory:":
-        import warnings
-
-        warnings.warn(
-            'NoKV has no database in memory: ":memory:" is a folder of that name in the current directory, and keeps '
-            'its data. Use a tempfile.TemporaryDirectory(), or write "./:memory:" if you mean that folder',
-            stacklevel=2,
-        )
     if durability not in DURABILITIES:
         raise UsageError(f"unknown durability {durability!r}", hint=" | ".join(DURABILITIES))
     if mode not in MODES:
@@ -71,6 +73,8 @@ def open_db(
     if isinstance(families, (str, bytes)):
         raise UsageError("families must be a list of names", hint=f"families=[{families!r}]")
     settings, lsm = make_options(options)
+    if not read_only:
+        check_locks(files or OsFiles(), name, single_machine=settings.single_machine)
 
     # 2. A shared directory has its own way of opening.
     if shared:

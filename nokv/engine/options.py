@@ -34,6 +34,7 @@ class EngineOptions(NamedTuple):
     immutables_max: int = 1  # writers wait when this many memtables wait for their flush
     l0_files_slow: int = 32  # writers are paced so that level 0 stays below this; if it does not, they wait
     l0_load_factor: int = 8  # a bulk load lets level 0 hold this many times more tables (background/bulk_load.py)
+    single_machine: bool = False  # no other machine writes the directory, so the locks of any mount are enough
 
 
 class Options(TypedDict, total=False):
@@ -49,6 +50,7 @@ class Options(TypedDict, total=False):
     immutables_max: int
     l0_files_slow: int
     l0_load_factor: int
+    single_machine: bool
     table_format: int
     block_bytes: int | str
     compressed_block_bytes: int | str
@@ -106,6 +108,8 @@ def make_options(given: Mapping[str, Any]) -> tuple[EngineOptions, LsmOptions]:
             )
         if name in _MINIMUM and (not isinstance(value, int) or isinstance(value, bool) or value < _MINIMUM[name]):
             raise UsageError(f"option {name}={value!r} must be an int of at least {_MINIMUM[name]}")
+    if not isinstance(given.get("single_machine", False), bool):  # a text such as "0" must not count as true
+        raise UsageError(f"option single_machine={given['single_machine']!r} must be True or False")
     if "wal_retainers" in given:
         given = {**given, "wal_retainers": tuple(given["wal_retainers"])}
     return EngineOptions(**given), lsm

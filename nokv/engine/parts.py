@@ -208,7 +208,9 @@ class Background:
             thread.close()
 
     def close(self, store: WritableStore) -> None:
-        """Flush, sync and release everything. Raise ReadOnly for a failed sync of which no caller has learned yet."""
+        """Flush, sync and release everything.
+
+        Raise ReadOnly if unlogged writes are lost, or for a failed sync of which no caller has learned yet."""
         # True if some write has already raised the failure, so that this call need not.
         has_refused = self.access.has_refused or (self.wal.has_refused and self.wal.failure is not None)
         self._finish(store)
@@ -218,6 +220,10 @@ class Background:
                     self.writer.sync_interval(store)
             finally:
                 self.wal.close(sync=not self.access.refusal)
+            if self.writer.has_unlogged_writes:
+                cause = str(self.access.refusal or self.wal.failure or self.access.last_error)
+                message = f"{self.access.path}: the last writes with bulk=True or log=False are lost: {cause}"
+                raise ReadOnly(message, cause=cause, hint="make room on the disk, reopen, and write what is missing")
             loses_writes = self.wal.failure is not None and self.wal.stats()["unsynced_records"]
             # No later write can report this failure. A program that has removed the directory misses nothing.
             if loses_writes and not has_refused and self.versions.files.exists(f"{self.access.path}/{WAL_DIRECTORY}"):

@@ -1,12 +1,13 @@
-"""The operations of a database that servers and tools need, and applications do not.
+"""The operations of a database that servers, tools and the asyncio handles need, and applications do not.
 
 A store or an etcd member keeps its state machine in a `DB`, and its Raft log in the write-ahead log of that database.
 Entries are applied without being logged a second time, so a flush is what makes them durable. A store also moves whole
 key ranges between directories. These functions are the engine's interface for that work. They are not methods, because
 `nokv.DB` is public and they are not: they may change in any release.
 
-The database must not have been opened with `shared=True`. The functions that change it raise ReadOnly and Closed as
-its methods do. Any thread may call them, but those that flush wait for the disk, and do not belong on an event loop.
+Except for `new_batch`, the database must not have been opened with `shared=True`. The functions that change it raise
+ReadOnly and Closed as its methods do. Any thread may call them, but those that flush wait for the disk, and do not
+belong on an event loop.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 
+from nokv._ext.base.batch import WriteBatch
 from nokv.engine.db import DB
 from nokv.engine.directory.checks import typed_os_errors
 from nokv.engine.handles import Snapshot
@@ -23,6 +25,11 @@ from nokv.engine.tree import ingest, size_estimates
 from nokv.engine.tree.ingest import FamilyRanges
 from nokv.engine.tree.verify import VerifyReport, verify
 from nokv.engine.wal import Wal
+
+
+def new_batch(db: DB) -> WriteBatch:
+    """Return an empty batch that knows the database's families by name, and takes expiry times from its clock."""
+    return db._new_batch()
 
 
 # -- the log and durability -------------------------------------------------------------------------------------------

@@ -499,3 +499,8 @@ def _not_erased(
             return
         else:
             first = erased_end
+
+
+def contended_key(txn: Transaction) -> bytes | None:
+    """Return the key for which a transaction should queue after its conflict, or None if queueing would not help."""
+    return txn._lost_on

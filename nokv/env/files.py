@@ -183,11 +183,9 @@ class OsWritableFile:
 
     __slots__ = ("_fd", "path")
 
-    def __init__(self, path: str, at: Directory = _HERE, name: str | None = None) -> None:
+    def __init__(self, path: str, fd: int) -> None:
         self.path = path
-        self._fd = -1
-        # A process that still maps an old file of the same name keeps its contents.
-        self._fd = create_file(path, at, path if name is None else name)
+        self._fd = fd
 
     def write(self, data: Buffer, /) -> int:
         return write_all(self._fd, memoryview(data).cast("B"))
@@ -389,7 +387,16 @@ class OsFiles:
 
     # -- the port -----------------------------------------------------------------------------------------------------
     def create(self, path: str) -> OsWritableFile:
-        return OsWritableFile(path, *self._change(path))
+        # A process that still maps an old file of the same name keeps its contents.
+        return OsWritableFile(path, create_file(path, *self._change(path)))
+
+    def create_private(self, path: str) -> OsWritableFile:
+        """Like `create`, but only the owner may read the file, from its first moment on."""
+        with contextlib.suppress(FileNotFoundError):
+            self.remove(path)
+        file = OsWritableFile(path, self._open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
+        inherit(file.descriptor, *self._place(path), permissions=False)
+        return file
 
     def open_log(self, path: str, capacity: int, *, recycle: str | None = None) -> MappedLogFile:
         if recycle is not None:
@@ -513,11 +520,12 @@ class OsFiles:
         inside = bool(missing) and self._is_in_database(path)  # the umask decides about a database's own directory
         for folder in reversed(missing):
             at, name = self._place(folder)
+            folder_mode = mode if folder == missing[0] else 0o777
             with contextlib.suppress(FileExistsError), _named(folder):
-                os.mkdir(name, mode if folder == missing[0] else 0o777, dir_fd=at.fd)
+                os.mkdir(name, folder_mode, dir_fd=at.fd)
                 fd = self._open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
                 try:
-                    inherit(fd, at, name, permissions=inside)
+                    inherit(fd, at, name, permissions=inside and folder_mode == 0o777)
                 finally:
                     os.close(fd)
             self.sync_dir(os.path.dirname(folder))
@@ -630,11 +638,11 @@ class OsFiles:
         inherit(fd, *self._place(path))
         return fd
 
-    def _open(self, path: str, flags: int) -> int:
+    def _open(self, path: str, flags: int, mode: int = 0o644) -> int:
         at, name = self._place(path)
         try:
             fill_standard_descriptors()
-            return os.open(name, flags | os.O_CLOEXEC, 0o644, dir_fd=at.fd)
+            return os.open(name, flags | os.O_CLOEXEC, mode, dir_fd=at.fd)
         except OSError as error:
             error.filename = path
             raise

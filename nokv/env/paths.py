@@ -1,6 +1,6 @@
 """Interprets the paths that users give: a leading `~` is the home directory, and a server's address is not a path.
 
-A name that exists exactly as it is written is always used as it is, because earlier releases created such folders.
+Such a name is used as it is if it exists exactly as it is written, because that folder may hold a database.
 """
 
 from __future__ import annotations
@@ -50,6 +50,11 @@ def local_path(path: str | os.PathLike[str]) -> str:
         raise UsageError(f"{name!r}: a path must not contain a zero byte", hint="check the path")
     if not name:
         raise UsageError("the path is empty", hint="name a directory; '.' is the current one")
+    if name.startswith(":memory:"):  # also if such a folder exists, because it would keep what the caller wants gone
+        raise UsageError(
+            f"NoKV has no database in memory, and {name} would be a folder that keeps its data",
+            hint="use a tempfile.TemporaryDirectory(); for a folder of this name, give its absolute path",
+        )
 
     if ":" in name and re.fullmatch(_ADDRESS, name.strip().rstrip("/")) and not os.path.lexists(name):
         shown = re.sub(r"(?<=/)[^/].*@", "", name)  # without the user and password between a slash and "@"

@@ -38,12 +38,24 @@ cdef extern from *:
     #if NOKV_LINUX
     #include <errno.h>
     #include <sys/mman.h>
+    #include <sys/vfs.h>
     static int nokv_sync_range(void* p, size_t size) { return msync(p, size, MS_SYNC) == 0 ? 0 : errno; }
+
+    /* Find the number that identifies the kind of file system which holds `path`. Return 0, or an errno. */
+    static int nokv_file_system_magic(const char* path, unsigned int* magic) {
+        struct statfs about;
+        int failed;
+        do failed = statfs(path, &about) == 0 ? 0 : errno; while (failed == EINTR);
+        if (!failed) *magic = (unsigned int)about.f_type;
+        return failed;
+    }
     #else
     static int nokv_sync_range(void* p, size_t size) { (void)p; (void)size; return 0; }
+    static int nokv_file_system_magic(const char* path, unsigned int* magic) { (void)path; *magic = 0; return 0; }
     #endif
     """
     int nokv_sync_range(void* p, size_t size) noexcept nogil
+    int nokv_file_system_magic(const char* path, unsigned int* magic) noexcept nogil
 
 cdef extern from *:
     """
@@ -946,6 +958,19 @@ def space_of(str path not None, Directory at=None, str name=None):
     if failed:
         raise _error(failed, path)
     return free_bytes, size
+
+
+def file_system_magic(str path not None):
+    """Return `f_type` of statfs(2) for the file system that holds a path. Return 0 on other systems than Linux."""
+    cdef bytes encoded = c_path(path)
+    cdef const char* raw = encoded
+    cdef unsigned int magic = 0
+    cdef int failed
+    with nogil:
+        failed = nokv_file_system_magic(raw, &magic)
+    if failed:
+        raise _error(failed, path)
+    return magic
 
 
 def read_file(str path not None, Directory at=None, str name=None):

@@ -216,6 +216,13 @@ cdef InsertResult _insert(Store core, MemTable mem, const uint8_t* data, size_t 
     return INSERTED if left(&r) == 0 else MALFORMED
 
 
+cdef int _write_unlogged(WritableStore store, WriteBatch batch) except -1:
+    """Write a batch past the log, and tell the port, so that a sync or a close flushes it. The caller has made room."""
+    store.write_payload(batch, log=False)
+    store._port.unlogged_sequence = store.sequence
+    return 0
+
+
 cdef int _replay_batch(Store core, MemTable mem, const uint8_t* data, size_t size, uint64_t newest_snapshot, str path,
                        uint64_t offset) except -1:
     """Insert a batch that was read from the log file `path` at `offset`, or raise."""
@@ -433,12 +440,15 @@ cdef class WritableStore(Store):
             return False
         if log and (writer is None or not writer.has_room(batch.size)):
             return False
-        return self.write_payload(batch, log) == WRITTEN
+        if not log:
+            _write_unlogged(self, batch)
+            return True
+        return self.write_payload(batch, log=True) == WRITTEN
 
     def write(self, WriteBatch batch not None, *, sync=None, log=True):
         """Apply all operations of the batch atomically and in order.
 
-        With `log=False` no WAL record is written, so the batch is durable only after a flush.
+        With `log=False` no WAL record is written, so the batch is durable only after a `flush`, `sync` or `close`.
         """
         cdef SegmentWriter writer
         cdef bint logged = log, nested = False
@@ -463,7 +473,7 @@ cdef class WritableStore(Store):
                         self._port.append_unmapped(self, batch, logged)
                         break
                     if not logged:
-                        self.write_payload(batch, log=False)
+                        _write_unlogged(self, batch)
                         break
                     if writer.has_room(batch.size):
                         result = self.write_payload(batch, log=True)

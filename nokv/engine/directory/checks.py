@@ -9,16 +9,18 @@ from collections.abc import Iterator
 
 from nokv.engine.directory.contents import WAL_DIRECTORY
 from nokv.env.files import OsFiles, hold
+from nokv.env.mounts import mount_with_local_locks
 from nokv.env.ownership import PARTIAL
 from nokv.env.paths import local_path
 from nokv.env.ports import Files
-from nokv.errors import NotFound, ReadOnly, Unavailable, UsageError
+from nokv.errors import NotFound, NotSupported, ReadOnly, Unavailable, UsageError
 
 __all__ = [
     "LOCK_FILE",
     "STAGE",
     "STAGE_MARK",
     "absent_hint",
+    "check_locks",
     "check_writable",
     "directory_name",
     "held_files",
@@ -26,6 +28,7 @@ __all__ = [
 ]
 
 LOCK_FILE = "LOCK"
+SINGLE_MACHINE = "NOKV_SINGLE_MACHINE"  # the variable that gives a whole process the option `single_machine`
 STAGE, STAGE_MARK = "PARTIAL", "UNFINISHED"  # the folder in which a restore builds the database, and a file in it
 
 
@@ -100,6 +103,22 @@ def typed_os_errors(name: str, action: str = "opened") -> Iterator[None]:
 
         # The disk is full or failing.
         raise Unavailable(f"{name} cannot be {action}: {what}", hint="free some space, or check the disk") from error
+
+
+def check_locks(files: Files, path: str, *, single_machine: bool) -> None:
+    """Raise NotSupported if a lock on the directory is known not to keep out the writers of other machines.
+
+    `single_machine` is the caller's word that there are none. The directory need not exist yet."""
+    if single_machine or not isinstance(files, OsFiles):
+        return
+    mount = mount_with_local_locks(path)
+    if mount is not None and os.environ.get(SINGLE_MACHINE) != "1":
+        raise NotSupported(
+            f"{path} is on a mount of {mount.name} that does not share its locks between machines, so a writer on "
+            "another machine would destroy the database",
+            hint=f"use a local disk; if no other machine ever writes this directory, set {SINGLE_MACHINE}=1, "
+            "or pass single_machine=True",
+        )
 
 
 def check_writable(files: Files, path: str) -> None:

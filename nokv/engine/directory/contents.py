@@ -49,6 +49,8 @@ TABLE_MAGIC = b"NOKVSST\x01"  # at the end of a table
 VALUE_MAGIC = b"NOKVVAL\x01"  # at the start of a value file
 CACHE_LABEL = "NOKV-CACHE"  # docs/internals/formats/cache.md
 CACHE_LABEL_MAGIC = b"NoKV cache label 1\n"
+CLUSTER_DESCRIPTION, CLUSTER_LOCK = "cluster.json", "cluster.lock"  # the files that mark the folder of a cluster
+DESCRIPTION_BYTES_MAX = 64 << 10  # only this much of a description is searched for its fields
 DAMAGED_BYTES_MAX = 2  # a file still resembles one of ours if this many bytes of its magic differ
 # The files with fixed names, and their first bytes.
 FIXED_NAMES = {
@@ -249,11 +251,26 @@ def name_file(files: Files, path: str) -> str:
 
 
 def refuse_other_store(files: Files, path: str) -> None:
-    """Raise UsageError if a new database would be created among another store's files. A single-file store may stay
-    beside it."""
+    """Raise UsageError if a new database would be created in a cluster's folder, or among another store's files.
+
+    A single-file store may stay beside it."""
+    if _describes_cluster(files, path):
+        hint = "nokv.connect opens the cluster by this path; give a new database a directory of its own"
+        raise UsageError(f"{path} is the folder of a cluster, not a database: nothing was changed", hint=hint)
     other = find_other_store(files, path)
     if other is not None and other.whole:
         raise UsageError(f"{path} is {other.what}, not a database of NoKV: nothing was changed", hint=other.hint)
+
+
+def _describes_cluster(files: Files, path: str) -> bool:
+    """Return True if the directory has the description of a cluster, and not just a user's file of that name."""
+    description = f"{path}/{CLUSTER_DESCRIPTION}"
+    if not files.exists(description):
+        return False
+    if files.exists(f"{path}/{CLUSTER_LOCK}"):  # the description may be damaged, or half edited
+        return True
+    text = _part(files, description, 0, DESCRIPTION_BYTES_MAX)
+    return b'"format"' in text and (b'"processes"' in text or b'"outside"' in text)
 
 
 def require_database(files: Files, path: str) -> None:

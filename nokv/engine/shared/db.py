@@ -613,7 +613,8 @@ class SharedDB(SharedCore, DB):
             raise NotSupported("a shared database cannot export an earlier snapshot", hint="leave snapshot= out")
         self.flush()
         versions = self._versions
-        return export_tables(versions, directory, ranges, versions.last_sequence, tombstones=tombstones)
+        files = self._files_for_copy(versions)
+        return export_tables(versions, directory, ranges, versions.last_sequence, files=files, tombstones=tombstones)
 
     def _call_after_flush(self, callback: Callable[[], None]) -> None:
         raise NotSupported("a shared database has no on_flush: another process may do the flush")

@@ -9,7 +9,7 @@ import stat
 from collections.abc import Iterator
 
 from nokv.engine.compaction.values import value_name, value_number
-from nokv.engine.directory.checks import LOCK_FILE, directory_name, typed_os_errors
+from nokv.engine.directory.checks import LOCK_FILE, check_locks, directory_name, typed_os_errors
 from nokv.engine.directory.contents import (
     SHARED_DIRECTORY,
     SHARED_MODES,
@@ -35,14 +35,17 @@ __all__ = ["destroy", "is_ours", "locked", "remove_database"]
 STAYS = (errno.EBUSY, errno.ENOTDIR, errno.EACCES, errno.EPERM, errno.ENOTEMPTY, errno.EEXIST, errno.EROFS)
 
 
-def destroy(path: str | os.PathLike[str], *, files: Files | None = None) -> tuple[str, ...]:
+def destroy(
+    path: str | os.PathLike[str], *, single_machine: bool = False, files: Files | None = None
+) -> tuple[str, ...]:
     """Remove the database in the directory `path`: its tables, log and manifest. Other files and `lost/` stay.
     So does a file that the manifest does not name and that is too damaged to be recognised.
 
     Return the names that are left. If there are none, the directory is removed too, unless it is a mount point or a
     link, or may not be removed. Raises NotFound (there is no NoKV database, and nothing was touched), Locked, and
-    ModeError (the directory is part of a cluster)."""
+    ModeError (the directory is part of a cluster). `single_machine` is that of `nokv.open`."""
     path, files = directory_name(path), files or OsFiles()
+    check_locks(files, path, single_machine=single_machine)
     with typed_os_errors(path, "removed"), locked(files, path, shared=False):
         check_open(path, STANDALONE, read_mode(path, files))
         remove_database(files, path)

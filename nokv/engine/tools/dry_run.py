@@ -45,7 +45,7 @@ def dry_run_repair(path: str, progress: Callable[[int, int], None] | None = None
         with tempfile.TemporaryDirectory(prefix="nokv-repair-") as scratch:
             view = os.path.join(scratch, "view")
             shutil.copytree(path, view, ignore=foreign, copy_function=_link_or_copy)
-            report = repair(view, files=_ViewFiles(), progress=progress)
+            report = repair(view, single_machine=True, files=_ViewFiles(), progress=progress)
     return replace(report, path=path, problems=tuple(problem.replace(view, path) for problem in report.problems))
 
 

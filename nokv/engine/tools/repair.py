@@ -41,9 +41,10 @@ from nokv._ext.sst.versionfilter import VersionFilter
 from nokv.api.literal import format_literal
 from nokv.engine.compaction.values import value_name, value_number
 from nokv.engine.directory.checkpoint import FIRST_LOG_NUMBER, new_log, write_manifest
-from nokv.engine.directory.checks import directory_name, typed_os_errors
+from nokv.engine.directory.checks import check_locks, directory_name, typed_os_errors
 from nokv.engine.directory.contents import WAL_DIRECTORY, resembles_own
 from nokv.engine.directory.mode import STANDALONE, check_open, read_mode
+from nokv.engine.directory.privacy import files_for_repair
 from nokv.engine.keyversions import VERSIONS_FAMILY, write_origin
 from nokv.engine.manifest.edit import FileMeta, ValueFileMeta
 from nokv.engine.manifest.log import CURRENT, manifest_name, manifest_number, read_current
@@ -146,7 +147,11 @@ def check(
 
 
 def repair(
-    path: str | os.PathLike[str], *, files: Files | None = None, progress: Callable[[int, int], None] | None = None
+    path: str | os.PathLike[str],
+    *,
+    single_machine: bool = False,
+    files: Files | None = None,
+    progress: Callable[[int, int], None] | None = None,
 ) -> RepairReport:
     """Make a damaged standalone directory open again, with all data that can still be read.
 
@@ -155,11 +160,12 @@ def repair(
     lost a write. Deleted keys may also come back if the manifest is unreadable, because all readable tables are then
     used, or if it has lost its last edits, because the newer tables are then added. The report says so.
 
-    `progress` follows the search for damage, as in `check`.
+    `progress` follows the search for damage, as in `check`. `single_machine` is that of `nokv.open`.
     Raises NotFound, Locked, ModeError (a cluster's store is replaced, not repaired), and NotSupported (a newer
     format)."""
     path = directory_name(path)
     files = files or OsFiles()
+    check_locks(files, path, single_machine=single_machine)
     with typed_os_errors(path), locked(files, path, shared=False):
         # A store has copies on other replicas. It may also have tables from region snapshots, whose age only the
         # manifest knows, and which look like any other table without it.
@@ -169,7 +175,7 @@ def repair(
             return RepairReport(
                 path, changed=False, problems=(), tables_kept=len(found.healthy), lost=(), batches_recovered=0, notes=()
             )
-        report = _Repair(files, path, found).run()
+        report = _Repair(files_for_repair(files, path), path, found).run()
     open_db(path, read_only=True, files=files).close()  # verify that it opens
     return report
 

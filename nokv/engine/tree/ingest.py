@@ -23,6 +23,7 @@ from nokv.engine.sst.table import join, table_name
 from nokv.engine.sst.writing import write_table
 from nokv.engine.tree.versions import VersionSet
 from nokv.env.files import may_link
+from nokv.env.ports import Files
 from nokv.errors import InvariantError, NotFound, PreconditionFailed, UsageError
 
 __all__ = [
@@ -50,6 +51,7 @@ def export_tables(
     ranges: FamilyRanges,
     sequence: int,
     *,
+    files: Files | None = None,
     version: Version | None = None,
     tombstones: bool = False,
     link: bool = False,
@@ -58,10 +60,11 @@ def export_tables(
     `directory`.
 
     The caller holds a snapshot at `sequence` and has flushed. With `tombstones`, the tables delete these keys
-    instead. With `link`, the tables that allow it are hard-linked, and only the rest is written."""
+    instead. With `link`, the tables that allow it are hard-linked, and only the rest is written. `files` writes
+    the tables in place of the database's own port."""
     now_ms = versions.now_ms()
     return external.export(
-        versions.files,
+        files or versions.files,
         version or versions.current,
         directory,
         [(_family(versions, name), start, end) for name, start, end in ranges],

@@ -47,6 +47,11 @@ class BulkWrite:
         """Yield the pairs in lists. Each pair is checked and copied before the next one is taken."""
         return checked_slices(pairs, SLICE_PAIRS, SLICE_BYTES)
 
+    @staticmethod
+    def is_whole_slice(pairs: int, size: int) -> bool:
+        """Return True if `slices` would end a list that has this many pairs, with `size` bytes of keys and values."""
+        return pairs >= SLICE_PAIRS or size >= SLICE_BYTES
+
     def write(self, pairs: list[tuple[bytes, bytes]]) -> None:
         self._batch.clear()
         if self._ttl_ms is None:
@@ -60,7 +65,9 @@ class BulkWrite:
                 self._db.write(self._batch, sync=False, log=False)
 
     def finish(self) -> None:
-        """Make the written pairs durable. After an error too, because even a close could otherwise lose them."""
+        """Make the written pairs durable. After an error too, because readers have seen them.
+
+        If this flush fails, the next `sync` or `close` repeats it, and raises if it fails again."""
         with self._lock:
             self._has_finished = True
         if self._has_written:

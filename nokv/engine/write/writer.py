@@ -78,6 +78,9 @@ class RoomPort(Protocol):
 class WritePort(RoomPort, Protocol):
     """All calls of the compiled write path, which it makes on the writer's thread. An ordinary write makes none."""
 
+    unlogged_sequence: int
+    """The sequence of the last write that has bypassed the log, or 0. The compiled write path assigns it."""
+
     def append_unmapped(self, store: WritableStore, batch: WriteBatch, log: bool) -> None:
         """Write the batch to a log that is not memory-mapped, where appends are serialized."""
 
@@ -122,6 +125,7 @@ class Writer(WritePort):
         self._options = options
         self.watchers: set[weakref.ref[Signal]] = set()
         self.on_write: Callable[[], None] = lambda: None  # called at the first write, and at some later ones
+        self.unlogged_sequence = 0
         self.waits = 0  # the number of times a writer has stalled for a flush or a compaction
 
     # -- room for the next record -------------------------------------------------------------------------------------
@@ -334,10 +338,18 @@ class Writer(WritePort):
         finally:
             self._access.write.release()
 
+    @property
+    def has_unlogged_writes(self) -> bool:
+        """True if some writes are only in memory, so that syncing the log does not make them durable.
+
+        The unlogged writes of a server do not count, because it repeats them from its own records in the log."""
+        return self.unlogged_sequence > self._versions.last_sequence and not self._options.wal_retainers
+
     def keeps_log(self, store: WritableStore) -> bool:
         """Return True if a close would leave the memtable in the log, because it is small."""
         view = store._view
-        return view.mem.used_bytes < CLOSE_FLUSH_BYTES and not view.immutables and not self._wal.grown
+        is_small = view.mem.used_bytes < CLOSE_FLUSH_BYTES and not view.immutables and not self._wal.grown
+        return is_small and not self.has_unlogged_writes
 
     def finish(self, store: WritableStore, *, even_if_small: bool = False) -> None:
         """Flush for a close. A small memtable stays in the log, and so does everything if the flush fails.
@@ -370,7 +382,8 @@ class Writer(WritePort):
             self._compactor.relieve_level0(store, self._options.l0_files_slow)
         except (OSError, NoKVError, MemoryError) as error:
             self._access.last_error = without_tracebacks(error)
-            self._access.warnings.warn("the flush at the close failed, so the data stays in the log", error)
+            outcome = "unlogged writes are lost" if self.has_unlogged_writes else "the data stays in the log"
+            self._access.warnings.warn(f"the flush at the close failed, so {outcome}", error)
         finally:
             # 4. In any case, resize the disk space that is kept for deletes to suit a closed directory.
             needs_reserve = not self._options.wal_retainers

@@ -643,12 +643,22 @@ def test_a_restore_of_the_newest_state_names_writes_that_are_known_to_be_missing
     assert "are missing, because some writes were not logged" in said
 
 
+def opens_for_writing(data):
+    try:
+        nokv.open(data).close()
+    except nokv.Locked:  # a background thread still refers to the handle that was dropped
+        return False
+    return True
+
+
 def test_the_hint_cures_unlogged_writes_that_a_program_has_taken_with_it(data, place):
-    with nokv.open(data) as db:
-        batch = nokv.WriteBatch()
-        batch.put(b"lost", b"1")
-        db.write(batch, log=False)
-        db.put(b"logged", b"1")
+    db = nokv.open(data)
+    batch = nokv.WriteBatch()
+    batch.put(b"lost", b"1")
+    db.write(batch, log=False)
+    db.put(b"logged", b"1")
+    del db  # as if the program were killed; a close would flush
+    until(lambda: opens_for_writing(data))
     with following(data, place, wait=False) as running:
         (line,) = running.said("waiting to make a base")
         try:

@@ -107,6 +107,8 @@ def test_new_files_have_the_mode_of_the_existing_ones(tmp_path, mode, umask):
         write_every_kind_of_file(path)
         with nokv.open(path) as db:
             exported = db.export_sst(tmp_path / "tables")
+    for table in exported:  # They are private, because other users cannot reach the database in `tmp_path`.
+        (tmp_path / "tables" / table.name).chmod(0o644)
     (path / "LOCK").unlink()
     for each in path.rglob("*"):
         if each.is_file():
