@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Awaitable, Callable, Generator, Sequence
+from functools import partial
 from types import TracebackType
 from typing import Any, TypeVar
 
@@ -18,7 +19,9 @@ from nokv.aio.watch import AsyncWatcher
 from nokv.api.derived import run_async_transaction
 from nokv.api.types import FamilyLike, Isolation
 from nokv.engine.db import DB
+from nokv.engine.server_api import new_batch
 from nokv.engine.sst.external import ExportedFile
+from nokv.engine.transaction import Transaction, contended_key
 from nokv.env.contention import Turn
 from nokv.env.ports import Buffer
 from nokv.errors import Conflict
@@ -48,9 +51,12 @@ class AsyncDB(Reads, Writes):
         self._target = inner
         self.path = inner.path
 
+    def _place(self) -> tuple[DB, None]:
+        return self._target, None
+
     def write_batch(self, sync: bool | None = None) -> BatchBlock:
         """Collect writes in an `async with` block, and apply them atomically at its end unless it raises."""
-        return BatchBlock(self, sync)
+        return BatchBlock(new_batch(self._target), partial(self.write, sync=sync))
 
     def watch(self, *, prefix: Buffer = b"", family: FamilyLike = None, after: int | None = None) -> AsyncWatcher:
         """Return an asynchronous iterator of the changes, as `DB.watch` does."""
@@ -74,15 +80,15 @@ class AsyncDB(Reads, Writes):
     ) -> T:
         """Await `function(transaction)`, commit, and return its result. After a Conflict the function runs again."""
         turn = Turn(self._host.queues())
-        latest: AsyncTransaction
+        latest: Transaction
 
         def begin() -> AsyncTransaction:
             nonlocal latest
-            latest = self.transaction(sync=sync, isolation=isolation)
-            return latest
+            latest = self._target.transaction(sync=sync, isolation=isolation)
+            return AsyncTransaction(self._host, latest)
 
         async def wait_for_turn(_conflict: Conflict) -> None:
-            await turn.wait_async(latest._inner._lost_on)
+            await turn.wait_async(contended_key(latest))
 
         try:
             return await run_async_transaction(begin, function, attempts_max, wait_for_turn)
@@ -161,10 +167,9 @@ class Families(dict[str, int]):
 class BatchBlock:
     """The result of `write_batch`. It writes its batch at the end of an `async with` block that does not raise."""
 
-    def __init__(self, db: AsyncDB, sync: bool | None) -> None:
-        self._db = db
-        self._sync = sync
-        self._batch = db._target._new_batch()
+    def __init__(self, batch: WriteBatch, write: Callable[[WriteBatch], Awaitable[None]]) -> None:
+        self._batch = batch
+        self._write = write
 
     async def __aenter__(self) -> WriteBatch:
         return self._batch
@@ -173,4 +178,4 @@ class BatchBlock:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if kind is None:
-            await self._db.write(self._batch, sync=self._sync)
+            await self._write(self._batch)

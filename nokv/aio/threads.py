@@ -18,7 +18,7 @@ import inspect
 import os
 import time
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from types import CoroutineType
 from typing import Any, Concatenate, ParamSpec, TypeVar, cast
@@ -27,12 +27,12 @@ from nokv.engine.watch_hub import WatchHub
 from nokv.env.contention import KeyQueues
 from nokv.errors import Closed, UsageError
 
-__all__ = ["Host", "for_each", "outcome", "threaded"]
+__all__ = ["Host", "outcome", "paced", "threaded"]
 
 T = TypeVar("T")
 P = ParamSpec("P")
 
-STEP_S = 0.005  # `for_each` holds the event loop for about this long at a time
+STEP_S = 0.005  # `paced` holds the event loop for about this long at a time
 
 _hosts: weakref.WeakSet[Host] = weakref.WeakSet()
 
@@ -102,11 +102,11 @@ def threaded(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[A
     return cast("Callable[Concatenate[Any, P], CoroutineType[Any, Any, T]]", call)
 
 
-async def for_each(items: Iterable[T], action: Callable[[T], object]) -> None:
-    """Call `action` with each item on the event loop's thread, and let other tasks run in between."""
+async def paced(items: Iterable[T]) -> AsyncIterator[T]:
+    """Yield the items on the event loop's thread, and let other tasks run in between."""
     due = time.monotonic() + STEP_S
     for item in items:
-        action(item)
+        yield item
         if time.monotonic() > due:
             await asyncio.sleep(0)
             due = time.monotonic() + STEP_S

@@ -5,18 +5,21 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterable
 from types import TracebackType
-from typing import Any, TypeVar, overload
+from typing import TYPE_CHECKING, Any, TypeVar, cast, overload
 
-from nokv.aio.handles import AsyncFamily
 from nokv.aio.scan import AsyncScan
 from nokv.aio.threads import Host
+from nokv.aio.typed import DirectoryTransactionTyped, blocking_family
 from nokv.api.arguments import copied
-from nokv.api.derived import DONE, Done
+from nokv.api.derived import DONE, MISSING, Done
 from nokv.api.scans import WrappedScan
-from nokv.api.typed_method import async_transaction_typed
+from nokv.api.typed_method import typed_method
 from nokv.api.types import BytesLike, FamilyLike, Ttl
 from nokv.engine.transaction import Transaction
 from nokv.env.ports import Buffer
+
+if TYPE_CHECKING:
+    from nokv.api.typed_method import TransactionTypedMethod
 
 __all__ = ["AsyncTransaction"]
 
@@ -42,24 +45,15 @@ class AsyncTransaction:
         # A scan sorts the pending writes, which another scan may be reading.
         return AsyncScan(self._host, lambda count: self._locked(scan.fetch, count), scan.close)
 
-    async def _blocking(self, function: Callable[[Transaction], T]) -> T:
-        return await self._host.call(self._locked, function, self._inner)
-
     async def contains(self, key: Buffer, *, family: FamilyLike = None) -> bool:
         """Return True if there is a value under `key`."""
         return await self.get(key, family=family) is not None
 
-    # This is not generated, because the released signature has `*default`.
-    @overload
-    async def pop(self, key: Buffer, *, family: FamilyLike = None) -> bytes: ...
-    @overload
-    async def pop(self, key: Buffer, default: D, /, *, family: FamilyLike = None) -> bytes | D: ...
-    async def pop(self, key: Buffer, *default: Any, family: FamilyLike = None) -> Any:
-        """Delete `key` and return its value. If there is none, return the default, or raise NotFound."""
-        key = copied(key)
-        return await self._blocking(lambda txn: txn.pop(key, *default, family=_plain(family)))
+    def _view(self, key: Any, value: Any) -> DirectoryTransactionTyped[Any, Any]:
+        blocking = self._inner.typed(key=key, value=value)
+        return DirectoryTransactionTyped(self, key, value, host=self._host, blocking=blocking, locked=self._locked)
 
-    typed = async_transaction_typed
+    typed = cast("TransactionTypedMethod", typed_method(_view))
 
     @property
     def sequence(self) -> int:
@@ -75,7 +69,7 @@ class AsyncTransaction:
         prefix: Buffer | None = None,
     ) -> Done:
         """Delete a range at the commit. The result may be awaited, but need not be."""
-        self._locked(self._inner.delete_range, start, end, prefix=prefix, family=_plain(family))
+        self._locked(self._inner.delete_range, start, end, prefix=prefix, family=blocking_family(family))
         return DONE
 
     def clear(self, family: FamilyLike = None) -> Done:
@@ -105,12 +99,14 @@ class AsyncTransaction:
         """Return the value of `key` as this transaction sees it, or `default`.
 
         The commit checks that it is unchanged."""
-        return await self._host.call(self._locked, self._inner.get, copied(key), default, family=_plain(family))
+        return await self._host.call(
+            self._locked, self._inner.get, copied(key), default, family=blocking_family(family)
+        )
 
     async def get_many(self, keys: Iterable[Buffer], *, family: FamilyLike = None) -> list[bytes | None]:
         """Return the values of `keys` in their order, with None for a missing key."""
         found: list[bytes | None] = await self._host.call(
-            self._locked, self._inner.get_many, list(map(copied, keys)), family=_plain(family)
+            self._locked, self._inner.get_many, list(map(copied, keys)), family=blocking_family(family)
         )
         return found
 
@@ -140,7 +136,7 @@ class AsyncTransaction:
             limit=limit,
             keys=keys,
             values=values,
-            family=_plain(family),
+            family=blocking_family(family),
         )
         return self._scanning(found)
 
@@ -154,13 +150,20 @@ class AsyncTransaction:
     ) -> int:
         """Return the number of keys with start <= key < end and this prefix. This scans them."""
         found: int = await self._host.call(
-            self._locked, self._inner.count, copied(start), copied(end), prefix=copied(prefix), family=_plain(family)
+            self._locked,
+            self._inner.count,
+            copied(start),
+            copied(end),
+            prefix=copied(prefix),
+            family=blocking_family(family),
         )
         return found
 
     async def ttl(self, key: Buffer, *, family: FamilyLike = None) -> int | None:
         """Return the milliseconds until `key` expires, or None if it does not. Raise NotFound if it is missing."""
-        found: int | None = await self._host.call(self._locked, self._inner.ttl, copied(key), family=_plain(family))
+        found: int | None = await self._host.call(
+            self._locked, self._inner.ttl, copied(key), family=blocking_family(family)
+        )
         return found
 
     def put(
@@ -176,7 +179,7 @@ class AsyncTransaction:
         """Store `value` under `key` at the commit. The transaction itself sees it at once.
 
         `ttl` (a `timedelta`) or `ttl_ms` counts from this call. `expires_at_ms` gives a Unix time instead."""
-        self._inner.put(key, value, ttl=ttl, ttl_ms=ttl_ms, expires_at_ms=expires_at_ms, family=_plain(family))
+        self._inner.put(key, value, ttl=ttl, ttl_ms=ttl_ms, expires_at_ms=expires_at_ms, family=blocking_family(family))
 
     def put_many(
         self,
@@ -187,15 +190,27 @@ class AsyncTransaction:
         ttl_ms: int | None = None,
     ) -> None:
         """Store all pairs at the commit. If one is malformed, raise UsageError and store none."""
-        self._inner.put_many(pairs, ttl=ttl, ttl_ms=ttl_ms, family=_plain(family))
+        self._inner.put_many(pairs, ttl=ttl, ttl_ms=ttl_ms, family=blocking_family(family))
 
     def delete(self, key: Buffer, family: FamilyLike = None) -> None:
         """Delete `key` at the commit. It need not exist."""
-        self._inner.delete(key, family=_plain(family))
+        self._inner.delete(key, family=blocking_family(family))
+
+    @overload
+    async def pop(self, key: Buffer, *, family: FamilyLike = None) -> bytes: ...
+    @overload
+    async def pop(self, key: Buffer, default: D, *, family: FamilyLike = None) -> bytes | D: ...
+    async def pop(self, key: Buffer, default: Any = MISSING, *, family: FamilyLike = None) -> Any:
+        """Delete `key` and return its value. If it is missing, return `default` or raise NotFound (a KeyError)."""
+        return await self._host.call(
+            self._locked, self._inner.pop, copied(key), default, family=blocking_family(family)
+        )
 
     async def popitem(self, *, family: FamilyLike = None) -> tuple[bytes, bytes]:
         """Delete the first key and return it with its value. Raise NotFound if there is none."""
-        found: tuple[bytes, bytes] = await self._host.call(self._locked, self._inner.popitem, family=_plain(family))
+        found: tuple[bytes, bytes] = await self._host.call(
+            self._locked, self._inner.popitem, family=blocking_family(family)
+        )
         return found
 
     async def setdefault(
@@ -215,7 +230,7 @@ class AsyncTransaction:
             copied(default),
             ttl=ttl,
             ttl_ms=ttl_ms,
-            family=_plain(family),
+            family=blocking_family(family),
         )
         return found
 
@@ -226,7 +241,7 @@ class AsyncTransaction:
 
         `ttl` or `ttl_ms` applies only to a new counter. One that exists keeps its expiry."""
         return await self._host.call(
-            self._locked, self._inner.increment, copied(key), by, ttl=ttl, ttl_ms=ttl_ms, family=_plain(family)
+            self._locked, self._inner.increment, copied(key), by, ttl=ttl, ttl_ms=ttl_ms, family=blocking_family(family)
         )
 
     async def touch(
@@ -234,13 +249,13 @@ class AsyncTransaction:
     ) -> bool:
         """Give `key` a new time to live, or none if neither is given. Return False if it is missing."""
         found: bool = await self._host.call(
-            self._locked, self._inner.touch, copied(key), ttl=ttl, ttl_ms=ttl_ms, family=_plain(family)
+            self._locked, self._inner.touch, copied(key), ttl=ttl, ttl_ms=ttl_ms, family=blocking_family(family)
         )
         return found
 
     def delete_many(self, keys: Iterable[Buffer], family: FamilyLike = None) -> None:
         """Delete these keys at the commit. If one is malformed, raise UsageError and delete none."""
-        self._inner.delete_many(list(map(copied, keys)), family=_plain(family))
+        self._inner.delete_many(list(map(copied, keys)), family=blocking_family(family))
 
     async def commit(self) -> None:
         """Apply the writes atomically. Raise Conflict, and write nothing, if anything that was read has changed.
@@ -251,8 +266,3 @@ class AsyncTransaction:
     async def rollback(self) -> None:
         """Discard the writes and end the transaction. This does nothing if it has ended already."""
         await self._host.call(self._locked, self._inner.rollback)
-
-
-def _plain(family: FamilyLike) -> FamilyLike:
-    """Return the blocking handle of an asyncio family. Names and ids are returned as they are."""
-    return family._family if isinstance(family, AsyncFamily) else family

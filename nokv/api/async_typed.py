@@ -1,19 +1,20 @@
 """The asyncio form of `nokv.api.typed`, for directories and clusters.
 
 The writes of an asyncio transaction are plain methods, while those of a store are coroutines. So there are two views,
-`AsyncTyped` and `TransactionTyped`, and their base class has the methods that are awaited in both.
+`AsyncTyped` and `TransactionTyped`, and their base class has the methods that are awaited in both. The views of a
+directory are subclasses of these two, in `nokv/aio/typed.py`.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Literal, Protocol, Self, TypeVar, Unpack, cast, overload
 
 from nokv.api.arguments import copied
 from nokv.api.changes import AsyncTypedWatcher
-from nokv.api.derived import DONE, MISSING, Done, popped
-from nokv.api.typed import Leading, Typed, View, updated_pairs
-from nokv.api.types import UNREAD, Ttl
+from nokv.api.derived import DONE, MISSING, Done, TransactionHooks, popped
+from nokv.api.typed import FamilyWithin, Leading, Range, View, is_batch, updated_pairs
+from nokv.api.types import UNREAD, FamilyLike, Ttl
 from nokv.errors import NotFound, UsageError
 
 if TYPE_CHECKING:
@@ -26,13 +27,17 @@ if TYPE_CHECKING:
         TouchOptions,
         WriteOptions,
     )
+    from nokv.api.zones import ZoneCheck
 
-__all__ = ["AsyncTyped", "TransactionTyped"]
+__all__ = ["AsyncTyped", "ClusterTransactionTyped", "TransactionTyped"]
 
 K = TypeVar("K")
 V = TypeVar("V")
 D = TypeVar("D")
 T = TypeVar("T")
+
+Step = Callable[[Any, Any], Awaitable[Any]]
+"""A function of a transaction and a family."""
 
 
 class _CollectsWrites(Protocol):
@@ -63,26 +68,29 @@ class _AsyncView(View[K, V]):
         stored = self.key_bytes(key)
 
         async def take(txn: Any, family: Any) -> Any:
-            data = await txn.get(stored, family=family)
+            data = self._latest(stored, await txn.get(stored, family=family))
             if data is None:
                 return popped(key, value=None, default=default)
             value = self._value_at(stored, data)
             txn.delete(stored, family=family)
             return value
 
-        return await self._atomically(take, lambda view: view.pop(key, default))
+        return await self._atomically(take)
 
     async def popitem(self) -> tuple[K, V]:
         """Atomically delete the first key and return it with its value. Raise NotFound if there is none."""
 
         async def take(txn: Any, family: Any) -> Any:
-            for stored, data in await txn.scan(limit=1, family=family).fetch(1):
-                decoded = self.pair_of((stored, data))  # first, so that a pair that cannot be decoded stays
-                txn.delete(stored, family=family)
-                return decoded
+            # If another task has deleted the first key during the scan, the next one is tried.
+            while first := await txn.scan(limit=1, family=family).fetch(1):
+                ((stored, data),) = first
+                if (data := self._latest(stored, data)) is not None:
+                    decoded = self.pair_of((stored, data))  # first, so that a pair that cannot be decoded stays
+                    txn.delete(stored, family=family)
+                    return decoded
             raise NotFound("there is no key left")
 
-        return cast("tuple[K, V]", await self._atomically(take, Typed.popitem))
+        return cast("tuple[K, V]", await self._atomically(take))
 
     async def setdefault(self, key: K, default: Any = None, *, ttl: Ttl = None, ttl_ms: int | None = None) -> V:
         """Return the value of `key`. If it is missing, atomically store `default` and return that."""
@@ -97,12 +105,40 @@ class _AsyncView(View[K, V]):
         data = await self.raw.setdefault(stored, encoded, ttl=ttl, ttl_ms=ttl_ms)
         return cast(V, default) if data is encoded else self._value_at(stored, data)
 
-    async def _atomically(self, step: Callable[[Any, Any], Awaitable[Any]], blocking: Callable[[Any], Any]) -> Any:
-        """Run `step` in a transaction of a cluster. A directory runs `blocking` instead, with one thread switch."""
-        if hasattr(self.raw, "_blocking"):
-            return await self.raw._blocking(lambda raw: blocking(Typed(raw, *self._kinds)))
-        # A handle without `_atomically`, such as a transaction, runs the step itself, without naming a family.
-        return await (self.raw._atomically(step) if hasattr(self.raw, "_atomically") else step(self.raw, None))
+    async def _atomically(self, step: Step) -> Any:
+        """Run `step` in a transaction. By default the handle is one, and knows its family."""
+        return await step(self.raw, None)
+
+    def _latest(self, _stored: bytes, data: bytes | None) -> bytes | None:
+        """Return the `data` that a step has read for a key, or what another task has written there meanwhile."""
+        return data
+
+    async def count(
+        self, start: K | Leading | None = None, end: K | Leading | None = None, *, prefix: K | Leading | None = None
+    ) -> int:
+        """Return the number of keys with start <= key < end and this prefix. This scans them."""
+        wanted = await self._checked_range(start, end, prefix, {})
+        found: int = await self.raw.count(wanted.start, wanted.end, prefix=wanted.prefix)
+        return found
+
+    async def _checked_range(self, start: object, end: object, prefix: object, options: Mapping[str, Any]) -> Range:
+        """Encode a range. Raise UsageError if it would compare datetimes with and without a time zone."""
+        wanted = self._range(start, end, prefix)
+        if (check := self._zone_check(self.raw, wanted, options)) is not None:
+            await check.run_async()
+        return wanted
+
+    def _scan(
+        self, start: object, end: object, prefix: object, after: K | None, options: Mapping[str, Any]
+    ) -> TypedScan[K, V]:
+        decode, options = self._item_decoder(options)
+        found, check = self._checked_scan(self._range(start, end, prefix, after), options)
+        return TypedScan(found, decode, check)
+
+    def _checked_scan(self, wanted: Range, options: Mapping[str, Any]) -> tuple[Any, ZoneCheck | None]:
+        """Return the handle's scan, and the check that has to pass before its first item."""
+        check = self._zone_check(self.raw, wanted, options)
+        return wanted.scan(self.raw, options), check
 
     # The rest of this class is generated by scripts/dev/gen_api.py. Do not edit it.
     @overload
@@ -181,15 +217,7 @@ class _AsyncView(View[K, V]):
         `after` continues behind that key, such as the last one of a page.
         `values=False` yields only keys, and `keys=False` only values."""
         passed = dict(options, reverse=reverse, limit=limit, keys=keys, values=values)
-        found, decode = self._scan(start, end, prefix, after, passed)
-        return TypedScan(found, decode)
-
-    async def count(
-        self, start: K | Leading | None = None, end: K | Leading | None = None, *, prefix: K | Leading | None = None
-    ) -> int:
-        """Return the number of keys with start <= key < end and this prefix. This scans them."""
-        found: int = await self.raw.count(self._bound(start), self._bound(end), prefix=self._bound(prefix))
-        return found
+        return self._scan(start, end, prefix, after, passed)
 
     async def ttl(self, key: K) -> int | None:
         """Return the milliseconds until `key` expires, or None if it does not. Raise NotFound if it is missing."""
@@ -212,15 +240,49 @@ class _AsyncView(View[K, V]):
 class AsyncTyped(_AsyncView[K, V]):
     """The asyncio form of `Typed`, for a store, a family or a snapshot."""
 
+    def __init__(self, raw: Any, key: Any, value: Any, *, atomically: Callable[[Step], Awaitable[Any]] | None) -> None:
+        """`atomically(step)` runs a step in a new transaction, and commits. A snapshot does not have it."""
+        super().__init__(raw, key, value)
+        self._run_atomically = atomically
+
+    async def _atomically(self, step: Step) -> Any:
+        return await (super()._atomically(step) if self._run_atomically is None else self._run_atomically(step))
+
+    def _view_of(self, handle: Any) -> Any:
+        """Return the view of another handle with the same types."""
+        key, value = self._kinds
+        return handle.typed(key=key, value=value)
+
     @overload
     def within(self, handle: _CollectsWrites) -> TransactionTyped[K, V]: ...  # type: ignore[overload-overlap]
     @overload
     def within(self, handle: object) -> AsyncTyped[K, V]: ...
     def within(self, handle: object) -> _AsyncView[K, V]:
         """Return this view, with its family and its types, as a transaction, a batch or a snapshot sees it."""
-        if hasattr(handle, "put"):
-            return TransactionTyped(self._counterpart(handle), *self._kinds)
-        return AsyncTyped(self._counterpart(handle), *self._kinds)
+        if is_batch(handle):
+            return self._within_batch(handle)
+        part = self._counterpart(handle)
+        view = self._view_of(handle).family(self.raw) if isinstance(part, FamilyWithin) else self._view_of(part)
+        return cast("_AsyncView[K, V]", view)
+
+    def _within_batch(self, batch: Any) -> TransactionTyped[K, V]:
+        raw = self._counterpart(batch)
+        if not hasattr(batch, "typed"):  # a plain `WriteBatch`
+            return TransactionTyped(raw, *self._kinds)
+        # If the batch read the keys itself, it could conflict.
+        return ClusterTransactionTyped(raw, *self._kinds, hooks=self._view_of(batch).hooks, reader=self.raw)
+
+    async def delete_range(
+        self,
+        start: K | Leading | None = None,
+        end: K | Leading | None = None,
+        *,
+        prefix: K | Leading | None = None,
+        **options: Unpack[WriteOptions],
+    ) -> None:
+        """Delete every key with start <= key < end, or every key with this prefix."""
+        wanted = await self._checked_range(start, end, prefix, options)
+        await self.raw.delete_range(wanted.start, wanted.end, prefix=wanted.prefix, **options)
 
     async def clear(self, **options: Unpack[WriteOptions]) -> None:
         """Delete every key."""
@@ -228,10 +290,10 @@ class AsyncTyped(_AsyncView[K, V]):
 
     async def put_many(self, pairs: Iterable[tuple[K, V]] | Mapping[K, V], **options: Unpack[PutManyOptions]) -> None:
         """Store all pairs, or none. With `atomic=False`, other tasks run while an iterator is being read."""
-        encoded = self._pairs(pairs, options)
-        # A directory's own `put_many` would read the iterator on another thread.
-        is_stream = not isinstance(encoded, list) and hasattr(self.raw, "_put_stream")
-        await (self.raw._put_stream if is_stream else self.raw.put_many)(encoded, **options)
+        await self._put_encoded(self._pairs(pairs, options), options)
+
+    async def _put_encoded(self, pairs: Iterable[tuple[bytes, bytes]], options: Mapping[str, Any]) -> None:
+        await self.raw.put_many(pairs, **options)
 
     async def update(self, other: Any = (), /, **more: Any) -> None:
         """Store the items of a mapping or an iterable of pairs atomically."""
@@ -240,7 +302,7 @@ class AsyncTyped(_AsyncView[K, V]):
     async def family(self, name: str, **options: Any) -> AsyncTyped[K, V]:
         """Return a view of the family `name` with the same types."""
         family = self.raw.family(name, **options)  # A snapshot has nothing to wait for.
-        return AsyncTyped(await family if isinstance(family, Awaitable) else family, *self._kinds)
+        return cast("AsyncTyped[K, V]", self._view_of(await family if isinstance(family, Awaitable) else family))
 
     async def close(self) -> None:
         """Close the handle."""
@@ -257,7 +319,10 @@ class AsyncTyped(_AsyncView[K, V]):
         """Return an iterator of the changes to keys with this prefix, in order, with decoded keys and values.
 
         It begins now, or `after` the `sequence` of an earlier watcher. It raises FellBehind if changes are gone."""
-        return AsyncTypedWatcher(self._watch(prefix, after), self)
+        wanted = self._watched_range(prefix)
+        check = self._zone_check(self.raw, wanted, {})
+        watcher = self.raw.watch(prefix=wanted.prefix or b"", after=after)
+        return AsyncTypedWatcher(watcher, self._change_codec(), None if check is None else check.run_async)
 
     # The rest of this class is generated by scripts/dev/gen_api.py. Do not edit it.
     async def put(self, key: K, value: V, **options: Unpack[PutOptions]) -> int | None:
@@ -270,17 +335,6 @@ class AsyncTyped(_AsyncView[K, V]):
     async def delete(self, key: K, **options: Unpack[DeleteOptions]) -> None:
         """Delete `key`, which need not exist. With `expect`, raise Conflict unless it has that version."""
         await self.raw.delete(self.key_bytes(key), **options)
-
-    async def delete_range(
-        self,
-        start: K | Leading | None = None,
-        end: K | Leading | None = None,
-        *,
-        prefix: K | Leading | None = None,
-        **options: Unpack[WriteOptions],
-    ) -> None:
-        """Delete every key with start <= key < end, or every key with this prefix."""
-        await self.raw.delete_range(self._bound(start), self._bound(end), prefix=self._bound(prefix), **options)
 
     async def get_versioned(self, key: K) -> tuple[V | None, int]:
         """Return the value and its version, which `expect` takes. A missing key gives (None, 0)."""
@@ -295,6 +349,29 @@ class AsyncTyped(_AsyncView[K, V]):
 
 class TransactionTyped(_AsyncView[K, V]):
     """A typed view of an asyncio transaction. Its writes are collected at once, and need not be awaited."""
+
+    def family(self, name: FamilyLike) -> TransactionTyped[K, V]:
+        """Return a view of another family in the same transaction, with the same types."""
+        return TransactionTyped(FamilyWithin.of(self.raw, name), *self._kinds)
+
+    def delete_range(
+        self,
+        start: K | Leading | None = None,
+        end: K | Leading | None = None,
+        *,
+        prefix: K | Leading | None = None,
+        **options: Unpack[WriteOptions],
+    ) -> Done:
+        """Delete the keys that are in the range at the commit, except those that are put after this call."""
+        wanted = self._range(start, end, prefix)
+        result = self._require_zones(wanted, options)  # first, because the deletion hides the keys
+        self.raw.delete_range(wanted.start, wanted.end, prefix=wanted.prefix, **options)
+        return result
+
+    def _require_zones(self, wanted: Range, options: Mapping[str, Any]) -> Done:
+        """See to it that a range is deleted only if it passes the check of its time zones."""
+        self._zone_check(None, wanted, options)  # This class cannot read, so it refuses a range that needs the check.
+        return DONE
 
     def clear(self, **options: Unpack[WriteOptions]) -> Done:
         """Delete every key at the commit."""
@@ -320,43 +397,74 @@ class TransactionTyped(_AsyncView[K, V]):
         self.raw.delete(self.key_bytes(key), **options)
         return DONE
 
-    def delete_range(
-        self,
-        start: K | Leading | None = None,
-        end: K | Leading | None = None,
-        *,
-        prefix: K | Leading | None = None,
-        **options: Unpack[WriteOptions],
-    ) -> Done:
-        """Delete the keys that are in the range at the commit, except those that are put after this call."""
-        self.raw.delete_range(self._bound(start), self._bound(end), prefix=self._bound(prefix), **options)
-        return DONE
-
     def delete_many(self, keys: Iterable[K], **options: Unpack[WriteOptions]) -> Done:
         """Delete these keys at the commit."""
         self.raw.delete_many(self._keys(keys), **options)
         return DONE
 
 
+class ClusterTransactionTyped(TransactionTyped[K, V]):
+    """A view of a transaction or a batch of a cluster, which several tasks may share.
+
+    The ranges that it deletes are checked against the keys of `reader`, which by default is the transaction."""
+
+    def __init__(self, raw: Any, key: Any, value: Any, *, hooks: TransactionHooks, reader: Any = None) -> None:
+        super().__init__(raw, key, value)
+        self.hooks = hooks
+        self._reader = raw if reader is None else reader
+
+    def family(self, name: FamilyLike) -> TransactionTyped[K, V]:
+        """Return a view of another family in the same transaction, with the same types."""
+        return ClusterTransactionTyped(FamilyWithin.of(self.raw, name), *self._kinds, hooks=self.hooks)
+
+    def _latest(self, stored: bytes, data: bytes | None) -> bytes | None:
+        return self.hooks.latest(stored, data, self.raw.family if isinstance(self.raw, FamilyWithin) else None)
+
+    def _require_zones(self, wanted: Range, options: Mapping[str, Any]) -> Done:
+        check = self._zone_check(self._reader, wanted, options)
+        if check is None:
+            return DONE
+        self.hooks.check_at_commit(check.run_async)
+        return _Checked(check)
+
+
+class _Checked(Done):
+    """The result of a call whose check runs at the commit, or earlier if the result is awaited."""
+
+    def __init__(self, check: ZoneCheck) -> None:
+        self._check = check
+
+    def __await__(self) -> Generator[Any, None, None]:
+        return self._check.run_async().__await__()
+
+
 class DecodedScan(AsyncIterator[T]):
     """Decodes the items of a scan. It is not a generator, so it can be continued after a cancellation."""
 
-    def __init__(self, scan: Any, decode: Callable[[Any], T]) -> None:
+    def __init__(self, scan: Any, decode: Callable[[Any], T], check: ZoneCheck | None = None) -> None:
         self._scan = scan
         self._decode = decode
+        self._check = check  # None once it has passed
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> T:
+        if self._check is not None:
+            await self._check.run_async()
+            self._check = None
         return self._decode(await anext(self._scan))
 
     async def fetch(self, count: int) -> list[T]:
         """Return the next `count` items, or fewer at the end of the scan."""
+        if self._check is not None:
+            await self._check.run_async()
+            self._check = None
         return list(map(self._decode, await self._scan.fetch(count)))
 
     async def close(self) -> None:
         """Release what the scan holds."""
+        self._check = None
         await self._scan.close()
 
     aclose = close

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import Any, Generic, Self, TypeVar
 
 from nokv.api.types import Timeout
 
-__all__ = ["AsyncTypedWatcher", "Change", "TypedChange", "TypedWatcher"]
+__all__ = ["AsyncTypedWatcher", "Change", "ChangeCodec", "TypedChange", "TypedWatcher"]
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -53,12 +53,21 @@ class TypedChange(Generic[K, V]):
         return self.raw.covers(self._key_bytes(key))
 
 
+@dataclass(slots=True, frozen=True)
+class ChangeCodec(Generic[K, V]):
+    """The functions of a view that its watchers need. `value_at` takes the stored key, which its errors name."""
+
+    key_bytes: Callable[[K], bytes]
+    key_of: Callable[[bytes], K]
+    value_at: Callable[[bytes, bytes], V]
+
+
 class _Decoding(Generic[K, V]):
     """A watcher of bytes, `raw`, with the codecs of a view."""
 
-    def __init__(self, raw: Any, view: Any) -> None:
+    def __init__(self, raw: Any, codec: ChangeCodec[K, V]) -> None:
         self.raw = raw
-        self._view = view
+        self._codec = codec
 
     @property
     def sequence(self) -> int:
@@ -75,18 +84,18 @@ class _Decoding(Generic[K, V]):
         self.raw.close()
 
     def _decoded(self, change: Change) -> TypedChange[K, V]:
-        view = self._view
+        codec = self._codec
         is_range = change.kind == "delete_range"
-        key = self._bound_of(change.key) if is_range else view._key_of(change.key)
+        key = self._bound_of(change.key) if is_range else codec.key_of(change.key)
         end = self._bound_of(change.end) if is_range and change.end is not None else None
-        value = None if change.value is None else view._value_at(change.key, change.value)
-        return TypedChange(change.kind, key, value, change.sequence, end, change, view.key_bytes)
+        value = None if change.value is None else codec.value_at(change.key, change.value)
+        return TypedChange(change.kind, key, value, change.sequence, end, change, codec.key_bytes)
 
     def _bound_of(self, data: bytes) -> Any:
         """Decode a bound of a range delete if it is exactly the encoding of a key, and otherwise return its bytes."""
         try:
-            key = self._view._key_of(data)
-            return key if self._view.key_bytes(key) == data else data
+            key = self._codec.key_of(data)
+            return key if self._codec.key_bytes(key) == data else data
         except Exception:  # the program's own codec may raise anything for bytes that it has not made
             return data
 
@@ -117,13 +126,22 @@ class TypedWatcher(_Decoding[K, V]):
 class AsyncTypedWatcher(_Decoding[K, V]):
     """An asynchronous iterator of `TypedChange`. A cancelled wait loses no change. `async with` closes it."""
 
+    def __init__(self, raw: Any, codec: ChangeCodec[K, V], check: Callable[[], Awaitable[None]] | None = None) -> None:
+        """`check` is awaited before each change, and raises if the prefix is refused."""
+        super().__init__(raw, codec)
+        self._check = check
+
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> TypedChange[K, V]:
+        if self._check is not None:
+            await self._check()
         return self._decoded(await anext(self.raw))
 
     async def __aenter__(self) -> Self:
+        if self._check is not None:
+            await self._check()
         await self.raw.__aenter__()
         return self
 

@@ -9,14 +9,19 @@ import io
 import sys
 import typing
 from collections.abc import Callable
-from typing import Any, NamedTuple, cast
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from nokv.errors import UsageError
+
+if TYPE_CHECKING:
+    from nokv.api.keys import Parts
 
 __all__ = ["Codec", "key_codec", "value_codec"]
 
 INT_OFFSET = 1 << 63
 """Added to a signed integer, so that its bytes sort as the numbers do."""
+DTYPES_CACHED_MAX = 64  # beyond this many dtypes of arrays, the one that was written least recently is checked again
 _OTHERS = "a module such as json, or a pair of functions (encode, decode)"
 
 
@@ -26,6 +31,7 @@ class Codec(NamedTuple):
     encode: Callable[[Any], bytes]
     decode: Callable[[bytes], Any]
     encode_bound: Callable[[Any], bytes] | None = None  # composite keys only: it also takes just the first parts
+    find_times: Callable[[bytes], list[int]] | None = None  # keys with datetimes only: their offsets in a bound
 
 
 def key_codec(kind: Any) -> Codec:
@@ -37,14 +43,14 @@ def key_codec(kind: Any) -> Codec:
     # A single float, date or the like is stored as a tuple of one part.
     if is_part(kind):
         single = Parts([kind])
-        return Codec(lambda key: single.encode((key,)), lambda data: single.decode(data)[0])
+        return Codec(lambda key: single.encode((key,)), lambda data: single.decode(data)[0], None, _time_finder(single))
 
     # A NamedTuple is a composite key with the types of its fields.
     if isinstance(kind, type) and issubclass(kind, tuple) and hasattr(kind, "_make"):
         kinds = list(typing.get_type_hints(kind).values())
         if kinds and all(map(is_part, kinds)):
             parts, make = Parts(kinds), kind._make
-            return Codec(parts.encode, lambda data: make(parts.decode(data)), parts.encode_leading)
+            return Codec(parts.encode, lambda data: make(parts.decode(data)), parts.encode_leading, _time_finder(parts))
     raise UsageError(
         f"{kind!r} is not a codec of keys",
         hint=f"str, bytes, int, float, bool, date, datetime, UUID, a tuple or a NamedTuple of these, {_OTHERS}",
@@ -101,7 +107,7 @@ def _tuple_codec(kinds: tuple[Any, ...]) -> Codec | None:
 
     if kinds and all(map(is_part, kinds)):
         parts = Parts(kinds)
-        codec = Codec(parts.encode, parts.decode, parts.encode_leading)
+        codec = Codec(parts.encode, parts.decode, parts.encode_leading, _time_finder(parts))
         return _or_plain_bytes(codec) if kinds == (bytes, bytes) else codec
     if len(kinds) == 2 and all(map(callable, kinds)):
         # Types are callable too. Of the types that a part can have, only `bytes` can serve as an encoder.
@@ -109,6 +115,10 @@ def _tuple_codec(kinds: tuple[Any, ...]) -> Codec | None:
         if encode is bytes or not is_part(encode):
             return Codec(encode, decode)
     return None
+
+
+def _time_finder(parts: Parts) -> Callable[[bytes], list[int]] | None:
+    return parts.find_times if parts.times else None
 
 
 def _without_lists(composite: Codec) -> Codec:
@@ -171,17 +181,39 @@ def _decode_int(data: bytes) -> int:
 
 def _encode_array(array: Any) -> bytes:
     """Return the content of numpy's own .npy file, which has the type and the shape. Objects are refused."""
-    numpy, file = sys.modules["numpy"], io.BytesIO()
+    numpy = sys.modules["numpy"]
     if type(array) not in (numpy.ndarray, numpy.memmap):  # a mask or a unit would be lost
         raise TypeError(f"expected numpy.ndarray, not {type(array).__name__}")
-    numpy.lib.format.write_array(file, array, allow_pickle=False)
+    _check_dtype(array.dtype)
+    return _npy_file(array)
+
+
+@lru_cache(maxsize=DTYPES_CACHED_MAX)
+def _check_dtype(dtype: Any) -> None:
+    """Raise ValueError unless an array of this dtype comes back with it.
+
+    numpy also writes the dtypes of other packages, such as bfloat16, but their names are not in the file."""
+    empty = _npy_file(sys.modules["numpy"].ndarray((0,), dtype))
+    try:
+        comes_back = _decode_array(empty).dtype == dtype
+    except (TypeError, ValueError):
+        comes_back = False
+    if not comes_back:
+        raise ValueError(f"a .npy file cannot name the dtype {dtype}; convert it with astype() or view()")
+
+
+def _npy_file(array: Any) -> bytes:
+    file = io.BytesIO()
+    sys.modules["numpy"].lib.format.write_array(file, array, allow_pickle=False)
     return file.getvalue()
 
 
 def _decode_array(data: bytes) -> Any:
     from tokenize import TokenError
 
+    read_array = sys.modules["numpy"].lib.format.read_array
     try:
-        return sys.modules["numpy"].lib.format.read_array(io.BytesIO(data), allow_pickle=False)
-    except (SyntaxError, TokenError, OverflowError, MemoryError) as error:  # numpy trusts the header
+        # By default numpy refuses a header with more than a few hundred fields, although it writes one.
+        return read_array(io.BytesIO(data), allow_pickle=False, max_header_size=len(data))
+    except (SyntaxError, TokenError, OverflowError, MemoryError, RecursionError) as error:  # numpy trusts the header
         raise ValueError(f"its header is invalid, or the array does not fit into memory: {error}") from None

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator, Mapping
-from typing import Any, TypeVar, cast, overload
+from typing import Any, NamedTuple, TypeVar, cast, overload
 
 from nokv.api.arguments import as_bytes, copied, copied_pair, missing_key
 from nokv.api.numeric import addition
@@ -20,6 +20,7 @@ __all__ = [
     "MISSING",
     "AsyncTransactionMethods",
     "Done",
+    "TransactionHooks",
     "TransactionMethods",
     "count_async_rows",
     "count_rows",
@@ -171,6 +172,13 @@ def run_transaction(
                     pause(error)
 
 
+class TransactionHooks(NamedTuple):
+    """The methods `_latest` and `_check_at_commit` of an asyncio transaction, which it lends to its typed views."""
+
+    latest: Callable[[bytes, bytes | None, Any], bytes | None]
+    check_at_commit: Callable[[Callable[[], Awaitable[None]]], None]
+
+
 class AsyncTransactionMethods:
     """The derived methods of an asyncio transaction. The subclass provides the basic ones.
 
@@ -178,7 +186,24 @@ class AsyncTransactionMethods:
     it. Each method therefore passes what it has read through `_latest`, and does not wait again before it writes.
 
     The subclass also provides `_latest`, which returns the transaction's own write of a key if there is one,
-    `_expiry_of`, which reads the expiry of a key, and `_replace`, which writes a value with that expiry."""
+    `_expiry_of`, which reads the expiry of a key, and `_replace`, which writes a value with that expiry. Its commit
+    begins with `_run_checks`."""
+
+    _checks: tuple[Callable[[], Awaitable[None]], ...] = ()
+
+    def _check_at_commit(self, check: Callable[[], Awaitable[None]]) -> None:
+        """Make the commit depend on `check`, for a write that is not awaited and so cannot read anything itself."""
+        self._checks = (*self._checks, check)
+
+    async def _run_checks(self: Any) -> None:
+        """Run the checks of the writes. If one raises, the transaction is rolled back."""
+        try:
+            while self._checks:  # Another task may add one meanwhile.
+                await self._checks[0]()
+                self._checks = self._checks[1:]
+        except BaseException:
+            await self.rollback()
+            raise
 
     async def count(
         self: Any,

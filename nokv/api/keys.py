@@ -230,6 +230,21 @@ class Parts:
     def __init__(self, kinds: Sequence[type]) -> None:
         self._names = ", ".join(kind.__name__ for kind in kinds)
         self._parts = [_PARTS.get(kind) or _uuid_part(kind) for kind in kinds]
+        self.times = [number for number, kind in enumerate(kinds) if kind is datetime]
+        """The numbers of the parts that are datetimes."""
+
+    def find_times(self, leading: bytes) -> list[int]:
+        """Return the offsets of the datetimes in a result of `encode_leading`."""
+        offsets, offset = [], 0
+        for number, (_, _, decode) in enumerate(self._parts):
+            if offset == len(leading):
+                break
+            if number in self.times:
+                offsets.append(offset)
+            if number == self.times[-1]:
+                break
+            _, offset = decode(leading, offset + 1)
+        return offsets
 
     def encode(self, key: Any) -> bytes:
         """Encode a whole key. Raise TypeError unless it has all its parts."""

@@ -3,7 +3,8 @@
 A view keeps no data of its own. It encodes the arguments of a call, passes the call to its handle `raw`, and decodes
 the result. The handle may be a directory, a client, a family, a snapshot or a transaction. Those are classes of higher
 layers, so a view tells them apart by their methods: a store or a family has `get_versioned`, only a family has a
-`name`, and of the others only a snapshot lacks `put`.
+`name`, of the others only a snapshot lacks `put`, and only a batch has both `put` and a length. A view calls only
+public methods of its handle. The handle's `typed` passes in anything else that the view needs (`typed_method.py`).
 
 `View` has the codecs. `Typed` adds the blocking methods, and `async_typed.py` those of asyncio.
 """
@@ -16,7 +17,7 @@ import itertools
 import sys
 from collections.abc import Callable, ItemsView, Iterable, Iterator, KeysView, Mapping, MutableMapping, ValuesView
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, Generic, Literal, Self, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, Generic, Literal, NamedTuple, Self, TypeVar, Unpack, cast, overload
 
 from nokv.api.arguments import IN_MEMORY, as_bytes, copied, several
 from nokv.api.codecs import key_codec, value_codec
@@ -28,7 +29,7 @@ from nokv.api.types import UNREAD, Ttl
 from nokv.errors import Corruption, NotFound, UsageError
 
 if TYPE_CHECKING:
-    from nokv.api.changes import TypedWatcher
+    from nokv.api.changes import ChangeCodec, TypedWatcher
     from nokv.api.options import (
         DeleteOptions,
         IncrementOptions,
@@ -38,8 +39,9 @@ if TYPE_CHECKING:
         TouchOptions,
         WriteOptions,
     )
+    from nokv.api.zones import ZoneCheck, ZoneRule
 
-__all__ = ["Leading", "Typed", "View", "updated_pairs"]
+__all__ = ["FamilyWithin", "Leading", "Range", "Typed", "View", "is_batch", "updated_pairs"]
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -51,15 +53,33 @@ Leading = tuple[object, ...]
 _REFUSALS = (TypeError, ValueError, AttributeError, OverflowError)  # with these, a codec refuses a key or a value
 
 
+class Range(NamedTuple):
+    """The encoded arguments that select a range of keys."""
+
+    start: bytes | None
+    end: bytes | None
+    prefix: bytes | None
+    after: bytes | None
+
+    def scan(self, handle: Any, options: Mapping[str, Any]) -> Any:
+        """Begin a scan of this range of a handle."""
+        return handle.scan(self.start, self.end, prefix=self.prefix, after=self.after, **options)
+
+
 class View(Generic[K, V]):
     """A handle with the codecs of its keys and values. `raw` is the handle itself."""
 
     def __init__(self, raw: Any, key: Any, value: Any) -> None:
         self.raw = raw
         self._kinds = key, value
-        self._encode_key, self._decode_key, encode_bound = key_codec(key)
+        self._encode_key, self._decode_key, encode_bound, find_times = key_codec(key)
         self._encode_bound = encode_bound or self._encode_key
-        self._encode_value, self._decode_value, _ = value_codec(value)
+        self._encode_value, self._decode_value, *_ = value_codec(value)
+        self._zones: ZoneRule | None = None
+        if find_times is not None:
+            from nokv.api import zones
+
+            self._zones = zones.ZoneRule(find_times, self._decode_key)
 
     def key_bytes(self, key: K) -> bytes:
         """Encode a key. Raise UsageError if the codec does not accept it."""
@@ -153,22 +173,32 @@ class View(Generic[K, V]):
         except _REFUSALS as error:
             return cast(bytes, copied(_encode_again(self._encode_bound, bound, "key", error)))
 
-    def _scan(
-        self, start: object, end: object, prefix: object, after: K | None, options: Mapping[str, Any]
-    ) -> tuple[Any, Callable[[Any], Any]]:
-        """Return the handle's scan, and the function that decodes its items. `options` go to the handle."""
-        decode: Callable[[Any], Any] = self.pair_of if options["values"] else self._key_of
-        if options["values"] and not options["keys"]:  # The error for a value that cannot be decoded names its key.
-            options, decode = {**options, "keys": True}, self._value_of_pair
+    def _range(self, start: object, end: object, prefix: object, after: K | None = None) -> Range:
         after_key = None if after is None else self.key_bytes(after)
-        first, last = self._bound(start), self._bound(end)
-        return self.raw.scan(first, last, prefix=self._bound(prefix), after=after_key, **options), decode
+        return Range(self._bound(start), self._bound(end), self._bound(prefix), after_key)
 
-    def _watch(self, prefix: object, after: int | None) -> Any:
-        """Return the handle's watcher of bytes."""
+    def _zone_check(self, reader: Any, wanted: Range, options: Mapping[str, Any]) -> ZoneCheck | None:
+        """Return the check that a range must pass against the keys of `reader`, or None if it has no datetime."""
+        if self._zones is None:
+            return None
+        return self._zones.begin(reader, (wanted.start, wanted.end, wanted.after), wanted.prefix, options)
+
+    def _item_decoder(self, options: Mapping[str, Any]) -> tuple[Callable[[Any], Any], Mapping[str, Any]]:
+        """Return the function that decodes the items of a scan with these options, and the options for the handle."""
+        if options["values"] and not options["keys"]:  # The error for a value that cannot be decoded names its key.
+            return self._value_of_pair, {**options, "keys": True}
+        return self.pair_of if options["values"] else self._key_of, options
+
+    def _watched_range(self, prefix: object) -> Range:
+        """Return the range for a watcher. Raise UsageError if the handle has none."""
         if not hasattr(type(self.raw), "watch"):
             raise UsageError("a transaction, a batch or a snapshot cannot be watched", hint="watch a store or a family")
-        return self.raw.watch(prefix=self._bound(prefix) or b"", after=after)
+        return self._range(None, None, prefix)
+
+    def _change_codec(self) -> ChangeCodec[K, V]:
+        from nokv.api.changes import ChangeCodec
+
+        return ChangeCodec(self.key_bytes, self._key_of, self._value_at)
 
     def _counterpart(self, handle: Any) -> Any:
         """Return the part of a transaction, a batch or a snapshot that holds the family of this view."""
@@ -181,7 +211,7 @@ class View(Generic[K, V]):
         if not hasattr(self.raw, "name"):  # the plain family
             return handle
         # A transaction or a batch takes the family with each call. A snapshot has a handle for it.
-        return _FamilyWithin(handle, self.raw) if hasattr(handle, "put") else handle.family(self.raw.name)
+        return FamilyWithin(handle, self.raw) if hasattr(handle, "put") else handle.family(self.raw.name)
 
     def __repr__(self) -> str:
         return f"<typed {self.raw!r}>"
@@ -201,31 +231,46 @@ def updated_pairs(other: Any, more: Mapping[str, Any]) -> Iterator[Any]:
     return itertools.chain(other.items() if hasattr(other, "items") else other, more.items())
 
 
-class _FamilyWithin:
+def is_batch(handle: object) -> bool:
+    """Tell a batch from the other handles that `within` takes."""
+    return hasattr(handle, "put") and hasattr(handle, "__len__")
+
+
+class FamilyWithin:
     """One family of a transaction or a batch: each call passes `family=`."""
 
     def __init__(self, whole: Any, family: object) -> None:
         self.whole = whole
-        self._family = family
+        self.family = family
+
+    @classmethod
+    def of(cls, handle: Any, family: object) -> FamilyWithin:
+        """Return a family of the transaction that `handle` is, or is a part of."""
+        return cls(handle.whole if isinstance(handle, cls) else handle, family)
 
     def __getattr__(self, name: str) -> Any:
         if name[0] == "_" or name in ("commit", "rollback") or not callable(getattr(self.whole, name, None)):
             raise AttributeError(f"a family within a transaction has no {name!r}")
         method = getattr(self.whole, name)
-        return lambda *args, **options: method(*args, **options | {"family": self._family})
+        return lambda *args, **options: method(*args, **options | {"family": self.family})
 
     def __repr__(self) -> str:
-        return f"{self._family!r} within {self.whole!r}"
+        return f"{self.family!r} within {self.whole!r}"
 
 
 def _restored(raw: Any, *kinds: Any) -> Typed[Any, Any]:
     """Unpickle a view. A kind that is a string is the name of a module."""
-    return Typed(raw, *(importlib.import_module(kind) if isinstance(kind, str) else kind for kind in kinds))
+    key, value = (importlib.import_module(kind) if isinstance(kind, str) else kind for kind in kinds)
+    return cast("Typed[Any, Any]", raw.typed(key=key, value=value))
 
 
 class _Items(ItemsView[K, V]):
-    __slots__ = ()
+    __slots__ = ("_has_item",)
     _mapping: Typed[K, V]
+
+    def __init__(self, view: Typed[K, V], has_item: Callable[[object, object], bool]) -> None:
+        super().__init__(view)
+        self._has_item = has_item
 
     def __iter__(self) -> Iterator[tuple[K, V]]:
         return self._mapping.scan()
@@ -233,11 +278,8 @@ class _Items(ItemsView[K, V]):
     def __contains__(self, item: object) -> bool:
         if not isinstance(item, tuple) or len(item) != 2:
             return False
-        view = self._mapping
         key, value = item
-        stored = view._key_if_possible(key)
-        data = None if stored is None else view.raw.get(stored)
-        return stored is not None and data is not None and bool(view._value_at(stored, data) == value)
+        return self._has_item(key, value)
 
 
 class _Values(ValuesView[V]):
@@ -254,19 +296,68 @@ class Typed(View[K, V], MutableMapping[K, V]):
     The `prefix`, `start` and `end` of a range may be the first parts of a composite key, such as `("ada",)`. Further
     options, such as `sync` and `timeout_s`, go to the handle."""
 
+    def __init__(
+        self, raw: Any, key: Any, value: Any, *, atomically: Callable[..., Any] | None, reader: Any = None
+    ) -> None:
+        """`atomically(step)` calls `step(transaction, family)` and commits. Only a store or a family has it.
+
+        A batch cannot read, so its view needs the `reader` that it will be written to."""
+        super().__init__(raw, key, value)
+        self._run_atomically = atomically
+        self._reader = raw if reader is None else reader
+
     def __reduce__(self) -> Any:
         """Pickle the view with its handle. A module such as `json` is pickled by its name."""
         return _restored, (self.raw, *(kind.__name__ if isinstance(kind, ModuleType) else kind for kind in self._kinds))
 
     def within(self, handle: object) -> Typed[K, V]:
         """Return this view, with its family and its types, as a transaction, a batch or a snapshot sees it."""
-        return Typed(self._counterpart(handle), *self._kinds)
+        reader = self.raw if is_batch(handle) else None
+        return Typed(self._counterpart(handle), *self._kinds, atomically=None, reader=reader)
 
     def family(self, name: str, **options: Any) -> Typed[K, V]:
         """Return a view of the family `name` with the same types."""
-        whole = self.raw.whole if isinstance(self.raw, _FamilyWithin) else self.raw
-        family = _FamilyWithin(whole, name) if hasattr(whole, "commit") else whole.family(name, **options)
-        return Typed(family, *self._kinds)
+        whole = self.raw.whole if isinstance(self.raw, FamilyWithin) else self.raw
+        if hasattr(whole, "commit"):
+            return Typed(FamilyWithin(whole, name), *self._kinds, atomically=None)
+        key, value = self._kinds
+        return cast("Typed[K, V]", whole.family(name, **options).typed(key=key, value=value))
+
+    def _checked_range(
+        self, start: object, end: object, prefix: object, after: K | None, options: Mapping[str, Any]
+    ) -> Range:
+        """Encode a range. Raise UsageError if it would compare datetimes with and without a time zone."""
+        wanted = self._range(start, end, prefix, after)
+        if (check := self._zone_check(self._reader, wanted, options)) is not None:
+            check.run()
+        return wanted
+
+    def _scan(
+        self, start: object, end: object, prefix: object, after: K | None, options: Mapping[str, Any]
+    ) -> WrappedScan[Any]:
+        decode, options = self._item_decoder(options)
+        found = self._checked_range(start, end, prefix, after, options).scan(self.raw, options)
+        return WrappedScan(map(decode, found), found)
+
+    def count(
+        self, start: K | Leading | None = None, end: K | Leading | None = None, *, prefix: K | Leading | None = None
+    ) -> int:
+        """Return the number of keys with start <= key < end and this prefix. This scans them."""
+        wanted = self._checked_range(start, end, prefix, None, {})
+        found: int = self.raw.count(wanted.start, wanted.end, prefix=wanted.prefix)
+        return found
+
+    def delete_range(
+        self,
+        start: K | Leading | None = None,
+        end: K | Leading | None = None,
+        *,
+        prefix: K | Leading | None = None,
+        **options: Unpack[WriteOptions],
+    ) -> None:
+        """Delete every key with start <= key < end, or every key with this prefix."""
+        wanted = self._checked_range(start, end, prefix, None, options)
+        self.raw.delete_range(wanted.start, wanted.end, prefix=wanted.prefix, **options)
 
     def clear(self) -> None:
         """Delete every key, as the handle's `delete_range` does."""
@@ -319,7 +410,12 @@ class Typed(View[K, V], MutableMapping[K, V]):
 
     def items(self) -> ItemsView[K, V]:
         """Return a view of the pairs, in the order of the keys."""
-        return _Items(self)
+        return _Items(self, self._has_item)
+
+    def _has_item(self, key: object, value: object) -> bool:
+        stored = self._key_if_possible(key)
+        data = None if stored is None else self.raw.get(stored)
+        return data is not None and bool(self._value_at(stored, data) == value)
 
     def values(self) -> ValuesView[V]:
         """Return a view of the values, in the order of the keys."""
@@ -373,10 +469,9 @@ class Typed(View[K, V], MutableMapping[K, V]):
 
     def _atomically(self, step: Callable[..., D]) -> D:
         """Call `step(transaction, family=...)` in a new transaction, or in the one that `raw` is."""
-        atomically = getattr(type(self.raw), "_atomically", None)
-        if atomically is None:
+        if self._run_atomically is None:
             return step(self.raw)
-        return cast(D, atomically(self.raw, lambda txn, family: step(txn, family=family)))
+        return cast(D, self._run_atomically(lambda txn, family: step(txn, family=family)))
 
     def update(self, other: Any = (), /, **more: Any) -> None:
         """Store the items of a mapping or an iterable of pairs atomically."""
@@ -399,7 +494,10 @@ class Typed(View[K, V], MutableMapping[K, V]):
         It begins now, or `after` the `sequence` of an earlier watcher. It raises FellBehind if changes are gone."""
         from nokv.api.changes import TypedWatcher
 
-        return TypedWatcher(self._watch(prefix, after), self)
+        wanted = self._watched_range(prefix)
+        if (check := self._zone_check(self.raw, wanted, {})) is not None:
+            check.run()
+        return TypedWatcher(self.raw.watch(prefix=wanted.prefix or b"", after=after), self._change_codec())
 
     # The rest of this class is generated by scripts/dev/gen_api.py. Do not edit it.
     @overload
@@ -478,15 +576,7 @@ class Typed(View[K, V], MutableMapping[K, V]):
         `after` continues behind that key, such as the last one of a page.
         `values=False` yields only keys, and `keys=False` only values."""
         passed = dict(options, reverse=reverse, limit=limit, keys=keys, values=values)
-        found, decode = self._scan(start, end, prefix, after, passed)
-        return WrappedScan(map(decode, found), found)
-
-    def count(
-        self, start: K | Leading | None = None, end: K | Leading | None = None, *, prefix: K | Leading | None = None
-    ) -> int:
-        """Return the number of keys with start <= key < end and this prefix. This scans them."""
-        found: int = self.raw.count(self._bound(start), self._bound(end), prefix=self._bound(prefix))
-        return found
+        return self._scan(start, end, prefix, after, passed)
 
     def put(self, key: K, value: V, **options: Unpack[PutOptions]) -> int | None:
         """Store `value` under `key`. `ttl` (a `timedelta`) or `ttl_ms` makes it expire.
@@ -502,17 +592,6 @@ class Typed(View[K, V], MutableMapping[K, V]):
     def delete(self, key: K, **options: Unpack[DeleteOptions]) -> None:
         """Delete `key`, which need not exist. With `expect`, raise Conflict unless it has that version."""
         self.raw.delete(self.key_bytes(key), **options)
-
-    def delete_range(
-        self,
-        start: K | Leading | None = None,
-        end: K | Leading | None = None,
-        *,
-        prefix: K | Leading | None = None,
-        **options: Unpack[WriteOptions],
-    ) -> None:
-        """Delete every key with start <= key < end, or every key with this prefix."""
-        self.raw.delete_range(self._bound(start), self._bound(end), prefix=self._bound(prefix), **options)
 
     def get_versioned(self, key: K) -> tuple[V | None, int]:
         """Return the value and its version, which `expect` takes. A missing key gives (None, 0)."""

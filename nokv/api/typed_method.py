@@ -6,9 +6,10 @@ before a type in each list of overloads, because pyright takes a module for a `t
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, cast
 
-__all__ = ["async_transaction_typed", "async_typed", "blocking_typed"]
+__all__ = ["async_transaction_typed", "async_typed", "blocking_typed", "typed_method"]
 
 if TYPE_CHECKING:
     from typing import Protocol, TypeVar, overload
@@ -130,18 +131,41 @@ if TYPE_CHECKING:
         def __call__(self, *, key: object, value: object) -> TransactionTyped[Any, Any]: ...
 
 
-def _method(module: str, view: str) -> Any:
+def typed_method(make_view: Callable[[Any, Any, Any], object]) -> Any:
+    """Return the method `typed` for a class of handles whose own method `make_view(self, key, value)` builds a view.
+
+    That is where a handle lends its view the internal operations that it needs. Views are imported on first use."""
+
     def typed(self: object, *, key: Any, value: Any) -> Any:
         """Return a view with keys and values of these types instead of bytes.
 
         A key is `str`, `bytes`, `int`, `float`, `bool`, `date`, `datetime`, `UUID`, or a tuple or NamedTuple of these,
         and keeps its natural order. A value may also be a dataclass, a msgspec struct or a pydantic model. Either may
         be a module with `dumps` and `loads`, such as `json`, or a pair of functions (encode, decode)."""
-        return getattr(__import__(module, fromlist=[view]), view)(self, key, value)
+        return make_view(self, key, value)
 
     return typed
 
 
-blocking_typed = cast("TypedMethod", _method("nokv.api.typed", "Typed"))
-async_typed = cast("AsyncTypedMethod", _method("nokv.api.async_typed", "AsyncTyped"))
-async_transaction_typed = cast("TransactionTypedMethod", _method("nokv.api.async_typed", "TransactionTyped"))
+def _blocking_view(self: Any, key: Any, value: Any) -> object:
+    from nokv.api.typed import Typed
+
+    return Typed(self, key, value, atomically=getattr(self, "_atomically", None))
+
+
+def _async_view(self: Any, key: Any, value: Any) -> object:
+    from nokv.api.async_typed import AsyncTyped
+
+    return AsyncTyped(self, key, value, atomically=getattr(self, "_atomically", None))
+
+
+def _async_transaction_view(self: Any, key: Any, value: Any) -> object:
+    from nokv.api.async_typed import ClusterTransactionTyped
+    from nokv.api.derived import TransactionHooks
+
+    return ClusterTransactionTyped(self, key, value, hooks=TransactionHooks(self._latest, self._check_at_commit))
+
+
+blocking_typed = cast("TypedMethod", typed_method(_blocking_view))
+async_typed = cast("AsyncTypedMethod", typed_method(_async_view))
+async_transaction_typed = cast("TransactionTypedMethod", typed_method(_async_transaction_view))

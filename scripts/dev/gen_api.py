@@ -192,7 +192,6 @@ def asyncio_protocol(method: Method, *, collects: bool = False) -> list[str]:
 ENCODED = {
     "Key": "self.key_bytes({})",
     "Value": "self.value_bytes({})",
-    "Bound": "self._bound({})",
     "Pairs": "self._pairs({}, options)",
     "Keys": "self._keys({})",
     "Number": "self._addition({})",
@@ -263,13 +262,14 @@ def _typed_scan(method: Method, *, awaited: bool) -> list[str]:
     body = [
         *doc.splitlines(),
         "passed = dict(options, reverse=reverse, limit=limit, keys=keys, values=values)",
-        "found, decode = self._scan(start, end, prefix, after, passed)",
-        "return TypedScan(found, decode)" if awaited else "return WrappedScan(map(decode, found), found)",
+        "return self._scan(start, end, prefix, after, passed)",
     ]
     return [*lines, signature("bool = True", "bool = True", "Any"), *(f"    {line}".rstrip() for line in body), ""]
 
 
 def typed_view(method: Method, *, awaited: bool = False, collects: bool = False) -> list[str]:
+    if not method.is_scan and any(_text(each.annotation) == "Bound" for each in _parameters(method.whole)):
+        raise ValueError(f"write {method.name} of the typed views by hand, so that it checks its range's time zones")
     method = _with_options(method)
     passed = _arguments(method.whole, lambda name, annotation: ENCODED.get(annotation, "{}").format(name))
     call, returns = f"self.raw.{method.name}({passed.removesuffix(', default')})", None
@@ -299,7 +299,6 @@ def threaded(declared: Method) -> list[str]:
     method = _implemented("nokv:DB", declared.name)
     function = f"self._target.{method.name}"
     if declared.is_scan:
-        method.whole.args.kwarg = ast.arg("options", ast.Name("Any"))  # the released signature has this
         body = [f"found = {function}({_arguments(method.whole)})"]
         body.append("return AsyncScan(self._host, found.fetch, found.close)")
     else:
@@ -311,7 +310,9 @@ def threaded(declared: Method) -> list[str]:
 def threaded_transaction(declared: Method) -> list[str]:
     method = _implemented("nokv:Transaction", declared.name)
     convert = _listed if declared.is_scan or declared.is_collected else _copied
-    passed = _arguments(method.whole, lambda name, kind: "_plain(family)" if name == "family" else convert(name, kind))
+    passed = _arguments(
+        method.whole, lambda name, kind: "blocking_family(family)" if name == "family" else convert(name, kind)
+    )
     function = f"self._inner.{method.name}"
     if declared.is_scan:
         method.whole.returns = ast.Name("Scan[Any]")

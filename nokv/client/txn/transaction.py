@@ -462,6 +462,8 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         """Apply the writes atomically. Raise Conflict, and write nothing, if anything that was read has changed.
 
         Raise Indeterminate if the outcome is unknown. Any error ends the transaction."""
+        if self._checks:
+            await self._run_checks()
         point, deadline = self._check(), self._deadline()
         pending, reads = self._writes, self._reads
         self.forget()
@@ -625,6 +627,7 @@ class AsyncClusterBatch(AsyncClusterTransaction):
         """Discard the writes that have been collected."""
         self._writes = {}
         self._operations = 0
+        self._checks = ()
         return DONE
 
     async def __aenter__(self) -> Self:

@@ -158,9 +158,27 @@ def test_sizes_and_times_in_options(memory_path):
         assert cache.size_limit == 10**9 // 2 and cache.reset("size_limit", "2GB") == 2 * 10**9
 
 
-def test_the_name_of_sqlites_database_in_memory_gives_a_warning(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    with pytest.warns(UserWarning, match="is a folder") as caught:
-        nokv.open(":memory:").close()
-    assert caught[0].filename == __file__
-    nokv.open("./:memory:").close()
+WIDE = [(f"feature_{number}", "f4") for number in range(600)]
+
+
+@pytest.mark.parametrize(
+    "dtype", [WIDE, [("a", WIDE, (2,))], ">i2", "M8[ns]", "U3", "V2", numpy.dtype("i1,f8", align=True)]
+)
+def test_an_array_comes_back_with_its_dtype(tmp_path, dtype):
+    array = numpy.zeros((2, 3), dtype)
+    with nokv.open(tmp_path) as db:
+        arrays = db.typed(key=int, value=numpy.ndarray)
+        arrays[1] = array
+        assert arrays[1].dtype == array.dtype and numpy.array_equal(arrays[1], array)
+
+
+@pytest.mark.parametrize("shape", ["alone", "as a field", "with a title"])
+def test_an_array_whose_dtype_would_not_come_back_is_refused(tmp_path, shape):
+    from numpy._core._rational_tests import rational  # it is registered as the dtypes of other packages are
+
+    dtype = {"alone": rational, "as a field": [("x", rational)], "with a title": [((object(), "x"), "i4")]}[shape]
+    with nokv.open(tmp_path) as db:
+        arrays = db.typed(key=int, value=numpy.ndarray)
+        with pytest.raises(nokv.UsageError, match="cannot name the dtype"):
+            arrays[1] = numpy.zeros(3, dtype)
+        assert 1 not in arrays

@@ -246,3 +246,19 @@ def test_a_cancelled_call_leaves_no_pair_that_a_close_would_lose(memory_path, mo
     seen = asyncio.run(load_and_cancel())
     with nokv.open(memory_path) as db:
         assert list(db.scan()) == seen and len(seen) == 5
+
+
+async def test_other_tasks_run_within_a_slice_of_an_asyncio_view(tmp_path, monkeypatch):
+    monkeypatch.setattr(nokv.aio.threads, "STEP_S", -1)  # every pair has taken too long
+    turns = []
+
+    def pairs():
+        for number in range(3):
+            assert len(turns) == number
+            asyncio.get_running_loop().call_soon(turns.append, number)
+            yield number, "text"
+
+    async with nokv.aio.open(tmp_path) as db:
+        view = db.typed(key=int, value=str)
+        await view.put_many(pairs(), **BULK)
+        assert await view.count() == 3
