@@ -48,7 +48,8 @@ def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalCl
             assert not store.hosted_regions()
         log = Path(cluster.role("store")[2].log)
         until(lambda: "deleted the outdated copy of [-, m), because these stores have confirmed" in log.read_text())
-        for number in (3, 4, 5):
+        cluster.stop("store-3")  # A crash before the next flush would undo the deletion.
+        for number in (4, 5):
             cluster.kill(f"store-{number}")
         yield cluster
     finally:
