@@ -71,6 +71,7 @@ from nokv.errors import (  # noqa: E402
     ReadOnly,
     RegionNotFound,
     RetryError,
+    SchemaMismatch,
     StoreNotMatch,
     Unavailable,
     Unreadable,
@@ -82,6 +83,7 @@ if TYPE_CHECKING:
     from nokv import aio, api
     from nokv._ext.base.batch import WriteBatch
     from nokv._ext.read.iterator import Iterator
+    from nokv._ext.typed.rows import StartsWith
     from nokv.api.typed import Typed
     from nokv.cache import Cache
     from nokv.client import connect, connect_async
@@ -124,7 +126,9 @@ __all__ = [
     "ReadOnly",
     "RegionNotFound",
     "RetryError",
+    "SchemaMismatch",
     "Snapshot",
+    "StartsWith",
     "StoreNotMatch",
     "Transaction",
     "Typed",
@@ -151,6 +155,7 @@ _HOMES = {
     "Family": ("nokv.engine.handles", "Family"),
     "Iterator": ("nokv._ext.read.iterator", "Iterator"),
     "Snapshot": ("nokv.engine.handles", "Snapshot"),
+    "StartsWith": ("nokv._ext.typed.rows", "StartsWith"),
     "Transaction": ("nokv.engine.transaction", "Transaction"),
     "Typed": ("nokv.api.typed", "Typed"),
     "WriteBatch": ("nokv._ext.base.batch", "WriteBatch"),

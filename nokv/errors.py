@@ -43,6 +43,7 @@ __all__ = [
     "ReadOnly",
     "RegionNotFound",
     "RetryError",
+    "SchemaMismatch",
     "StoreNotMatch",
     "Unavailable",
     "Unreadable",
@@ -305,6 +306,10 @@ class Corruption(NoKVError):
         self.offset = offset
         self.expected = expected
         self.found = found
+
+
+class SchemaMismatch(Corruption):
+    """A stored key or value is intact, but does not fit the types of the view that reads it."""
 
 
 class Unreadable(Corruption):

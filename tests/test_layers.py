@@ -19,6 +19,7 @@ ROOT = Path(__file__).resolve().parents[1]
 # Bottom row first. Folders of one row are siblings and never import each other.
 ROWS: tuple[frozenset[str], ...] = (
     frozenset({"_version", "errors", "_ext.runtime"}),
+    frozenset({"_ext.typed"}),
     frozenset({"_ext.threads", "pb", "api"}),
     frozenset({"_ext.base"}),
     frozenset({"_ext.memtable", "_ext.wal", "_ext.sst"}),
@@ -120,7 +121,6 @@ NETWORK_FILES = frozenset(
         "nokv/cluster/multiraft/snapshot_stream.py",
         "nokv/cluster/multiraft/stream.py",
         "nokv/cluster/multiraft/transport.py",
-        "nokv/cluster/raftstore/control/cleaner.py",
         "nokv/cluster/raftstore/control/cut_off.py",
         "nokv/cluster/raftstore/control/heartbeats.py",
         "nokv/cluster/raftstore/control/progress.py",
@@ -329,11 +329,11 @@ def test_arrows_point_down() -> None:
 def test_the_parts_of_each_package_are_layers() -> None:
     """No files and folders directly inside a package import each other in a circle, not even under TYPE_CHECKING.
 
-    `_ext/cluster` is the compiled part of `cluster`, and has a row between that package's folders.
+    The groups of `_ext` are the compiled parts of several packages, and have their own rows between those.
     """
     graphs: defaultdict[str, graphlib.TopologicalSorter[str]] = defaultdict(graphlib.TopologicalSorter)
     for imported in _imports():
-        if _folder(imported.path) == "_ext.cluster" and imported.module.startswith("nokv.cluster."):
+        if imported.path.startswith("nokv/_ext/") and not imported.module.startswith("nokv._ext."):
             continue
         if imported.module in _modules():
             own, other = _module(imported.path).split("."), imported.module.split(".")

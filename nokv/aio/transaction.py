@@ -7,12 +7,12 @@ from collections.abc import Callable, Iterable
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar, cast, overload
 
+from nokv._ext.typed.scans import WrappedScan
 from nokv.aio.scan import AsyncScan
 from nokv.aio.threads import Host
 from nokv.aio.typed import DirectoryTransactionTyped, blocking_family
 from nokv.api.arguments import copied
 from nokv.api.derived import DONE, MISSING, Done
-from nokv.api.scans import WrappedScan
 from nokv.api.typed_method import typed_method
 from nokv.api.types import BytesLike, FamilyLike, Ttl
 from nokv.engine.transaction import Transaction

@@ -52,7 +52,7 @@ class _AsyncView(View[K, V]):
 
     async def __aiter__(self) -> AsyncIterator[K]:
         async for key in self.raw.scan(values=False):
-            yield self._key_of(key)
+            yield self._codec.key_of(key)
 
     async def contains(self, key: K) -> bool:
         """Return True if there is a value under `key`."""
@@ -65,13 +65,13 @@ class _AsyncView(View[K, V]):
     async def pop(self, key: K, default: V | D) -> V | D: ...
     async def pop(self, key: K, default: Any = MISSING) -> Any:
         """Atomically delete `key` and return its value, or `default`. A value that cannot be decoded is not deleted."""
-        stored = self.key_bytes(key)
+        stored = self._codec.key_bytes(key)
 
         async def take(txn: Any, family: Any) -> Any:
             data = self._latest(stored, await txn.get(stored, family=family))
             if data is None:
                 return popped(key, value=None, default=default)
-            value = self._value_at(stored, data)
+            value = self._codec.value_at(stored, data)
             txn.delete(stored, family=family)
             return value
 
@@ -85,7 +85,7 @@ class _AsyncView(View[K, V]):
             while first := await txn.scan(limit=1, family=family).fetch(1):
                 ((stored, data),) = first
                 if (data := self._latest(stored, data)) is not None:
-                    decoded = self.pair_of((stored, data))  # first, so that a pair that cannot be decoded stays
+                    decoded = self._codec.pair_of((stored, data))  # first, so that a pair that cannot be decoded stays
                     txn.delete(stored, family=family)
                     return decoded
             raise NotFound("there is no key left")
@@ -94,16 +94,16 @@ class _AsyncView(View[K, V]):
 
     async def setdefault(self, key: K, default: Any = None, *, ttl: Ttl = None, ttl_ms: int | None = None) -> V:
         """Return the value of `key`. If it is missing, atomically store `default` and return that."""
-        stored = self.key_bytes(key)
+        stored = self._codec.key_bytes(key)
         try:
-            encoded = copied(self.value_bytes(default))  # now, because other tasks may change `default` later
+            encoded = copied(self._codec.value_bytes(default))  # now, because other tasks may change `default` later
         except UsageError:  # As in a blocking view, a default that cannot be stored matters only for a missing key.
             data = await self.raw.get(stored)
             if data is None:
                 raise
-            return self._value_at(stored, data)
+            return self._codec.value_at(stored, data)
         data = await self.raw.setdefault(stored, encoded, ttl=ttl, ttl_ms=ttl_ms)
-        return cast(V, default) if data is encoded else self._value_at(stored, data)
+        return cast(V, default) if data is encoded else self._codec.value_at(stored, data)
 
     async def _atomically(self, step: Step) -> Any:
         """Run `step` in a transaction. By default the handle is one, and knows its family."""
@@ -147,15 +147,15 @@ class _AsyncView(View[K, V]):
     async def get(self, key: K, default: V | D) -> V | D: ...
     async def get(self, key: K, default: Any = None) -> Any:
         """Return the value of `key`, or `default` if it is missing."""
-        stored = self.key_bytes(key)
+        stored = self._codec.key_bytes(key)
         found = await self.raw.get(stored)
-        return default if found is None else self._value_at(stored, found)
+        return default if found is None else self._codec.value_at(stored, found)
 
     async def get_many(self, keys: Iterable[K]) -> list[V | None]:
         """Return the values of `keys` in their order, with None for a missing key. All come from one snapshot."""
-        stored = [self.key_bytes(key) for key in keys]
+        stored = self._codec.keys_bytes(keys)
         found = await self.raw.get_many(stored)
-        return [None if item is None else self._value_at(at, item) for at, item in zip(stored, found, strict=True)]
+        return self._codec.values_at(stored, found)
 
     @overload
     def scan(
@@ -221,19 +221,19 @@ class _AsyncView(View[K, V]):
 
     async def ttl(self, key: K) -> int | None:
         """Return the milliseconds until `key` expires, or None if it does not. Raise NotFound if it is missing."""
-        found: int | None = await self.raw.ttl(self.key_bytes(key))
+        found: int | None = await self.raw.ttl(self._codec.key_bytes(key))
         return found
 
     async def increment(self, key: K, by: V | int = 1, **options: Unpack[IncrementOptions]) -> V:
         """Add `by` to the number at `key`, and return the sum. A missing key counts as 0.
 
         `ttl` or `ttl_ms` applies only to a new counter. One that exists keeps its expiry."""
-        found: V = await self.raw.increment(self.key_bytes(key), self._addition(by), **options)
+        found: V = await self.raw.increment(self._codec.key_bytes(key), self._addition(by), **options)
         return found
 
     async def touch(self, key: K, **options: Unpack[TouchOptions]) -> bool:
         """Give `key` a new time to live, or none if neither is given. Return False if it is missing."""
-        found: bool = await self.raw.touch(self.key_bytes(key), **options)
+        found: bool = await self.raw.touch(self._codec.key_bytes(key), **options)
         return found
 
 
@@ -329,18 +329,18 @@ class AsyncTyped(_AsyncView[K, V]):
         """Store `value` under `key`. `ttl` (a `timedelta`) or `ttl_ms` makes it expire.
 
         With `expect`, raise Conflict unless the key has that version, and return the new version."""
-        found: int | None = await self.raw.put(self.key_bytes(key), self.value_bytes(value), **options)
+        found: int | None = await self.raw.put(self._codec.key_bytes(key), self._codec.value_bytes(value), **options)
         return found
 
     async def delete(self, key: K, **options: Unpack[DeleteOptions]) -> None:
         """Delete `key`, which need not exist. With `expect`, raise Conflict unless it has that version."""
-        await self.raw.delete(self.key_bytes(key), **options)
+        await self.raw.delete(self._codec.key_bytes(key), **options)
 
     async def get_versioned(self, key: K) -> tuple[V | None, int]:
         """Return the value and its version, which `expect` takes. A missing key gives (None, 0)."""
-        stored = self.key_bytes(key)
+        stored = self._codec.key_bytes(key)
         found = await self.raw.get_versioned(stored)
-        return (None if found[0] is None else self._value_at(stored, found[0]), found[1])
+        return (None if found[0] is None else self._codec.value_at(stored, found[0]), found[1])
 
     async def delete_many(self, keys: Iterable[K], **options: Unpack[WriteOptions]) -> None:
         """Delete all these keys, or none. They need not exist."""
@@ -384,7 +384,7 @@ class TransactionTyped(_AsyncView[K, V]):
     # The rest of this class is generated by scripts/dev/gen_api.py. Do not edit it.
     def put(self, key: K, value: V, **options: Unpack[PutOptions]) -> Done:
         """Store `value` under `key` at the commit. The transaction itself sees it at once."""
-        self.raw.put(self.key_bytes(key), self.value_bytes(value), **options)
+        self.raw.put(self._codec.key_bytes(key), self._codec.value_bytes(value), **options)
         return DONE
 
     def put_many(self, pairs: Iterable[tuple[K, V]] | Mapping[K, V], **options: Unpack[PutManyOptions]) -> Done:
@@ -394,7 +394,7 @@ class TransactionTyped(_AsyncView[K, V]):
 
     def delete(self, key: K, **options: Unpack[DeleteOptions]) -> Done:
         """Delete `key` at the commit."""
-        self.raw.delete(self.key_bytes(key), **options)
+        self.raw.delete(self._codec.key_bytes(key), **options)
         return DONE
 
     def delete_many(self, keys: Iterable[K], **options: Unpack[WriteOptions]) -> Done:

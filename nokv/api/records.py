@@ -1,7 +1,8 @@
 """Stores dataclasses, msgspec structs, pydantic models and other annotated types as JSON.
 
-Neither library checks a value when it writes it. Each value is therefore read back and compared before it is stored,
-so that a mistake raises at the `put` that makes it, instead of giving another value to some later `get`.
+Neither library checks a value when it writes it. A value that is not certain to be preserved (shapes.py) is therefore
+read back and compared before it is stored, so that a mistake raises at the `put` that makes it, instead of giving
+another value to some later `get`.
 
 See docs/internals/formats/typed.md.
 """
@@ -16,8 +17,10 @@ import math
 from collections.abc import Callable
 from typing import Any
 
+from nokv._ext.typed.shapes import JsonCodec
 from nokv.api.declared import Declared
 from nokv.api.equality import difference
+from nokv.api.shapes import msgspec_shape, pydantic_shape
 from nokv.errors import UsageError
 
 __all__ = ["record_codec", "spell_floats"]
@@ -40,7 +43,8 @@ def record_codec(kind: Any, *, exact: bool = False) -> Functions | None:
     except ModuleNotFoundError:
         raise UsageError(f"values of {kind!r} need msgspec", hint="pip install msgspec") from None
     try:
-        if isinstance(msgspec.inspect.type_info(kind), msgspec.inspect.CustomType):
+        info = msgspec.inspect.type_info(kind)
+        if isinstance(info, msgspec.inspect.CustomType):
             return None
         decoder = msgspec.json.Decoder(kind, strict=False)  # it takes "nan", and the quoted numbers of an imported CSV
     except (TypeError, NameError) as error:
@@ -80,7 +84,12 @@ def record_codec(kind: Any, *, exact: bool = False) -> Functions | None:
             _require_same(value, read_back, declared)
         return data
 
-    return encode, decode
+    # A shape covers only the declared fields.
+    shape = None if exact else msgspec_shape(info)
+    codec = JsonCodec(
+        shape, dump=dump, load=load, checked_dump=encode, lenient_load=decode, refusal=msgspec.DecodeError
+    )
+    return codec.encode, codec.decode
 
 
 def _empty_cells_as_null(data: bytes, kind: Any) -> bytes | None:
@@ -158,4 +167,10 @@ def _pydantic_codec(model: Any, declared: Declared | None) -> Functions:
                 raise
         return model.model_validate_json(json.dumps(cells | dict.fromkeys(empty)))
 
-    return encode, decode
+    shape = None if declared is None else pydantic_shape(model)
+    if shape is None:
+        return encode, decode
+    dump = functools.partial(model.__pydantic_serializer__.to_json, warnings="error")
+    load = model.__pydantic_validator__.validate_json
+    codec = JsonCodec(shape, dump=dump, load=load, checked_dump=encode, lenient_load=decode, refusal=ValueError)
+    return codec.encode, codec.decode

@@ -6,7 +6,8 @@ layers, so a view tells them apart by their methods: a store or a family has `ge
 `name`, of the others only a snapshot lacks `put`, and only a batch has both `put` and a length. A view calls only
 public methods of its handle. The handle's `typed` passes in anything else that the view needs (`typed_method.py`).
 
-`View` has the codecs. `Typed` adds the blocking methods, and `async_typed.py` those of asyncio.
+`View` has the codecs, which are compiled (nokv/_ext/typed). `Typed` adds the blocking methods, and `async_typed.py`
+those of asyncio.
 """
 
 from __future__ import annotations
@@ -14,19 +15,20 @@ from __future__ import annotations
 import contextlib
 import importlib
 import itertools
-import sys
 from collections.abc import Callable, ItemsView, Iterable, Iterator, KeysView, Mapping, MutableMapping, ValuesView
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, Generic, Literal, NamedTuple, Self, TypeVar, Unpack, cast, overload
 
+from nokv._ext.typed.rows import RowCodec
+from nokv._ext.typed.scans import WrappedScan
 from nokv.api.arguments import IN_MEMORY, as_bytes, copied, several
 from nokv.api.codecs import key_codec, value_codec
 from nokv.api.derived import MISSING
 from nokv.api.merging import CopyableKeys, copies, drop_copy, pair_for_copy
-from nokv.api.numeric import Addition, converted, python_scalar, whole_number
-from nokv.api.scans import WrappedScan
+from nokv.api.numeric import Addition, converted, whole_number
+from nokv.api.refusals import Refusals
 from nokv.api.types import UNREAD, Ttl
-from nokv.errors import Corruption, NotFound, UsageError
+from nokv.errors import NotFound, UsageError
 
 if TYPE_CHECKING:
     from nokv.api.changes import ChangeCodec, TypedWatcher
@@ -50,8 +52,6 @@ D = TypeVar("D")
 Leading = tuple[object, ...]
 """The first parts of a composite key, as a prefix or a bound of a range."""
 
-_REFUSALS = (TypeError, ValueError, AttributeError, OverflowError)  # with these, a codec refuses a key or a value
-
 
 class Range(NamedTuple):
     """The encoded arguments that select a range of keys."""
@@ -72,110 +72,59 @@ class View(Generic[K, V]):
     def __init__(self, raw: Any, key: Any, value: Any) -> None:
         self.raw = raw
         self._kinds = key, value
-        self._encode_key, self._decode_key, encode_bound, find_times = key_codec(key)
-        self._encode_bound = encode_bound or self._encode_key
-        self._encode_value, self._decode_value, *_ = value_codec(value)
+        keys = key_codec(key)
+        self._codec: RowCodec[K, V] = RowCodec(keys, value_codec(value), Refusals(keys.decode, value), copied)
         self._zones: ZoneRule | None = None
-        if find_times is not None:
+        if keys.find_times is not None:
             from nokv.api import zones
 
-            self._zones = zones.ZoneRule(find_times, self._decode_key)
+            self._zones = zones.ZoneRule(keys.find_times, keys.decode)
 
     def key_bytes(self, key: K) -> bytes:
         """Encode a key. Raise UsageError if the codec does not accept it."""
-        try:
-            data = self._encode_key(key)
-        except _REFUSALS as error:
-            data = _encode_again(self._encode_key, key, "key", error)
-        return data if type(data) is bytes else cast(bytes, copied(data))
+        return self._codec.key_bytes(key)
 
     def _keys(self, keys: Iterable[K]) -> list[bytes]:
-        return [self.key_bytes(key) for key in several(keys)]
+        return self._codec.keys_bytes(several(keys))
 
     def _key_if_possible(self, key: object) -> bytes | None:
         """Encode a key, or return None if the view cannot have such a key. As in a dict, 2.0 finds the key 2."""
         try:
-            return as_bytes(self.key_bytes(cast(K, key)))
+            return as_bytes(self._codec.key_bytes(cast(K, key)))
         except UsageError:
             if type(key) in (str, bytes, int):  # It has no other form.
                 return None
         with contextlib.suppress(UsageError, RecursionError):
-            return as_bytes(self.key_bytes(converted(key, whole_number)))
+            return as_bytes(self._codec.key_bytes(converted(key, whole_number)))
         return None
 
     def value_bytes(self, value: V) -> bytes:
         """Encode a value. Raise UsageError if the codec does not accept it."""
-        try:
-            return self._encode_value(value)
-        except _REFUSALS as error:
-            return _encode_again(self._encode_value, value, "value", error)
+        return self._codec.value_bytes(value)
 
     def _addition(self, by: object) -> Addition:
         """Return an increment that reads and writes its counter with the codec of the values."""
-        return Addition(by, self._value_at, lambda total: as_bytes(self.value_bytes(total), "value"))
+        return Addition(by, self._codec.value_at, lambda total: as_bytes(self._codec.value_bytes(total), "value"))
 
     def value_of(self, data: bytes) -> V:
-        """Decode a value. Raise Corruption if the codec does not accept it."""
-        return self._value_at(key=None, data=data)
+        """Decode a value. Raise SchemaMismatch if the codec does not accept it."""
+        return self._codec.value_at(None, data)
 
     def pair_of(self, pair: tuple[bytes, bytes]) -> tuple[K, V]:
         """Decode a key and its value."""
-        key, data = pair
-        return self._key_of(key), self._value_at(key, data)
-
-    def _key_of(self, data: bytes) -> K:
-        try:
-            key: K = self._decode_key(data)
-        except (TypeError, ValueError) as error:
-            raise self._undecodable("key", data, data, error) from error
-        return key
-
-    def _value_at(self, key: bytes | None, data: bytes) -> V:
-        """Decode a value. `key` is its stored key, if that is known, which an error then names."""
-        try:
-            value: V = self._decode_value(data)
-        except (TypeError, ValueError) as error:
-            raise self._undecodable("value", key, data, error) from error
-        return value
-
-    def _value_of_pair(self, pair: tuple[bytes, bytes]) -> V:
-        return self._value_at(*pair)
-
-    def _undecodable(self, what: str, key: bytes | None, data: bytes, error: Exception) -> Corruption:
-        """Return the error for a row that a codec refuses, with its stored `key` and the way to remove it."""
-        message = f"a stored {what} is something else than typed() was told: {data[:40]!r} ({error})"
-        hint = "`raw` reads it as bytes; keep different kinds in different families"
-        if key is not None:
-            if what == "value":
-                try:
-                    message += f", at the key {self._decode_key(key)!r:.200}"
-                except (TypeError, ValueError):
-                    message += f", at the key {key[:200]!r}"
-            hint = f"view.raw.delete({key!r}) removes the row, and {hint}"
-        return Corruption(message, hint=hint)
+        return self._codec.pair_of(pair)
 
     def _pairs(
         self, pairs: Iterable[tuple[K, V]] | Mapping[K, V], options: Mapping[str, object]
     ) -> Iterable[tuple[bytes, bytes]]:
-        """Encode the pairs: all at once, or as they are needed if `options` says that they are a non-atomic stream.
-
-        Buffers are copied, because an iterator or a codec may refill them for the next pair."""
+        """Encode the pairs: all at once, or as they are needed if `options` says that they are a non-atomic stream."""
         items: Any = pairs.items() if isinstance(pairs, Mapping) else pairs
-        encoded = ((self.key_bytes(key), copied(self.value_bytes(value))) for key, value in items)
+        encoded = map(self._codec.pair_bytes, items)
         return list(encoded) if options.get("atomic", True) or isinstance(items, IN_MEMORY) else encoded
 
-    def _bound(self, bound: object) -> bytes | None:
-        """Encode a bound or a prefix of a range, which may have only the first parts of a composite key."""
-        if bound is None:
-            return None
-        try:
-            return cast(bytes, copied(self._encode_bound(bound)))
-        except _REFUSALS as error:
-            return cast(bytes, copied(_encode_again(self._encode_bound, bound, "key", error)))
-
     def _range(self, start: object, end: object, prefix: object, after: K | None = None) -> Range:
-        after_key = None if after is None else self.key_bytes(after)
-        return Range(self._bound(start), self._bound(end), self._bound(prefix), after_key)
+        encode, after_key = self._codec.bound_bytes, None if after is None else self._codec.key_bytes(after)
+        return Range(encode(start), encode(end), encode(prefix), after_key)
 
     def _zone_check(self, reader: Any, wanted: Range, options: Mapping[str, Any]) -> ZoneCheck | None:
         """Return the check that a range must pass against the keys of `reader`, or None if it has no datetime."""
@@ -186,8 +135,8 @@ class View(Generic[K, V]):
     def _item_decoder(self, options: Mapping[str, Any]) -> tuple[Callable[[Any], Any], Mapping[str, Any]]:
         """Return the function that decodes the items of a scan with these options, and the options for the handle."""
         if options["values"] and not options["keys"]:  # The error for a value that cannot be decoded names its key.
-            return self._value_of_pair, {**options, "keys": True}
-        return self.pair_of if options["values"] else self._key_of, options
+            return self._codec.value_of_pair, {**options, "keys": True}
+        return self._codec.pair_of if options["values"] else self._codec.key_of, options
 
     def _watched_range(self, prefix: object) -> Range:
         """Return the range for a watcher. Raise UsageError if the handle has none."""
@@ -198,7 +147,7 @@ class View(Generic[K, V]):
     def _change_codec(self) -> ChangeCodec[K, V]:
         from nokv.api.changes import ChangeCodec
 
-        return ChangeCodec(self.key_bytes, self._key_of, self._value_at)
+        return ChangeCodec(self._codec.key_bytes, self._codec.key_of, self._codec.value_at)
 
     def _counterpart(self, handle: Any) -> Any:
         """Return the part of a transaction, a batch or a snapshot that holds the family of this view."""
@@ -215,15 +164,6 @@ class View(Generic[K, V]):
 
     def __repr__(self) -> str:
         return f"<typed {self.raw!r}>"
-
-
-def _encode_again(encode: Callable[[Any], bytes], item: object, what: str, error: Exception) -> bytes:
-    """Replace numpy's scalars in an item that a codec has refused, and try again. Raise UsageError if that fails."""
-    if "numpy" in sys.modules:
-        with contextlib.suppress(*_REFUSALS, RecursionError):
-            return encode(converted(item, python_scalar))
-    message = f"{item!r:.100} cannot be stored as this kind of {what}: {error}"
-    raise UsageError(message, hint="see what typed() was given") from error
 
 
 def updated_pairs(other: Any, more: Mapping[str, Any]) -> Iterator[Any]:
@@ -247,6 +187,20 @@ class FamilyWithin:
     def of(cls, handle: Any, family: object) -> FamilyWithin:
         """Return a family of the transaction that `handle` is, or is a part of."""
         return cls(handle.whole if isinstance(handle, cls) else handle, family)
+
+    # `__getattr__` would serve these three methods too, at several times the cost of the call itself.
+    def get(self, key: bytes, default: object = None) -> Any:
+        return self.whole.get(key, default, family=self.family)
+
+    def put(self, key: bytes, value: bytes, **options: Any) -> Any:
+        if not options:
+            return self.whole.put(key, value, family=self.family)
+        return self.whole.put(key, value, **options | {"family": self.family})
+
+    def delete(self, key: bytes, **options: Any) -> Any:
+        if not options:
+            return self.whole.delete(key, family=self.family)
+        return self.whole.delete(key, **options | {"family": self.family})
 
     def __getattr__(self, name: str) -> Any:
         if name[0] == "_" or name in ("commit", "rollback") or not callable(getattr(self.whole, name, None)):
@@ -312,14 +266,22 @@ class Typed(View[K, V], MutableMapping[K, V]):
 
     def within(self, handle: object) -> Typed[K, V]:
         """Return this view, with its family and its types, as a transaction, a batch or a snapshot sees it."""
-        reader = self.raw if is_batch(handle) else None
-        return Typed(self._counterpart(handle), *self._kinds, atomically=None, reader=reader)
+        raw = self._counterpart(handle)
+        return self._view_inside(raw, self.raw if is_batch(handle) else raw)
+
+    def _view_inside(self, raw: Any, reader: Any) -> Typed[K, V]:
+        """Return a view of a transaction, a batch or a snapshot that shares the codecs of this one."""
+        view: Typed[K, V] = object.__new__(Typed)
+        view.raw, view._reader, view._run_atomically = raw, reader, None
+        view._kinds, view._codec, view._zones = self._kinds, self._codec, self._zones
+        return view
 
     def family(self, name: str, **options: Any) -> Typed[K, V]:
         """Return a view of the family `name` with the same types."""
         whole = self.raw.whole if isinstance(self.raw, FamilyWithin) else self.raw
         if hasattr(whole, "commit"):
-            return Typed(FamilyWithin(whole, name), *self._kinds, atomically=None)
+            family = FamilyWithin(whole, name)
+            return self._view_inside(family, family)
         key, value = self._kinds
         return cast("Typed[K, V]", whole.family(name, **options).typed(key=key, value=value))
 
@@ -365,26 +327,25 @@ class Typed(View[K, V], MutableMapping[K, V]):
 
     def __getitem__(self, key: K) -> V:
         # `dict(view)` asks for each key that a scan has just yielded, so the scan's value is used (`merging.py`).
-        pair = pair_for_copy(self, key)
-        if pair is not None:
+        if copies and (pair := pair_for_copy(self, key)) is not None:
             _, value = pair
             return cast(V, value)
-        stored = self.key_bytes(key)
+        stored = self._codec.key_bytes(key)
         data = self.raw.get(stored)
         if data is None:
             raise NotFound(f"no key {key!r}")
-        return self._value_at(stored, data)
+        return self._codec.value_at(stored, data)
 
     def __setitem__(self, key: K, value: V) -> None:
         if copies:  # After a write, the pairs that were scanned for `dict(view)` are out of date.
             drop_copy()
-        self.put(key, value)
+        self.raw.put(self._codec.key_bytes(key), self._codec.value_bytes(value))
 
     def __delitem__(self, key: K) -> None:
         if copies:
             drop_copy()
         # With UNREAD as its default, `get` only tests whether the key exists.
-        if self.raw.get(self.key_bytes(key), UNREAD) is UNREAD:
+        if self.raw.get(self._codec.key_bytes(key), UNREAD) is UNREAD:
             raise NotFound(f"no key {key!r}")
         self.delete(key)
 
@@ -393,10 +354,10 @@ class Typed(View[K, V], MutableMapping[K, V]):
         return stored is not None and self.raw.get(stored, UNREAD) is not UNREAD
 
     def __iter__(self) -> Iterator[K]:
-        return map(self._key_of, self.raw.scan(values=False))
+        return map(self._codec.key_of, self.raw.scan(values=False))
 
     def __reversed__(self) -> Iterator[K]:
-        return map(self._key_of, self.raw.scan(values=False, reverse=True))
+        return map(self._codec.key_of, self.raw.scan(values=False, reverse=True))
 
     def __len__(self) -> int:
         return int(self.raw.count())
@@ -415,7 +376,7 @@ class Typed(View[K, V], MutableMapping[K, V]):
     def _has_item(self, key: object, value: object) -> bool:
         stored = self._key_if_possible(key)
         data = None if stored is None else self.raw.get(stored)
-        return data is not None and bool(self._value_at(stored, data) == value)
+        return data is not None and bool(self._codec.value_at(stored, data) == value)
 
     def values(self) -> ValuesView[V]:
         """Return a view of the values, in the order of the keys."""
@@ -427,13 +388,13 @@ class Typed(View[K, V], MutableMapping[K, V]):
     def pop(self, key: K, default: V | D) -> V | D: ...
     def pop(self, key: K, default: Any = MISSING) -> Any:
         """Atomically delete `key` and return its value, or `default`. A value that cannot be decoded is not deleted."""
-        stored = self.key_bytes(key)
+        stored = self._codec.key_bytes(key)
 
         def take(txn: Any, **family: Any) -> Any:
             data = txn.get(stored, **family)
             if data is None:
                 return default
-            value = self._value_at(stored, data)
+            value = self._codec.value_at(stored, data)
             txn.delete(stored, **family)
             return value
 
@@ -447,7 +408,7 @@ class Typed(View[K, V], MutableMapping[K, V]):
 
         def take(txn: Any, **family: Any) -> tuple[K, V]:
             for stored, data in txn.scan(limit=1, **family):
-                decoded = self.pair_of((stored, data))  # first, so that a pair that cannot be decoded stays
+                decoded = self._codec.pair_of((stored, data))  # first, so that a pair that cannot be decoded stays
                 txn.delete(stored, **family)
                 return decoded
             raise NotFound("there is no key left")
@@ -456,13 +417,13 @@ class Typed(View[K, V], MutableMapping[K, V]):
 
     def setdefault(self, key: K, default: Any = None, *, ttl: Ttl = None, ttl_ms: int | None = None) -> V:
         """Return the value of `key`. If it is missing, atomically store `default` and return that."""
-        stored = self.key_bytes(key)
+        stored = self._codec.key_bytes(key)
 
         def keep(txn: Any, **family: Any) -> V:
             data = txn.get(stored, **family)
             if data is not None:
-                return self._value_at(stored, data)
-            txn.put(stored, self.value_bytes(default), ttl=ttl, ttl_ms=ttl_ms, **family)
+                return self._codec.value_at(stored, data)
+            txn.put(stored, self._codec.value_bytes(default), ttl=ttl, ttl_ms=ttl_ms, **family)
             return cast(V, default)
 
         return self._atomically(keep)
@@ -506,15 +467,15 @@ class Typed(View[K, V], MutableMapping[K, V]):
     def get(self, key: K, default: V | D) -> V | D: ...
     def get(self, key: K, default: Any = None) -> Any:
         """Return the value of `key`, or `default` if it is missing."""
-        stored = self.key_bytes(key)
+        stored = self._codec.key_bytes(key)
         found = self.raw.get(stored)
-        return default if found is None else self._value_at(stored, found)
+        return default if found is None else self._codec.value_at(stored, found)
 
     def get_many(self, keys: Iterable[K]) -> list[V | None]:
         """Return the values of `keys` in their order, with None for a missing key. All come from one snapshot."""
-        stored = [self.key_bytes(key) for key in keys]
+        stored = self._codec.keys_bytes(keys)
         found = self.raw.get_many(stored)
-        return [None if item is None else self._value_at(at, item) for at, item in zip(stored, found, strict=True)]
+        return self._codec.values_at(stored, found)
 
     @overload
     def scan(
@@ -582,7 +543,7 @@ class Typed(View[K, V], MutableMapping[K, V]):
         """Store `value` under `key`. `ttl` (a `timedelta`) or `ttl_ms` makes it expire.
 
         With `expect`, raise Conflict unless the key has that version, and return the new version."""
-        found: int | None = self.raw.put(self.key_bytes(key), self.value_bytes(value), **options)
+        found: int | None = self.raw.put(self._codec.key_bytes(key), self._codec.value_bytes(value), **options)
         return found
 
     def put_many(self, pairs: Iterable[tuple[K, V]] | Mapping[K, V], **options: Unpack[PutManyOptions]) -> None:
@@ -591,29 +552,29 @@ class Typed(View[K, V], MutableMapping[K, V]):
 
     def delete(self, key: K, **options: Unpack[DeleteOptions]) -> None:
         """Delete `key`, which need not exist. With `expect`, raise Conflict unless it has that version."""
-        self.raw.delete(self.key_bytes(key), **options)
+        self.raw.delete(self._codec.key_bytes(key), **options)
 
     def get_versioned(self, key: K) -> tuple[V | None, int]:
         """Return the value and its version, which `expect` takes. A missing key gives (None, 0)."""
-        stored = self.key_bytes(key)
+        stored = self._codec.key_bytes(key)
         found = self.raw.get_versioned(stored)
-        return (None if found[0] is None else self._value_at(stored, found[0]), found[1])
+        return (None if found[0] is None else self._codec.value_at(stored, found[0]), found[1])
 
     def ttl(self, key: K) -> int | None:
         """Return the milliseconds until `key` expires, or None if it does not. Raise NotFound if it is missing."""
-        found: int | None = self.raw.ttl(self.key_bytes(key))
+        found: int | None = self.raw.ttl(self._codec.key_bytes(key))
         return found
 
     def increment(self, key: K, by: V | int = 1, **options: Unpack[IncrementOptions]) -> V:
         """Add `by` to the number at `key`, and return the sum. A missing key counts as 0.
 
         `ttl` or `ttl_ms` applies only to a new counter. One that exists keeps its expiry."""
-        found: V = self.raw.increment(self.key_bytes(key), self._addition(by), **options)
+        found: V = self.raw.increment(self._codec.key_bytes(key), self._addition(by), **options)
         return found
 
     def touch(self, key: K, **options: Unpack[TouchOptions]) -> bool:
         """Give `key` a new time to live, or none if neither is given. Return False if it is missing."""
-        found: bool = self.raw.touch(self.key_bytes(key), **options)
+        found: bool = self.raw.touch(self._codec.key_bytes(key), **options)
         return found
 
     def delete_many(self, keys: Iterable[K], **options: Unpack[WriteOptions]) -> None:

@@ -1,6 +1,6 @@
 """Refuses a range that would compare datetimes with and without a time zone, as Python does. Pure.
 
-The two kinds have different tags (keys.py), so a key without a zone sorts before every key with one, whatever their
+The two kinds have different tags (parts.pyx), so a key without a zone sorts before every key with one, whatever their
 times are. A bound of one kind would therefore select all keys of the other kind, or none. As between tuples, a datetime
 of a bound is compared only with the keys that have the same parts before it.
 

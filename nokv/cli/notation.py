@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import click
 
-from nokv.api.keys import begins_with_tag
+from nokv._ext.typed.parts import begins_with_tag
 from nokv.api.literal import format_literal, parse_literal
 from nokv.cli.argument_bytes import parse_bytes
 from nokv.cli.host import at_prompt

@@ -10,7 +10,7 @@ import re
 from collections import Counter
 from collections.abc import Sequence
 
-from nokv.api.keys import leading_parts
+from nokv._ext.typed.parts import leading_parts
 from nokv.api.literal import quote_text
 from nokv.cluster.keytext import format_key, is_text, parse_typed
 from nokv.errors import UsageError

@@ -22,9 +22,9 @@ from operator import methodcaller
 from typing import TYPE_CHECKING, Any, Concatenate, NoReturn, ParamSpec, Self, TypeVar, cast, overload
 
 from nokv._ext.base.batch import checked_pairs
+from nokv._ext.typed.scans import WrappedScan
 from nokv.api.arguments import check_bulk, copied
 from nokv.api.derived import MISSING, TransactionMethods
-from nokv.api.scans import WrappedScan
 from nokv.api.ttl import milliseconds
 from nokv.api.typed_method import blocking_typed
 from nokv.api.types import Buffer, BytesLike, FamilyLike, Isolation, Pairs, Timeout, Ttl, timedelta
@@ -340,9 +340,8 @@ class BlockingWrites(BlockingReads, StoredMapping):
 
         `ttl` (a `timedelta`) or `ttl_ms` makes the key expire. With `expect`, raise Conflict unless the key has that
         version (0 for a missing key), and return the new version."""
-        return self._here(
-            self._inner.put(key, value, ttl=ttl, ttl_ms=ttl_ms, expect=expect, sync=sync, timeout_s=timeout_s)
-        )  # type: ignore[arg-type, misc]
+        call = self._inner.put(key, value, ttl=ttl, ttl_ms=ttl_ms, expect=expect, sync=sync, timeout_s=timeout_s)  # type: ignore[arg-type, misc]
+        return self._here(call)
 
     delete = blocking(AsyncWrites.delete, here=True)
     delete_range = blocking(AsyncWrites.delete_range)

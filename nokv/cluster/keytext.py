@@ -21,8 +21,8 @@ from collections.abc import Callable, Mapping
 from datetime import date, datetime
 from typing import Any
 
+from nokv._ext.typed.parts import Parts, leading_parts
 from nokv.api.codecs import key_codec
-from nokv.api.keys import Parts, leading_parts
 from nokv.api.literal import format_literal, parse_literal, printable, quote_bytes, quote_text
 from nokv.cluster.keyspace import CATALOG_KEY, PLAIN, PREFIX_BYTES, RESERVED, in_area
 from nokv.errors import UsageError

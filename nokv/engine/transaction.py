@@ -26,10 +26,10 @@ from nokv._ext.base.batch import (
 )
 from nokv._ext.db.handles import Family
 from nokv._ext.read.iterator import changed
+from nokv._ext.typed.scans import WrappedScan
 from nokv.api.arguments import as_bytes, deleted_range, is_empty, missing_key, range_after, scan_range, several
 from nokv.api.buffer import ABSENT, PendingWrites, Walk, merge
 from nokv.api.derived import TransactionMethods
-from nokv.api.scans import WrappedScan
 from nokv.api.ttl import milliseconds
 from nokv.api.typed_method import blocking_typed
 from nokv.api.types import BytesLike, FamilyLike, Ttl

@@ -190,13 +190,13 @@ def asyncio_protocol(method: Method, *, collects: bool = False) -> list[str]:
 
 # -- typed views ------------------------------------------------------------------------------------------------------
 ENCODED = {
-    "Key": "self.key_bytes({})",
-    "Value": "self.value_bytes({})",
+    "Key": "self._codec.key_bytes({})",
+    "Value": "self._codec.value_bytes({})",
     "Pairs": "self._pairs({}, options)",
     "Keys": "self._keys({})",
     "Number": "self._addition({})",
-    "Iterable[Key]": "[self.key_bytes(key) for key in {}]",
-    "Iterable[Value]": "[self.value_bytes(value) for value in {}]",
+    "Iterable[Key]": "self._codec.keys_bytes({})",
+    "Iterable[Value]": "[self._codec.value_bytes(value) for value in {}]",
 }
 """Maps the annotation of a parameter to the expression that encodes it."""
 TYPED = {"Key": "K", "Value": "V", "Bound": "K | Leading | None", "Pairs": "Iterable[tuple[K, V]] | Mapping[K, V]"}
@@ -212,18 +212,16 @@ def _decoded(annotation: ast.expr, data: str, key: str) -> str:
     """Return the expression that decodes `data`, which has this annotation in the protocol and is stored at `key`."""
     match annotation:
         case ast.Name("Key"):
-            return f"self._key_of({data})"
+            return f"self._codec.key_of({data})"
         case ast.Name("Value"):
-            return f"self._value_at({key}, {data})"
+            return f"self._codec.value_at({key}, {data})"
         case _ if not re.search(r"\b(Key|Value)\b", _text(annotation)):
             return data
         case ast.BinOp(left, ast.BitOr(), ast.Constant(None) | ast.Name("D") as absent):
             default = "None" if _text(absent) == "None" else "default"
             return f"{default} if {data} is None else {_decoded(left, data, key)}"
-        case ast.Subscript(ast.Name("list"), item):
-            if key == "None":
-                return f"[{_decoded(item, 'item', key)} for item in {data}]"
-            return f"[{_decoded(item, 'item', 'at')} for at, item in zip({key}, {data}, strict=True)]"
+        case ast.Subscript(ast.Name("list"), item) if _text(item) == "Value | None":
+            return f"self._codec.values_at({key}, {data})"
         case ast.Subscript(ast.Name("tuple"), ast.Tuple(parts)):
             return f"({', '.join(_decoded(part, f'{data}[{at}]', key) for at, part in enumerate(parts))})"
     raise ValueError(f"a typed view cannot decode {_text(annotation)}: add a case to _decoded")
@@ -339,10 +337,10 @@ def blocking(path: str, declared: Method) -> list[str]:
     elif method.overloads or method.takes_iterable:
         # `blocking` would lose overloads, and pass an iterable on to the event loop's thread.
         function, passed = f"self._inner.{method.name}", _arguments(method.whole)
-        call = _call("self._here" if here else "self._live().run", _call(function, passed))
+        inner, body = _call(function, passed), []
         if "expect=" in passed:  # no single overload takes both an int and None
-            call += "  # type: ignore[arg-type, misc]"
-        body = ["return " * (method.returns != "None") + call]
+            inner, body = "call", [f"call = {inner}  # type: ignore[arg-type, misc]"]
+        body.append("return " * (method.returns != "None") + _call("self._here" if here else "self._live().run", inner))
         return ["", *_define(method, body, awaited=False)]
     else:
         wrapper = "blocking"

@@ -12,8 +12,8 @@ RELEASED = json.loads((ROOT / "tests/data/released" / RELEASES[PREVIOUS] / "surf
 def test_the_changelog_names_each_documented_name_that_has_gone():
     newest_section = (ROOT / "CHANGELOG.md").read_text().split("\n## ")[1]
     announced = set(re.findall(r"[\w-]+", " ".join(re.findall(r"`[^`]+`", newest_section))))
-    lines = broken(RELEASED, surface())
-    assert [line for line in lines if re.split(r"[ .]", line.removesuffix(" is gone"))[-1] not in announced] == []
+    names = {line: re.search(r"([\w-]+) (is|has|must|takes) ", line)[1] for line in broken(RELEASED, surface())}
+    assert [line for line, name in names.items() if name not in announced] == []
 
 
 def test_only_documented_names_are_kept_and_a_missing_one_is_found():

@@ -70,6 +70,7 @@ from tests.fuzz.rdb_parser import rdb
 from tests.fuzz.references import Pieces, Refused
 from tests.fuzz.sites import site_members, sites
 from tests.fuzz.target import Target, put32, seal_tail
+from tests.fuzz.typed_keys import typed_keys
 from tests.support.steps import packed_step
 
 # -- commands and versions --------------------------------------------------------------------------------------------
@@ -599,4 +600,5 @@ CLUSTER: dict[str, Callable[[], Target]] = {  # built lazily, because a process 
     "local_records": lambda: Target(local_records(), parse_local, (3, 600, 19200), None, seal_tail),
     "site": sites,
     "site_members": site_members,
+    "typed_key": typed_keys,
 }  # fmt: skip

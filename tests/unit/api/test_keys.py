@@ -2,14 +2,19 @@
 
 import contextlib
 import math
+import random
 from datetime import UTC, date, datetime, timedelta, timezone
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
+import numpy
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from nokv.api.keys import Parts
+import nokv
+from nokv._ext.typed.parts import Parts, leading_parts
+from tests.model import key_parts as model
 
 ZONES = st.sampled_from([UTC, timezone(timedelta(hours=-11)), timezone(timedelta(hours=5, minutes=45))])
 VALUES = [
@@ -102,3 +107,101 @@ def test_the_stored_bytes_never_change(part, data):
 def test_a_part_that_would_not_come_back_is_refused(kind, part):
     with pytest.raises((TypeError, ValueError, OverflowError)):
         Parts([kind]).encode((part,))
+
+
+class Text(str):
+    pass
+
+
+class Moment(datetime):
+    pass
+
+
+def random_part(rng, kind):
+    """Return a value of a kind, often one at an edge of its encoding."""
+    if kind in (str, bytes):
+        text = "".join(rng.choices("\0\1\2aé\U0001f600", k=rng.choice([0, 1, 3, 127, 300, 700])))
+        return rng.choice([text, Text(text)]) if kind is str else rng.choice([bytes, bytearray])(text.encode())
+    if kind is int:
+        bits = rng.choice([0, 8, 56, 63, 64, 72, 1016, rng.randrange(70)])
+        return rng.choice([-1, 1]) * (1 << bits) + rng.randint(-2, 2)
+    if kind is float:
+        ordinary = rng.uniform(-1, 1) * 10.0 ** rng.randint(-300, 300)
+        return rng.choice([0.0, -0.0, math.inf, -math.inf, 5e-324, 3, ordinary])
+    if kind is bool:
+        return rng.choice([False, True, 0, 1.0])
+    if kind is UUID:
+        return UUID(int=rng.getrandbits(rng.choice([1, 128])))
+    day = date.fromordinal(rng.choice([1, 719163, date.max.toordinal(), rng.randint(1, date.max.toordinal())]))
+    if kind is date:
+        return day
+    zone = rng.choice([None, UTC, ZoneInfo("Europe/Berlin"), timezone(timedelta(hours=-11, microseconds=1))])
+    since = timedelta(microseconds=rng.choice([0, 86_399_999_999, rng.randrange(86_400_000_000)]))
+    moment = rng.choice([datetime, datetime, Moment])(day.year, day.month, day.day, tzinfo=zone) + since
+    return moment.replace(fold=rng.randrange(2))
+
+
+def outcome(function, argument):
+    try:
+        return repr(function(argument))
+    except (TypeError, ValueError, OverflowError):
+        return "refused"
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_the_compiled_codec_equals_its_model(seed):
+    rng, kinds = random.Random(seed), [str, bytes, int, float, bool, date, datetime, UUID]
+    oddities = [None, "\ud800", math.nan, 2**53 + 1, numpy.uint8(200), numpy.float32(0.1), numpy.bool_(True), (1,)]
+    for _ in range(1500):
+        chosen = rng.choices(kinds, k=rng.randint(1, 4))
+        ours, theirs = Parts(chosen), model.Parts(chosen)
+        key = [random_part(rng, kind) for kind in chosen]
+        if rng.random() < 0.2:
+            key[rng.randrange(len(key))] = rng.choice([*oddities, random_part(rng, rng.choice(kinds))])
+        leading = key[: rng.randint(0, len(key))]
+        assert outcome(ours.encode_leading, leading) == outcome(theirs.encode_leading, leading), (chosen, leading)
+        assert outcome(ours.encode, key) == outcome(theirs.encode, key), (chosen, key)
+        if outcome(ours.encode, key) != "refused":
+            data = ours.encode(key)
+            assert repr(ours.decode(data)) == repr(theirs.decode(data)), (chosen, key)
+            at = rng.randrange(len(data))
+            damaged = data[:at] + rng.randbytes(rng.randrange(2)) + data[at + rng.randrange(2) :]
+            assert outcome(ours.decode, damaged) == outcome(theirs.decode, damaged), (chosen, damaged)
+            assert leading_parts(damaged) == model.leading_parts(damaged), damaged
+
+
+def test_the_first_and_last_day_of_every_year_and_of_its_february():
+    days, moments = Parts([date]), Parts([datetime])
+    for year in range(1, 10_000):
+        for day in (date(year, 1, 1), date(year, 3, 1) - timedelta(1), date(year, 3, 1), date(year, 12, 31)):
+            moment = datetime(day.year, day.month, day.day, 23, 59, 59)
+            assert days.decode_single(days.encode_single(day)) == day
+            assert moments.decode_single(moments.encode_single(moment)) == moment
+
+
+def test_an_annotation_of_a_tuple_is_the_same_key(memory_path):
+    with nokv.open(memory_path) as db:
+        db.typed(key=tuple[str, int], value=str)["ada", 9] = "ink"
+        assert dict(db.typed(key=(str, int), value=str)) == {("ada", 9): "ink"}
+        for kind in (tuple[str, ...], tuple[()], tuple[str, list]):
+            with pytest.raises(nokv.UsageError, match="not a codec of keys"):
+                db.typed(key=kind, value=str)
+
+
+def test_a_prefix_can_end_with_the_beginning_of_a_text(memory_path):
+    names = ["", "py", "py\0", "py\1x", "python3", "python3-", "python3-yaml", "python3.", "é"]
+    at = datetime(2026, 1, 1, tzinfo=UTC)
+    with nokv.open(memory_path, families=["names"]) as db:
+        view, plain = db.typed(key=(str, str, datetime), value=str), db.family("names").typed(key=str, value=str)
+        view.put_many(((section, name, at), "") for section in ("python", "python3") for name in names)
+        plain.put_many((name, "") for name in names)
+        for beginning in names:
+            wanted, prefix = [name for name in names if name.startswith(beginning)], nokv.StartsWith(beginning)
+            assert [name for _, name, _ in view.scan(prefix=("python", prefix), values=False)] == wanted
+            assert list(plain.scan(prefix=prefix, values=False)) == wanted
+        assert view.count(prefix=nokv.StartsWith("pyth")) == 2 * len(names)
+        for misplaced in ((prefix, "py"), ("python", "py", prefix), nokv.StartsWith(b"py")):
+            with pytest.raises(nokv.UsageError):
+                view.count(prefix=misplaced)
+        with pytest.raises(nokv.UsageError, match="StartsWith"):
+            view["python", prefix, at] = ""

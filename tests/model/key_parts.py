@@ -1,7 +1,6 @@
-"""Encodes keys of several parts so that their bytes sort as the tuples do (docs/internals/formats/typed.md). Pure.
+"""The model of nokv/_ext/typed/parts.pyx: the ordered encoding of keys, in plain Python.
 
-Each part begins with a tag and says where it ends. The encoding of some leading parts is therefore a prefix of exactly
-the keys that have these parts. Encoders raise TypeError, ValueError or OverflowError, and decoders ValueError.
+Encoders raise TypeError, ValueError or OverflowError, and decoders ValueError.
 """
 
 from __future__ import annotations
@@ -12,7 +11,7 @@ from datetime import UTC, date, datetime, timedelta
 from operator import index
 from typing import Any
 
-__all__ = ["Parts", "begins_with_tag", "exact_int", "is_part", "leading_parts"]
+__all__ = ["Parts", "leading_parts"]
 
 INT_BYTES_MAX = 127
 _ZERO_LENGTH = 0x80  # the length byte of the integer 0
@@ -194,17 +193,7 @@ def _uuid_part(kind: type) -> tuple[bytes, Encoder, Decoder]:
     return b"u", encode, lambda data, offset: (kind(bytes=_take(data, offset, UUID_BYTES)), offset + UUID_BYTES)
 
 
-def is_part(kind: object) -> bool:
-    """Return True if `kind` is a type that a part of a key can have."""
-    return isinstance(kind, type) and (kind in _PARTS or (kind.__module__, kind.__name__) == ("uuid", "UUID"))
-
-
 _DECODERS = {tag: decode for tags, _, decode in _PARTS.values() for tag in tags}
-
-
-def begins_with_tag(data: bytes) -> bool:
-    """Return True if the first byte of `data` is the tag of a part."""
-    return bool(data) and (data[0] in _DECODERS or data[0] == ord("u"))
 
 
 def leading_parts(data: bytes) -> list[tuple[Any, int]]:
@@ -230,21 +219,6 @@ class Parts:
     def __init__(self, kinds: Sequence[type]) -> None:
         self._names = ", ".join(kind.__name__ for kind in kinds)
         self._parts = [_PARTS.get(kind) or _uuid_part(kind) for kind in kinds]
-        self.times = [number for number, kind in enumerate(kinds) if kind is datetime]
-        """The numbers of the parts that are datetimes."""
-
-    def find_times(self, leading: bytes) -> list[int]:
-        """Return the offsets of the datetimes in a result of `encode_leading`."""
-        offsets, offset = [], 0
-        for number, (_, _, decode) in enumerate(self._parts):
-            if offset == len(leading):
-                break
-            if number in self.times:
-                offsets.append(offset)
-            if number == self.times[-1]:
-                break
-            _, offset = decode(leading, offset + 1)
-        return offsets
 
     def encode(self, key: Any) -> bytes:
         """Encode a whole key. Raise TypeError unless it has all its parts."""

@@ -1,0 +1,5 @@
+"""The compiled codecs of typed views. They need nothing from the engine, so clients of a cluster use them too.
+
+`parts.pyx` has the ordered encoding of keys. `rows.pyx` applies a view's codecs to rows, lists and scans. `shapes.pyx`
+recognizes the records that JSON is known to preserve. Read `rows.pyx` first.
+"""

@@ -1,0 +1,146 @@
+"""Applies the codecs of a typed view to keys, values and lists of them, and has the codecs of text and integers.
+
+A view makes one `RowCodec`, which its views within transactions and snapshots share. Python code runs only for a
+program's own codec, and to explain why a codec has refused something (nokv/api/refusals.py).
+"""
+
+cimport cython
+from cpython.bytes cimport PyBytes_FromStringAndSize
+from cpython.long cimport PyLong_AsLongLongAndOverflow
+from cpython.unicode cimport PyUnicode_AsUTF8String
+from libc.stdint cimport int64_t, uint8_t, uint64_t
+
+from operator import index
+
+__all__ = ["REFUSALS", "RowCodec", "StartsWith", "decode_int", "encode_int", "encode_text", "exact_int"]
+
+REFUSALS = (TypeError, ValueError, AttributeError, OverflowError)       # with these, a codec refuses a key or a value
+
+cdef uint64_t INT_OFFSET = 1ULL << 63       # added to a signed integer, so that its bytes sort as the numbers do
+
+
+@cython.final
+cdef class RowCodec:
+    """The functions of one view's keys and values. `key` and `value` are each a `Codec` (nokv/api/codecs.py).
+
+    `refusals` has three methods. `encode_again(encode, item, what, error)` gets an item that a codec has refused, and
+    returns its bytes or raises. `undecodable_key` and `undecodable_value` return the error for stored data.
+    `copy` returns the bytes of a buffer, which its owner may change afterwards."""
+
+    cdef object encode_key, decode_key, encode_bound, encode_value, decode_value, refusals, copy
+
+    def __cinit__(self, key, value, refusals, copy):
+        self.encode_key, self.decode_key, self.encode_bound = key.encode, key.decode, key.encode_bound or key.encode
+        self.encode_value, self.decode_value = value.encode, value.decode
+        self.refusals, self.copy = refusals, copy
+
+    cdef inline object encoded(self, object encode, object item, str what):
+        try:
+            return encode(item)
+        except REFUSALS as error:
+            return self.refusals.encode_again(encode, item, what, error)
+
+    cdef inline object owned(self, object data):
+        return data if type(data) is bytes else self.copy(data)
+
+    cpdef key_bytes(self, key):
+        """Encode a key. Raise UsageError if the codec does not accept it."""
+        return self.owned(self.encoded(self.encode_key, key, "key"))
+
+    cpdef value_bytes(self, value):
+        """Encode a value. Raise UsageError if the codec does not accept it."""
+        return self.encoded(self.encode_value, value, "value")
+
+    def bound_bytes(self, bound):
+        """Encode a bound or a prefix of a range, which may have only the first parts of a composite key, or be None."""
+        return None if bound is None else self.owned(self.encoded(self.encode_bound, bound, "key"))
+
+    def keys_bytes(self, keys):
+        """Encode some keys into a list."""
+        return [self.key_bytes(key) for key in keys]
+
+    def pair_bytes(self, pair):
+        """Encode a key and its value. Buffers are copied, because an iterator or a codec may refill them."""
+        key, value = pair
+        return self.key_bytes(key), self.owned(self.value_bytes(value))
+
+    cpdef key_of(self, data):
+        """Decode a key."""
+        try:
+            return self.decode_key(data)
+        except (TypeError, ValueError) as error:
+            raise self.refusals.undecodable_key(data, error) from error
+
+    cpdef value_at(self, key, data):
+        """Decode a value. `key` is its stored key, which an error names, or None if that is unknown."""
+        try:
+            return self.decode_value(data)
+        except (TypeError, ValueError) as error:
+            raise self.refusals.undecodable_value(key, data, error) from error
+
+    def values_at(self, keys, found):
+        """Decode the result of a `get_many` of the stored `keys`."""
+        return [None if data is None else self.value_at(key, data) for key, data in zip(keys, found, strict=True)]
+
+    def pair_of(self, pair):
+        """Decode a key and its value."""
+        key, data = pair
+        return self.key_of(key), self.value_at(key, data)
+
+    def value_of_pair(self, pair):
+        """Decode only the value of a pair."""
+        key, data = pair
+        return self.value_at(key, data)
+
+
+cdef class StartsWith:
+    """Stands for each text that begins with `beginning`, as the last part of a typed view's `prefix`.
+
+    `prefix=("python", StartsWith("python3-"))` selects `("python", "python3-yaml")`. It also takes bytes."""
+
+    cdef readonly object beginning
+
+    def __init__(self, beginning):
+        self.beginning = beginning
+
+    def __reduce__(self):
+        return StartsWith, (self.beginning,)
+
+    def __repr__(self):
+        return f"StartsWith({self.beginning!r})"
+
+
+def encode_text(text):
+    return PyUnicode_AsUTF8String(text) if type(text) is str else text.encode()
+
+
+cpdef exact_int(item):
+    """Return the `int` that is equal to `item`, which may be one of numpy's integers, for example."""
+    number = index(item)
+    if number != item:
+        raise ValueError("no int is equal to it")
+    return number
+
+
+def encode_int(number):
+    """Encode an integer that is a whole key or value, in 8 bytes."""
+    cdef int at, overflow
+    cdef uint8_t data[8]
+    cdef uint64_t bits = PyLong_AsLongLongAndOverflow(number if type(number) is int else exact_int(number), &overflow)
+    if overflow:
+        raise OverflowError("an int has 64 bits with its sign; a part of a tuple, as in (int,), may be larger")
+    bits += INT_OFFSET
+    for at in range(8):
+        data[at] = <uint8_t>(bits >> (56 - 8 * at))
+    return PyBytes_FromStringAndSize(<char*>data, 8)
+
+
+def decode_int(bytes data not None):
+    cdef const uint8_t* digits = data
+    cdef uint64_t bits = 0
+    cdef int at
+    if len(data) != 8:
+        raise ValueError(f"{len(data)} bytes, not 8")
+    for at in range(8):
+        bits = bits << 8 | digits[at]
+    return <int64_t>(bits - INT_OFFSET)

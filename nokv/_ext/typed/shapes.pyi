@@ -1,0 +1,37 @@
+from collections.abc import Callable, Iterable
+from typing import Any, final
+
+__all__ = ["JsonCodec", "Shape"]
+
+@final
+class Shape:
+    @property
+    def kind(self) -> type: ...
+    @property
+    def items(self) -> Shape | None: ...
+    @property
+    def fields(self) -> tuple[tuple[str, Shape], ...]: ...
+    def __init__(
+        self,
+        kind: type,
+        *,
+        items: Shape | None = None,
+        fields: Iterable[tuple[str, Shape]] = (),
+        is_optional: bool = False,
+    ) -> None: ...
+    def fits(self, value: object) -> bool: ...
+
+@final
+class JsonCodec:
+    def __init__(
+        self,
+        shape: Shape | None,
+        *,
+        dump: Callable[[Any], bytes],
+        load: Callable[[bytes], Any],
+        checked_dump: Callable[[Any], bytes],
+        lenient_load: Callable[[bytes], Any],
+        refusal: type[Exception],
+    ) -> None: ...
+    def encode(self, value: Any) -> bytes: ...
+    def decode(self, data: bytes) -> Any: ...

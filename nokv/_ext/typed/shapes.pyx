@@ -1,0 +1,91 @@
+"""Recognizes the values that JSON is known to preserve, so that a write need not read its own result back.
+
+A `Shape` is made once from an annotation (nokv/api/shapes.py). A value fits it if each of its parts has exactly the
+annotated class, and lies in the range that every JSON library reads back. A value that does not fit is not wrong: the
+caller checks it by decoding it.
+"""
+
+from cpython.float cimport PyFloat_AS_DOUBLE
+from cpython.long cimport PyLong_AsLongLongAndOverflow
+from libc.math cimport isfinite
+
+from datetime import UTC, datetime
+
+__all__ = ["JsonCodec", "Shape"]
+
+cdef object DATETIME_CLASS = datetime, UTC_ZONE = UTC, ABSENT = object()
+
+
+cdef class Shape:
+    """The exact class of a value, and the shapes of its parts.
+
+    `items` is the shape of a list's or a tuple's items, or of the values of a dict whose keys are text. `fields` has
+    the names and shapes of a record's fields. If `is_optional` is true, None fits too."""
+
+    cdef readonly object kind
+    cdef readonly Shape items
+    cdef readonly tuple fields
+    cdef bint is_optional
+
+    def __cinit__(self, kind, *, Shape items=None, fields=(), bint is_optional=False):
+        if (items is not None) != (kind in (list, tuple, dict)):
+            raise TypeError("a list, a tuple or a dict has items, and nothing else has")
+        self.kind, self.items, self.is_optional = kind, items, is_optional
+        self.fields = tuple([(<str?>name, <Shape?>shape) for name, shape in fields])
+
+    def fits(self, value):
+        """Return True if `value` is certain to come back from JSON as it is."""
+        return self.has(value)
+
+    cdef bint has(self, object value) except -1:
+        cdef int overflow
+        if type(value) is not self.kind:
+            return value is None and self.is_optional
+        if self.kind is str:
+            return True
+        if self.kind is int:
+            PyLong_AsLongLongAndOverflow(value, &overflow)
+            return not overflow
+        if self.kind is float:
+            return isfinite(PyFloat_AS_DOUBLE(value)) != 0
+        if self.kind is dict:
+            for key, item in (<dict>value).items():
+                if type(key) is not str or not self.items.has(item):
+                    return False
+        elif self.items is not None:
+            for item in value:
+                if not self.items.has(item):
+                    return False
+        elif self.kind is DATETIME_CLASS:
+            return value.tzinfo is None or value.tzinfo is UTC_ZONE
+        for name, shape in self.fields:
+            if not (<Shape>shape).has(getattr(value, name, ABSENT)):
+                return False
+        return True
+
+
+cdef class JsonCodec:
+    """Calls a JSON library directly wherever that is enough, and otherwise the functions of nokv/api/records.py.
+
+    `dump` and `load` are the library's functions. `checked_dump` reads its result back, and gets the values that do not
+    fit `shape`, or all if that is None. `lenient_load` gets the data for which `load` raises `refusal`."""
+
+    cdef Shape shape
+    cdef object dump, load, checked_dump, lenient_load, refusal
+
+    def __cinit__(self, Shape shape, *, dump, load, checked_dump, lenient_load, refusal):
+        self.shape = shape
+        self.dump, self.load = dump, load
+        self.checked_dump, self.lenient_load, self.refusal = checked_dump, lenient_load, refusal
+
+    def encode(self, value):
+        if self.shape is not None and self.shape.has(value):
+            return self.dump(value)
+        return self.checked_dump(value)
+
+    def decode(self, data):
+        try:
+            return self.load(data)
+        except self.refusal:
+            pass
+        return self.lenient_load(data)

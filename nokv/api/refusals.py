@@ -1,0 +1,62 @@
+"""Handles the keys, values and stored rows that the codecs of a typed view refuse. Pure."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from collections.abc import Callable
+from typing import Any
+
+from nokv._ext.typed.rows import REFUSALS
+from nokv.api.numeric import converted, python_scalar
+from nokv.errors import SchemaMismatch, UsageError
+
+__all__ = ["Refusals"]
+
+_OTHER_KIND = "`raw` reads it as bytes; keep different kinds in different families"
+
+
+class Refusals:
+    """The slow paths of a `RowCodec` for keys that `decode_key` reads, and values of the type `value_kind`."""
+
+    def __init__(self, decode_key: Callable[[bytes], Any], value_kind: object) -> None:
+        self._decode_key = decode_key
+        self._value_kind = value_kind
+
+    def encode_again(self, encode: Callable[[Any], bytes], item: object, what: str, error: Exception) -> bytes:
+        """Replace numpy's scalars in a refused item, and try again. Raise UsageError if that fails too."""
+        if "numpy" in sys.modules:
+            with contextlib.suppress(*REFUSALS, RecursionError):
+                return encode(converted(item, python_scalar))
+        message = f"{item!r:.100} cannot be stored as this kind of {what}: {error}"
+        raise UsageError(message, hint="see what typed() was given") from error
+
+    def undecodable_key(self, key: bytes, error: Exception) -> SchemaMismatch:
+        """Return the error for a stored key that the view's type does not fit."""
+        message = f"a stored key is something else than typed() was told: {key[:40]!r} ({error})"
+        return SchemaMismatch(message, hint=f"view.raw.delete({key!r}) removes the row, and {_OTHER_KIND}")
+
+    def undecodable_value(self, key: bytes | None, data: bytes, error: Exception) -> SchemaMismatch:
+        """Return the error for a stored value that the view's type does not fit. `key` is None if it is unknown."""
+        place = "" if key is None else f", at the key {self._key_text(key)}"
+        if _is_record_class(self._value_kind) and data.startswith((b"{", b"[")):
+            name = self._value_kind.__name__ if isinstance(self._value_kind, type) else self._value_kind
+            return SchemaMismatch(
+                f"a stored record does not fit {name}, whose fields may have changed since: {error}{place}",
+                hint="give a new field a default, or convert the records through a view with their former class",
+            )
+        message = f"a stored value is something else than typed() was told: {data[:40]!r} ({error}){place}"
+        removal = "" if key is None else f"view.raw.delete({key!r}) removes the row, and "
+        return SchemaMismatch(message, hint=removal + _OTHER_KIND)
+
+    def _key_text(self, key: bytes) -> str:
+        try:
+            return f"{self._decode_key(key)!r:.200}"
+        except (TypeError, ValueError):
+            return repr(key[:200])
+
+
+def _is_record_class(kind: object) -> bool:
+    """Return True for a class with fields, and for a type that contains one, such as `list[Order]`."""
+    marks = ("__dataclass_fields__", "__struct_fields__", "__attrs_attrs__", "model_fields", "_fields", "__total__")
+    return any(hasattr(kind, mark) for mark in marks) or any(map(_is_record_class, getattr(kind, "__args__", ())))

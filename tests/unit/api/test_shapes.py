@@ -1,0 +1,206 @@
+"""A write skips its read-back only where the result is certain, and then stores the same bytes as with it."""
+
+import enum
+import io
+import math
+import random
+import re
+from dataclasses import dataclass, field, make_dataclass
+from datetime import UTC, date, datetime, timedelta, timezone
+from typing import Annotated, Any
+from uuid import UUID
+
+import msgspec
+import numpy
+import pydantic
+import pytest
+
+import nokv
+from nokv.api.arrays import decode_array, encode_array
+from nokv.api.records import record_codec
+from nokv.api.shapes import msgspec_shape, pydantic_shape
+
+
+class Colour(enum.Enum):
+    RED = "red"
+    NONE = "Null"
+
+
+SCALARS = {
+    str: ["", "null", "NULL", "1", "nan", "é\0\U0001f600"],
+    int: [0, -(2**63), 2**63 - 1, 2**64],
+    float: [0.0, -0.0, 0.1, 1e22, 5e-324, 1.7976931348623157e308, math.inf],
+    bool: [False, True],
+    bytes: [b"", b"\x9e\xe9\x65", b"\xff"],  # The second is "null" in base64.
+    date: [date.min, date.max],
+    datetime: [datetime.min, datetime.max.replace(tzinfo=UTC), datetime(2026, 1, 1, tzinfo=timezone(timedelta(0, 1)))],
+    UUID: [UUID(int=0), UUID(int=2**128 - 1)],
+    Colour: list(Colour),
+}
+MISFITS = [None, (), [], {1: 2}, *(values[-1] for values in SCALARS.values())]
+CLASSES = {
+    "dataclass": lambda fields: make_dataclass("Record", fields),
+    "frozen": lambda fields: make_dataclass("Record", fields, frozen=True, slots=True),
+    "struct": lambda fields: msgspec.defstruct("Record", fields, rename="upper"),
+    "model": lambda fields: pydantic.create_model("Record", **{name: (kind, ...) for name, kind in fields}),
+}
+
+
+def random_type(rng, style, depth):
+    """Return an annotation, and a function that draws values which mostly fit it."""
+    form = rng.choice(["scalar", "optional", "list", "tuple", "dict", "record"] if depth else ["scalar"])
+    if form == "scalar":
+        kind = rng.choice(list(SCALARS))
+        return kind, lambda: rng.choice(MISFITS if rng.random() < 0.05 else SCALARS[kind])
+    if form == "record":
+        return random_record(rng, style, depth)
+    inner, draw = random_type(rng, style, depth - 1)
+    return {
+        "optional": (inner | None, lambda: rng.choice([None, draw()])),
+        "list": (list[inner], lambda: [draw() for _ in range(rng.randrange(3))]),
+        "tuple": (tuple[inner, ...], lambda: tuple(draw() for _ in range(rng.randrange(3)))),
+        "dict": (dict[str, inner], lambda: {rng.choice(["a", "1", "null", 1]): draw()}),
+    }[form]
+
+
+def random_record(rng, style, depth):
+    fields = {name: random_type(rng, style, depth - 1) for name in "abc"[: rng.randint(1, 3)]}
+    kind = CLASSES[style]([(name, annotation) for name, (annotation, _) in fields.items()])
+    make = getattr(kind, "model_construct", kind)
+    return kind, lambda: make(**{name: draw() for name, (_, draw) in fields.items()})
+
+
+def shape_of(kind):
+    return pydantic_shape(kind) if hasattr(kind, "model_fields") else msgspec_shape(msgspec.inspect.type_info(kind))
+
+
+def assert_comes_back(kind, value):
+    (encode, decode), (checked_encode, _) = record_codec(kind), record_codec(kind, exact=True)
+    assert encode(value) == checked_encode(value)
+    found = repr(decode(encode(value)))
+    assert re.sub(r"TzInfo\((0|UTC)\)", "datetime.timezone.utc", found) == repr(value)  # pydantic has its own UTC
+
+
+@pytest.mark.parametrize("style", CLASSES)
+def test_a_value_that_fits_its_shape_comes_back(style):
+    rng, fitting = random.Random(style), 0
+    for _ in range(80):
+        kind, draw = random_record(rng, style, depth=3)
+        shape = shape_of(kind)
+        for value in (draw() for _ in range(15)):
+            if shape is not None and shape.fits(value):
+                fitting += 1
+                assert_comes_back(kind, value)
+    assert fitting > 100
+
+
+@pytest.mark.parametrize("style", ["dataclass", "model"])
+def test_no_optional_value_is_taken_for_none(style):
+    for scalar, values in SCALARS.items():
+        kind = CLASSES[style]([("a", scalar | None)])
+        shape = shape_of(kind)
+        for value in (getattr(kind, "model_construct", kind)(a=each) for each in values):
+            if shape is not None and shape.fits(value):
+                assert_comes_back(kind, value)
+
+
+@dataclass
+class Doubling:
+    number: int
+
+    def __post_init__(self):
+        self.number *= 2
+
+
+@dataclass
+class Nested:
+    items: list[Doubling] | None
+
+
+@dataclass
+class Tree:
+    children: list = field(default_factory=list)
+
+
+Tree.__annotations__["children"] = list[Tree]
+
+
+class Counting:
+    def __get__(self, instance, owner):
+        return 0 if instance is None else instance.count
+
+    def __set__(self, instance, value):
+        instance.count = value + 1
+
+
+@dataclass
+class Described:
+    number: int = Counting()
+
+
+class Validated(pydantic.BaseModel):
+    number: Annotated[int, pydantic.AfterValidator(lambda number: number + 1)]
+
+
+class Lowered(pydantic.BaseModel, str_to_lower=True):
+    text: str
+
+
+class Bounded(pydantic.BaseModel):
+    number: int = pydantic.Field(ge=0)
+
+
+class Aliased(pydantic.BaseModel):
+    number: int = pydantic.Field(serialization_alias="n")
+
+
+class Initialized(pydantic.BaseModel):
+    number: int
+
+    def model_post_init(self, context):
+        self.number += 1
+
+
+class Open(pydantic.BaseModel, extra="allow"):
+    number: int
+
+
+class Enclosing(pydantic.BaseModel):
+    inner: Lowered | None = None
+
+
+@pytest.mark.parametrize(
+    "kind",
+    [
+        *(Doubling, Nested, Tree, Described, Validated, Lowered, Bounded, Aliased, Initialized, Open, Enclosing),
+        *(Any, int | str, dict[int, str], Annotated[int, msgspec.Meta(ge=0)], enum.IntFlag("Bits", "A B")),
+        make_dataclass("Hidden", [("_number", int)]),
+        make_dataclass("Listed", [("number", int)], bases=(list,)),
+    ],
+)
+def test_a_type_that_may_change_or_refuse_a_value_has_no_shape(kind):
+    assert shape_of(kind) is None
+
+
+@pytest.mark.parametrize("style", CLASSES)
+def test_a_record_of_a_changed_class_is_not_called_damage(memory_path, style):
+    old, new = CLASSES[style]([("summary", str)]), CLASSES[style]([("description", str)])
+    with nokv.open(memory_path) as db:
+        db.typed(key=str, value=old)["a"] = old(summary="text")
+        with pytest.raises(nokv.SchemaMismatch, match=r"(?si)may have changed.*description.*key 'a'") as caught:
+            db.typed(key=str, value=new)["a"]
+    assert "delete" not in caught.value.hint
+
+
+@pytest.mark.parametrize("dtype", ["?", "u1", ">i2", "<f4", "c16", "U2", "M8[s]"])
+def test_an_array_is_stored_as_numpy_stores_it(dtype):
+    for shape in [(), (0,), (5,), (2, 0, 3), (3, 4)]:
+        numbers = numpy.arange(math.prod(shape)).astype(dtype).reshape(shape)
+        for array in (numbers, numbers.T, numbers[..., ::2] if shape else numbers):
+            file = io.BytesIO()
+            numpy.save(file, array)
+            assert encode_array(array) == file.getvalue()
+            found = decode_array(file.getvalue())
+            assert (found.dtype, found.flags.writeable) == (array.dtype, True) and numpy.array_equal(found, array)
+            with pytest.raises(ValueError):
+                decode_array(file.getvalue()[:-1])
