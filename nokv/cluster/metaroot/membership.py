@@ -564,16 +564,15 @@ class MemberNode:
             await self._change(lambda: [] if peer_id in self._node.voters else change)
 
     async def _assign_cluster_id(self) -> None:
-        """Give a new cluster its id and the newest format, and record the members, once all of them answer.
+        """Give a new cluster its id and the newest format, and record the members that answer.
 
+        Nothing serves without the format, so this does not wait for a founder that has failed since the founding.
         A log of release 0.1.0 has no recorded founders. It gets its id when it is converted.
         """
         node, others = self._node, self._host.others()
         if not (node.machine.state.cluster_id or self._driver.record.founders):
             return
         answers = await self._statuses(others)
-        if len(answers) < len(others):
-            return
         _refuse_earlier(answers)
         events: list[RootEvent] = [] if node.machine.state.cluster_id else [ClusterNamed.newest(self._new_cluster_id())]
         events += self._unrecorded_members(answers)

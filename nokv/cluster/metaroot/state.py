@@ -158,7 +158,7 @@ class RootState:
     pending: dict[int, PendingPeerChange] = field(default_factory=dict)  # by region
     finished: dict[str, FinishedTransition] = field(default_factory=dict)  # oldest first
     pending_ranges: dict[int, PendingRangeChange] = field(default_factory=dict)  # under both regions' ids
-    cluster_id: str = ""  # empty until all founders have answered, and in a log of release 0.1.0
+    cluster_id: str = ""  # empty until the first leader has named the cluster, and in a log of release 0.1.0
     incarnations: dict[int, Incarnation] = field(default_factory=dict)  # by store
     roots: dict[int, RootPeer] = field(default_factory=dict)  # by node id, including removed members
     format_v3: bool = False
