@@ -52,7 +52,7 @@ def _a_marked_moment(cluster: LocalCluster, folder: Path) -> None:
     """The writer has never seen the mark's timestamp, and it writes before the next heartbeat."""
     at = ("--dir", cluster.directory)
     before = ok("digest", *at)
-    with nokv.connect(cluster.coordinator_addresses, timeout_s=30) as writer:
+    with nokv.connect(cluster.directory, timeout_s=30) as writer:
         moment = ok("backup", "mark", *at).strip()
         writer.put(b"user:0003", b"a mistake")
         writer.put(b"user:9998", b"another")
