@@ -140,9 +140,13 @@ class AsyncTypedWatcher(_Decoding[K, V]):
         return self._decoded(await anext(self.raw))
 
     async def __aenter__(self) -> Self:
-        if self._check is not None:
-            await self._check()
         await self.raw.__aenter__()
+        try:
+            if self._check is not None:
+                await self._check()
+        except BaseException:
+            self.close()
+            raise
         return self
 
     async def __aexit__(self, *_error: object) -> None:

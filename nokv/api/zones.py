@@ -14,9 +14,10 @@ from __future__ import annotations
 from collections.abc import AsyncIterable, Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from nokv.api.keys import leading_parts
 from nokv.errors import UsageError
 
-__all__ = ["ZoneCheck", "ZoneRule"]
+__all__ = ["ZoneCheck", "ZoneRule", "rule_for_any_key"]
 
 NAIVE, AWARE = b"n", b"t"
 OTHER_TAG = {NAIVE: AWARE, AWARE: NAIVE}
@@ -71,6 +72,22 @@ class ZoneRule:
     def _times_in(self, bound: bytes) -> Iterator[Probe]:
         for offset in self._find_times(bound):
             yield Probe(bound[:offset], bound[offset : offset + 1])
+
+
+def rule_for_any_key() -> ZoneRule:
+    """Return the rule for keys of unknown types, such as the arguments of a command. It goes by their tags."""
+
+    def find_times(bound: bytes) -> list[int]:
+        starts = [0, *(end for _, end in leading_parts(bound))][:-1]
+        return [start for start in starts if bound[start : start + 1] in OTHER_TAG]
+
+    def decode(key: bytes) -> tuple[Any, ...]:
+        parts = leading_parts(key)
+        if not parts or parts[-1][1] != len(key):
+            raise ValueError("it is not a typed key")
+        return tuple(item for item, _ in parts)
+
+    return ZoneRule(find_times, decode)
 
 
 class _Conflict(NamedTuple):

@@ -181,10 +181,22 @@ class Selection:
         """Return the range that these arguments name, as keywords of `scan`."""
         given = {name: text for name, text in (("start", start), ("end", end)) if text is not None}
         if prefix is None:
-            return {name: self.key(text, name) for name, text in given.items()}
+            return self._comparable({name: self.key(text, name) for name, text in given.items()})
         if given:
             raise UsageError("a prefix and --start/--end exclude each other")
-        return {"prefix": self.prefix(prefix)}
+        return self._comparable({"prefix": self.prefix(prefix)})
+
+    def _comparable(self, bounds: dict[str, bytes]) -> dict[str, bytes]:
+        """Return `bounds`. Raise UsageError if they would compare datetimes with and without a time zone."""
+        typed = {name: key for name, key in bounds.items() if typed_text(key)}
+        if typed and not _is_typing_off():
+            from nokv.api.zones import rule_for_any_key
+
+            start_and_end = typed.get("start"), typed.get("end")
+            check = rule_for_any_key().begin(self._committed, start_and_end, typed.get("prefix"), {})
+            if check is not None:
+                check.run()
+        return bounds
 
     def written_key(self, text: str) -> bytes:
         """Like `key`, for a write. Raise PreconditionFailed for a row of the Redis server or a cache."""
@@ -203,6 +215,7 @@ class Selection:
                 raise UsageError(f"--{name} is empty, which could delete every key", hint="give at least one byte")
             key = common_prefix([self], word, deletes=True) if name == "prefix" else self.meaning(word)
             bounds[name] = _writable(word, key)
+        self._comparable(bounds)
         if "end" in bounds and bounds.get("start", b"") > bounds["end"]:
             raise UsageError("--start is after --end", hint="keys are ordered by their bytes, as `scan` lists them")
         if prefix is not None or not bounds or _is_typing_off():

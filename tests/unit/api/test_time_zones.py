@@ -8,6 +8,7 @@ import pytest
 
 import nokv
 import nokv.aio
+from tests.e2e.helpers.commands import call, ok
 
 NAIVE = datetime(2026, 1, 10)
 AWARE = NAIVE.replace(tzinfo=UTC)
@@ -160,6 +161,17 @@ def test_the_handles_of_a_directory(memory_path, shared, stored, other):
     with nokv.open(memory_path, shared=shared) as db:
         check_blocking(db, stored, other)
     asyncio.run(with_asyncio())
+
+
+def test_the_commands(memory_path):
+    with nokv.open(memory_path) as db:
+        db.typed(key=(str, datetime), value=int).put_many(readings(NAIVE))
+    right, wrong = (f'("boiler", datetime("{time.isoformat()}"))' for time in (NAIVE, AWARE))
+    for command in (["scan", "--start", wrong], ["count", "--end", wrong], ["del", "--end", wrong]):
+        assert "time zone" in call(*command, "--db", memory_path).stderr
+    ok("del", "--end", right, "--db", memory_path)
+    with nokv.open(memory_path) as db:
+        assert len(db) == 3
 
 
 @pytest.mark.e2e
