@@ -23,11 +23,12 @@ from nokv.backup.changes import Page, Source
 from nokv.backup.repository import Repository, open_storage
 from nokv.backup.runs import Row
 from nokv.backup.storage import Storage, list_backups
-from nokv.backup.transfer.directory import DirectoryRows, is_private
+from nokv.backup.transfer.directory import DirectoryRows
 from nokv.backup.upload import Created, Progress, Say, Upload
 from nokv.engine.directory.checks import directory_name
 from nokv.engine.directory.contents import require_directory
 from nokv.engine.directory.mode import MODE_FILE, PREPARING, SEEDED, STANDALONE, collapse_command, read_mode
+from nokv.engine.directory.privacy import is_private
 from nokv.engine.reader import Reader
 from nokv.engine.tree.versions import FIRST_FREE_FAMILY
 from nokv.env.files import OsFiles

@@ -11,9 +11,10 @@ from typing import TYPE_CHECKING, Any
 import nokv
 from nokv.backup.transfer.bulk import BulkRows
 from nokv.backup.transfer.cluster import ClusterRows
-from nokv.backup.transfer.directory import DirectoryRows, is_private, open_directory, require_readable
+from nokv.backup.transfer.directory import DirectoryRows, open_directory, require_readable
 from nokv.client.address import parse_address
 from nokv.engine.directory.checks import directory_name
+from nokv.engine.directory.privacy import is_private
 from nokv.env.whole import make_private_directory
 from nokv.errors import NotFound
 

@@ -19,11 +19,11 @@ from typing import NamedTuple, Protocol
 import nokv
 from nokv.backup.chain import Ending, Entry, end_of_ms
 from nokv.backup.create import has_holes, name_of, upload_snapshot
-from nokv.backup.transfer.directory import is_private
 from nokv.backup.upload import Created, Upload
 from nokv.cluster.timestamps import physical_ms
 from nokv.engine.directory.contents import WAL_DIRECTORY, require_directory
 from nokv.engine.directory.mode import STANDALONE, read_mode
+from nokv.engine.directory.privacy import is_private
 from nokv.engine.manifest.log import CURRENT
 from nokv.engine.reader import LiveManifest
 from nokv.engine.sst.options import LsmOptions

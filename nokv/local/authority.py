@@ -11,7 +11,7 @@ import os
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
-from nokv.backup.transfer.directory import is_private
+from nokv.engine.directory.privacy import is_private
 from nokv.rpc.certificates import CA_DAYS, DAYS_MAX, IDENTITY_DAYS, init_ca, issue, require_cryptography
 from nokv.rpc.roles import Role
 from nokv.rpc.tls import CA_FILE, CERTIFICATE_FILE

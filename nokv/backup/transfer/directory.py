@@ -6,12 +6,9 @@ to become that cluster's first store, and "cluster" once a store has served it.
 
 from __future__ import annotations
 
-import contextlib
 import os
 import shlex
-import stat
 from collections.abc import Iterator, Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import nokv
@@ -28,7 +25,7 @@ from nokv.errors import Locked, ModeError
 if TYPE_CHECKING:
     from nokv.api.types import Row
 
-__all__ = ["DirectoryRows", "is_private", "open_directory", "require_readable"]
+__all__ = ["DirectoryRows", "open_directory", "require_readable"]
 
 
 def open_directory(workdir: str, *, write: bool, create: bool = False, join: bool = False) -> nokv.DB:
@@ -50,19 +47,6 @@ def open_directory(workdir: str, *, write: bool, create: bool = False, join: boo
             raise
         hint = "it is being served: name its cluster with --db, or ask the process (stats --expvar)"
         raise Locked(str(error), hint=hint) from None
-
-
-def is_private(workdir: str) -> bool:
-    """Return True unless every user of this machine can read the database. A copy of private data is private."""
-    path = Path(os.path.realpath(workdir))
-    # Other users must be able to enter every folder on the way, and to read every file that holds data.
-    if not path.exists() or any(not folder.stat().st_mode & stat.S_IXOTH for folder in (path, *path.parents)):
-        return True
-    for file in (path / "CURRENT", *path.glob("*.sst"), *path.glob("*.val"), *path.glob("wal"), *path.glob("wal/*")):
-        with contextlib.suppress(FileNotFoundError):  # the writer has removed it
-            if not file.stat().st_mode & stat.S_IROTH:
-                return True
-    return False
 
 
 def require_readable(workdir: str, *, write: bool) -> None:

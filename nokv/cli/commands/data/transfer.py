@@ -29,7 +29,7 @@ import click
 from nokv.api.literal import format_literal
 from nokv.backup.transfer.bad_rows import MEMORY_HINT, shown
 from nokv.backup.transfer.destination import check_format, promised_format, writing
-from nokv.backup.transfer.directory import is_private, require_readable
+from nokv.backup.transfer.directory import require_readable
 from nokv.backup.transfer.foreign import KINDS as FOREIGN
 from nokv.backup.transfer.foreign import foreign_kind, open_foreign
 from nokv.backup.transfer.odd_rows import OddRows
@@ -65,6 +65,7 @@ from nokv.cli.selection import select
 from nokv.cli.target import Target, open_data, open_target, target_options, timeout_option
 from nokv.cluster.keyspace import PLAIN_NAME
 from nokv.cluster.keytext import format_key
+from nokv.engine.directory.privacy import is_private
 from nokv.env.text import beginning, open_text, packed_errors
 from nokv.errors import NotFound, PreconditionFailed, UsageError
 

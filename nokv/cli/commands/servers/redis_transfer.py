@@ -25,13 +25,14 @@ from typing import IO, Any
 import click
 
 from nokv.backup.transfer.destination import check_format, writing
-from nokv.backup.transfer.directory import is_private, open_directory, require_readable
+from nokv.backup.transfer.directory import open_directory, require_readable
 from nokv.cli.commands.data.transfer import reading
 from nokv.cli.commands.servers.redis import open_database
 from nokv.cli.confirm import ask_name, confirm_option, dry_run_option, name_of
 from nokv.cli.output import counted, emit, note, output_option
 from nokv.cli.progress import ProgressLine
 from nokv.cli.target import Target, database_options
+from nokv.engine.directory.privacy import is_private
 from nokv.errors import Corruption, Locked, NotSupported, PreconditionFailed, UsageError
 from nokv.gateways.redis.core.call import Call
 from nokv.gateways.redis.rdb import loading
