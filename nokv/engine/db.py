@@ -39,8 +39,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import partial, wraps
-from operator import attrgetter
+from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
 
@@ -56,7 +55,7 @@ from nokv.api.types import FamilyLike, Isolation
 from nokv.engine.access import Access, is_held
 from nokv.engine.directory.contents import WAL_DIRECTORY
 from nokv.engine.directory.mode import STANDALONE, read_mode
-from nokv.engine.handles import INTERNALS, DirectoryMapping, Family, Snapshot, mark_dropped, refuse_copy
+from nokv.engine.handles import DirectoryMapping, Family, Snapshot, mark_dropped, refuse_copy
 from nokv.engine.keyversions import VERSIONS_FAMILY
 from nokv.engine.manifest.edit import VersionEdit
 from nokv.engine.options import DURABILITIES, EngineOptions
@@ -326,9 +325,6 @@ class DB(Core, DirectoryMapping):
     def _nears_stall(self) -> bool:
         """Return True if writes are about to wait for a flush or a compaction. An event loop should hold them back."""
         return self._background is not None and self._state == _OPEN and self._background.writer.nears_stall(self)
-
-    def _enable_table_format(self) -> None:
-        """Do nothing, because the newest table format is the default. Programs of earlier releases may call this."""
 
     def _call_after_flush(self, callback: Callable[[], None]) -> None:
         """Register `callback()` to run on the thread that finishes a flush, after its manifest edit is durable."""
@@ -803,10 +799,10 @@ class DB(Core, DirectoryMapping):
         return DURABILITIES[self._durability]
 
     @durability.setter
-    def durability(self, durability: str | int) -> None:
-        if durability not in (*DURABILITIES, *range(len(DURABILITIES))):  # earlier releases took the index
+    def durability(self, durability: str) -> None:
+        if durability not in DURABILITIES:
             raise UsageError(f"unknown durability {durability!r}", hint=" | ".join(DURABILITIES))
-        self._durability = DURABILITIES.index(durability) if isinstance(durability, str) else durability
+        self._durability = DURABILITIES.index(durability)
         self._dirty = False  # the next write schedules its sync with the new setting
 
     @property
@@ -961,21 +957,6 @@ def _unpickled(ticket: Ticket, path: str, options: dict[str, Any]) -> DB:
         read_only=True,
         lender=lender,
     )
-
-
-def _alias(name: str) -> object:
-    """Return a method or a property that stands for the attribute `name`, also where a subclass overrides that."""
-    method = getattr(DB, name, None)
-    if callable(method):
-        return wraps(method)(lambda db, /, *arguments, **options: getattr(db, name)(*arguments, **options))
-    return property(attrgetter(name), lambda db, value: setattr(db, name, value))
-
-
-# Earlier releases had these attributes without an underscore, so those names must keep working. Type checkers
-# do not see the aliases, so our own code cannot use them.
-for _name in INTERNALS:
-    _private_name = "_call_after_flush" if _name == "on_flush" else f"_{_name}"
-    setattr(DB, _name, _alias(_private_name))
 
 
 def _before_fork() -> None:

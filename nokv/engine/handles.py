@@ -42,7 +42,6 @@ __all__ = [
     "SnapshotFamily",
     "StoredMapping",
     "mark_dropped",
-    "public_names",
     "refuse_copy",
 ]
 
@@ -98,7 +97,7 @@ class ReadMapping(Mapping[bytes, bytes]):
 
     def __dir__(self) -> list[str]:
         """List only the public names."""
-        return public_names(self)
+        return sorted(name for name in object.__dir__(self) if name.startswith("__") or not name.startswith("_"))
 
     def __bool__(self) -> bool:
         return True
@@ -114,47 +113,6 @@ class ReadMapping(Mapping[bytes, bytes]):
 
     def __reduce__(self) -> NoReturn:
         refuse_copy(self)
-
-
-INTERNALS = frozenset(
-    (
-        "wal",
-        "ready",
-        "dirty",
-        "room_bytes",
-        "view",
-        "state",
-        "expiring",
-        "family_count",
-        "newest_snapshot",
-        "gets",
-        "hits",
-        "scans",
-        "puts",
-        "deletes",
-        "range_deletes",
-        "batches",
-        "written_bytes",
-        "flushed_get",
-        "enable_table_format",
-        "reclaim",
-        "link_tables",
-        "on_flush",
-        "outline",
-        "stored_sequence",
-        "snapshot_sequences",
-    )
-)
-"""Attributes that earlier releases had without an underscore. They still work (see `_alias` in db.py), but are not part
-of the public API, and `dir` does not list them."""
-
-
-def public_names(handle: object) -> list[str]:
-    """Return the result of `dir(handle)`."""
-    names = object.__dir__(handle)
-    return sorted(
-        name for name in names if name not in INTERNALS and (name.startswith("__") or not name.startswith("_"))
-    )
 
 
 def refuse_copy(handle: object) -> NoReturn:

@@ -23,7 +23,6 @@ import nokv
 from nokv.api import options
 from nokv.cli.main import SECTIONS
 from nokv.cli.tree import context_of, every_command, summaries
-from nokv.engine.handles import INTERNALS
 
 SIGNATURE_WIDTH = 80
 API = {
@@ -71,7 +70,7 @@ API = {
 }
 """Maps the name of a page to its title and its objects."""
 
-HIDDEN = INTERNALS | {"payload", "keeps_ttl", "seen_ts"}
+HIDDEN = {"payload", "keeps_ttl", "seen_ts"}
 CONSTRUCTED = ("nokv.Cache", "nokv.local.etcd.EtcdThread")  # the other classes come from a function or a method
 MODELS = ("Iterator", "Transaction", "Snapshot", "Typed", "Watcher", "ClusterClient")
 """Classes whose examples also stand for the classes that have their name in theirs. All fall back on `DB`."""

@@ -251,7 +251,7 @@ def test_a_manifest_that_forgets_every_flush_does_not_open_without_what_was_flus
             db.put(b"%03d" % number, b"x" * 100)
         db.flush()
         db.put(b"after", b"the flush", sync=True)
-        assert db.wal.segments()[0] > 1
+        assert db._wal.segments()[0] > 1
     assert files.size("db/MANIFEST-000001") > first > 0
     files.rot("db/MANIFEST-000001", files.read_file("db/MANIFEST-000001")[:first])
     for read_only in (False, True):

@@ -77,7 +77,7 @@ def test_a_compiled_list_comprehension_keeps_its_item_alive_if_it_fails(tmp_path
             db[b"key"] = bytes(range(256)) * 2
             db.flush()
         with nokv.open(sys.argv[1], read_only=True) as db:
-            version, failures = db.view.version, 0
+            version, failures = db._view.version, 0
             sizes = [meta.size for level in version.files() for meta in level] * 20
             before = sys.getrefcount(sizes[0])
             for n in range(10):

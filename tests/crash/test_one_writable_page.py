@@ -15,7 +15,7 @@ for run in range(8):
     shared, expected = bool(run % 2), {b"first": b""}
     with nokv.open(f"db{run}", shared=shared, durability="process") as db:
         db.put(b"first", b"")
-        writer = db._writer if shared else db.wal.active
+        writer = db._writer if shared else db._wal.active
         address = ctypes.addressof(ctypes.c_char.from_buffer(writer.file.map))
         library.restrict_mapping(ctypes.c_void_p(address), ctypes.c_size_t(writer.capacity))
         while writer.end < writer.capacity - 30_000:

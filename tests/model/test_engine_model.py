@@ -85,7 +85,7 @@ class EngineModel(StoreModel):
         number = self.db.families()[family or "plain"]
         return [
             prefix[1:]
-            for prefix, _, kind, _ in self.db._scan_all(self.db.view)
+            for prefix, _, kind, _ in self.db._scan_all(self.db._view)
             if prefix[0] == number
             and (start is None or prefix[1:] >= start)
             and (end is None or prefix[1:] < end)

@@ -119,7 +119,7 @@ class Queue:
 
     def come_from_elsewhere(self, family: str) -> None:
         """Export the family, delete some keys, and ingest the export, which brings those keys back."""
-        if self.db.view is None or self.exports >= 6:
+        if self.db._view is None or self.exports >= 6:
             return
         self.exports += 1
         name = family or "plain"

@@ -139,7 +139,7 @@ cdef enum:
     SLOTS_START = 1 << PID_BITS     # no slot is below this, which leaves the first bytes for other locks
 
 cdef uint64_t HELPER_SLOTS = <uint64_t>1 << 62  # this bit is set in the slot of a helper process
-# This bit is set in all other slots. Without it, a process of release 0.4.0 would mistake them for slots of release 0.2.0.
+# This bit is set in all other slots.
 cdef uint64_t MEMBER_SLOTS = <uint64_t>1 << 61
 cdef double PAUSE_MIN_S = 0.00005           # the first sleep of a wait for the lock; it doubles up to PAUSE_MAX_S
 cdef double PAUSE_MAX_S = 0.001

@@ -322,13 +322,10 @@ class SharedDB(SharedCore, DB):
                 member.ask("room", epoch, size)
             else:
                 member.await_maintainer()
-        except ReadOnly as error:
+        except ReadOnly:
             if not deletes:
                 raise
-            try:
-                member.ask("room_for_deletes", epoch, size)
-            except NotSupported:  # the maintainer is of an earlier release
-                raise error from None
+            member.ask("room_for_deletes", epoch, size)
 
     def _await_turn(self, page: ControlPage, *, reserve: bool = False) -> None:
         """Wait while another thread or process has reserved the log, and with `reserve` reserve it. Raises Busy."""
@@ -348,7 +345,7 @@ class SharedDB(SharedCore, DB):
     @contextlib.contextmanager
     def _reserved(self) -> Iterator[None]:
         """Let only this thread write during the block, so that its transactions cannot conflict. Reads and background
-        work continue. Other writers raise Busy after `_reserved_timeout_s`, and those of release 0.3.0 do not wait."""
+        work continue. Other writers raise Busy after `_reserved_timeout_s`."""
         _, page = self._membership()
         # `unreserve` ends any reservation of this thread, and otherwise does nothing. So it is also called after a
         # failed wait, which an interrupt may have ended just after it reserved. The exception is a thread that has the
@@ -562,10 +559,7 @@ class SharedDB(SharedCore, DB):
     def _compact_garbage(self, size: int) -> None:
         """Have the maintainer free about `size` bytes, if there is that much garbage. Unlike `compact`, this needs
         little additional room."""
-        try:
-            self._ask("compact_garbage", size)
-        except NotSupported:  # the maintainer is of release 0.4.0
-            self.flush()
+        self._ask("compact_garbage", size)
 
     def _compact_family(self, number: int, start: Buffer | None, end: Buffer | None) -> None:
         family_bounds(number, start, end)  # validates the bounds
@@ -617,7 +611,7 @@ class SharedDB(SharedCore, DB):
         return export_tables(versions, directory, ranges, versions.last_sequence, files=files, tombstones=tombstones)
 
     def _call_after_flush(self, callback: Callable[[], None]) -> None:
-        raise NotSupported("a shared database has no on_flush: another process may do the flush")
+        raise NotSupported("a shared database cannot report its flushes, because another process may do them")
 
     def stats(self) -> Stats:
         """Return the maintainer's counters and gauges. The read and write counters cover only this handle."""
@@ -631,7 +625,7 @@ class SharedDB(SharedCore, DB):
         stats["write"].update(batches=self._batches, bytes=self._written_bytes)
         stats["write"].update(pauses=page.pauses, paused_ms=int(page.paused_s * 1000))
         stats["read"] = {"gets": self._earlier_gets + tail._gets, "scans": self._earlier_scans + tail._scans}
-        stats["shared"] = {  # The released keys call the maintainer the holder.
+        stats["shared"] = {  # These keys call the maintainer the holder.
             "holder_pid": page[Word.MAINTAINER],
             "is_holder": member.maintainer is not None,
             "takeovers": page[Word.TERM] - 1,

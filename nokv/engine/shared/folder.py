@@ -76,7 +76,6 @@ def _header(version: int) -> bytes:
 
 
 HEADER = _header(2)
-FIRST_HEADER = _header(1)  # written by release 0.2.0
 
 
 class Word(enum.IntEnum):
@@ -116,13 +115,8 @@ def check_header(data: bytes, path: str) -> None:
     version = int.from_bytes(data[len(MAGIC) : len(MAGIC) + 4], "little")
     if len(data) < PAGE_BYTES or not data.startswith(_header(version)):
         raise Corruption("the control page of the shared directory is damaged", path=path, hint=hint)
-    if data.startswith(FIRST_HEADER):
-        raise NotSupported(
-            f"{path} is shared by processes of NoKV 0.2.0, and this release cannot run beside them",
-            hint="close the directory in all those processes, and then open it with this release",
-        )
     if not data.startswith(HEADER):
-        raise NotSupported(f"{path} is shared by processes of a newer version of NoKV", hint=hint)
+        raise NotSupported(f"{path} is shared by processes of a release that cannot run beside this one", hint=hint)
 
 
 def retire(page: ControlPage) -> bool:

@@ -2,7 +2,7 @@
 
 An external table holds one version of each key, all with sequence 0, and the names of the families its ids stand for.
 The directory that takes it in gives it one sequence as a whole (`FileMeta.global_sequence`), so no byte of it is
-rewritten. Exports use table format 2, because the receiver may run an older release.
+rewritten. Exports use table format 2.
 
 An export may also hard-link tables of the directory instead of rewriting them. Such a *linked* table keeps the
 sequences of its entries. They cannot be compared with the receiver's sequences, so the receiver takes the table only if

@@ -113,7 +113,7 @@ class VersionSet:
         self.read_only = read_only
         self._clock = clock
         self.cache = cache if cache is not None else BlockCache(self.options.block_cache_bytes)
-        self.set_table_format(version=None)
+        self.table_format: int = self.options.table_format or FORMAT_VERSION  # of flushes and compactions
         self.values = ValueFiles(path, files, self.options, self.cache)
         self._runner: CompactionRunner | None = None
 
@@ -162,10 +162,6 @@ class VersionSet:
         self.compactions = 0
         self.compacted_bytes_read = self.compacted_bytes_written = self.flushed_bytes_written = 0
         self.dropped_entries = self.expired_entries = 0
-
-    def set_table_format(self, version: int | None) -> None:
-        """Choose the format that flushes and compactions write from now on. None stands for the configured one."""
-        self.table_format: int = version or self.options.table_format or FORMAT_VERSION
 
     @property
     def runner(self) -> CompactionRunner:

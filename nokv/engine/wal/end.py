@@ -16,8 +16,7 @@ from nokv.env.whole import write_all
 
 __all__ = ["END_NAME", "MAGIC", "NO_END", "decode_end", "encode_end", "read_end", "record_end"]
 
-# Because of its name and the place of its magic, releases up to 0.5.0 take the file for a freed segment and remove it.
-# It therefore cannot outlive a log that they replace. A copy in the order of names gets it before any segment.
+# With this name, a copy in the order of names gets the file before any segment.
 END_NAME = "00000000000.free"
 MAGIC = b"NoKVWAL\0"
 VERSION = 1

@@ -60,8 +60,8 @@ def command(line):
 
 def await_timer(db):
     """Wait for the sync of durability="interval". If it fails, the next write must report that."""
-    until(lambda: db.wal.failure or not db.wal.stats()["unsynced_records"], "the timer has synced")
-    if db.wal.failure:
+    until(lambda: db._wal.failure or not db._wal.stats()["unsynced_records"], "the timer has synced")
+    if db._wal.failure:
         db.put(b"next", b"")
 
 

@@ -57,7 +57,7 @@ def test_a_write_during_the_sync_of_an_interval_gets_the_next_one(tmp_path, monk
     with nokv.open(tmp_path) as db:
         monkeypatch.setattr(Wal, "sync", sync_and_write)
         db.put(b"before", b"value")
-        until(lambda: b"during" in db and not db.wal.stats()["unsynced_records"], limit_s=20)
+        until(lambda: b"during" in db and not db._wal.stats()["unsynced_records"], limit_s=20)
 
 
 def test_the_cut_before_a_damaged_record_is_durable_before_records_follow():

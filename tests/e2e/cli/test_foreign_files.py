@@ -182,7 +182,7 @@ QUICK = {
     "repair": (damage, nokv.repair, [name for name in OTHER_NAMES if not name.startswith("wal/0")]),
     "checkpoint": (nothing, in_source(nokv.DB.checkpoint), []),
     "export": (nothing, in_source(nokv.DB.export_sst), []),
-    "link": (nothing, in_source(nokv.DB.link_tables), []),
+    "link": (nothing, in_source(nokv.DB._link_tables), []),
     "promote": (fill, lambda path: run("migrate", "init", "--db", path), []),
     "rollback": (promote, roll_back, ["seed-snapshot.tmp/000001.sst"]),
     "rollback of nothing": (fill, roll_back, ["MIGRATION.json"]),

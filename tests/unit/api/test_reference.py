@@ -1,8 +1,6 @@
 """The list of public names, their agreement between the kinds of handles, and the examples of the reference."""
 
 import inspect
-import re
-from pathlib import Path
 
 import msgspec
 import pytest
@@ -12,7 +10,6 @@ import nokv.aio
 from nokv import api
 from nokv.client import AsyncClusterClient, ClusterClient, blocking
 from nokv.client.txn.transaction import AsyncClusterTransaction
-from nokv.engine.handles import INTERNALS
 from scripts.dev import reference
 
 READS = "count get get_many scan typed"
@@ -37,28 +34,7 @@ def test_the_public_names(tmp_path, shared):
     with nokv.open(tmp_path, families=["f"], shared=shared) as db, db.snapshot() as snapshot, db.transaction() as txn:
         handles = [db, db.family("f"), snapshot, txn, db.typed(key=str, value=str)]
         for (kind, names), handle in zip(PUBLIC.items(), handles, strict=True):
-            assert {name for name in dir(handle) if not name.startswith("_")} == set(names.split()), kind
-        assert all(hasattr(db, name) for name in INTERNALS)
-
-
-@pytest.mark.long(ci=True)
-def test_our_own_code_does_not_use_the_released_names_of_internals():
-    """mypy finds most such uses. Cython would compile one into a slow lookup."""
-    used = re.compile(rf"(?<![a-z.])(?:self\.)?_?(?:db|core)\.({'|'.join(INTERNALS)})\b(?!\(\*)")
-    root = Path(nokv.__file__).parent
-    sources = [
-        path for path in root.rglob("*.p*") if path.suffix in (".py", ".pyx", ".pxd") and path.parent.name != "raft"
-    ]
-    assert [(path.name, name) for path in sources for name in used.findall(path.read_text())] == []
-
-
-def test_the_released_names_of_internals_work(tmp_path):
-    with nokv.open(tmp_path) as db:
-        db.put(b"a", b"1")
-        assert (db.state, db.puts, len(db.view.mem), db.flushed_get(0, b"a")) == (0, 1, 1, None)
-        assert nokv.DB.flushed_get(db, 0, b"a") is None
-        db.room_bytes += 1
-        assert db.room_bytes == db._room_bytes
+            assert {name for name in object.__dir__(handle) if not name.startswith("_")} == set(names.split()), kind
 
 
 IMPLEMENTATIONS = {
@@ -94,7 +70,6 @@ def test_every_method_of_the_reference_has_a_description_and_an_example():
     assert [entry.name for entry in entries if entry.is_callable and reference.example_for(entry) is None] == []
     assert [entry.name for entry in entries if entry.is_callable and not reference.description(entry)] == []
     assert reference.EXAMPLES.keys() <= {entry.name for entry in entries}
-    assert not {f"DB.{name}" for name in INTERNALS} & {entry.name for entry in entries}
 
 
 def test_the_reference_shows_types_the_unit_of_ttl_and_related_methods():

@@ -125,7 +125,7 @@ def test_the_log_of_raft_groups(tmp_path: Path, capsys: pytest.CaptureFixture[st
     from nokv.cluster.raft.types import Entry, HardState
 
     with nokv.open(tmp_path / "db", wal_retainers=("raft",)) as db:
-        log = RaftLog.open(db.wal)
+        log = RaftLog.open(db._wal)
         for group in (7, 9):
             log.save([(group, HardState(term=1, vote=0, commit=0), [Entry(1, 1), Entry(1, 2)], None)], sync=True)
         found = rows(shown(capsys, "wal", "dump", tmp_path / "db", "--output", "jsonl"))  # beside the writer

@@ -70,7 +70,7 @@ def test_links_to_an_open_database_end_with_its_next_background_sync(tmp_path: P
         link_all(tmp_path / "data", tmp_path / "backup")
         (tmp_path / "backup" / "LOCK").unlink()  # It is a link to the locked file.
         db.put(b"between", b"1")
-        db.wal.sync(background=True)  # This normally happens every 100 ms.
+        db._wal.sync(background=True)  # This normally happens every 100 ms.
         db.family("later", create=True)
         for number in range(100):
             db.put(b"b%03d" % number, b"2")

@@ -102,7 +102,7 @@ def test_a_file_where_a_directory_should_be(tmp_path: Path, capsys: pytest.Captu
 
 def test_an_empty_path_is_not_the_root_of_the_file_system(tmp_path: Path) -> None:
     with nokv.open(tmp_path / "db") as db:
-        for call in (nokv.open, nokv.check, nokv.repair, nokv.destroy, db.checkpoint, db.export_sst, db.link_tables):
+        for call in (nokv.open, nokv.check, nokv.repair, nokv.destroy, db.checkpoint, db.export_sst, db._link_tables):
             for path, what in (("", "empty"), ("a\0b", "zero byte"), (5, "not a path"), (None, "not a path")):
                 with pytest.raises(nokv.UsageError, match=what) as caught:
                     call(path)
@@ -124,7 +124,7 @@ def test_an_invalid_destination_for_tables(path: Path, tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(b"x")
     with nokv.open(path) as db:
         db.flush()
-        for call in (db.export_sst, db.link_tables, db.checkpoint):
+        for call in (db.export_sst, db._link_tables, db.checkpoint):
             for name in ("file", "file/below", "n" * 300):
                 refuses(tmp_path, partial(call, tmp_path / name), nokv.UsageError, str(tmp_path / name))
             if LINUX:

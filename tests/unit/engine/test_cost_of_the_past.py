@@ -160,7 +160,7 @@ def test_a_run_survives_the_switch_of_the_memtable(db: nokv.DB) -> None:
 
 
 def versions(db: nokv.DB) -> int:
-    return len(db._scan_all(db.view))
+    return len(db._scan_all(db._view))
 
 
 def test_a_counter_in_transactions(db: nokv.DB) -> None:
@@ -219,7 +219,7 @@ def test_closing_views_in_any_order(db: nokv.DB) -> None:
         for view in views:
             view.close()
         assert db._held_moved - before <= 100 * len(views)
-        assert db.snapshot_sequences() == []
+        assert db._snapshot_sequences() == []
 
 
 @pytest.mark.sample(5)
@@ -244,8 +244,8 @@ def test_what_is_held(db: nokv.DB, seed: int) -> None:
         if views and rng.random() < 0.2:
             next(rng.choice(views).scan(), None)  # an older sequence is taken once more, for a moment
         if rng.random() < 0.1:
-            assert db.snapshot_sequences() == sorted(held.elements())
-            assert db.newest_snapshot == max(held.elements(), default=0)
+            assert db._snapshot_sequences() == sorted(held.elements())
+            assert db._newest_snapshot == max(held.elements(), default=0)
 
 
 @pytest.mark.parametrize("flushed", [False, True])

@@ -31,7 +31,7 @@ def test_a_database(tmp_path, shared):
         db.flush()
         db.checkpoint(tmp_path / "checkpoint")
         tables = db.export_sst(tmp_path / "tables", [("plain", None, None)])
-        db.link_tables(str(tmp_path / "links"))
+        db._link_tables(str(tmp_path / "links"))
         db.delete(b"a")
         db.ingest_sst([tmp_path / "tables" / table.name for table in tables])
         db.drop_family("more")

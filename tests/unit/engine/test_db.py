@@ -250,17 +250,17 @@ def test_unlogged_writes_are_durable_after_a_flush() -> None:
     files = CrashFiles()
     db = nokv.open("db", files=files, executor=StepExecutor(), families=["local"])
     flushed: list[int] = []
-    db.on_flush(lambda: flushed.append(1))
+    db._call_after_flush(lambda: flushed.append(1))
     batch = nokv.WriteBatch()
     batch.put(b"applied", b"7", db.family("local"))
-    records = db.wal.stats()["appended_records"]
+    records = db._wal.stats()["appended_records"]
     db.write(batch, log=False)
-    assert db.wal.stats()["appended_records"] == records
-    assert db.family("local").get(b"applied") == b"7" and db.flushed_get("local", b"applied") is None
+    assert db._wal.stats()["appended_records"] == records
+    assert db.family("local").get(b"applied") == b"7" and db._flushed_get("local", b"applied") is None
     lost = nokv.open("db", files=files.crash_clone("process"), executor=StepExecutor())
     assert lost.family("local").get(b"applied") is None
     db.flush()
-    assert flushed and db.flushed_get("local", b"applied") == b"7"
+    assert flushed and db._flushed_get("local", b"applied") == b"7"
     kept = nokv.open("db", files=files.crash_clone("drop"), executor=StepExecutor())
     assert kept.family("local").get(b"applied") == b"7"
 
@@ -269,14 +269,14 @@ def test_the_log_is_shared_and_kept_for_its_retainers(path: str) -> None:
     with nokv.open(path, wal_retainers=("raft",), wal_segment_bytes=4096, durability="process") as db:
         for n in range(200):
             db.put(b"%d" % n, b"x" * 50)
-            db.wal.append(16, b"entry %d" % n)
+            db._wal.append(16, b"entry %d" % n)
         db.flush()
-        assert db.wal.segments()[0] == 1
-        assert [payload for _, _, payload in db.wal.replay({16})] == [b"entry %d" % n for n in range(200)]
-        db.wal.retain("raft", None)
-        db.wal.sync()
-        db.wal.retain("raft", None)
-        assert len(db.wal.segments()) <= 2
+        assert db._wal.segments()[0] == 1
+        assert [payload for _, _, payload in db._wal.replay({16})] == [b"entry %d" % n for n in range(200)]
+        db._wal.retain("raft", None)
+        db._wal.sync()
+        db._wal.retain("raft", None)
+        assert len(db._wal.segments()) <= 2
 
 
 def test_interval_durability_syncs_by_itself() -> None:
@@ -452,7 +452,7 @@ def test_everything_raises_closed_after_close(path: str) -> None:
         lambda: family.get(b"k"), lambda: family.put(b"k", b""), lambda: list(family.scan()),
         lambda: snapshot.get(b"k"), snapshot.scan, lambda: snapshot.family("f"), snapshot.__enter__,
         lambda: next(started), lambda: next(fresh), lambda: next(under), lambda: started.fetch(1), lambda: db[b"k"],
-        lambda: db.flushed_get(None, b"k"), lambda: db.wal.append(16, b""), lambda: list(db), db.__enter__,
+        lambda: db._flushed_get(None, b"k"), lambda: db._wal.append(16, b""), lambda: list(db), db.__enter__,
     ]  # fmt: skip
     for call in calls:
         with pytest.raises(nokv.Closed):
@@ -476,7 +476,7 @@ def test_scans_and_snapshots_outlive_flush_compaction_and_the_names_of_their_fil
         assert snapshot.get(b"04999") == b"old" and set(snapshot.scan(keys=False)) == {b"old"}
         snapshot.close()
         db.compact()
-        assert set(db.scan(keys=False)) == {b"new"} and not db.snapshot_sequences()
+        assert set(db.scan(keys=False)) == {b"new"} and not db._snapshot_sequences()
 
 
 @pytest.mark.long(ci=True)
@@ -501,9 +501,9 @@ def test_read_only_opening_changes_nothing(path: str) -> None:
     before = state()
     with nokv.open(path, read_only=True) as one, nokv.open(path, read_only=True) as two:
         assert dict(one) == {b"flushed": b"1"} and two.family("f").get(b"logged") == b"2"
-        assert one.stats()["wal"]["segments"] >= 1 and [p for _, _, p in one.wal.replay({1})]
+        assert one.stats()["wal"]["segments"] >= 1 and [p for _, _, p in one._wal.replay({1})]
         writes: list[Any] = [
-            lambda: one.put(b"k", b"v"), one.flush, one.compact, one.sync, lambda: one.wal.append(16, b""),
+            lambda: one.put(b"k", b"v"), one.flush, one.compact, one.sync, lambda: one._wal.append(16, b""),
             lambda: one.family("new", create=True), lambda: one.ingest_sst([]), lambda: one.put_many([(b"a", b"b")]),
         ]  # fmt: skip
         for write in writes:
@@ -620,8 +620,8 @@ def test_opening_and_closing_does_not_pile_up_segments(tmp_path: Path) -> None:
 def test_a_close_keeps_the_segments_that_others_need(tmp_path: Path) -> None:
     path = str(tmp_path / "db")
     with nokv.open(path, wal_retainers=("raft",)) as db:
-        db.wal.append(16, b"an entry")
+        db._wal.append(16, b"an entry")
         db.put_many([(b"%06d" % n, b"v" * 100) for n in range(5_000)])
     with nokv.open(path, wal_retainers=("raft",)) as db:
-        assert [payload for _, _, payload in db.wal.replay({16})] == [b"an entry"]
+        assert [payload for _, _, payload in db._wal.replay({16})] == [b"an entry"]
         assert len(db) == 5_000

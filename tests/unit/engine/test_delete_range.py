@@ -149,7 +149,7 @@ def test_it_costs_the_same_however_many_keys_there_are(db: nokv.DB) -> None:
     fill(db, 1000)
     before = db.stats()["write"]["bytes"]
     db.delete_range(b"0", b"9")
-    assert db.stats()["write"]["bytes"] - before < 100 and len(db.view.mem) == 1001
+    assert db.stats()["write"]["bytes"] - before < 100 and len(db._view.mem) == 1001
 
 
 @pytest.mark.parametrize("flush", [False, True])
@@ -336,7 +336,7 @@ def test_repair_keeps_range_deletes(tmp_path: Path) -> None:
         db.put(b"013", b"newest", sync=True)
         db.put(b"damaged", b"x" * 100, sync=True)
         db.put(b"after", b"", sync=True)
-        segment = tmp_path / "db" / "wal" / f"{db.wal.active_segment:010d}.wal"
+        segment = tmp_path / "db" / "wal" / f"{db._wal.active_segment:010d}.wal"
     log = bytearray(segment.read_bytes())
     log[log.index(b"x" * 100)] ^= 1
     segment.write_bytes(log)
@@ -361,7 +361,7 @@ def test_compact_a_range() -> None:
     db.put(b"025", b"kept")
     db.compact(b"020", b"040")
     assert numbers(db) == [*range(20), 25, *range(40, 200)]
-    stored = [key for key, *_ in db._scan_all(db.view) if b"\x00020" <= key < b"\x00040"]
+    stored = [key for key, *_ in db._scan_all(db._view) if b"\x00020" <= key < b"\x00040"]
     assert stored == [b"\x00025"]
     assert outside <= {t.meta.number for _, t in tables(db)}  # not touched
     assert all(t.ranges() is None for _, t in tables(db))
@@ -381,7 +381,7 @@ def test_many_range_deletes_stay_cheap(db: nokv.DB) -> None:
     with db.write_batch() as batch:
         for i in range(10_000):
             batch.delete_range(b"%05d" % i, b"%05d5" % i)
-    mem: MemTable = db.view.mem
+    mem: MemTable = db._view.mem
     assert len(mem.ranges()) <= 16 and len(mem) == 10_000
     assert mem.used_bytes > 1_000_000
     for key in (b"00000", b"123454", b"09999"):

@@ -89,7 +89,7 @@ INNER: dict[str, Callable[[nokv.DB, Path], Any]] = {
     "flush": lambda db, path: db.flush(),
     "compact": lambda db, path: db.compact(),
     "checkpoint": lambda db, path: db.checkpoint(path / "inner"),
-    "link_tables": lambda db, path: db.link_tables(str(path / "linked")),
+    "link_tables": lambda db, path: db._link_tables(str(path / "linked")),
     "ingest": lambda db, path: db.ingest_sst([]),
     "family": lambda db, path: db.family("inner", create=True),
     "close": lambda db, path: db.close(),

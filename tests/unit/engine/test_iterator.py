@@ -121,7 +121,7 @@ def test_it_keeps_its_view(db: nokv.DB) -> None:
     assert it.next() and it.item == (b"0101", b"old")
     assert it.prev() and it.prev() and it.item == (b"0099", b"old")
     it.close()
-    assert db.snapshot_sequences() == []
+    assert db._snapshot_sequences() == []
 
 
 def test_errors(db: nokv.DB) -> None:

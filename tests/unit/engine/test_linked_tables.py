@@ -115,7 +115,7 @@ def test_the_tables_sink_without_being_rewritten(tmp_path: Path, seed: int) -> N
     with nokv.open(tmp_path / "target", executor=executor, table_garbage_percent=100, **SMALL) as db:
         db.ingest_sst([linked, rest])
         executor.drain()
-        levels = db.view.version.files()
+        levels = db._view.version.files()
         assert {meta.crc32c for meta in levels[-1]} >= {one.crc32c for one in linked}
         assert {meta.crc32c for meta in (*levels[-2], *levels[-1])} >= {one.crc32c for one in rest if one.size >= 256}
         assert db._versions.compactions <= 3 and not db._versions.compacted_bytes_written
@@ -226,7 +226,7 @@ def test_replacing_tables_sink_without_being_rewritten_and_travel_on(tmp_path: P
         size, written = db.table_bytes(), db._versions.compacted_bytes_written
         server_api.replace_ranges(db, RANGE, [linked, rest])
         executor.drain()
-        assert {meta.crc32c for meta in db.view.version.files()[-1]} >= {one.crc32c for one in linked}
+        assert {meta.crc32c for meta in db._view.version.files()[-1]} >= {one.crc32c for one in linked}
         assert db._versions.compacted_bytes_written - written < size / 10 and db.table_bytes() < 1.1 * size
         with db.snapshot() as view:
             files = server_api.export_linked(db, str(tmp_path / "again"), RANGE, view)

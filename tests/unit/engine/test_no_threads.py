@@ -53,17 +53,17 @@ def test_an_interval_syncs_once_there_is_a_thread(tmp_path: Path) -> None:
             db.put(b"first", b"1")
         assert db.get(b"first") == b"1"
         synced = threading.Event()
-        sync = db.wal.sync
+        sync = db._wal.sync
 
         def watched(*, background: bool = False) -> None:
             sync(background=background)
             synced.set()
 
-        db.wal.sync = watched  # type: ignore[method-assign]
+        db._wal.sync = watched  # type: ignore[method-assign]
         db.put(b"second", b"2")
         assert synced.wait(WAIT_S)
-        assert db.wal.stats()["unsynced_records"] == 0
-        db.wal.sync = sync  # type: ignore[method-assign]
+        assert db._wal.stats()["unsynced_records"] == 0
+        db._wal.sync = sync  # type: ignore[method-assign]
     with nokv.open(tmp_path / "db") as again:
         assert dict(again.scan()) == {b"first": b"1", b"second": b"2"}
 

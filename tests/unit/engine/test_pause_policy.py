@@ -133,7 +133,7 @@ def test_a_late_flush_finds_a_memtable_a_little_larger_not_a_stalled_writer(tmp_
         drain, sizes = executor.drain, []
 
         def drained() -> None:  # a writer waits for the flush in one piece
-            sizes.append(db.view.mem.used_bytes)
+            sizes.append(db._view.mem.used_bytes)
             files.gate.set()
             drain()
 
@@ -175,11 +175,11 @@ class Paced:
             self.db.put(b"%08d" % (self.count * 7919 % 100_003), b"value %08d " % self.count * 8)
 
     def fill_memtable(self):
-        self.write_until(lambda: self.db.view.immutables)
+        self.write_until(lambda: self.db._view.immutables)
 
     def pauses_in_half_a_memtable(self):
         before = self.parts.pacer.pauses
-        self.write_until(lambda: self.db.view.mem.used_bytes >= self.CAPACITY // 2)
+        self.write_until(lambda: self.db._view.mem.used_bytes >= self.CAPACITY // 2)
         return self.parts.pacer.pauses - before
 
 
@@ -293,8 +293,8 @@ def test_fewer_than_one_put_of_1_kb_in_a_thousand_pauses(tmp_path, monkeypatch, 
         pacer._has_threads = True
         monkeypatch.setattr(pacer, "_pause", lambda seconds, _until: pauses.append(seconds))
         count = 0
-        while not db.view.immutables or db.view.mem.used_bytes < 19 << 20:
+        while not db._view.immutables or db._view.mem.used_bytes < 19 << 20:
             count += 1
             db.put_many({b"%08d" % count: bytes(1000)}) if batches else db.put(b"%08d" % count, bytes(1000))
         assert sum(pauses) > 0.1 and max(pauses) <= (PAUSE_S_MAX * 1.1 if batches else RARE_PAUSE_S)
-        assert batches or len(pauses) < len(db.view.mem) / 1000
+        assert batches or len(pauses) < len(db._view.mem) / 1000

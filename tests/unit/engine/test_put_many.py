@@ -63,7 +63,7 @@ def test_every_shape_logs_and_stores_the_same(
             expected = WriteBatch()
             expected.put_many(pairs)
             if pairs:
-                logged = [payload for _, _, payload in db.wal.replay({TYPE_BATCH})]
+                logged = [payload for _, _, payload in db._wal.replay({TYPE_BATCH})]
                 assert logged[-1] == expected.payload(first)
                 first += len(pairs)
         assert dict(db.scan()) == model and db.sequence == first - 1
@@ -151,7 +151,7 @@ def test_pairs_that_end_the_transaction_are_not_lost_in_silence(db: nokv.DB) -> 
 
 
 def test_a_bad_pair_leaves_nothing_behind(db: nokv.DB) -> None:
-    appended = db.wal.appended
+    appended = db._wal.appended
     good = [(b"%03d" % n, b"v") for n in range(100)]
     for bad in [
         [*good, (b"k", "text")],
@@ -164,9 +164,9 @@ def test_a_bad_pair_leaves_nothing_behind(db: nokv.DB) -> None:
     ]:
         with pytest.raises(nokv.UsageError):
             db.put_many(bad)  # type: ignore[arg-type]
-    assert list(db.scan()) == [] and db.wal.appended == appended
+    assert list(db.scan()) == [] and db._wal.appended == appended
     db.put_many([])
-    assert db.wal.appended == appended
+    assert db._wal.appended == appended
     db.put_many([(b"", b""), (bytes(KEY_BYTES_LIMIT), b"longest")])
     assert db.get(bytes(KEY_BYTES_LIMIT)) == b"longest" and db.get(b"") == b""
 
@@ -178,7 +178,7 @@ def test_the_same_key_twice_and_other_families(db: nokv.DB) -> None:
     with db.snapshot() as before:
         db.put_many([(b"k", b"4"), (b"k", b"5")])
         assert before.get(b"k") == b"3" and db.get(b"k") == b"5" and other.get(b"k") == b"theirs"
-    assert db.puts == 6
+    assert db._puts == 6
 
 
 @pytest.mark.long(ci=True)
@@ -251,7 +251,7 @@ def test_memory_of_a_flushed_memtable_serves_the_next_and_is_given_back(tmp_path
         assert reused > fresh, (reused, fresh)
         db.flush()
         assert db.stats()["flush"]["memtable_spare_bytes"] > 0
-        syncer = db._writable().timers.add(sync_action(db.wal, db._writable().arena, 0.001))
+        syncer = db._writable().timers.add(sync_action(db._wal, db._writable().arena, 0.001))
         with knobs({"engine.background.timers.IDLE_S": 0.01}):
             syncer.start()
             deadline = time.monotonic() + 60

@@ -107,7 +107,7 @@ def test_one_flipped_bit_in_the_dictionary_loses_nothing():
     files, path = make("records")
     data = files.read_file(path)
     with open_db(files, read_only=True) as db:
-        dictionary = db.view.version.levels[0][0].dictionary().encode()
+        dictionary = db._view.version.levels[0][0].dictionary().encode()
     at = data.index(dictionary) + len(dictionary) // 2
     assert repaired(files, path, flipped(data, at))[0].lost_ranges == ()
     report, changed = repaired(files, path, data[:at] + bytes(9) + data[at + 9 :])

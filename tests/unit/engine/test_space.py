@@ -32,7 +32,7 @@ def small_surveys(monkeypatch):
 
 def rest(store):
     """Clean up all waste that is due in time, and return the size of the tables and value files."""
-    store.db.reclaim()
+    store.db._reclaim()
     store.executor.drain()
     store.db._versions.check()
     return store.size()
@@ -104,7 +104,7 @@ def test_scans_stop_paying_for_many_small_dead_entries(compacted, flushed):
             db.flush()
         expected = list(db.scan(limit=1000))
         assert db.passed >= 400
-        db.reclaim()
+        db._reclaim()
         executor.drain()
         before = db.passed
         assert list(db.scan(limit=1000)) == expected
@@ -287,14 +287,14 @@ def test_deleting_on_a_full_disk_frees_space(tmp_path, monkeypatch, how, size, t
 def test_deletes_that_need_a_new_log_segment_leave_the_reserve_to_their_flush(tmp_path):
     options = {"write_buffer_bytes": 6 * MB, "wal_segment_bytes": 4 * MB, "durability": "process"}
     with nokv.open(tmp_path, files=SmallDisk(tmp_path, 50 * MB), **options) as db:
-        keys, segment = fill_the_disk(db, 30_000), db.wal.active_segment
+        keys, segment = fill_the_disk(db, 30_000), db._wal.active_segment
         for executor in db._writable().threads:
             executor.drain()
-        db.wal._drop_spare()  # with a segment that was prepared in time, the reserve would not be needed
+        db._wal._drop_spare()  # with a segment that was prepared in time, the reserve would not be needed
         db._files.capacity -= db._files.free_bytes()
-        while db.wal.active_segment == segment:
+        while db._wal.active_segment == segment:
             db.delete(b"missing")
-        assert db.wal.reserve.room_bytes() > MB
+        assert db._wal.reserve.room_bytes() > MB
         DELETES["each key"](db, keys)
         db.compact()
         assert db.table_bytes() < MB
@@ -315,7 +315,7 @@ def reopened_on_a_full_disk(path, disk_mb, size, ttl_ms=None, **options):
                 keys.append(key)
         disk.capacity -= disk.free_bytes()
         with nokv.open(path, files=disk, **options) as db:
-            while db.wal.active.fits(100):
+            while db._wal.active.fits(100):
                 db.delete(b"missing")
             clock.advance_ms(2000)
             yield db, sorted(keys)
@@ -369,7 +369,7 @@ def test_no_flush_or_merge_can_take_the_room_while_a_delete_or_a_flush_frees_spa
         db.put_many((b"%04d" % number, os.urandom(1000)) for number in range(5000))
         db.flush()
         db.delete_range(b"0100", None)
-        db.wal.reserve.close(0)
+        db._wal.reserve.close(0)
         disk.capacity -= disk.free_bytes() - MB // 2
         disk.create = create
         db._writable().writer.prepare_for_deletes(db)
@@ -527,6 +527,6 @@ def test_a_flush_takes_the_room_of_a_segment_that_was_only_prepared(tmp_path):
     with nokv.open(tmp_path, files=SmallDisk(tmp_path, 11 * MB // 2), **options) as db:
         for number in range(1000):
             db.put(b"%d" % number, os.urandom(1000), sync=number % 10 == 0)
-        assert db.wal._spare.capacity == 4 << 20
+        assert db._wal._spare.capacity == 4 << 20
         db.flush()
         assert db.table_bytes() > 1_000_000

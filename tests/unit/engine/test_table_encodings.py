@@ -257,7 +257,7 @@ def test_a_compaction_converts_between_all_encodings(tmp_path):
             (made,) = tables_of(db)
             assert max(made.version, 2) == options.get("table_format", 4)
             wanted = "none" if "table_format" in options else options.get("compression", "lz4")
-            assert {file.compression for file in db.view.version.values.values()} == {wanted}
+            assert {file.compression for file in db._view.version.values.values()} == {wanted}
             versions = {struct.unpack_from("<I", path.read_bytes(), 8)[0] for path in tmp_path.glob("*.val")}
             assert versions == {1 if wanted == "none" else 2}
 

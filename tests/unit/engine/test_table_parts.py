@@ -60,7 +60,7 @@ def test_damage_is_found_only_by_reads_that_need_the_part(path: Path, part: str,
     spoiled, offset = spoil(path, part)
     with nokv.open(path, read_only=read_only, **OPTIONS) as db:  # type: ignore[arg-type]
         lost, error = everywhere(db)
-        (meta,) = [table.meta for table in db.view.version.levels[1] if table.path == spoiled]
+        (meta,) = [table.meta for table in db._view.version.levels[1] if table.path == spoiled]
         first, last = meta.smallest[1:], meta.largest[1:]
         within = {key for key in KEYS if first <= key <= last}
         assert lost == within if part == "filter" else set() < lost < within  # most gets need only the hash index

@@ -262,7 +262,7 @@ def test_a_table_is_the_same_whichever_values_a_writer_has_packed(dictionary):
 
 # -- in a database ----------------------------------------------------------------------------------------------------
 def tables_of(db):
-    return [table for level in db.view.version.levels for table in level]
+    return [table for level in db._view.version.levels for table in level]
 
 
 def fill(db, model, rng, vocabulary=WORDS, count=800):
@@ -367,6 +367,5 @@ def test_a_cluster_directory_writes_the_newest_format_and_exports_an_older_one(t
     with nokv.open(tmp_path / "db", mode="cluster") as db:
         fill(db, {}, random.Random(8), count=5)
         assert tables_of(db)[0].version == 4
-        db.enable_table_format()  # Programs may still call this released method.
         (exported,) = db.export_sst(tmp_path / "out")
         assert opened((tmp_path / "out" / exported.name).read_bytes()).version < 3

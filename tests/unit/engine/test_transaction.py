@@ -47,7 +47,7 @@ def test_commit_and_rollback(db: nokv.DB) -> None:
     assert db.get(b"a") == b"2"
     with pytest.raises(nokv.Closed):
         txn.get(b"a")
-    assert db.snapshot_sequences() == []
+    assert db._snapshot_sequences() == []
 
 
 @pytest.mark.parametrize("then", ["stay", "flush", "compact"])

@@ -99,4 +99,4 @@ def test_dir_shows_what_is_for_users(tmp_path: Path) -> None:
             assert {"get", "scan", "items", "typed"} <= names
             assert not {name for name in names if name.startswith("_")}
         assert not {"wal", "view", "room_bytes"} & set(dir(db))
-        assert db.wal is not None  # and it still works
+        assert db._wal is not None  # and it still works

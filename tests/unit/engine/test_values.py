@@ -231,7 +231,7 @@ def test_checkpoint_export_and_ingest(path: str, tmp_path: Path) -> None:
         tables = db.export_sst(str(tmp_path / "out"), [("plain", None, None)])
         for name in value_files(path):
             assert os.stat(f"{path}/{name}").st_ino == os.stat(tmp_path / "copy" / name).st_ino
-        db.link_tables(str(tmp_path / "linked"))
+        db._link_tables(str(tmp_path / "linked"))
         assert value_files(str(tmp_path / "linked")) == value_files(path)
     shutil.rmtree(path)
     with nokv.open(tmp_path / "copy", **SMALL) as db:

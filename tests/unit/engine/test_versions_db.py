@@ -108,7 +108,7 @@ def test_links_are_the_same_files(tmp_path: Path) -> None:
     with nokv.open(str(tmp_path / "a")) as a:
         a.family("write", create=True)
         fill(a)
-        linked = a.link_tables(str(tmp_path / "out"))
+        linked = a._link_tables(str(tmp_path / "out"))
         assert len(linked) >= 1
         for f in linked:
             assert (tmp_path / "out" / f.name).stat().st_ino == (tmp_path / "a" / f.name).stat().st_ino

@@ -253,7 +253,7 @@ def test_a_batch_with_an_impossible_sequence(sequence: int, operations: int) -> 
     db.put(b"a", b"1")
     batch = WriteBatch()
     batch.put_many([(b"b%d" % number, b"2") for number in range(operations)])
-    position = db.wal.append(TYPE_BATCH, batch.payload(sequence))
+    position = db._wal.append(TYPE_BATCH, batch.payload(sequence))
     for read_only in (True, False):
         with pytest.raises(nokv.Corruption, match="write batch has an impossible sequence") as caught:
             nokv.open("db", files=files.crash_clone("process"), executor=StepExecutor(inline=True), read_only=read_only)

@@ -56,7 +56,7 @@ MAKERS = {
     "plyvel": lambda path: plyvel.DB(path, create_if_missing=True).close(),
     "checkpoint": with_db(nokv.DB.checkpoint),
     "export_sst": with_db(nokv.DB.export_sst),
-    "link_tables": with_db(nokv.DB.link_tables),
+    "link_tables": with_db(nokv.DB._link_tables),
 }
 
 

@@ -166,7 +166,7 @@ def finish_load(leader):
     read()
     retry()
     leader.settle()
-    assert len(leader.loads) == 1 and not leader.db.snapshot_sequences()
+    assert len(leader.loads) == 1 and not leader.db._snapshot_sequences()
 
 
 @pytest.mark.parametrize("then", ["nothing", "deadline", "removed", "split"])

@@ -274,4 +274,4 @@ def test_many_keys_are_read_from_one_snapshot(tmp_path: Path) -> None:
         names = Keys([b"a", b"b", b"c", b"plain", b"gone", b"hidden"])
         assert MvccReader(db).get_many(names) == [b"old", b"old", None, b"old", b"old", b"old"]
         assert MvccReader(db).get_many(list(names)) == [b"old", b"new", b"new", b"new", None, None]
-        assert db.snapshot_sequences() == []
+        assert db._snapshot_sequences() == []

@@ -64,7 +64,7 @@ class SimStore:
         sim, files = self.sim, OsFiles()
         self.executor = StepExecutor()
         self.db = nokv.open(self.workdir, mode=CLUSTER, executor=self.executor, wal_retainers=("raft",))
-        self.raftlog = RaftLog.open(self.db.wal)
+        self.raftlog = RaftLog.open(self.db._wal)
         runtime = Runtime(
             clock=sim.loop.clock,
             randrange=sim.rng.randrange,

@@ -44,7 +44,7 @@ def lay_out(workdir: Path, store_id: int) -> None:
     with nokv.open(workdir, wal_retainers=("raft",)) as db:
         for name in MVCC_FAMILIES:
             db.family(name, create=True)
-        meta, log = LocalMeta(db, create=True), RaftLog.open(cast(WalPort, db.wal))
+        meta, log = LocalMeta(db, create=True), RaftLog.open(cast(WalPort, db._wal))
         meta.save_ident(StoreIdent(store_id, ""))
         meta.save_converted()
         with meta.durably() as batch:

@@ -177,7 +177,7 @@ def test_a_fill_goes_in_steps_and_serves_all_watchers_of_its_range(store, replic
     assert store.work() > 1 and store.filled == [(indexed, None)]
     assert replica.rows() == [(2, b"b"), (2, b"c"), (3, b"b"), (3, b"c"), (4, b"c")]
     assert (indexed.floor, indexed.fill, store.indexes.fills) == (1, None, 1)
-    assert not store.db.snapshot_sequences()
+    assert not store.db._snapshot_sequences()
 
 
 @pytest.mark.parametrize(

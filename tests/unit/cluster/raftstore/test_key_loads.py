@@ -107,7 +107,7 @@ def test_the_misses_of_an_iteration_share_one_job(loader):
     assert loader.run_jobs() == 1 and loader.done == list(values)
     assert {key: loader.get(key, 6) for key in values} == values
     assert outcome_without_waiting(partial(loader.view.family("lock").get, encode_key(b"short"))) == b"lock"
-    assert not loader.view.engine.snapshot_sequences()
+    assert not loader.view.engine._snapshot_sequences()
 
 
 def test_a_large_request_has_a_batch_of_its_own(loader):

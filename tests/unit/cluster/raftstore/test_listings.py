@@ -148,7 +148,7 @@ def test_a_scan_of_keys_reads_no_promoted_value(reverse):
         for name in ("plain", "users"):
             db.family(name).put(b"a", noise := random.Random(1).randbytes(5000))
         db.flush()
-        (path,) = (file.path for file in db.view.version.values.values())
+        (path,) = (file.path for file in db._view.version.values.values())
     files.rot(path, files.read_file(path).replace(noise[100:110], bytes(10)))
     with nokv.open("db", files=files, read_only=True) as db:
         reader = MvccReader(views.region_view(db, Region(1)))

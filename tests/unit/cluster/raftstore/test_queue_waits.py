@@ -389,7 +389,7 @@ def test_a_step_that_needs_the_disk_keeps_its_place_and_loads_only_once(leader, 
     monkeypatch.setattr(key_loads, "fetch_for_gets", lambda _db, rows: loaded.extend(key for _, key in rows))
     read()
     retry()
-    assert (loaded, leader.wakes) == ([b"a"], 1) and not leader.db.snapshot_sequences()
+    assert (loaded, leader.wakes) == ([b"a"], 1) and not leader.db._snapshot_sequences()
     miss_once(monkeypatch, step_queue)
     leader.queue.flush()
     leader.commit()
@@ -422,7 +422,7 @@ def test_a_read_that_needs_the_disk_is_checked_again_after_its_load(leader, monk
     errors = {"late": DeadlineExceeded, "late afterwards": DeadlineExceeded, "removed": RegionNotFound}
     found = EpochNotMatch if then == "split" else [b"v"] if kind == "get" else [([(b"a", b"v")], False)]
     assert outcomes(request) == [errors.get(then, found)]
-    assert leader.queue.outstanding == 0 and not leader.db.snapshot_sequences()
+    assert leader.queue.outstanding == 0 and not leader.db._snapshot_sequences()
 
 
 def test_a_scan_that_needs_the_disk_answers_as_of_its_timestamp_without_reading_twice(leader, monkeypatch):

@@ -30,7 +30,7 @@ def sim(tmp_path: Path) -> Iterator[Sim]:
 
 def deletes(store: SimStore) -> int:
     store.db.flush()
-    return sum(table.properties["deletes"] for level in store.db.view.version.levels for table in level)
+    return sum(table.properties["deletes"] for level in store.db._view.version.levels for table in level)
 
 
 def leave_again(store: SimStore) -> None:

@@ -57,7 +57,7 @@ def test_promoted_data_is_halved_at_the_edge_of_a_table(sim: Sim) -> None:
     with nokv.open(sim.directory / "store-1", table_bytes=256 << 10) as db:
         db.put_many((key, rng.randbytes(500)) for key in KEYS)
         db.compact()
-        edges = [meta.smallest[1:] for level in db.view.version.files() for meta in level]
+        edges = [meta.smallest[1:] for level in db._view.version.files() for meta in level]
     middle = middle_key(sim.seed({}).db, Region(1))
     assert middle in edges and KEYS[1600] < middle < KEYS[2400]
 

@@ -394,7 +394,7 @@ def test_a_new_replica_gets_tables_as_they_are_even_if_its_store_has_had_the_ran
     source, target = sim.seed(PLAIN), sim.empty(2)
 
     def checksums(store) -> set[int]:
-        return {meta.crc32c for level in store.db.view.version.files() for meta in level}
+        return {meta.crc32c for level in store.db._view.version.files() for meta in level}
 
     sim.put({b"old-0500": None, b"old-0600": b"new"})
     sim.expand(2, 201)

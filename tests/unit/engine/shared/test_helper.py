@@ -173,13 +173,12 @@ def test_a_helper_that_starts_after_the_last_member_died_touches_nothing(start, 
     files.let_go()
 
 
-def test_processes_of_release_0_2_are_not_joined_but_their_directory_opens_after_them(start, join, path):
-    """Release 0.2.0 is recognized by the header of its control page."""
+def test_processes_with_another_control_page_are_not_joined_but_their_directory_opens_after_them(start, join, path):
     old = start()
     old.run("db[b'old'] = b'1'; db.sync()")
     with (path / "shared" / "board").open("r+b", buffering=0) as page:
-        page.write(folder.FIRST_HEADER)
-    with pytest.raises(nokv.NotSupported, match=r"NoKV 0\.2\.0[^$]*close the directory in all those processes"):
+        page.write(folder._header(1))
+    with pytest.raises(nokv.NotSupported, match=r"cannot run beside this one[^$]*close the directory in all processes"):
         join()
     old.kill()
     assert join()[b"old"] == b"1"

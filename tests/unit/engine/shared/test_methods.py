@@ -189,7 +189,7 @@ def test_the_maintainer_works_with_the_paths_of_the_member(start, join, tmp_path
     with pytest.raises(nokv.PreconditionFailed) as caught:
         db.checkpoint("copy")
     assert caught.value.hint
-    assert [table.smallest for table in db.link_tables("linked")] == [b"\0a"]
+    assert [table.smallest for table in db._link_tables("linked")] == [b"\0a"]
     tables = db.export_sst("tables")
     db.put(b"a", b"later")
     db.ingest_sst([f"tables/{table.name}" for table in tables])

@@ -12,7 +12,7 @@ def test_a_directory_writes_the_newest_table_format_unless_an_option_names_anoth
             if not directory.has_log:
                 directory.begin_log((1,))
             directory.db.compact()
-            return max(table.version for level in directory.db.view.version.levels for table in level)
+            return max(table.version for level in directory.db._view.version.levels for table in level)
 
     assert [newest_format(), newest_format()] == [4, 4]
     assert [newest_format(table_format=2), newest_format()] == [2, 4]
