@@ -26,7 +26,7 @@ from nokv._ext.cluster.mvcc import (
 )
 from nokv.cluster.mvcc.locks import KIND_DELETE, KIND_PUT
 from nokv.cluster.mvcc.promoted import PromotedData
-from nokv.cluster.mvcc.view import FAMILY_WRITE, ReadView, RegionView
+from nokv.cluster.mvcc.view import ReadView, RegionView, versions_of
 from nokv.cluster.timestamps import physical_ms
 
 __all__ = ["present_token", "present_version", "write_counted"]
@@ -35,8 +35,7 @@ __all__ = ["present_token", "present_version", "write_counted"]
 def present_version(view: ReadView, key: bytes, now_ms: int, ts: int = TS_MAX) -> int:
     """Return the version of the key at `ts`, or 0 if it has no value or the value has expired by `now_ms`."""
     # The newest put or delete decides. Records of other kinds, such as rollbacks, are skipped.
-    last = versioned_key(key, 0) + b"\0"
-    for _, record in view.family(FAMILY_WRITE).scan(versioned_key(key, ts), last):
+    for _, record in versions_of(view, key, ts):
         kind, _, _ = decode_write(record)
         if kind == KIND_DELETE:
             return 0
@@ -55,7 +54,7 @@ def present_token(view: ReadView, key: bytes, now_ms: int, ts: int = TS_MAX) -> 
     timestamps and tells it from the value that a restore may put in its place. Only a leader uses tokens, so promoted
     values with a time to live have one too.
     """
-    for place, record in view.family(FAMILY_WRITE).scan(versioned_key(key, ts), versioned_key(key, 0) + b"\0"):
+    for place, record in versions_of(view, key, ts):
         kind, _, _ = decode_write(record)
         if kind == KIND_DELETE:
             return 0

@@ -69,6 +69,7 @@ from nokv.cluster.mvcc.locks import (
     outcome_key,
 )
 from nokv.cluster.mvcc.reader import FAMILY_DEFAULT, FAMILY_LOCK, FAMILY_WRITE, ReadView
+from nokv.cluster.mvcc.view import lock_record, versions_of
 from nokv.cluster.timestamps import physical_ms
 
 __all__ = [
@@ -282,7 +283,7 @@ def put_if_version(
     needs no such repetition. The value then stays in its commit record, as for a blind `commit_at_once`.
     """
     key, value = mutation
-    record = view.family(FAMILY_LOCK).get(lock_key(key))
+    record = lock_record(view, key)
     if record is not None:
         return Answer(Outcome.LOCKED, decode_lock(record).start_ts, key, record)
     if start_ts < collected_ts:
@@ -523,7 +524,7 @@ def locks_of(view: ReadView, start: bytes, end: bytes, start_ts: int) -> Iterato
 # -- helpers ----------------------------------------------------------------------------------------------------------
 def lock_of(view: ReadView, key: bytes, start_ts: int) -> Lock | None:
     """Return the lock that this transaction holds on the key, or None."""
-    record = view.family(FAMILY_LOCK).get(lock_key(key))
+    record = lock_record(view, key)
     if record is None:
         return None
     lock = decode_lock(record)
@@ -541,7 +542,7 @@ def _refuse(view: ReadView, key: bytes, start_ts: int, collected_ts: int, after_
 
     The search ends at a commit at or below `after_ts`. The caller must then check the record at `start_ts` itself.
     """
-    record = view.family(FAMILY_LOCK).get(lock_key(key))
+    record = lock_record(view, key)
     if record is not None:
         return Answer(Outcome.LOCKED, decode_lock(record).start_ts, key, record)
     if start_ts < collected_ts:
@@ -594,8 +595,7 @@ def _ended(commit_ts: int, kind: int, key: bytes) -> Answer:
 
 def _records_since(view: ReadView, key: bytes, start_ts: int) -> Iterator[tuple[int, int, int]]:
     """Yield (commit_ts, kind, start_ts) for the key's records at or after `start_ts`, newest first."""
-    last = versioned_key(key, start_ts) + b"\0"
-    for versioned, record in view.family(FAMILY_WRITE).scan(versioned_key(key, TS_MAX), last):
+    for versioned, record in versions_of(view, key, TS_MAX, start_ts):
         kind, started, _ = decode_write(record)
         yield TS_MAX - int.from_bytes(versioned[-_TIMESTAMP_BYTES:], "big"), kind, started
 

@@ -1,8 +1,8 @@
 """One region's data as readers and the steps of transactions see it. Pure.
 
-Steps look at one key at a time, and know nothing of ranges or promoted families. `RegionView` shows them a range lock
-as a lock on each key that it covers, and a range tombstone as a delete record. So conflict detection and versions treat
-a deleted range exactly like deleted keys.
+Steps look at one key at a time, and know nothing of ranges or promoted families. `lock_record` shows them a range lock
+as a lock on each key that it covers, and `versions_of` a range tombstone as a delete record. So conflict detection and
+versions treat a deleted range exactly like deleted keys.
 
 A *step* is one command of a transaction, such as a prewrite. *Promoted* families hold what the directory had before it
 became a store. The *floor* of a key is the commit timestamp of the newest range tombstone over it.
@@ -14,8 +14,8 @@ from collections.abc import Iterable, Iterator
 from copy import copy
 from typing import Protocol
 
-from nokv._ext.cluster.mvcc import TS_MAX, decode_key, encode_key, encode_write, split_versioned_key, versioned_key
-from nokv.cluster.mvcc.locks import KIND_DELETE
+from nokv._ext.cluster.mvcc import TS_MAX, encode_key, encode_write, versioned_key
+from nokv.cluster.mvcc.locks import KIND_DELETE, lock_key
 from nokv.cluster.mvcc.promoted import PromotedData
 from nokv.cluster.mvcc.ranges import RangeDeletes, encode_range
 
@@ -30,6 +30,8 @@ __all__ = [
     "Pair",
     "ReadView",
     "RegionView",
+    "lock_record",
+    "versions_of",
 ]
 
 FAMILY_PLAIN = "plain"
@@ -39,7 +41,6 @@ FAMILY_DEFAULT = "default"
 MVCC_FAMILIES = (FAMILY_LOCK, FAMILY_WRITE, FAMILY_DEFAULT)
 
 Pair = tuple[bytes, bytes]
-_GROUP_BYTES = 9  # the length of an encoded key is a multiple of this
 
 
 class FamilyView(Protocol):
@@ -88,13 +89,16 @@ class RegionView:
         return self.promoted.get(key)
 
     def family(self, name: str, /) -> NamedView:
-        """Return an MVCC family, together with the locks or deletes that the range records imply."""
-        stored = self._families[name]
-        if name == FAMILY_WRITE and self.ranges.tombstones:
-            return _Writes(stored, self.ranges)
-        if name == FAMILY_LOCK and self.ranges.locks:
-            return _Locks(stored, self.ranges, self._own_ts)
-        return stored
+        """Return an MVCC family as it is stored."""
+        return self._families[name]
+
+    def range_lock_on(self, key: bytes) -> bytes | None:
+        """Return the record of another transaction's range lock that covers the key, or None."""
+        found = self.ranges.lock_in(key, key + b"\0", TS_MAX, (self._own_ts,))
+        if found is None:
+            return None
+        _, record = found
+        return record
 
     def at(self, snapshot: ReadView) -> RegionView:
         """Return this view of a DB as of `snapshot`, which must be of the DB's current state. It reads no records."""
@@ -114,65 +118,29 @@ class RegionView:
         return view
 
 
-class _Overlay:
-    """A stored family, to which a subclass adds what the range records imply."""
-
-    def __init__(self, stored: NamedView, ranges: RangeDeletes) -> None:
-        self.id = stored.id
-        self._stored = stored
-        self._ranges = ranges
-
-    def get(self, key: bytes, /) -> bytes | None:
-        return self._stored.get(key)
-
-    def get_many(self, keys: list[bytes], /) -> list[bytes | None]:
-        return [self.get(key) for key in keys]
-
-    def scan(
-        self, start: bytes | None = None, end: bytes | None = None, *, reverse: bool = False, limit: int | None = None
-    ) -> Iterator[Pair]:
-        return self._stored.scan(start, end, reverse=reverse, limit=limit)
+def lock_record(view: ReadView, key: bytes) -> bytes | None:
+    """Return the record of the lock on a key, or None. A key without its own lock has that of a range around it."""
+    record = view.family(FAMILY_LOCK).get(lock_key(key))
+    if record is None and isinstance(view, RegionView) and view.ranges.locks:
+        return view.range_lock_on(key)
+    return record
 
 
-class _Locks(_Overlay):
-    """The family `lock`. A key without a lock of its own has that of the range that covers it."""
+def versions_of(view: ReadView, key: bytes, newest_ts: int = TS_MAX, oldest_ts: int = 0) -> Iterator[Pair]:
+    """Return the key's commit and rollback records from `newest_ts` back to `oldest_ts`, with their versioned keys.
 
-    def __init__(self, stored: NamedView, ranges: RangeDeletes, own_ts: int) -> None:
-        super().__init__(stored, ranges)
-        self._own = (own_ts,)
-
-    def get(self, key: bytes, /) -> bytes | None:
-        record = self._stored.get(key)
-        if record is not None or len(key) % _GROUP_BYTES:  # A key of another length is that of an outcome.
-            return record
-        raw = decode_key(key)
-        found = self._ranges.lock_in(raw, raw + b"\0", TS_MAX, self._own)
-        if found is None:
-            return None
-        _, range_lock = found
-        return range_lock
+    The newest range tombstone over the key in that period is among them, as a delete record."""
+    writes = view.family(FAMILY_WRITE)
+    start, end = versioned_key(key, newest_ts), versioned_key(key, oldest_ts) + b"\0"
+    floor = view.ranges.floor(key, newest_ts) if isinstance(view, RegionView) and view.ranges.tombstones else 0
+    if not floor or floor < oldest_ts:
+        return writes.scan(start, end)
+    return _with_delete(writes, start, end, versioned_key(key, floor), floor)
 
 
-class _Writes(_Overlay):
-    """The family `write`. A scan of the versions of one key includes the newest tombstone among them."""
-
-    def scan(
-        self, start: bytes | None = None, end: bytes | None = None, *, reverse: bool = False, limit: int | None = None
-    ) -> Iterator[Pair]:
-        # The scan is of one key if `start` is a versioned key, and `end` has the same encoded key before its
-        # timestamp of 8 bytes and one zero byte.
-        if start is not None and end is not None and len(start) % _GROUP_BYTES and start[:-8] == end[:-9]:
-            key, newest_ts = split_versioned_key(start)
-            floor = self._ranges.floor(key, newest_ts)
-            place = versioned_key(key, floor)
-            if floor and place < end:
-                assert not reverse, "versions are read newest first"
-                return self._with_delete(start, end, place, floor)
-        return self._stored.scan(start, end, reverse=reverse, limit=limit)
-
-    def _with_delete(self, start: bytes, end: bytes, place: bytes, floor: int) -> Iterator[Pair]:
-        """Yield the stored versions in [start, end), with a delete record for the tombstone at `place` among them."""
-        # A put with the tombstone's own timestamp was made after the delete, in the same transaction.
-        yield from self._stored.scan(start, place + b"\0")
-        yield place, encode_write(KIND_DELETE, floor)
-        yield from self._stored.scan(place + b"\0", end)
+def _with_delete(writes: FamilyView, start: bytes, end: bytes, place: bytes, floor: int) -> Iterator[Pair]:
+    """Yield the stored records in [start, end), with a delete record for the tombstone at `place` among them."""
+    # A put with the tombstone's own timestamp was made after the delete, in the same transaction.
+    yield from writes.scan(start, place + b"\0")
+    yield place, encode_write(KIND_DELETE, floor)
+    yield from writes.scan(place + b"\0", end)

@@ -43,6 +43,7 @@ from nokv.cluster.mvcc.requests import (
     encode_answer,
 )
 from nokv.cluster.mvcc.steps import Answer, Outcome, locks_of
+from nokv.cluster.mvcc.view import lock_record
 from nokv.cluster.raftstore.meta import undated
 from nokv.cluster.raftstore.replica.applier import Applier
 from nokv.cluster.raftstore.request import StepRequest, WriteRequest, WriteState
@@ -447,7 +448,7 @@ class StepQueue:
             return None
         for key in keys:
             if view.ranges.locks or encode_key(key) in self._locked:
-                record = view.family("lock").get(encode_key(key))
+                record = lock_record(view, key)
                 if record is not None:
                     return key, record
         return None

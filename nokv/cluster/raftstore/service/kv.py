@@ -16,8 +16,8 @@ import grpc
 
 from nokv._ext.cluster.protowire import RegionCommands, decode_request, encode_response
 from nokv._ext.rpc.metering import TimedReply
-from nokv.cluster.mvcc import FAMILY_LOCK
-from nokv.cluster.mvcc.locks import decode_lock, lock_key
+from nokv.cluster.mvcc.locks import decode_lock
+from nokv.cluster.mvcc.view import lock_record
 from nokv.cluster.raftstore.control.cut_off import hand_over_all
 from nokv.cluster.raftstore.kv.admission import undecoded
 from nokv.cluster.raftstore.locks.reaper import FinishLock
@@ -93,7 +93,7 @@ class KvService(kv_pb2_grpc.KvServicer):
         self._store.timestamps.check_read(request.read_ts, 0)  # No region's applied timestamp vouches for `read_ts`.
         # A replica's view also shows the range lock that covers the key. Without a replica, the engine is asked.
         views = (peer.applier.view for peer in self._store.hosted() if peer.region.contains(request.key))
-        record = next(views, self._store.storage.db).family(FAMILY_LOCK).get(lock_key(request.key))
+        record = lock_record(next(views, self._store.storage.db), request.key)
         lock = None if record is None else decode_lock(record)
         if lock is None or lock.start_ts != request.start_ts:
             return kv_pb2.ClearLockResponse()

@@ -5,7 +5,7 @@ from itertools import pairwise, product
 import pytest
 
 import nokv
-from nokv._ext.cluster.mvcc import Budget, encode_write, versioned_key
+from nokv._ext.cluster.mvcc import Budget, encode_write, split_versioned_key, versioned_key
 from nokv.cluster.keyspace import AREA_END, PLAIN, RESERVED, Keyspace
 from nokv.cluster.mvcc import MVCC_FAMILIES, MvccReader
 from nokv.cluster.mvcc.locks import KIND_PUT, Lock, encode_lock, lock_key
@@ -13,7 +13,7 @@ from nokv.cluster.mvcc.promoted import PromotedData
 from nokv.cluster.mvcc.range_steps import resolve_ranges
 from nokv.cluster.mvcc.ranges import RangeKind, RangeRecord, encode_range
 from nokv.cluster.mvcc.requests import Records
-from nokv.cluster.mvcc.view import RegionView
+from nokv.cluster.mvcc.view import RegionView, lock_record, versions_of
 from nokv.errors import KeyLocked, NotFound
 from nokv.testing.executor import StepExecutor
 from nokv.testing.files import CrashFiles
@@ -110,16 +110,12 @@ def test_a_dropped_family_cannot_be_read(db):
             read()
 
 
-def test_a_view_shows_range_records_only_in_their_own_family(db):
+def test_a_range_lock_is_a_lock_on_each_of_its_keys_for_other_transactions(db):
     ranged(db, RangeKind.LOCK, b"c", b"f", 9)
-    view, place = RegionView(db), versioned_key(b"d", 10)
-    bounds = place, versioned_key(b"d", 0) + b"\0"
-    assert [key for key, _ in view.family("write").scan(*bounds)] == [versioned_key(b"d", ts) for ts in (5, 3)]
-    assert list(view.family("default").scan(*bounds)) == [] and view.family("default").get(lock_key(b"d")) is None
-    assert view.family("lock").get_many([lock_key(b"f"), place]) == [None, None] and view.family("lock").get(
-        lock_key(b"d")
-    )
-    assert view.for_transaction(9).family("lock").get(lock_key(b"d")) is None
+    view = RegionView(db)
+    assert lock_record(view, b"d") and lock_record(view, b"f") is None
+    assert lock_record(view.for_transaction(9), b"d") is None
+    assert view.family("lock").get(lock_key(b"d")) is None
     assert view.family_ids == tuple(view.family(name).id for name in MVCC_FAMILIES)
     with db.snapshot() as snapshot:
         earlier = view.at(snapshot)
@@ -127,6 +123,13 @@ def test_a_view_shows_range_records_only_in_their_own_family(db):
         db.family("write").clear()
         view.ranges.apply(next(iter(view.ranges.tombstones)), None)
         assert MvccReader(earlier).scan(ts=10, passing=(9,))[0] == VISIBLE
+
+
+def test_a_range_tombstone_is_a_delete_among_the_versions_of_its_period(db):
+    def timestamps(newest_ts, oldest_ts):
+        return [split_versioned_key(place)[1] for place, _ in versions_of(RegionView(db), b"d", newest_ts, oldest_ts)]
+
+    assert [timestamps(20, 0), timestamps(10, 5), timestamps(10, 6), timestamps(4, 0)] == [[20, 5, 3], [5], [], [3]]
 
 
 def test_promoted_families_are_segments_of_the_raw_keys(db):
