@@ -15,7 +15,7 @@ import weakref
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterator
 from operator import itemgetter
-from typing import Any
+from typing import Any, Generic, TypeVar
 
 from nokv.api.types import Range
 
@@ -26,10 +26,13 @@ ABSENT: Any = object()
 PAUSE: Any = object()
 """In the place of a stored pair: the reader must fetch the next page from the cluster before it continues."""
 
+_Expiry = TypeVar("_Expiry")
+"""The form of expiry times, which the buffer only keeps. In a directory it is the Unix time in milliseconds."""
+
 INSERTS_MAX = 16  # new keys that are inserted one by one; more are merged by a sort
 
 
-class PendingWrites:
+class PendingWrites(Generic[_Expiry]):
     """The writes of a transaction that has not committed.
 
     `values` has None for a deleted key. `erased` has the deleted ranges, in order and disjoint; a key that was
@@ -39,7 +42,7 @@ class PendingWrites:
 
     def __init__(self) -> None:
         self.values: dict[bytes, bytes | None] = {}
-        self.expiries: dict[bytes, int] = {}  # in Unix ms
+        self.expiries: dict[bytes, _Expiry] = {}
         self.erased: list[Range] = []
         self._keys: list[bytes] = []  # of `values`, in order, without those in `_fresh`
         self._fresh: list[bytes] = []  # the keys that were added since the last sort
@@ -52,7 +55,7 @@ class PendingWrites:
             return None
         return value
 
-    def write(self, key: bytes, value: bytes | None, expires_at_ms: int | None = None) -> None:
+    def write(self, key: bytes, value: bytes | None, expiry: _Expiry | None = None) -> None:
         """Put a value, or delete the key if `value` is None."""
         old = self.values.get(key, ABSENT)
         if self._walks:
@@ -61,8 +64,8 @@ class PendingWrites:
         if old is ABSENT:
             self._fresh.append(key)
         self.values[key] = value
-        if expires_at_ms is not None:
-            self.expiries[key] = expires_at_ms
+        if expiry is not None:
+            self.expiries[key] = expiry
         elif self.expiries:
             self.expiries.pop(key, None)
 

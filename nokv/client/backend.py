@@ -114,7 +114,7 @@ class Backend(ABC):
         self.family_names: dict[int, str] = {}
         """The names of the families that this client has looked up, by id."""
         self.first_rows: dict[tuple[int, bool], int] = {}
-        """The number of rows that a scan asks for at first, by family id and `Scan.values`. See `Pages`."""
+        """The number of rows that a scan asks for at first, by family id and `Scan.values`. See `txn/pages.py`."""
         self.task_queues, self.thread_queues = KeyQueues(), KeyQueues()
         """The queues in which calls of `run` wait after a conflict: one set for tasks, and one for blocking callers."""
         self.counters: Counters | None = None
@@ -187,7 +187,7 @@ class Backend(ABC):
     async def scan_newest(self, scan: Scan, deadline: float, rows_max: int = 0) -> list[Pair] | None:
         """Return the whole result of a scan of the newest data, or None if a single request cannot get it.
 
-        Unless `rows_max` is 0, it is below the scan's limit, and the request asks for no more rows."""
+        Unless `rows_max` is 0, it is at most the scan's limit, and the request asks for no more rows."""
         return None
 
     # -- families -----------------------------------------------------------------------------------------------------

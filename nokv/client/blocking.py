@@ -40,7 +40,8 @@ from nokv.client.loop_thread import LoopThread
 from nokv.client.opening import connect_async
 from nokv.client.routing.deadlines import Deadlines
 from nokv.client.txn.attempts import Attempts
-from nokv.client.txn.scans import AsyncClusterIterator, AsyncClusterScan
+from nokv.client.txn.iterator import AsyncClusterIterator
+from nokv.client.txn.scans import AsyncClusterScan
 from nokv.client.txn.snapshot import AsyncClusterSnapshot, AsyncReads
 from nokv.client.txn.transaction import AsyncClusterBatch, AsyncClusterTransaction
 from nokv.engine.copies import Ticket, is_last_copy, shared_copy, ticket_of, withdraw
@@ -162,12 +163,12 @@ class ClusterIterator(Wrapper):
     def next(self) -> bool:
         """Move to the next entry. Raise UsageError if the iterator is not positioned on one."""
         thread = self._live()
-        return self._inner._step_in_page(reverse=False) or thread.run(self._inner.next())
+        return self._inner.move_in_page(reverse=False) or thread.run(self._inner.next())
 
     def prev(self) -> bool:
         """Move to the previous entry. Raise UsageError if the iterator is not positioned on one."""
         thread = self._live()
-        return self._inner._step_in_page(reverse=True) or thread.run(self._inner.prev())
+        return self._inner.move_in_page(reverse=True) or thread.run(self._inner.prev())
 
     def close(self) -> None:
         self._inner.forget()

@@ -87,7 +87,7 @@ class Transaction(TransactionMethods):
         self._snapshot = db.snapshot()
         self._keys: set[tuple[int, bytes]] = set()  # the (family id, key) pairs that were read from the snapshot
         self._ranges: list[_Scanned] = []
-        self._writes: dict[int, PendingWrites] = {}  # by family id
+        self._writes: dict[int, PendingWrites[int]] = {}  # by family id
         self._named: dict[str | int, FamilyRef] = {}  # the families that the caller has given by a name or an id
         self._families: dict[int, FamilyRef] = {}  # every family that was used and could be dropped, by id
         self._readers: dict[int, Any] = {}  # the snapshot's view of each named family that was read, by id
@@ -278,7 +278,7 @@ class Transaction(TransactionMethods):
             raise UsageError(f"a value of {len(value)} bytes is too long", hint="values have at most 1 GiB - 1 bytes")
         self._pending(self._family(family)).write(key, value, expires_at_ms)
 
-    def _pending(self, number: int) -> PendingWrites:
+    def _pending(self, number: int) -> PendingWrites[int]:
         pending = self._writes.get(number)
         if pending is None:
             pending = self._writes[number] = PendingWrites()

@@ -17,8 +17,10 @@ from nokv.client.arguments import ReadFrom, from_follower
 from nokv.client.backend import Backend, Scan
 from nokv.client.hold import Hold
 from nokv.client.keyspaces import Family, family_of, resolve
+from nokv.client.txn.iterator import AsyncClusterIterator
+from nokv.client.txn.pages import Pages, Query, Sizing, sizing_for
 from nokv.client.txn.readpoint import ReadPoint
-from nokv.client.txn.scans import AsyncClusterIterator, AsyncClusterScan, Pages, selected
+from nokv.client.txn.scans import AsyncClusterScan, selected
 from nokv.errors import AmbiguousTimestamp, Closed, UsageError
 
 __all__ = ["AsyncClusterSnapshot", "AsyncReads"]
@@ -118,7 +120,7 @@ class AsyncReads:
         follower = from_follower(read, self.reads_from_follower)
         # `Pages` sets the bounds.
         options = Scan(low=b"", high=b"", reverse=bool(reverse), limit=limit, values=bool(values), follower=follower)
-        pages = Pages(self.backend, point, self._space, wanted, options, timeout_s)
+        pages = Pages(self.backend, Query(self._space, wanted, options, timeout_s, sizing_for(limit)), point)
         return AsyncClusterScan(pages, selected(pages.pairs(), keys=keys, values=values))
 
     async def count(
@@ -131,10 +133,9 @@ class AsyncReads:
         read: ReadFrom | None = None,
     ) -> int:
         """Return the number of keys with start <= key < end and this prefix. This scans them."""
-        return await self._unambiguous(
-            lambda: self.scan(start, end, prefix=prefix, values=False, timeout_s=timeout_s, read=read).pages.count(),
-            timeout_s,
-        )
+        options = Scan(low=b"", high=b"", values=False, follower=from_follower(read, self.reads_from_follower))
+        query = Query(self._space, scan_range(start, end, prefix), options, timeout_s, Sizing.WHOLE)
+        return await self._unambiguous(lambda: Pages(self.backend, query, self._fixed_point()).count(), timeout_s)
 
     async def _unambiguous(self, read: Callable[[], Awaitable[_D]], timeout_s: Timeout) -> _D:
         """Await `read()`, which takes its own timestamp, again whenever a region refuses that as ambiguous."""
@@ -151,7 +152,7 @@ class AsyncReads:
         prefix: Buffer | None = None,
         timeout_s: Timeout = None,
     ) -> AsyncClusterIterator:
-        """Return a cursor over start <= key < end that can seek and step in both directions.
+        """Return a cursor over start <= key < end that can seek and move in both directions.
 
         It does not see later writes.
         """

@@ -20,7 +20,7 @@ from collections.abc import Container, Iterable, Iterator, Mapping
 from functools import partial
 from typing import Any, Self, TypeVar, overload
 
-from nokv._ext.base.batch import EXPIRY_MS_LIMIT, WriteBatch, checked_pairs, expiry_after
+from nokv._ext.base.batch import WriteBatch, checked_pairs, expiry_after
 from nokv._ext.cluster.command import WRITE_KEY_MAX
 from nokv.api.arguments import (
     as_bytes,
@@ -42,9 +42,11 @@ from nokv.client.backend import Backend, Commit, Pair, Scan, conflict_on, is_too
 from nokv.client.hold import Hold
 from nokv.client.keyspaces import Family, family_of, raw_range, resolve, unwrap_conflict
 from nokv.client.readset import ReadSet
+from nokv.client.txn.expiries import ExpiresAt, ExpiresAtAge, Expiry
 from nokv.client.txn.oracle import IDS_S
+from nokv.client.txn.pages import Pages, Query, sizing_for
 from nokv.client.txn.readpoint import ReadPoint, fix_read_points
-from nokv.client.txn.scans import AsyncClusterScan, Pages, selected
+from nokv.client.txn.scans import AsyncClusterScan, selected
 from nokv.cluster.keyspace import PLAIN_NAME, KeyRange, Keyspace
 from nokv.errors import Closed, Conflict, Indeterminate, NotFound, Overloaded, UsageError
 
@@ -93,9 +95,7 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         # The reads that the commit checks, or None under snapshot isolation.
         self._reads = None if isolation == "snapshot" else ReadSet()
         self._spaces: dict[str, Family] = {PLAIN_NAME: backend.plain}  # by name; a string is not looked up yet
-        # The writes by family name. A positive expiry is a Unix time in milliseconds. A time to live is stored as the
-        # negated milliseconds from `_created_s` to the expiry, because the cluster's time may not be known yet.
-        self._writes: dict[str, PendingWrites] = {}
+        self._writes: dict[str, PendingWrites[Expiry]] = {}  # by family name
 
     def start(self) -> Self:
         """Request the snapshot in the background."""
@@ -216,22 +216,21 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         expiry = await self._expiry_of(as_bytes(key), family)
         if expiry is None:
             return None
-        if expiry > 0:  # a Unix time; see `_writes`
-            return max(expiry - self.now_ms(), 1)
-        age_ms = int((point.clock() - self._created_s) * 1000)
-        return max(-expiry - age_ms, 1)
+        if isinstance(expiry, ExpiresAt):
+            return max(expiry.unix_ms - self.now_ms(), 1)
+        return max(expiry.age_ms - self._age_ms(point), 1)
 
-    async def _expiry_of(self, key: bytes, family: FamilyLike) -> int | None:
-        """Return the expiry of a key that has been read, in the form that `_writes` has."""
+    async def _expiry_of(self, key: bytes, family: FamilyLike) -> Expiry | None:
+        """Return the expiry of a key that has been read or written."""
         point, space = self._check(), await self.keyspace(family)
         await point.hold()
         own = self._writes.get(space.name)
         if own is not None and key in own.values:
             return own.expiries.get(key)
-        (expiry,) = await self._stored_expiries([key], family)
-        return expiry
+        (unix_ms,) = await self.stored_expiries([key], family)
+        return None if unix_ms is None else ExpiresAt(unix_ms)
 
-    async def _stored_expiries(self, keys: list[bytes], family: FamilyLike) -> list[int | None]:
+    async def stored_expiries(self, keys: list[bytes], family: FamilyLike = None) -> list[int | None]:
         """Return the Unix times in milliseconds at which values that have been read expire. The commit checks them."""
         hold = await self._check().hold()
         raw = (await self.keyspace(family)).wrap_keys(keys)
@@ -240,8 +239,8 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
             self._reads.expiries.update((key, expiries.get(key)) for key in raw)
         return list(map(expiries.get, raw))
 
-    async def _version_tokens(self, keys: list[bytes], family: FamilyLike) -> list[int]:
-        """Return the unique versions of keys that have been read, for `nokv grpc`. The commit checks them."""
+    async def stored_versions(self, keys: list[bytes], family: FamilyLike = None) -> list[int]:
+        """Return the unique versions of keys that have been read. The commit checks them."""
         hold = await self._check().hold()
         raw = (await self.keyspace(family)).wrap_keys(keys)
         tokens = await self.backend.version_tokens_of(raw, hold, self._deadline())
@@ -271,18 +270,12 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         wanted = scan_range(start, end, prefix, limit, keys=keys, values=values)
         own = self._writes[name].walk(*wanted, reverse) if name in self._writes else None
         self._has_read = True
-        options = Scan(low=b"", high=b"", reverse=reverse, limit=limit, values=bool(values))  # `Pages` sets the bounds
-        pages = Pages(
-            self.backend,
-            point,
-            self._spaces[name],
-            wanted,
-            options,
-            self._timeout_s,
-            grows=own is not None,
-            reads=self._reads,
-            lookup=partial(self.keyspace, self._spaces[name]),
-        )
+        # The transaction's own deletes may hide any number of stored pairs. `Pages` sets the bounds.
+        options = Scan(low=b"", high=b"", reverse=reverse, limit=limit if own is None else None, values=bool(values))
+        space = self._spaces[name]
+        lookup = partial(self.keyspace, space)
+        query = Query(space, wanted, options, self._timeout_s, sizing_for(limit), self._reads, lookup)
+        pages = Pages(self.backend, query, point)
         pairs = iter(()) if limit == 0 or is_empty(*wanted) else self._walk(pages.pairs(), own, reverse, limit)
         return AsyncClusterScan(pages, selected(pairs, keys=keys, values=values))
 
@@ -338,17 +331,20 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
 
         `ttl` (a `timedelta`) or `ttl_ms` counts from this call. `expires_at_ms` gives a Unix time instead."""
         self._check()
+        expiry: Expiry | None = None
         if expires_at_ms is not None:
             # A put into a throwaway batch validates these arguments, with the engine's error messages.
             WriteBatch().put(b"", b"", ttl=ttl, ttl_ms=ttl_ms, expires_at_ms=expires_at_ms)
+            if expires_at_ms:
+                expiry = ExpiresAt(expires_at_ms)
         elif ttl is not None or ttl_ms is not None:
-            expires_at_ms = self._expiry(milliseconds(ttl, ttl_ms))
+            expiry = self._expiry(milliseconds(ttl, ttl_ms))
         if type(key) is not bytes or type(value) is not bytes:
             key, value = as_bytes(key), as_bytes(value, "value")
         if len(key) + len(value) > WRITE_KEY_MAX:  # A smaller pair is below every limit, which saves the call.
             check_step_sizes([(key, value)])
         pending = self._pending(self._name(family), 1)  # one operation
-        pending.write(key, value, expires_at_ms or None)
+        pending.write(key, value, expiry)
 
     def put_many(self, pairs: Pairs, family: FamilyLike = None, *, ttl: Ttl = None, ttl_ms: int | None = None) -> None:
         """Store all pairs at the commit. If one is malformed, raise UsageError and store none."""
@@ -370,7 +366,7 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         written = ABSENT if own is None else own.get(as_bytes(key))
         return value if written is ABSENT else written
 
-    def _replace(self, key: bytes, value: bytes, family: FamilyLike, expiry: int | None) -> None:
+    def _replace(self, key: bytes, value: bytes, family: FamilyLike, expiry: Expiry | None) -> None:
         """Give a key a new value. It keeps the `expiry` that was read, or the one that has been written since."""
         own = self._writes.get(self._name(family))
         if own is not None and key in own.values:
@@ -399,23 +395,26 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         """Delete every key, as `delete_range()` does."""
         return self.delete_range(family=family)
 
-    def _expiry(self, ttl_ms: int | None) -> int | None:
-        """Return the expiry of a value that is written now, in the negative form that `_writes` has."""
+    def _expiry(self, ttl_ms: int | None) -> Expiry | None:
+        """Return the expiry of a value that is written now with this time to live."""
         point = self._check()
         if ttl_ms is None:
             return None
         # The transaction's age is rounded up (+ 1), so that the value does not expire early.
-        return -expiry_after(int((point.clock() - self._created_s) * 1000) + 1, ttl_ms)
+        return ExpiresAtAge(expiry_after(self._age_ms(point) + 1, ttl_ms))
 
-    def _write(self, writes: list[Any], family: FamilyLike, expiry: int | None) -> None:
-        """Buffer (key, value) pairs, in which a value of None is a delete. `expiry` has the form of `_writes`."""
+    def _age_ms(self, point: ReadPoint) -> int:
+        return int((point.clock() - self._created_s) * 1000)
+
+    def _write(self, writes: list[Any], family: FamilyLike, expiry: Expiry | None) -> None:
+        """Buffer (key, value) pairs, in which a value of None is a delete."""
         self._check()
         check_step_sizes(writes)
         pending = self._pending(self._name(family), len(writes))
         for key, value in writes:
             pending.write(key, value, expiry)
 
-    def _pending(self, name: str, operations: int) -> PendingWrites:
+    def _pending(self, name: str, operations: int) -> PendingWrites[Expiry]:
         """Return the buffer of a family, to which the caller adds this many operations. A batch counts them."""
         pending = self._writes.get(name)
         if pending is None:
@@ -507,7 +506,7 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
             raise
 
     async def _start_of_commit(
-        self, point: ReadPoint, pending: dict[str, PendingWrites], deadline: float, *, by_value: bool
+        self, point: ReadPoint, pending: dict[str, PendingWrites[Expiry]], deadline: float, *, by_value: bool
     ) -> tuple[Hold, float]:
         """Return the `hold` and `began_s` of the commit: the snapshot, or for a small commit by value only an id."""
         if not by_value:
@@ -616,7 +615,7 @@ class AsyncClusterBatch(AsyncClusterTransaction):
 
     _operations = 0
 
-    def _pending(self, name: str, operations: int) -> PendingWrites:
+    def _pending(self, name: str, operations: int) -> PendingWrites[Expiry]:
         self._operations += operations
         return super()._pending(name, operations)
 
@@ -635,7 +634,7 @@ class AsyncClusterBatch(AsyncClusterTransaction):
 
 
 def _raw_writes(
-    pending: dict[str, PendingWrites], spaces: dict[str, Keyspace], created_ms: int
+    pending: dict[str, PendingWrites[Expiry]], spaces: dict[str, Keyspace], created_ms: int
 ) -> tuple[dict[bytes, bytes | None], dict[bytes, int], list[KeyRange]]:
     """Return the writes, expiry times and deleted ranges of all families, in raw keys."""
     writes: dict[bytes, bytes | None] = {}
@@ -649,8 +648,7 @@ def _raw_writes(
         for key, value in own.values.items():
             writes[space.wrap(key)] = value
         for key, expiry in own.expiries.items():
-            # A negative expiry counts from the transaction's creation; see `_writes`.
-            expiries[space.wrap(key)] = expiry if expiry > 0 else min(created_ms - expiry, EXPIRY_MS_LIMIT)
+            expiries[space.wrap(key)] = expiry.to_unix_ms(created_ms)
         if own.erased:
             cleared += filter(None, (raw_range(space, keys) for keys in own.erased))
     if has_prefixes:

@@ -59,7 +59,7 @@ class ClusterTransactions:
             ttl_ms = None if value is None else await txn.ttl(key, family=family)
             version: int | None = None
             if with_version:
-                (version,) = await txn._version_tokens([key], family)
+                (version,) = await txn.stored_versions([key], family)
             return pb.GetResult(found=value is not None, value=value, version=version, ttl_ms=ttl_ms or 0)
 
         return await self._store.run(read)
@@ -93,7 +93,7 @@ class ClusterTransactions:
         versioned = [(check.family, check.key) for check in conditions if check.HasField("version_equals")]
         kept = [(write.family, write.key) for write in request.writes if write.keep_ttl]
         values = await self._read(txn, checked + kept)
-        versions = await _by_family(txn._version_tokens, versioned, families)
+        versions = await _by_family(txn.stored_versions, versioned, families)
 
         # 2. Check the conditions.
         failed = [i for i, key in enumerate(checked) if not holds(conditions[i], values[key], versions.get(key))]
@@ -102,7 +102,7 @@ class ClusterTransactions:
 
         # 3. Add the writes. Only a key that exists has an expiry to keep.
         stored = [key for key in kept if values[key] is not None]
-        expiries = await _by_family(txn._stored_expiries, stored, families)
+        expiries = await _by_family(txn.stored_expiries, stored, families)
         for write in request.writes:
             family = families[write.family]
             if write.delete:

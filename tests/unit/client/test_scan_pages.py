@@ -8,8 +8,10 @@ from nokv.client.backend import Scan
 from nokv.client.hold import Hold
 from nokv.client.readset import ReadSet
 from nokv.client.routing.deadlines import Deadlines
+from nokv.client.txn import iterator
+from nokv.client.txn.pages import FIRST_ROWS, FIRST_ROWS_MIN, REQUEST_ROWS_MAX, Pages, Query, sizing_for
 from nokv.client.txn.readpoint import ReadPoint
-from nokv.client.txn.scans import FIRST_ROWS, FIRST_ROWS_MIN, ITERATOR_STEP_FIRST, STEP_MAX, AsyncClusterScan, Pages
+from nokv.client.txn.scans import AsyncClusterScan
 from nokv.client.txn.snapshot import AsyncClusterSnapshot, AsyncReads
 from nokv.cluster.keyspace import PLAIN, RESERVED, Catalog
 from nokv.errors import Closed, Forked, Unavailable, UsageError
@@ -68,8 +70,10 @@ def snapshot_of(stores):
     return AsyncClusterSnapshot(stores, False, ReadPoint(stores, hold=Hold(7)))
 
 
-def scan_of(stores, keys=(b"", None), *, reverse=False, limit=None, **options):
-    pages = Pages(stores, ReadPoint(stores, hold=Hold(7)), PLAIN, keys, Scan(b"", b"", reverse, limit), None, **options)
+def scan_of(stores, keys=(b"", None), *, reverse=False, limit=None, grows=False, reads=None):
+    """With `grows`, the limit is only the size of the first request."""
+    query = Query(PLAIN, keys, Scan(b"", b"", reverse, None if grows else limit), None, sizing_for(limit), reads)
+    pages = Pages(stores, query, ReadPoint(stores, hold=Hold(7)))
     return AsyncClusterScan(pages, pages.pairs())
 
 
@@ -114,16 +118,21 @@ async def test_a_scan_that_has_reached_its_bound_asks_for_no_more():
 
 @virtual
 async def test_the_requests_of_a_growing_scan_become_larger_until_they_have_no_limit():
-    stores = Stores(numbered(6500), page_size=STEP_MAX)
+    stores = Stores(numbered(6500), page_size=REQUEST_ROWS_MAX)
     assert len(await scan_of(stores, limit=256, grows=True).fetch(9999)) == 6500
-    assert [scan.limit for scan in stores.scans] == [256, 2048, STEP_MAX, None]
+    assert [scan.limit for scan in stores.scans] == [256, 2048, REQUEST_ROWS_MAX, None]
 
 
 @virtual
 async def test_scans_begin_small_unless_the_program_reads_on():
     for reverse, limit in ((False, None), (True, None), (False, 10**6)):
-        stores = Stores(numbered(600), page_size=STEP_MAX)
-        for count, limits in ((5, [FIRST_ROWS]), (600, [FIRST_ROWS, STEP_MAX]), (5, [STEP_MAX]), (5, [FIRST_ROWS])):
+        stores = Stores(numbered(600), page_size=REQUEST_ROWS_MAX)
+        for count, limits in (
+            (5, [FIRST_ROWS]),
+            (600, [FIRST_ROWS, REQUEST_ROWS_MAX]),
+            (5, [REQUEST_ROWS_MAX]),
+            (5, [FIRST_ROWS]),
+        ):
             stores.scans.clear()
             found = await scan_of(stores, reverse=reverse, limit=limit).fetch(count)
             assert [key for key, _ in found] == sorted(stores.keys, reverse=reverse)[:count]
@@ -200,7 +209,7 @@ async def test_a_blocking_scan_waits_for_its_pages_instead_of_pausing():
     stores = Stores([])
     stores.pages = pages
     scan = scan_of(stores)
-    scan.pages.run = run
+    scan.pages.make_blocking(run)
     assert list(scan.items) == [(b"a", b"1"), (b"b", b"2")]
 
 
@@ -239,7 +248,7 @@ async def test_an_iterator_seeks_within_its_bounds():
 
 @virtual
 async def test_an_iterator_reads_further_ahead_while_it_keeps_its_direction():
-    first = ITERATOR_STEP_FIRST
+    first = iterator.FIRST_ROWS
     for reverse in (False, True):
         stores = Stores(numbered(40), page_size=3)
         cursor = await snapshot_of(stores).iterator()
@@ -248,7 +257,7 @@ async def test_an_iterator_reads_further_ahead_while_it_keeps_its_direction():
         )
         for move in (seek, *[onward] * 15, back, onward, back, back, seek, seek):
             assert await move()
-        growing = [first, 4 * first, 16 * first, 64 * first, STEP_MAX, STEP_MAX]
+        growing = [first, 4 * first, 16 * first, 64 * first, REQUEST_ROWS_MAX, REQUEST_ROWS_MAX]
         assert [scan.limit for scan in stores.scans] == [*growing, first, first, first]
         assert stores.pages_sent == len(stores.scans)
 
