@@ -338,7 +338,7 @@ class AsyncWrites(AsyncReads):
         return await backend.counters.increment(
             (space.wrap(key), backend.deadlines.timeout(timeout_s)),
             lambda txn: txn.increment(key, added, ttl_ms=ttl_ms, family=space),
-            lambda step: self._run(step, ATTEMPTS_MAX, timeout_s, isolation=None),
+            lambda addition: self._run(addition, ATTEMPTS_MAX, timeout_s, isolation=None),
         )
 
     async def touch(
@@ -371,11 +371,11 @@ class AsyncWrites(AsyncReads):
         return AsyncClusterWatcher(feed)
 
     async def _atomically(
-        self, step: Callable[[AsyncClusterTransaction, Keyspace], Awaitable[_T]], timeout_s: Timeout = None
+        self, function: Callable[[AsyncClusterTransaction, Keyspace], Awaitable[_T]], timeout_s: Timeout = None
     ) -> _T:
-        """Run `step(transaction, family)` in a transaction that is repeated after a conflict."""
+        """Run `function(transaction, family)` in a transaction that is repeated after a conflict."""
         isolation = self.backend.one_key_isolation
-        return await self._run(lambda txn: step(txn, self._space), ATTEMPTS_MAX, timeout_s, isolation)
+        return await self._run(lambda txn: function(txn, self._space), ATTEMPTS_MAX, timeout_s, isolation)
 
     def _run(
         self, function: Callable[[Any], Awaitable[_T]], attempts_max: int, timeout_s: Timeout, isolation: Isolation

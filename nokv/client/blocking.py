@@ -143,7 +143,7 @@ def _unless_forked(items: Iterator[_T], deadlines: Deadlines) -> Iterator[_T]:
 
 
 class ClusterIterator(Wrapper):
-    """A cursor that can seek and step in both directions. Each move returns True if it has found an entry."""
+    """A cursor that can seek and move in both directions. Each move returns True if it has found an entry."""
 
     _inner: AsyncClusterIterator
 
@@ -203,7 +203,7 @@ class BlockingReads(Wrapper, ReadMapping):
         prefix: Buffer | None = None,
         timeout_s: Timeout = None,
     ) -> ClusterIterator:
-        """Return a cursor over start <= key < end that can seek and step in both directions.
+        """Return a cursor over start <= key < end that can seek and move in both directions.
 
         It does not see later writes.
         """
@@ -286,10 +286,10 @@ class BlockingWrites(BlockingReads, StoredMapping):
 
         return ClusterWatcher(self._live, self._live().run(begin()))
 
-    def _atomically(self, step: Callable[[Any, Any], _T], sync: bool | None = None) -> _T:
-        """Run `step(transaction, family)` in a transaction that is repeated after a conflict."""
+    def _atomically(self, function: Callable[[Any, Any], _T], sync: bool | None = None) -> _T:
+        """Run `function(transaction, family)` in a transaction that is repeated after a conflict."""
         isolation = self._inner.backend.one_key_isolation
-        return self._run(lambda txn: step(txn, self._inner), ATTEMPTS_MAX, timeout_s=None, isolation=isolation)
+        return self._run(lambda txn: function(txn, self._inner), ATTEMPTS_MAX, timeout_s=None, isolation=isolation)
 
     def _begun(self, inner: AsyncClusterTransaction) -> ClusterTransaction:
         """Wait for the snapshot or the commit id of an asyncio transaction, and return its blocking form."""

@@ -16,12 +16,12 @@ from nokv.errors import Corruption, NoKVError, UsageError
 
 __all__ = ["Counters"]
 
-Step = Callable[[Any], Awaitable[Any]]
+Addition = Callable[[Any], Awaitable[Any]]
 """Takes a transaction, and does its work there."""
 
 
 class _Call(NamedTuple):
-    step: Step
+    addition: Addition
     result: asyncio.Future[Any]
 
 
@@ -32,14 +32,14 @@ class Counters:
         self._waiting: dict[Hashable, list[_Call]] = {}  # has an entry while a task serves that counter
         self._tasks: set[asyncio.Task[None]] = set()
 
-    async def increment(self, counter: Hashable, step: Step, run: Callable[[Step], Awaitable[Any]]) -> Any:
-        """Return the result of `step` after its commit. `run` commits a step, and repeats it after a conflict.
+    async def increment(self, counter: Hashable, addition: Addition, run: Callable[[Addition], Awaitable[Any]]) -> Any:
+        """Return the result of `addition` after its commit. `run` commits an addition, and repeats it after a conflict.
 
         A call that is cancelled before its transaction has begun has no effect. A later one may have.
 
         `counter` identifies the increments that may share a transaction.
         """
-        call = _Call(step, asyncio.get_running_loop().create_future())
+        call = _Call(addition, asyncio.get_running_loop().create_future())
         if counter not in self._waiting:
             self._waiting[counter] = []
             task = asyncio.create_task(self._serve(counter, run))  # Cancelling one caller must not end it.
@@ -48,7 +48,7 @@ class Counters:
         self._waiting[counter].append(call)
         return await call.result
 
-    async def _serve(self, counter: Hashable, run: Callable[[Step], Awaitable[Any]]) -> None:
+    async def _serve(self, counter: Hashable, run: Callable[[Addition], Awaitable[Any]]) -> None:
         """Commit the waiting increments of one counter, a transaction at a time, until none is left."""
         calls: list[_Call] = []
         try:
@@ -68,14 +68,14 @@ class Counters:
                 call.result.cancel()
 
 
-async def _outcomes(calls: list[_Call], run: Callable[[Step], Awaitable[Any]]) -> list[Any]:
+async def _outcomes(calls: list[_Call], run: Callable[[Addition], Awaitable[Any]]) -> list[Any]:
     """Commit the calls together, and return the result or the error of each."""
 
     async def together(txn: Any) -> list[Any]:
         outcomes = []
         for call in calls:
             try:
-                outcomes.append(await call.step(txn))
+                outcomes.append(await call.addition(txn))
             except Exception as error:
                 # An error such as a conflict or a timeout concerns the whole transaction.
                 if isinstance(error, NoKVError) and not isinstance(error, UsageError | Corruption):

@@ -142,7 +142,7 @@ def test_a_scan_jumps_over_a_deleted_range(rewritten: int, monkeypatch: pytest.M
 
 
 def test_a_scan_over_invisible_keys_may_take_longer_than_its_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(scans, "ROWS_PER_STEP", 2)
+    monkeypatch.setattr(scans, "ROWS_PER_SLICE", 2)
 
     def in_slow_steps(step: Any) -> None:
         if step():
@@ -175,7 +175,7 @@ def test_a_scan_over_invisible_keys_may_take_longer_than_its_timeout(monkeypatch
     "script", [range_delete, point_deletes, newer_than_a_snapshot, many_versions, whole_scans, topology]
 )
 def test_no_step_reads_more_than_its_budget(script: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(scans, "ROWS_PER_STEP", ROWS)
+    monkeypatch.setattr(scans, "ROWS_PER_SLICE", ROWS)
     meter = Meter(monkeypatch)
 
     async def loaded(stage: Stage) -> None:

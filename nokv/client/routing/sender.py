@@ -106,7 +106,7 @@ class Sender:
             self._seen_ts = timestamp
 
     def check(self) -> None:
-        """Assert the invariants of the routes, streams and throttles. The simulators call this after every step."""
+        """Assert the invariants of the routes, streams and throttles. The simulators call this after every event."""
         self.cache.check()
         self.pool.check()
         for throttle in self.throttles.values():

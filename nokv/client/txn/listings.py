@@ -156,7 +156,7 @@ def _expiries_call(sender: Sender, deadline: float, request: Any) -> Callable[[R
     silence_s = sender.deadlines.left(deadline) / 2  # leaves time to find another leader
 
     async def ask(route: Route) -> Any:
-        # 1. Ask the leader. An error is kept for later, because step 2 may show that the route was at fault.
+        # 1. Ask the leader. An error is kept for later, because the read below may show that the route was at fault.
         request.region_id = route.region.region_id
         failure = None
         try:

@@ -127,7 +127,7 @@ class Reader:
             elif ahead is not None:
                 page, ahead = ahead, None
             else:
-                page = await self._scan_step(remainder, hold.timestamp, deadline)
+                page = await self._scan_page(remainder, hold.timestamp, deadline)
 
             # 2. Apply the limit, and narrow the range to what remains.
             pairs, low, high, done = page
@@ -167,10 +167,10 @@ class Reader:
         """Read a page on each side of `key` at once. Return the first, and the second if it directly follows that."""
         await self._sender.deadlines.on_loop()
         beyond = scan._replace(high=key) if scan.reverse else scan._replace(low=key)
-        second = asyncio.ensure_future(self._scan_step(beyond, read_ts, deadline))
+        second = asyncio.ensure_future(self._scan_page(beyond, read_ts, deadline))
         second.add_done_callback(lambda task: task.cancelled() or task.exception())  # its error may be of no concern
         try:
-            first = await self._scan_step(scan, read_ts, deadline)
+            first = await self._scan_page(scan, read_ts, deadline)
             if len(first.pairs) == scan.limit:
                 self.tail = NO_TAIL  # the region has grown, and fills the limit alone now
                 return first, None
@@ -179,7 +179,7 @@ class Reader:
         finally:
             second.cancel()
 
-    async def _scan_step(self, scan: Scan, read_ts: int, deadline: float) -> _Page:
+    async def _scan_page(self, scan: Scan, read_ts: int, deadline: float) -> _Page:
         """Read one page from one region."""
         low, high, reverse, left, values, follower = scan
         limit = min(left or 0, sys.maxsize)

@@ -218,7 +218,7 @@ STORE: Table = {
     "cluster.raftstore.replica.request_queue.DEFERRED_MAX": (1,),
     "cluster.raftstore.replica.request_queue.FOLLOWER_WAIT_NS": (1,),
     "cluster.raftstore.data.scans.ANSWER_BYTES_MAX": (1, 60),
-    "cluster.raftstore.data.scans.ROWS_PER_STEP": (1, 3),
+    "cluster.raftstore.data.scans.ROWS_PER_SLICE": (1, 3),
     "cluster.raftstore.replica.timestamps.AHEAD_MAX": (1, 2),
     "cluster.raftstore.replica.step_queue.LOCK_WAIT_NS": (1, 5_000_000),
     "cluster.raftstore.replica.step_queue.PUSHED_MAX": (1,),

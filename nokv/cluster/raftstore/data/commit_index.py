@@ -30,9 +30,9 @@ from nokv.engine.db import DB
 __all__ = ["CommitIndex", "Fill", "IndexedRange", "delete_index", "stored_indexes"]
 
 FILL_ENTRIES = 200_000
-"""One step of a fill reads at most this many stored versions."""
+"""One slice of a fill reads at most this many stored versions."""
 FILL_BYTES = 256 << 10
-"""One step of a fill writes at most about this many bytes of rows."""
+"""One slice of a fill writes at most about this many bytes of rows."""
 TOUCHED_MAX = 4096
 """A batch that writes more watched keys than this wakes all watchers of its region."""
 IDLE_RANGES_MAX = 64
@@ -63,7 +63,7 @@ class Fill:
     next_key: bytes
     """The versioned key at which the pass goes on."""
     running: bool = False
-    """True while a step of the fill is under way, so that its range must not be forgotten."""
+    """True while a slice of the fill is under way, so that its range must not be forgotten."""
 
 
 @dataclass(slots=True, eq=False)

@@ -90,7 +90,7 @@ class OutdatedChange:
 
 
 class OutdatedRanges:
-    """The outdated ranges of one store. They change in two steps, `plan` and `commit`."""
+    """The outdated ranges of one store. They change in two phases, `plan` and `commit`."""
 
     def __init__(self, db: DB, meta: LocalMeta) -> None:
         self._db = db

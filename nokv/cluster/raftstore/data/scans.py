@@ -1,9 +1,9 @@
 """Runs the scan command of a client, which returns values, values with their versions, or locks. Pure.
 
 Limits bound the result of a scan but not its work, because deleted, expired and newer rows are read too. So a scan
-pauses after `ROWS_PER_STEP` rows. If it has found a pair by then it answers, and the client asks for the rest.
+pauses after `ROWS_PER_SLICE` rows. If it has found a pair by then it answers, and the client asks for the rest.
 
-The work between two such pauses is a *step*.
+The work between two such pauses is a *slice*.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ __all__ = ["ANSWER_BYTES_MAX", "SCAN_GROUP_MAX", "run_scan", "wants_versions"]
 REVERSE, KEYS_ONLY, VERSIONS, LOCKS, FAMILIES = 1, 2, 4, 8, 16  # the flags of a scan (_ext/cluster/command.pxd)
 ANSWER_BYTES_MAX = 2 << 20
 """An answer ends with the value that fills it; the client asks again for the rest."""
-ROWS_PER_STEP = 16_384
+ROWS_PER_SLICE = 16_384
 """Maximum number of stored rows that a scan reads in one event-loop iteration. That takes a few milliseconds."""
-EMPTY_STEPS_MAX = 8
-"""After this many steps without a pair, a client is told where to resume. A large region would outlast its timeout."""
+EMPTY_SLICES_MAX = 8
+"""After this many slices without a pair, a client is told where to resume. A whole region would take too long."""
 SCAN_GROUP_MAX = 8
 """Maximum number of commands in a group that has a scan, because each of them may fill an answer."""
 
@@ -60,8 +60,8 @@ def run_scan(
 ) -> Generator[None, None, PackedResult]:
     """Return the result in the form that `pack_results` takes. A lock fails only this scan, not its group.
 
-    It yields after each step that has found nothing. Only a caller whose view is a snapshot may resume it. With
-    `client_resumes`, the result may be the last key that it has stepped over.
+    It yields after each slice that has found nothing. Only a caller whose view is a snapshot may resume it. With
+    `client_resumes`, the result may be the last key that it has passed.
 
     `passing` names the transactions whose locks do not stop this reader, and `lifetimes` says which values have
     expired.
@@ -73,8 +73,8 @@ def run_scan(
         return _locks(view, start, end, limit)
 
     keys_only, reverse = bool(flags & KEYS_ONLY), bool(flags & REVERSE)
-    for steps in itertools.count(1):
-        budget = Budget(ROWS_PER_STEP)
+    for slices in itertools.count(1):
+        budget = Budget(ROWS_PER_SLICE)
         try:
             pairs, more = reader.scan_packed(
                 start,
@@ -94,13 +94,13 @@ def run_scan(
         if (stop := budget.stopped_at) is None:
             break  # The scan has reached its end or its limit.
 
-        # The budget has ended the step, so the range shrinks to the keys beyond `stop`. It may have none left.
+        # The budget has ended the slice, so the range shrinks to the keys beyond `stop`. It may have none left.
         start, end = (start, stop) if reverse else (stop + b"\0", end)
         if (end or reverse) and start >= end and (not pairs or pairs.last == stop):
             more = False
         if pairs or not more:
             break  # There is something to answer.
-        if client_resumes and steps == EMPTY_STEPS_MAX:
+        if client_resumes and slices == EMPTY_SLICES_MAX:
             return stop
         yield
 
@@ -116,7 +116,7 @@ def _lock_owners(reader: MvccReader, start: bytes, end: bytes) -> Generator[None
     owners: set[int] = set()
     for count, start_ts in enumerate(reader.lock_owners(start, end), 1):
         owners.add(start_ts)
-        if count % ROWS_PER_STEP == 0:
+        if count % ROWS_PER_SLICE == 0:
             yield
     return b"".join(start_ts.to_bytes(8, "big") for start_ts in sorted(owners))
 

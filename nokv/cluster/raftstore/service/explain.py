@@ -3,7 +3,7 @@
     submit  [read index]  confirmed  [apply]  ready  [memtable, level, block]  resumed  [read]  replied
 
 The get takes the same path as any other. A tracer sees its ReadIndex round. Its reply stream holds it back when it is
-ready, as the stream of a slow client does, and the key is looked up step by step. Everything runs on the store's
+ready, as the stream of a slow client does, and the key is looked up stage by stage. Everything runs on the store's
 thread.
 """
 
@@ -72,7 +72,7 @@ class _Get(Tracer):
         self._behind = 0  # the number of entries that were not applied yet when that round was confirmed
         self.began_ns = self._last_ns = perf_counter_ns()
 
-    def _step(self, name: str, detail: str) -> None:
+    def _stage(self, name: str, detail: str) -> None:
         """Record a stage that has lasted from the end of the previous one until now."""
         before, self._last_ns = self._last_ns, perf_counter_ns()
         self.steps.append(ExplainedStep(name, self._last_ns - before, detail))
@@ -85,15 +85,15 @@ class _Get(Tracer):
         for state in states:
             if state.context == self._round and not self.steps:
                 self._behind = max(state.index - self._peer.applied.index, 0)
-                self._step("read index", f"it still leads, at entry {state.index:,}")
+                self._stage("read index", f"it still leads, at entry {state.index:,}")
 
     def has_given_up(self, request: KvRequest) -> bool:
         return False
 
     def hold(self, request: KvRequest, resume: Callable[[], None]) -> None:
-        """Look the key up step by step, now that the get is ready to run, and then let it run."""
+        """Look the key up stage by stage, now that the get is ready to run, and then let it run."""
         self.full = False
-        self._step("apply", f"waited for {self._behind:,} more of the log" if self._behind else "nothing to wait for")
+        self._stage("apply", f"waited for {self._behind:,} more of the log" if self._behind else "nothing to wait for")
         try:
             self.steps += self._look_up()
         except NoKVError as error:  # report damage to the caller without stopping the store
@@ -102,7 +102,7 @@ class _Get(Tracer):
         resume()
 
     def _look_up(self) -> list[ExplainedStep]:
-        """Return the steps in which the engine finds the key's newest commit record, and its value if that is apart."""
+        """Return the stages in which the engine finds the key's newest commit record, and its value if that is apart."""
         lookup = Lookup(self._peer.applier.db)
         newest = lookup.first_with_prefix(FAMILY_WRITE, encode_key(self._key), "cluster's writes")
         if newest is None or not self._peer.applier.reader.rewritten(self._key, TS_MAX):
@@ -117,7 +117,7 @@ class _Get(Tracer):
         return lookup.steps
 
     def reply(self, _request: KvRequest, error: NoKVError | None, results: bytes, _commit_ts: int) -> None:
-        self._step("read", "the get itself, after these steps")
+        self._stage("read", "the get itself, after these steps")
         result = self.error or error or unpack_results(results)[0]  # The request has a single get.
         self.error = result if isinstance(result, NoKVError) else None
         self.value = result if isinstance(result, bytes) else None

@@ -40,7 +40,7 @@ def estimate_usage(
     if not regions or len(request.spans) > SPANS_MAX:
         raise UsageError(f"a request for usage names at least one region, and at most {SPANS_MAX} spans")
 
-    # 1. Choose the engine's ranges, from the first region to the last. Step 2 skips the keys of other regions in them.
+    # 1. Choose the engine's ranges, from the first region to the last. Keys of other regions are skipped below.
     owned = disjoint([(region.start_key, region.end_key) for region in regions])
     starts = [low for low, _ in owned]
     first_key, _ = owned[0]

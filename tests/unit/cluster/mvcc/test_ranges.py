@@ -108,7 +108,7 @@ def compare(view: RegionView, states: dict[int, dict[bytes, bytes]], rng: random
 def in_steps(view: RegionView, low: bytes, high: bytes, limit: int, flags: int, ts: int, rows: int) -> list:
     """Read the range page by page as a client does, from a store that may read only `rows` in one step."""
     found, more = [], True
-    with patch.object(scans, "ROWS_PER_STEP", rows):
+    with patch.object(scans, "ROWS_PER_SLICE", rows):
         while more:
             steps = scans.run_scan(view, MvccReader(view), (low, high, limit, flags), ts, (), Lifetimes(0))
             with pytest.raises(StopIteration) as end:

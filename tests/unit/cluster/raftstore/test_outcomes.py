@@ -18,7 +18,7 @@ def test_the_owners_of_locks_on_keys_and_ranges_are_found(monkeypatch):
         assert await lock_owners(backend.sender) == set()
         await backend.steps.one(A, Prewrite(first, [(A, b"")], primary=A, lock_ttl_ms=9000), deadline)
         await backend.steps.one(Z, LockRanges(second, [(Z, Z + b"+")], primary=A, lock_ttl_ms=9000), deadline)
-        monkeypatch.setattr(scans, "ROWS_PER_STEP", 1)
+        monkeypatch.setattr(scans, "ROWS_PER_SLICE", 1)
         assert await lock_owners(backend.sender) == {first, second}
 
         monkeypatch.setattr(scans, "SCAN_LOCK_OWNERS", None)  # The store now answers like one of release 0.6.0.

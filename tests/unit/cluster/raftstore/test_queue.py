@@ -609,7 +609,7 @@ def test_a_value_that_one_reader_has_seen_expired_is_expired_for_the_next(leader
 
 @pytest.mark.parametrize("then", ["ends", "late", "gone"])
 def test_a_scan_over_deleted_keys_goes_on_in_steps(leader, then, monkeypatch):
-    monkeypatch.setattr("nokv.cluster.raftstore.data.scans.ROWS_PER_STEP", 2)
+    monkeypatch.setattr("nokv.cluster.raftstore.data.scans.ROWS_PER_SLICE", 2)
     leader.put(*(b"%d" % number for number in range(9)), value=None)
     leader.put(b"a")
     leader.settle()
