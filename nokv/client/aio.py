@@ -24,7 +24,6 @@ from nokv._ext.base.batch import KEY_BYTES_LIMIT, WriteBatch, checked_pairs, dec
 from nokv.api.arguments import (
     as_bytes,
     check_bulk,
-    check_sequence,
     check_version,
     copied,
     deleted_range,
@@ -45,7 +44,6 @@ from nokv.client.hold import Hold
 from nokv.client.keyspaces import (
     BatchFamily,
     batch_family,
-    family_of,
     family_of_batch_id,
     raw_range,
     resolve,
@@ -62,7 +60,7 @@ if TYPE_CHECKING:
     from nokv.client.txn.transaction import AsyncClusterBatch, AsyncClusterTransaction
     from nokv.client.watch import AsyncClusterWatcher
 
-__all__ = ["AsyncClient", "AsyncClusterClient", "AsyncClusterFamily", "AsyncWrites"]
+__all__ = ["AsyncClient", "AsyncClusterClient", "AsyncClusterFamily", "AsyncWrites", "arguments_of"]
 
 ATTEMPTS_MAX = 1000
 """The default limit on the attempts of `run`, and of the methods that use a transaction."""
@@ -338,7 +336,7 @@ class AsyncWrites(AsyncReads):
         return await backend.counters.increment(
             (space.wrap(key), backend.deadlines.timeout(timeout_s)),
             lambda txn: txn.increment(key, added, ttl_ms=ttl_ms, family=space),
-            lambda addition: self._run(addition, ATTEMPTS_MAX, timeout_s, isolation=None),
+            lambda function: self._run(function, ATTEMPTS_MAX, timeout_s, isolation=None),
         )
 
     async def touch(
@@ -359,16 +357,9 @@ class AsyncWrites(AsyncReads):
         """Return an iterator of the changes to keys with this prefix, in commit order.
 
         It begins now, or `after` the `sequence` of an earlier watcher. It raises FellBehind if changes are gone."""
-        return self._watch(prefix, self._space, after)
+        from nokv.client.watch import AsyncClusterWatcher, new_feed
 
-    def _watch(self, prefix: Buffer, family: FamilyLike, after: int | None) -> AsyncClusterWatcher:
-        from nokv.client.txn.feed import ChangeFeed
-        from nokv.client.watch import AsyncClusterWatcher
-
-        self.backend.deadlines.check_open()
-        after = check_sequence(after)
-        feed = ChangeFeed(self.backend, family_of(self.backend, family), as_bytes(prefix, "prefix"), after)
-        return AsyncClusterWatcher(feed)
+        return AsyncClusterWatcher(new_feed(self.backend, prefix, self._space, after))
 
     async def _atomically(
         self, function: Callable[[AsyncClusterTransaction, Keyspace], Awaitable[_T]], timeout_s: Timeout = None
@@ -412,22 +403,9 @@ class AsyncClient(AsyncWrites, AbsentMethods):
         """The numbers of attempts, retries, route lookups and follower reads of this client in this process."""
         return self.backend.stats
 
-    def _arguments(self) -> tuple[str, dict[str, Any]]:
-        """Return the address and the options with which another process makes such a client. Raise Closed."""
-        backend = self.backend
-        backend.deadlines.check_open()
-        if backend.tls is not None and backend.tls.directory is None:
-            raise TypeError("a client can be pickled only if its certificate was given as a directory")
-        return backend.url, {
-            "timeout_s": backend.deadlines.timeout_s,
-            "tls_dir": None if backend.tls is None else str(backend.tls.files.certificate.parent),
-            "read": "follower" if self.reads_from_follower else "leader",
-            "versions": "unique" if backend.unique_versions else "counted",
-        }
-
     def __reduce__(self) -> Any:
         """Pickle the address and the options. Each copy is a new client, because it belongs to one event loop."""
-        url, options = self._arguments()
+        url, options = arguments_of(self)
         return partial(import_module("nokv.client").connect_async, url, **options), ()
 
     def __repr__(self) -> str:
@@ -476,7 +454,9 @@ class AsyncClient(AsyncWrites, AbsentMethods):
         """Return an iterator of the changes to keys with this prefix, in commit order.
 
         It begins now, or `after` the `sequence` of an earlier watcher. It raises FellBehind if changes are gone."""
-        return self._watch(prefix, family, after)
+        from nokv.client.watch import AsyncClusterWatcher, new_feed
+
+        return AsyncClusterWatcher(new_feed(self.backend, prefix, family, after))
 
     # -- transactions -------------------------------------------------------------------------------------------------
     def transaction(
@@ -619,3 +599,17 @@ class AsyncClusterClient(AsyncClient):
     def seen_ts(self) -> int:
         """The newest timestamp that this client has read or committed at."""
         return self.backend.sender.seen_ts
+
+
+def arguments_of(client: AsyncClient) -> tuple[str, dict[str, Any]]:
+    """Return the address and the options with which another process makes such a client. Raise Closed."""
+    backend = client.backend
+    backend.deadlines.check_open()
+    if backend.tls is not None and backend.tls.directory is None:
+        raise TypeError("a client can be pickled only if its certificate was given as a directory")
+    return backend.url, {
+        "timeout_s": backend.deadlines.timeout_s,
+        "tls_dir": None if backend.tls is None else str(backend.tls.files.certificate.parent),
+        "read": "follower" if client.reads_from_follower else "leader",
+        "versions": "unique" if backend.unique_versions else "counted",
+    }

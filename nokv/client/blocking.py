@@ -30,12 +30,13 @@ from nokv.api.typed_method import blocking_typed
 from nokv.api.types import Buffer, BytesLike, FamilyLike, Isolation, Pairs, Timeout, Ttl, timedelta
 from nokv.client.absent import AbsentMethods
 from nokv.client.address import parse_address
-from nokv.client.aio import ATTEMPTS_MAX, AsyncClient, AsyncClusterFamily, AsyncWrites
+from nokv.client.aio import ATTEMPTS_MAX, AsyncClient, AsyncClusterFamily, AsyncWrites, arguments_of
 from nokv.client.arguments import ReadFrom, Versions
 from nokv.client.bulk import BulkLoad, update_pairs
 from nokv.client.cluster_backend import ClusterBackend
 from nokv.client.direct import DirectCalls
 from nokv.client.forks import notice_fork
+from nokv.client.keyspaces import family_of
 from nokv.client.loop_thread import LoopThread
 from nokv.client.opening import connect_async
 from nokv.client.routing.deadlines import Deadlines
@@ -44,13 +45,14 @@ from nokv.client.txn.iterator import AsyncClusterIterator
 from nokv.client.txn.scans import AsyncClusterScan
 from nokv.client.txn.snapshot import AsyncClusterSnapshot, AsyncReads
 from nokv.client.txn.transaction import AsyncClusterBatch, AsyncClusterTransaction
+from nokv.cluster.keyspace import Keyspace
 from nokv.engine.copies import Ticket, is_last_copy, shared_copy, ticket_of, withdraw
 from nokv.engine.handles import ReadMapping, StoredMapping, refuse_copy
 from nokv.env.locks import interrupt_safe
 from nokv.errors import Closed
 
 if TYPE_CHECKING:
-    from nokv.client.watch import AsyncClusterWatcher, ClusterWatcher
+    from nokv.client.watch import ClusterWatcher
 
 __all__ = ["ClusterBatch", "ClusterClient", "ClusterFamily", "ClusterIterator", "ClusterSnapshot", "ClusterTransaction"]
 
@@ -262,7 +264,7 @@ class BlockingWrites(BlockingReads, StoredMapping):
             return
 
         async def begin() -> BulkLoad:
-            return BulkLoad(self._inner.backend, self._inner._space, ttl_ms, timeout_s)
+            return BulkLoad(self._inner.backend, self._keyspace(), ttl_ms, timeout_s)
 
         self._here(begin()).run_blocking(pairs, self._live().run)
 
@@ -276,15 +278,21 @@ class BlockingWrites(BlockingReads, StoredMapping):
         """Return an iterator of the changes to keys with this prefix, in commit order.
 
         It begins now, or `after` the `sequence` of an earlier watcher. It raises FellBehind if changes are gone."""
-        return self._watch(prefix, self._inner._space, after)
+        return self._watch(prefix, self._keyspace(), after)
 
     def _watch(self, prefix: Buffer, family: FamilyLike, after: int | None) -> ClusterWatcher:
-        from nokv.client.watch import ClusterWatcher
+        from nokv.client.watch import ClusterWatcher, new_feed, open_feed
 
-        async def begin() -> AsyncClusterWatcher:
-            return await self._inner._watch(prefix, family, after).__aenter__()
+        async def begin() -> ClusterWatcher:
+            feed = new_feed(self._inner.backend, prefix, family, after)
+            await open_feed(feed)
+            return ClusterWatcher(self._live, feed)
 
-        return ClusterWatcher(self._live, self._live().run(begin()))
+        return self._live().run(begin())
+
+    def _keyspace(self) -> Keyspace:
+        """Return the keyspace of this handle's family."""
+        return cast(Keyspace, family_of(self._inner.backend, self._inner))
 
     def _atomically(self, function: Callable[[Any, Any], _T], sync: bool | None = None) -> _T:
         """Run `function(transaction, family)` in a transaction that is repeated after a conflict."""
@@ -413,7 +421,7 @@ class ClusterClient(BlockingWrites, AbsentMethods):
     def __reduce__(self) -> Any:
         """Pickle the address and the options. The copies that one process unpickles share their connections."""
         self._check_open()
-        return _unpickled, (ticket_of(self), *self._inner._arguments())
+        return _unpickled, (ticket_of(self), *arguments_of(self._inner))
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {','.join(self.coordinators)}{' closed' if self._thread is None else ''}>"

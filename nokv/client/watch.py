@@ -8,14 +8,33 @@ import weakref
 from collections.abc import Callable
 from typing import Any, Self
 
+from nokv.api.arguments import as_bytes, check_sequence
 from nokv.api.changes import Change
-from nokv.api.types import Timeout
+from nokv.api.types import Buffer, FamilyLike, Timeout
 from nokv.api.units import seconds
+from nokv.client.backend import Backend
 from nokv.client.forks import notice_fork
+from nokv.client.keyspaces import family_of
 from nokv.client.loop_thread import LoopThread
 from nokv.client.txn.feed import ChangeFeed
 
-__all__ = ["AsyncClusterWatcher", "ClusterWatcher", "never_resume"]
+__all__ = ["AsyncClusterWatcher", "ClusterWatcher", "never_resume", "new_feed", "open_feed"]
+
+
+def new_feed(backend: Backend, prefix: Buffer, family: FamilyLike, after: int | None) -> ChangeFeed:
+    """Check the arguments of `watch`, and return a feed that has not been started."""
+    backend.deadlines.check_open()
+    after = check_sequence(after)
+    return ChangeFeed(backend, family_of(backend, family), as_bytes(prefix, "prefix"), after)
+
+
+async def open_feed(feed: ChangeFeed) -> None:
+    """Wait until a feed has begun. It is closed if that fails or is cancelled."""
+    try:
+        await feed.open()
+    except BaseException:
+        feed.close()
+        raise
 
 
 def never_resume(client: Any) -> None:
@@ -64,11 +83,7 @@ class AsyncClusterWatcher:
         self._feed.close()
 
     async def __aenter__(self) -> Self:
-        try:
-            await self._feed.open()
-        except BaseException:
-            self.close()
-            raise
+        await open_feed(self._feed)
         return self
 
     async def __aexit__(self, *_error: object) -> None:
@@ -80,10 +95,10 @@ class ClusterWatcher:
 
     `live()` returns the thread that runs the client's event loop."""
 
-    def __init__(self, live: Callable[[], LoopThread], inner: AsyncClusterWatcher) -> None:
+    def __init__(self, live: Callable[[], LoopThread], feed: ChangeFeed) -> None:
         self._live = live
-        self._inner = inner  # it closes the feed when it is garbage collected
-        self._feed = inner._feed
+        self._feed = feed
+        weakref.finalize(self, feed.close).atexit = False
 
     @property
     def sequence(self) -> int:

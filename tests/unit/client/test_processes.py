@@ -17,6 +17,7 @@ import pytest
 
 import nokv
 from nokv.client import ClusterClient
+from nokv.client.aio import arguments_of
 
 FORKED = """
 import gc, os, sys, threading, unittest, warnings, nokv
@@ -184,7 +185,7 @@ async def test_a_pickled_client_keeps_its_options_and_its_copies_share_connectio
             pickle.loads(data)["a"] = 1  # noqa: S301
             assert pickle.loads(data)["a"] == 1  # noqa: S301
             first, second = copy.copy(db), copy.copy(db)
-            assert first is second is not db and first._inner._arguments() == db._inner._arguments()
+            assert first is second is not db and arguments_of(first._inner) == arguments_of(db._inner)
             first.close()
             assert second.families().keys() == {"plain", "f"}
             with db.snapshot() as snapshot, pytest.raises(TypeError, match="cannot be pickled"):

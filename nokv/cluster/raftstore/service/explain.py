@@ -102,7 +102,7 @@ class _Get(Tracer):
         resume()
 
     def _look_up(self) -> list[ExplainedStep]:
-        """Return the stages in which the engine finds the key's newest commit record, and its value if that is apart."""
+        """Return the stages in which the engine finds the key's newest commit record, and a separate value."""
         lookup = Lookup(self._peer.applier.db)
         newest = lookup.first_with_prefix(FAMILY_WRITE, encode_key(self._key), "cluster's writes")
         if newest is None or not self._peer.applier.reader.rewritten(self._key, TS_MAX):
