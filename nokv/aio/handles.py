@@ -29,7 +29,7 @@ from nokv.env.ports import Buffer
 if TYPE_CHECKING:
     from nokv.api.typed_method import AsyncTypedMethod
 
-__all__ = ["AsyncFamily", "AsyncSnapshot", "AsyncSnapshotFamily", "Pairs", "Reads", "Writes"]
+__all__ = ["AsyncFamily", "AsyncSnapshot", "AsyncSnapshotFamily", "Pairs", "Reads", "Writes", "on_thread"]
 
 T = TypeVar("T")
 D = TypeVar("D")
@@ -197,10 +197,6 @@ class Writes:
                 await self._host.call(bulk.write, part)
         finally:
             await self._host.call(bulk.finish)
-
-    async def _blocking(self, function: Callable[[Any], T]) -> T:
-        """Return `function(handle)` for the blocking handle, so that several calls cost one thread switch."""
-        return await self._host.call(function, self._target)
 
     def watch(self, *, prefix: Buffer = b"", after: int | None = None) -> AsyncWatcher:
         """Return an iterator of the changes to keys with this prefix, in order.
@@ -402,3 +398,8 @@ class AsyncSnapshot(Reads):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         await self.close()
+
+
+async def on_thread(handle: Writes, function: Callable[[Any], T]) -> T:
+    """Call `function` with the blocking form of `handle`, so that several calls cost one thread switch."""
+    return await handle._host.call(function, handle._target)

@@ -5,9 +5,9 @@ Entries are applied without being logged a second time, so a flush is what makes
 key ranges between directories. These functions are the engine's interface for that work. They are not methods, because
 `nokv.DB` is public and they are not: they may change in any release.
 
-Except for `new_batch`, the database must not have been opened with `shared=True`. The functions that change it raise
-ReadOnly and Closed as its methods do. Any thread may call them, but those that flush wait for the disk, and do not
-belong on an event loop.
+Except for `new_batch` and `now_ms`, the database must not have been opened with `shared=True`. The functions that
+change it raise ReadOnly and Closed as its methods do. Any thread may call them, but those that flush wait for the disk,
+and do not belong on an event loop.
 """
 
 from __future__ import annotations
@@ -30,6 +30,11 @@ from nokv.engine.wal import Wal
 def new_batch(db: DB) -> WriteBatch:
     """Return an empty batch that knows the database's families by name, and takes expiry times from its clock."""
     return db._new_batch()
+
+
+def now_ms(db: DB) -> int:
+    """Return the Unix time in milliseconds on the clock by which this database's values expire."""
+    return db._now_ms()
 
 
 # -- the log and durability -------------------------------------------------------------------------------------------

@@ -6,8 +6,10 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from nokv.aio.db import AsyncDB
+from nokv.aio.handles import on_thread
 from nokv.engine.db import DB
 from nokv.engine.keyversions import get_versioned
+from nokv.engine.server_api import new_batch, now_ms
 from nokv.gateways.grpc.conditions import FamilyKey, holds
 from nokv.pb import data_pb2 as pb
 
@@ -30,7 +32,7 @@ class DirectoryTransactions:
 
     async def apply(self, request: pb.TxnRequest, families: Mapping[str, Any]) -> list[int]:
         """Write if all conditions hold, and return the positions of those that do not. `families` is by name."""
-        return await self._store._blocking(lambda db: self._apply(db, request, families))
+        return await on_thread(self._store, lambda db: self._apply(db, request, families))
 
     async def get_with_ttl(self, family: Any, key: bytes, *, with_version: bool) -> pb.GetResult:
         """Read a value, its time to live and, if asked for, its version, all from one snapshot."""
@@ -43,10 +45,10 @@ class DirectoryTransactions:
                 value, version = get_versioned(db, view, key) if with_version else (view.get(key), None)
                 expiry = _expiry_of(view, key)
             # 0 means that it never expires, so a value that is about to expire gets 1.
-            ttl_ms = 0 if expiry is None else max(expiry - db._now_ms(), 1)
+            ttl_ms = 0 if expiry is None else max(expiry - now_ms(db), 1)
             return pb.GetResult(found=value is not None, value=value, version=version, ttl_ms=ttl_ms)
 
-        return await self._store._blocking(read)
+        return await on_thread(self._store, read)
 
     async def wait_for_turn(self, family: str, key: bytes) -> None:
         """Return at once, because other writes do not disturb these transactions."""
@@ -66,7 +68,7 @@ class DirectoryTransactions:
             if failed or not request.writes:
                 return failed
 
-            batch = db._new_batch()
+            batch = new_batch(db)
             for write in request.writes:
                 family = families[write.family]
                 if write.delete:
