@@ -208,7 +208,8 @@ class Sweeper:
             notes = [self._notes + key[prefix_bytes:] for key in keys]
             found = db.get_many(notes)
             if stale := [(note, access_time) for note, old in zip(notes, found, strict=True) if old != access_time]:
-                db.put_many(stale, atomic=False)
+                # etcd refuses a large atomic write. Every handle takes `atomic`, although the protocol leaves it out.
+                db.put_many(stale, atomic=False)  # type: ignore[call-arg]
             self._noted |= keys
 
     def _set_access_time(self, state: _State) -> None:

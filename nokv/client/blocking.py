@@ -292,7 +292,7 @@ class BlockingWrites(BlockingReads, StoredMapping):
 
     def _keyspace(self) -> Keyspace:
         """Return the keyspace of this handle's family."""
-        return cast(Keyspace, family_of(self._inner.backend, self._inner))
+        return cast(Keyspace, family_of(self._inner.backend, cast(FamilyLike, self._inner)))
 
     def _atomically(self, function: Callable[[Any, Any], _T], sync: bool | None = None) -> _T:
         """Run `function(transaction, family)` in a transaction that is repeated after a conflict."""

@@ -5,7 +5,7 @@ import pytest
 from nokv.client.txn.locks import lock_owners
 from nokv.cluster.mvcc.requests import LockRanges, Prewrite
 from nokv.cluster.raftstore.data import scans
-from nokv.errors import NotSupported
+from nokv.errors import Corruption
 from tests.sim.cluster.stage import A, Z, play
 
 
@@ -21,8 +21,8 @@ def test_the_owners_of_locks_on_keys_and_ranges_are_found(monkeypatch):
         monkeypatch.setattr(scans, "ROWS_PER_SLICE", 1)
         assert await lock_owners(backend.sender) == {first, second}
 
-        monkeypatch.setattr(scans, "SCAN_LOCK_OWNERS", None)  # The store now answers like one of release 0.6.0.
-        with pytest.raises(NotSupported):
+        monkeypatch.setattr(scans, "SCAN_LOCK_OWNERS", None)  # The store now answers with the locks themselves.
+        with pytest.raises(Corruption):
             await lock_owners(backend.sender)
 
     play(script)
