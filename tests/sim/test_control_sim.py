@@ -28,7 +28,7 @@ FOUND_BY: dict[int, str] = {
     799120346: "the simulator stopped a member although a copy had just replaced another one",
 }
 """Seeds that once found a bug in the product or the simulator, with a description of that bug."""
-SLICE = {"serve_past_deadline": range(4, 5), "restore_forgets_changes": range(4, 5)}
+SLICE = {"serve_past_deadline": range(4, 5), "restore_forgets_changes": range(1)}
 """Seeds that are known to find these mutants quickly. The full search is a long test."""
 
 
