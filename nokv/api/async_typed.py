@@ -67,12 +67,12 @@ class _AsyncView(View[K, V]):
         """Atomically delete `key` and return its value, or `default`. A value that cannot be decoded is not deleted."""
         stored = self._codec.key_bytes(key)
 
-        async def take(txn: Any, family: Any) -> Any:
-            data = self._latest(stored, await txn.get(stored, family=family))
+        async def take(txn: Any, **family: Any) -> Any:
+            data = self._latest(stored, await txn.get(stored, **family))
             if data is None:
                 return popped(key, value=None, default=default)
             value = self._codec.value_at(stored, data)
-            txn.delete(stored, family=family)
+            txn.delete(stored, **family)
             return value
 
         return await self._atomically(take)
@@ -80,13 +80,13 @@ class _AsyncView(View[K, V]):
     async def popitem(self) -> tuple[K, V]:
         """Atomically delete the first key and return it with its value. Raise NotFound if there is none."""
 
-        async def take(txn: Any, family: Any) -> Any:
+        async def take(txn: Any, **family: Any) -> Any:
             # If another task has deleted the first key during the scan, the next one is tried.
-            while first := await txn.scan(limit=1, family=family).fetch(1):
+            while first := await txn.scan(limit=1, **family).fetch(1):
                 ((stored, data),) = first
                 if (data := self._latest(stored, data)) is not None:
                     decoded = self._codec.pair_of((stored, data))  # first, so that a pair that cannot be decoded stays
-                    txn.delete(stored, family=family)
+                    txn.delete(stored, **family)
                     return decoded
             raise NotFound("there is no key left")
 
@@ -105,9 +105,9 @@ class _AsyncView(View[K, V]):
         data = await self.raw.setdefault(stored, encoded, ttl=ttl, ttl_ms=ttl_ms)
         return cast(V, default) if data is encoded else self._codec.value_at(stored, data)
 
-    async def _atomically(self, step: Step) -> Any:
-        """Run `step` in a transaction. By default the handle is one, and knows its family."""
-        return await step(self.raw, None)
+    async def _atomically(self, step: Callable[..., Awaitable[Any]]) -> Any:
+        """Await `step(transaction, family=...)`. By default the handle is a transaction, and knows its family."""
+        return await step(self.raw)
 
     def _latest(self, _stored: bytes, data: bytes | None) -> bytes | None:
         """Return the `data` that a step has read for a key, or what another task has written there meanwhile."""
@@ -245,8 +245,10 @@ class AsyncTyped(_AsyncView[K, V]):
         super().__init__(raw, key, value)
         self._run_atomically = atomically
 
-    async def _atomically(self, step: Step) -> Any:
-        return await (super()._atomically(step) if self._run_atomically is None else self._run_atomically(step))
+    async def _atomically(self, step: Callable[..., Awaitable[Any]]) -> Any:
+        if self._run_atomically is None:
+            return await super()._atomically(step)
+        return await self._run_atomically(lambda txn, family: step(txn, family=family))
 
     def _view_of(self, handle: Any) -> Any:
         """Return the view of another handle with the same types."""

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterable, Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from nokv.api.keys import leading_parts
+from nokv._ext.typed.parts import leading_parts
 from nokv.errors import UsageError
 
 __all__ = ["ZoneCheck", "ZoneRule", "rule_for_any_key"]
