@@ -52,8 +52,8 @@ LEVELS = {
     """,
     # These spend their time in the interpreter. -O2 would take 1.4 times as long to compile them.
     "-O1": """
-        runtime.* cluster.* redis.* rpc.* threads.* base.fields base.prefault base.rows read.probe shared.controlpage
-        shared.sweep sst.salvage sst.sample sst.table sst.tablefile sst.valuefile
+        runtime.* cluster.* redis.* rpc.* threads.* base.fields base.pending base.prefault base.rows db.transaction
+        read.probe shared.controlpage shared.sweep sst.salvage sst.sample sst.table sst.tablefile sst.valuefile
     """,
     # These wrap system calls, or run once for each file.
     "-Og": "base.disk base.guard sst.tableproperties threads.process threads.scheduling",

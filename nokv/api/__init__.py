@@ -5,8 +5,8 @@ Use the protocols to annotate code that works with any of them:
     def visits(db: nokv.api.Store) -> int:
         return int(db.get(b"visits", b"0"))
 
-The other modules hold what the implementations share: `arguments.py` checks arguments, `buffer.py` holds the pending
-writes of a transaction, and `derived.py` has the methods that are built from `get`, `put`, `delete` and `scan`.
+The other modules hold what the implementations share: `arguments.py` checks arguments, and `derived.py` has the
+methods that are built from `get`, `put`, `delete` and `scan`.
 `typed.py` has the views with other keys and values than bytes, and `codecs.py` their encodings.
 """
 

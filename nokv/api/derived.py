@@ -136,10 +136,11 @@ class TransactionMethods:
 
 
 def count_rows(scan: Any) -> int:
-    """Return the number of rows in a scan, which this consumes."""
+    """Return the number of rows in a scan, which this consumes. A directory's scan can skip them without a copy."""
+    skip = getattr(scan, "_skip", None) or (lambda count: len(scan.fetch(count)))
     total = 0
-    while fetched := len(scan.fetch(COUNTED_AT_ONCE)):
-        total += fetched
+    while passed := skip(COUNTED_AT_ONCE):
+        total += passed
     return total
 
 

@@ -47,10 +47,10 @@ import nokv
 from nokv._ext.base.batch import WriteBatch
 from nokv._ext.db.apply import WritableStore
 from nokv._ext.db.db import Core
+from nokv._ext.db.transaction import run
 from nokv._ext.read.iterator import family_bounds
 from nokv._ext.read.view import Store
 from nokv.api.arguments import as_bytes, check_isolation, check_sequence
-from nokv.api.derived import run_transaction
 from nokv.api.types import FamilyLike, Isolation
 from nokv.engine.access import Access, is_held
 from nokv.engine.directory.contents import WAL_DIRECTORY
@@ -60,6 +60,7 @@ from nokv.engine.keyversions import VERSIONS_FAMILY
 from nokv.engine.manifest.edit import VersionEdit
 from nokv.engine.options import DURABILITIES, EngineOptions
 from nokv.engine.sst.options import LsmOptions
+from nokv.engine.transaction import Transaction
 from nokv.engine.tree.versions import FAMILY_NAME_BYTES_MAX, FIRST_FREE_FAMILY, VersionSet
 from nokv.engine.wal import Wal
 from nokv.env.executor import Undisturbed
@@ -77,7 +78,6 @@ if TYPE_CHECKING:
     from nokv.engine.copies import Ticket
     from nokv.engine.parts import Background
     from nokv.engine.sst.external import CheckedTable, ExportedFile
-    from nokv.engine.transaction import Transaction
     from nokv.engine.tree.ingest import FamilyRanges
     from nokv.engine.tree.size_estimates import Piece
     from nokv.engine.tree.verify import VerifyReport
@@ -157,6 +157,7 @@ class DB(Core, DirectoryMapping):
     _log_type: type[Wal] = Wal
     _background: Background | None = None  # the parts, unless the database is read-only
     _family_type = Family
+    _transaction_type = Transaction
     _version_marker: tuple[int, int] | None = None  # see keyversions.py
     _dropping: int | None = None  # the id of the family that is being dropped
     _ticket: Ticket | None = None  # identifies this handle to its pickled copies (copies.py)
@@ -411,11 +412,9 @@ class DB(Core, DirectoryMapping):
         The end of the block commits. That raises Conflict, and writes nothing, if something that the transaction read
         has been written since. A block that raises writes nothing. `isolation` is accepted as on a cluster, but a
         directory is always serializable."""
-        from nokv.engine.transaction import Transaction
-
-        self._check_open()
-        check_isolation(isolation)
-        return Transaction(self, sync)
+        if isolation is not None:
+            check_isolation(isolation)
+        return self._transaction_type(self, sync)
 
     def run(
         self,
@@ -429,7 +428,9 @@ class DB(Core, DirectoryMapping):
 
         After a Conflict the function runs again, so it must be safe to repeat. The Conflict is raised after
         `attempts_max` attempts. Any other exception is raised at once, and nothing is written."""
-        return run_transaction(lambda: self.transaction(sync=sync, isolation=isolation), function, attempts_max)
+        if isolation is not None:
+            check_isolation(isolation)
+        return run(self, function, (), attempts_max, sync)
 
     def sync(self) -> None:
         """Write to disk everything that has been written so far.
@@ -784,8 +785,12 @@ class DB(Core, DirectoryMapping):
 
     def snapshot(self) -> Snapshot:
         """Return a view of the present state. Close it, because it keeps overwritten values alive."""
+        return Snapshot(self._fresh())
+
+    def _fresh(self) -> Store:
+        """Return the store that a new snapshot or transaction reads."""
         self._check_open()
-        return Snapshot(self._parts.snapshot_store(self))
+        return self._parts.snapshot_store(self)
 
     # -- properties and statistics ------------------------------------------------------------------------------------
     @property

@@ -15,12 +15,12 @@ The concrete classes repeat `__hash__` and `__reduce__`, because the compiled ba
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable, ItemsView, Iterable, Iterator, KeysView, Mapping, MutableMapping, ValuesView
 from operator import methodcaller
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast, overload
 
 from nokv._ext.db import db as compiled
+from nokv._ext.db.transaction import TransactionCore, run
 from nokv.api.arguments import as_bytes, missing_key
 from nokv.api.derived import MISSING, count_rows, update_batches
 from nokv.api.merging import copies, drop_copy, pair_for_copy
@@ -28,7 +28,7 @@ from nokv.api.typed_method import blocking_typed
 from nokv.api.types import UNREAD, Pairs, Ttl
 from nokv.engine.keyversions import get_versioned, write_expecting
 from nokv.engine.mapping_views import Items, Keys, Values
-from nokv.errors import Conflict, NotFound
+from nokv.errors import NotFound
 
 if TYPE_CHECKING:
     from nokv.api.protocols import Watcher
@@ -195,9 +195,7 @@ class DirectoryMapping(StoredMapping):
 
     def _atomically(self, step: Callable[[Any, Any], T], sync: bool | None = None) -> T:
         db, family = self._place()
-        while True:  # each conflict means that another writer has made progress
-            with contextlib.suppress(Conflict), db.transaction(sync=sync) as txn:
-                return step(txn, family)
+        return run(db, step, (family,), None, sync)  # no limit, because after each conflict a writer has made progress
 
     def ttl(self, key: Buffer) -> int | None:
         """Return the milliseconds until `key` expires, or None if it does not. Raise NotFound if it is missing."""
@@ -218,7 +216,8 @@ class DirectoryMapping(StoredMapping):
         """Atomically add `by` to the decimal number at `key`, and return the sum. A missing key counts as 0.
 
         `ttl` or `ttl_ms` applies only to a new counter. One that exists keeps its expiry."""
-        return self._atomically(lambda txn, family: txn.increment(key, by, ttl=ttl, ttl_ms=ttl_ms, family=family), sync)
+        db, family = self._place()
+        return run(db, TransactionCore._increment, (key, by, ttl, ttl_ms, family), None, sync)
 
     def touch(self, key: Buffer, *, ttl: Ttl = None, ttl_ms: int | None = None, sync: bool | None = None) -> bool:
         """Give `key` a new time to live, or none if neither is given. Return False if it is missing."""

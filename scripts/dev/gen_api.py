@@ -119,7 +119,10 @@ def _implemented(path: str, name: str) -> Method:
     if source.exists():
         return _methods(_classes(source.read_text("utf-8"))[owner.__name__])[name]
     stubs = _classes((ROOT / "nokv/_ext/db/handles.pyi").read_text("utf-8"))
-    method = (_methods(stubs["_Reads"]) | _methods(stubs["_Writes"]))[name]
+    methods = _methods(stubs["_Reads"]) | _methods(stubs["_Writes"])
+    if owner.__name__ == "TransactionCore":
+        methods = _methods(_classes(source.with_suffix(".pyi").read_text("utf-8"))[owner.__name__])
+    method = methods[name]
     return Method(method.overloads, method.whole, inspect.getdoc(getattr(kind, name)) or "")
 
 

@@ -1,1 +1,4 @@
-"""The compiled base classes of databases, families and snapshots, and the write path. Read `db.pyx` first."""
+"""The compiled base classes of databases, families, snapshots and transactions, and the write path.
+
+Read `db.pyx` first.
+"""

@@ -2,6 +2,7 @@ from nokv._ext.base.batch import WriteBatch
 from nokv._ext.memtable.memtable import MemTable
 from nokv._ext.read.view import Store
 from nokv._ext.wal.segment import LiveSegmentReader, SegmentReader, WalCore
+from nokv.api.types import Range
 from nokv.engine.write.writer import RoomPort
 
 def skip_batches(segment: SegmentReader, end: int, path: str) -> int: ...
@@ -20,6 +21,14 @@ class WritableStore(Store):
     _batches: int
     _written_bytes: int
     def write(self, batch: WriteBatch, *, sync: bool | None = None, log: bool = True) -> None: ...
+    def _write_after(
+        self,
+        batch: WriteBatch,
+        sequence: int | None,
+        keys: set[bytes] | None,
+        ranges: list[Range] | None,
+        sync: bool | None,
+    ) -> bool | None: ...
     def _append(self, batch: WriteBatch, log: bool, nested: bool, after: int | None) -> bool: ...
     def _replay_segment(self, segment: SegmentReader, end: int, flushed: int, path: str) -> None: ...
     def _hold_and_follow(

@@ -445,6 +445,24 @@ cdef class WritableStore(Store):
             return True
         return self.write_payload(batch, log=True) == WRITTEN
 
+    def _write_after(self, WriteBatch batch not None, sequence, keys, ranges, sync):
+        """Commit a transaction that has read `keys` and `ranges` at `sequence`, which is None if it has read nothing.
+
+        Return True if the batch was written. Return None, and leave the commit to the port, if there has been any write since
+        `sequence`, or if this one would have to wait."""
+        if self._state != STATE_OPEN or not may_write(self, nested=False) or batch.family_max >= self._family_count:
+            return None
+        if sequence is not None and self.sequence != <uint64_t>sequence:
+            return None
+        batch.check_families()
+        cdef SegmentWriter writer = self._wal.active
+        if writer.base == NULL or not writer.has_room(batch.size) or self.write_payload(batch, log=True) != WRITTEN:
+            return None
+        if writer.end > self._wal.soft_limit:
+            self._port.prepare_segment(self)
+        self.after_log(sync)
+        return True
+
     def write(self, WriteBatch batch not None, *, sync=None, log=True):
         """Apply all operations of the batch atomically and in order.
 

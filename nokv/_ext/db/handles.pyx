@@ -39,22 +39,11 @@ cdef object UNREAD = types.UNREAD
 cdef class Snapshot:
     """A consistent read view; `with` closes it. Reads of a closed one raise Closed."""
 
-    cdef Store core
-    cdef readonly uint64_t sequence
-    cdef uint64_t now_ms            # values that expire later stay visible in this view, however long it is kept
-    cdef dict families              # name -> id, as of `sequence`
-    cdef bint open
-    cdef object __weakref__
-
-    def __cinit__(self, Store core not None, tuple at=None):
-        """`at` is an earlier (sequence, time) that the caller still holds. The default is the present state."""
+    def __cinit__(self, Store core not None):
         core.check_open()
         self.core = core
-        if at is None:
-            self.now_ms = core.view_time()
-            self.sequence = core.sequence
-        else:
-            self.sequence, self.now_ms = at
+        self.now_ms = core.view_time()
+        self.sequence = core.sequence
         self.families = core._view.version.families or NO_NAMES
         core.hold(self.sequence)
         self.open = True

@@ -188,6 +188,7 @@ cdef class Scan:
     cdef size_t chunk_bytes_max     # a chunk ends when `chunk_bytes` reaches this
     cdef size_t trim_bytes          # a scan without values leaves out this many bytes at the start of each key
     cdef bint reverse, keys, values     # the user's arguments
+    cdef bint only_counts           # each item is True, because only their number is wanted
     cdef bint holds_sequence, time_pinned  # the store holds `sequence`, and `now_ms`, for this scan
     cdef bint busy                  # a chunk is being produced, which may release the GIL
     cdef bint exhausted             # the cursor has passed the last key
@@ -420,6 +421,16 @@ cdef class Scan:
             self._fill()
         return items
 
+    def _skip(self, Py_ssize_t count):
+        """Pass at least `count` keys, or all that are left, and return their number. The scan can only be skipped afterwards."""
+        cdef Py_ssize_t total = 0
+        self.only_counts = True
+        self.chunk_size = CHUNK_MAX
+        while total < count and self._available():
+            total += self.count - self.position
+            self._discard_chunk()
+        return total
+
     cdef int _fail_again(self) except -1:
         """Raise an error on every call after a failure, so that a failed scan does not look complete."""
         raise UsageError(f"the scan ended with an error before ({self.failure})", hint="begin a new scan")
@@ -585,6 +596,8 @@ cdef class Scan:
                 raise Corruption("a stored value is malformed", found=kind)
             if live == 0:
                 return None
+        if self.only_counts:
+            return True
         if not self.values:
             return PyBytes_FromStringAndSize(<const char*>key + start, <Py_ssize_t>(size - start))
         user_value = self.core.user_value(self.view, kind, &value)

@@ -27,6 +27,7 @@ from nokv._ext.runtime.ownership cimport disown
 from nokv._ext.sst.blockcache cimport CachedBlock, hold_block, release_block
 from nokv._ext.base.cursor cimport (
     CURSOR_OK,
+    EXPIRY_SIZE,
     KIND_PUT,
     TRAILER_SIZE,
     Cursor,
@@ -35,6 +36,7 @@ from nokv._ext.base.cursor cimport (
     kind_is_reference,
     kind_of,
     live_value,
+    read_expiry,
     read_trailer,
     sequence_of,
 )
@@ -338,6 +340,25 @@ def fetch_for_gets(Store core not None, list rows not None):
 def fetch_value(Store core not None, uint8_t family, bytes key not None):
     """Bring a value into memory, and return its size."""
     return len(core.read(family, key, core.sequence, default=b"", now_ms=0))
+
+
+def stored_expiry(Store core not None, bytes prefix not None, uint64_t sequence):
+    """Return the time at which a value expires, or None. The caller holds `sequence`, and has read the value at it."""
+    core.check_open()
+    cdef View view = core._view
+    cdef uint64_t hash = filter_hash(prefix, len(prefix)), expiry
+    cdef Slice value
+    cdef CachedBlock* pin = NULL
+    cdef int kind = 0, found = _search_memory(view, prefix, len(prefix), hash, sequence, &value, &kind)
+    if not found:
+        found = view.version.get(prefix, len(prefix), hash, sequence, &value, &kind, &pin)
+    if found < 0:
+        view.version.raise_status(found)
+    if found == NOT_FOUND or not kind_expires(kind) or value.size < EXPIRY_SIZE:
+        return None
+    expiry = read_expiry(value.data)
+    check_read(value.data, EXPIRY_SIZE)
+    return expiry
 
 
 def fetch_for_seeks(Store core not None, list rows not None):

@@ -46,8 +46,8 @@ from nokv._ext.threads.clock cimport nokv_monotonic_ns
 from nokv._ext.threads.gilhandoff cimport gil_give_way, gil_needed
 
 from nokv._ext.read.iterator import changed
-from nokv.api.arguments import check_isolation, range_after
-from nokv.errors import Closed, Conflict, Corruption, NotFound, UsageError
+from nokv.api.arguments import range_after
+from nokv.errors import Corruption, NotFound, UsageError
 
 cdef extern from "Python.h":
     int PyGC_Disable()
@@ -266,12 +266,13 @@ cdef class TailCore(Core):
         return 0
 
     @cython.final
-    cdef bint has_newer(self, list keys, uint64_t sequence) noexcept:
+    cdef bint has_newer(self, set keys, uint64_t sequence) except -1:
         """Return True if the memtable has a write after `sequence` to one of `keys` (family || user key)."""
         cdef MemTable mem = self._view.mem
         cdef const uint8_t* data
         cdef size_t size
         cdef Node* node
+        cdef bytes key
         for key in keys:
             data, size = <const uint8_t*>PyBytes_AS_STRING(key), PyBytes_GET_SIZE(key)
             node = find_node(&mem.t, data, size, filter_hash(data, size)) if mem.t.nodes else NULL
@@ -298,8 +299,6 @@ cdef class SharedCore(Core):
     cdef public uint64_t _names         # the page's `names` counter when the families were last read
     cdef public uint64_t _check_at_ns   # the first write after this monotonic time calls `_after_write`
     cdef public uint64_t _delete_check_at_ns    # the same for deletes and `_after_delete`
-    cdef public object _transaction_type    # a subclass of PointTransaction
-    cdef public object _snapshot_type
 
     # -- reads --------------------------------------------------------------------------------------------------------
     @cython.final
@@ -538,99 +537,85 @@ cdef class SharedCore(Core):
         cdef WriteBatch batch = WriteBatch()
         self.check_open()
         batch.put_many(pairs, family if handle is None else handle)
-        self.write_batch_at(batch, sequence=None, ranges=None, points=False, sync=sync)
+        self.write_batch_at(batch, sequence=None, keys=None, ranges=None, sync=sync)
         return 0
 
     def write(self, WriteBatch batch not None, *, sync=None, log=True):
         """Apply all operations of the batch atomically and in order. `log=False` is ignored, because other processes read the
         log."""
-        self.write_batch_at(batch, sequence=None, ranges=None, points=False, sync=sync)
+        self.write_batch_at(batch, sequence=None, keys=None, ranges=None, sync=sync)
 
-    def _write_after(self, WriteBatch batch not None, sequence, list ranges, sync):
-        """Write the batch if nothing was written to `ranges` after `sequence`. If `ranges` is None, any write counts.
+    def _write_after(self, WriteBatch batch not None, sequence, set keys, list ranges, sync):
+        """Commit a transaction that has read `keys` and `ranges` at `sequence`, which is None if it has read nothing.
 
-        Return False if there was such a write, or if that cannot be decided without Python code."""
-        return self.write_batch_at(batch, sequence, ranges, points=False, sync=sync)
+        Both consist of family || user key. If `ranges` is None, any write after `sequence` counts. Return True if the batch was
+        written, False if something that was read has been written since, and None if that takes Python code to decide."""
+        cdef uint64_t newest
+        if sequence is not None and self.is_joined() and load(&self._page.words.sequence) != <uint64_t>sequence:
+            # Follow the log now, so that little of it is left to read under the lock. Ranges may take long to compare.
+            self.current_tail()
+            if ranges and self.is_joined():
+                newest = load(&self._page.words.sequence)
+                untouched = self.is_untouched(sequence, newest, keys, ranges)
+                if untouched is not True:
+                    return untouched
+                sequence = newest
+        return self.write_batch_at(batch, sequence, keys, ranges, sync)
 
     @cython.final
-    cdef bint is_untouched(self, uint64_t sequence, list ranges, bint points) except -1:
-        """Return True if `ranges` are certainly unchanged since `sequence`. With `points`, they are single keys (family || user
-        key).
+    cdef object is_untouched(self, uint64_t sequence, uint64_t newest, set keys, list ranges):
+        """Return whether `keys` and `ranges` were left alone from `sequence` up to `newest`, or None if the memtable cannot tell.
 
-        The caller holds the lock, so the garbage collector is disabled here to keep finalizers from running."""
+        The caller may hold the lock, so the garbage collector is disabled here to keep finalizers from running."""
         cdef TailCore tail = self._tail
         cdef bint collecting
-        if self._page.words.sequence == sequence:
+        if newest == sequence:
             return True
         # Only the memtable is searched, so it must have every write after `sequence`.
         if ranges is None or tail is None or tail.manifest != load(&self._page.words.manifest) or tail.flushed > sequence:
-            return False
+            return None
         collecting = PyGC_Disable()
         try:
-            if not tail.follow(self._page.words.sequence):
+            if not tail.follow(newest):
+                return None
+            if keys and tail.has_newer(keys, sequence):
                 return False
-            if points:
-                return not tail.has_newer(ranges, sequence)
-            return changed(tail, sequence, ranges, False) is None
+            return not ranges or changed(tail, sequence, ranges, False) is None
         finally:
             if collecting:
                 PyGC_Enable()
 
     @cython.final
-    cdef bint write_batch_at(self, WriteBatch batch, object sequence, list ranges, bint points, object sync) except -1:
-        """Write a batch and return True. With a `sequence`, return False instead unless `is_untouched` holds under the lock."""
+    cdef object write_batch_at(self, WriteBatch batch, object sequence, set keys, list ranges, object sync):
+        """Write a batch and return True. With a `sequence`, return the result of `is_untouched` instead unless that is True."""
         cdef uint64_t read_sequence = 0 if sequence is None else sequence
-        cdef bint written = False, is_outdated = False
+        cdef bint written = False
         cdef ControlPage page
         self.check_batch(batch)
         if batch.count == 0:
             return True
         batch.frozen = True
         try:
-            while not written and not is_outdated:
+            while not written:
                 if batch.families is None:
                     self.lock_room(batch.size, deletes=False, batch=batch)
                 else:
                     self.lock_room_in(batch.size, deletes=False, handle=None, batch=batch)
                 page = self._page
                 try:
-                    is_outdated = sequence is not None and not self.is_untouched(read_sequence, ranges, points)
-                    # Comparing ranges may have let other threads run and replace the writer, so look for room again.
-                    if not is_outdated and (ranges is None or self.fits(batch.size)):
+                    if sequence is not None:
+                        untouched = self.is_untouched(read_sequence, page.words.sequence, keys, ranges)
+                        if untouched is not True:
+                            return untouched
+                    # Comparing may have let other threads run and replace the writer, so look for room again.
+                    if ranges is None or self.fits(batch.size):
                         written = self.append(batch)
                 finally:
                     page.release()
         finally:
             batch.frozen = False
-        if written:
-            self.after_append(batch.size, batch.deletes != 0 or batch.range_deletes != 0, sync)
-        return written
-
-    def run(self, function, *, attempts_max=1000, sync=None, isolation=None):
-        """Call `function(transaction)`, commit, and return the function's result. After a Conflict the function is called again, so
-        it must be repeatable. The last Conflict is raised after `attempts_max` attempts. Any other exception is raised at once, and
-        nothing is written."""
-        cdef PointTransaction transaction
-        cdef Py_ssize_t attempts = 0
-        if isolation is not None:
-            check_isolation(isolation)
-        if attempts_max < 1:
-            raise UsageError(f"attempts_max={attempts_max} allows no attempt")
-        while True:
-            transaction = PointTransaction.__new__(self._transaction_type)
-            transaction.begin(self, sync)
-            try:
-                answer = function(transaction)
-                try:
-                    if transaction.has_ended() or transaction.do_commit(quietly=attempts + 1 < attempts_max):
-                        return answer
-                    attempts += 1
-                except Conflict:
-                    attempts += 1
-                    if attempts >= attempts_max:
-                        raise
-            finally:
-                transaction.do_rollback()
+        self.after_append(batch.size, batch.deletes != 0 or batch.range_deletes != 0, sync)
+        return True
 
     def _write_checked(self, WriteBatch batch not None, check, sync):
         """Call `check` and write the batch while no process can write. Return False, without writing, if the log has no room."""
@@ -661,209 +646,3 @@ cdef class SharedCore(Core):
         if batch.frozen:
             raise UsageError("the batch is being written")
         return 0
-
-
-cdef enum Phase:
-    POINTS          # this class does the work
-    ENDED           # committed or rolled back by this class
-    GENERAL         # the Python base class does the work
-
-
-cdef object UNWRITTEN = object()    # the transaction has not written the key; None stands for a delete
-
-
-@cython.auto_pickle(False)
-@cython.no_gc_clear          # `tail` is needed in __dealloc__
-cdef class PointTransaction:
-    """The compiled front of a shared transaction, for `get`, `put` and `delete` of single keys in the default family.
-
-    Most transactions use nothing else. This class validates them with one hash lookup per key, and creates no other state. It comes
-    before the general `Transaction` in the bases of `SharedTransaction`. For any other call, and for a commit that may conflict, it
-    initializes that class, repeats the reads and writes there, and forwards all later calls. A method of the general class triggers
-    this by calling `_check`, which each of them does before it uses any state.
-    """
-
-    cdef SharedCore db
-    cdef object sync
-    cdef TailCore tail      # not None while this class holds the snapshot at `sequence` and `now_ms`
-    cdef readonly uint64_t sequence
-    cdef uint64_t now_ms
-    cdef list reads         # family || user key
-    cdef dict writes        # user key -> value, or None for a delete
-    cdef Phase phase
-
-    def __init__(self, SharedCore db not None, sync):
-        self.begin(db, sync)
-
-    @cython.final
-    cdef int begin(self, SharedCore db, sync) except -1:
-        cdef TailCore tail = db.current_tail()
-        self.release()
-        self.db = db
-        self.sync = sync
-        self.reads = []
-        self.writes = {}
-        self.now_ms = tail.view_time()      # before the sequence, because it may let other threads run
-        self.sequence = tail.sequence
-        tail.hold(self.sequence)
-        if self.now_ms:
-            try:
-                tail.pin_read_time(self.now_ms)
-            except MemoryError:
-                tail.let_go(self.sequence)
-                raise
-        self.tail = tail
-        return 0
-
-    @cython.final
-    cdef void release(self) noexcept:
-        """Release the snapshot."""
-        cdef TailCore tail = self.tail
-        if tail is not None:
-            self.tail = None
-            tail.let_go(self.sequence)
-            if self.now_ms:
-                tail.unpin_read_time(self.now_ms)
-
-    def __dealloc__(self):
-        self.release()
-
-    @cython.final
-    cdef object general(self):
-        """Return the general transaction, after handing the work over to it if that has not happened yet."""
-        cdef Phase phase = self.phase
-        general = super(PointTransaction, self)
-        if phase == GENERAL:
-            return general
-        if phase == ENDED and self.db._state != STATE_OPEN:
-            raise Closed("the transaction has ended", hint="begin another: db.transaction()")
-        snapshot = None if phase == ENDED else self.db._snapshot_type(self.tail, (self.sequence, self.now_ms))
-        self.phase = GENERAL
-        try:
-            self._begin_general(self.db, self.sync, snapshot)
-            if phase == ENDED:
-                general.rollback()
-                return general
-            for key in self.reads:
-                general.get(key[1:])    # without the family's byte
-            for key, value in self.writes.items():
-                if value is None:
-                    general.delete(key)
-                else:
-                    general.put(key, value)
-        except BaseException:       # the general transaction lacks some reads or writes, so it must not commit
-            self.phase = phase
-            self.__dict__.clear()
-            raise
-        self.reads = self.writes = None
-        self.release()
-        return general
-
-    def _check(self):
-        self.general()._check()
-
-    cdef inline bint can_handle(self, key, family) noexcept:
-        """Return True if this class can handle a call with this key. The general transaction also raises all errors."""
-        return (self.tail is not None and self.phase == POINTS and family is None and type(key) is bytes
-                and PyBytes_GET_SIZE(key) <= KEY_BYTES_MAX and self.db._state == STATE_OPEN)
-
-    def get(self, key, default=None, *, family=None):
-        """Return the value of `key` as this transaction sees it, or `default`. The commit checks that it has not changed."""
-        if not self.can_handle(key, family):
-            return self.general().get(key, default, family=family)
-        value = self.writes.get(key, UNWRITTEN) if self.writes else UNWRITTEN
-        if value is not UNWRITTEN:
-            return default if value is None else value
-        self.reads.append(b"\0" + <bytes>key)
-        cdef TailCore tail = self.tail
-        return tail.read(DEFAULT_FAMILY, key, self.sequence, default, self.now_ms)
-
-    def get_many(self, keys, *, family=None):
-        """Return the values of `keys` in their order, with None for a missing key."""
-        if self.phase != POINTS or family is not None or type(keys) is not list:
-            return self.general().get_many(keys, family=family)
-        return [self.get(key) for key in keys]
-
-    def put(self, key, value, *, ttl=None, ttl_ms=None, family=None, **options):
-        """Store `value` under `key` at the commit. `ttl` (a `timedelta`) or `ttl_ms` counts from now."""
-        cdef bint has_no_options = ttl is None and ttl_ms is None and not options
-        if self.can_handle(key, family) and has_no_options and type(value) is bytes and len(<bytes>value) <= VALUE_BYTES_MAX:
-            self.writes[key] = value
-        else:
-            return self.general().put(key, value, ttl=ttl, ttl_ms=ttl_ms, family=family, **options)
-
-    def delete(self, key, *, family=None, **options):
-        """Delete `key` at the commit. It need not exist."""
-        if self.can_handle(key, family) and not options:
-            self.writes[key] = None
-        else:
-            return self.general().delete(key, family=family, **options)
-
-    def commit(self):
-        """Check the reads and apply the writes atomically. Raise Conflict, and write nothing, if a key that was read has changed.
-
-        The transaction has ended afterwards, also after an error."""
-        self.do_commit(quietly=False)
-
-    @cython.final
-    cdef bint do_commit(self, bint quietly) except -1:
-        """Commit and return True. With `quietly`, return False for a certain conflict, which saves the work of describing it."""
-        if self.phase == POINTS and self.db._state == STATE_OPEN:
-            try:
-                if self.writes and not self.write():
-                    if quietly and self.tail is not None and self.tail.has_newer(self.reads, self.sequence):
-                        return False
-                    self.general().commit()
-            finally:
-                self.do_rollback()
-        else:
-            self.general().commit()
-        return True
-
-    @cython.final
-    cdef bint write(self) except -1:
-        """Append the writes and return True. Return False if the reads may be outdated."""
-        cdef WriteBatch batch = WriteBatch.__new__(WriteBatch)
-        for key, value in self.writes.items():
-            batch.add(KIND_DELETE if value is None else KIND_PUT, DEFAULT_FAMILY, <bytes>key, <bytes>value)
-        if not self.reads:
-            return self.db.write_batch_at(batch, sequence=None, ranges=None, points=False, sync=self.sync)
-        self.db.current_tail()     # so that little of the log is left to read under the lock
-        return self.db.write_batch_at(batch, self.sequence, self.reads, points=True, sync=self.sync)
-
-    def rollback(self):
-        """Discard the writes and end the transaction. This does nothing if it has ended already."""
-        self.do_rollback()
-
-    @cython.final
-    cdef int do_rollback(self) except -1:
-        if self.phase == GENERAL:
-            self.general().rollback()
-        elif self.phase == POINTS:
-            self.phase = ENDED
-            self.reads = self.writes = None
-            self.release()
-        return 0
-
-    @cython.final
-    cdef bint has_ended(self) except -1:
-        return self.general().closed if self.phase == GENERAL else self.phase == ENDED
-
-    @property
-    def closed(self):
-        """True after a commit, a rollback or a failed commit."""
-        return self.has_ended()
-
-    def __enter__(self):
-        if self.phase != POINTS or self.db._state != STATE_OPEN:
-            self.general().__enter__()
-        return self
-
-    def __exit__(self, kind, error, trace):
-        if kind is None and not self.has_ended():
-            self.do_commit(quietly=False)
-        else:
-            self.do_rollback()
-
-    def __repr__(self):
-        return f"<Transaction at {self.sequence}, {'ended' if self.closed else 'open'}>"

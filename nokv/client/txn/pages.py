@@ -18,7 +18,6 @@ from functools import partial
 from itertools import chain
 from typing import Any
 
-from nokv.api.buffer import PAUSE
 from nokv.api.types import Range, Timeout
 from nokv.client.backend import Backend, Pair, Scan
 from nokv.client.hold import Hold
@@ -27,8 +26,10 @@ from nokv.client.readset import RangeRead, ReadSet
 from nokv.client.txn.readpoint import FixedRead, ReadPoint
 from nokv.cluster.keyspace import RESERVED, Keyspace
 
-__all__ = ["REQUEST_ROWS_MAX", "Pages", "Query", "Sizing", "sizing_for"]
+__all__ = ["PAUSE", "REQUEST_ROWS_MAX", "Pages", "Query", "Sizing", "sizing_for"]
 
+PAUSE: Any = object()
+"""In the place of a stored pair: the reader must fetch the next page from the cluster before it continues."""
 REQUEST_ROWS_MAX = 4096
 """Maximum number of pairs that a growing request asks for. The request after such a one has no limit."""
 GROWTH = 8

@@ -6,9 +6,8 @@ from collections.abc import Iterator
 from operator import itemgetter
 from typing import Any, Self
 
-from nokv.api.buffer import PAUSE
 from nokv.client.backend import Pair
-from nokv.client.txn.pages import Pages
+from nokv.client.txn.pages import PAUSE, Pages
 
 __all__ = ["AsyncClusterScan", "selected"]
 

@@ -21,6 +21,7 @@ from functools import partial
 from typing import Any, Self, TypeVar, overload
 
 from nokv._ext.base.batch import WriteBatch, checked_pairs, expiry_after
+from nokv._ext.base.pending import ABSENT, PendingWrites, Walk
 from nokv._ext.cluster.command import WRITE_KEY_MAX
 from nokv.api.arguments import (
     as_bytes,
@@ -32,7 +33,6 @@ from nokv.api.arguments import (
     scan_range,
     several,
 )
-from nokv.api.buffer import ABSENT, PAUSE, PendingWrites, Walk, merge
 from nokv.api.derived import DONE, AsyncTransactionMethods, Done
 from nokv.api.ttl import milliseconds
 from nokv.api.typed_method import async_transaction_typed
@@ -44,7 +44,7 @@ from nokv.client.keyspaces import Family, family_of, raw_range, resolve, unwrap_
 from nokv.client.readset import ReadSet
 from nokv.client.txn.expiries import ExpiresAt, ExpiresAtAge, Expiry
 from nokv.client.txn.oracle import IDS_S
-from nokv.client.txn.pages import Pages, Query, sizing_for
+from nokv.client.txn.pages import PAUSE, Pages, Query, sizing_for
 from nokv.client.txn.readpoint import ReadPoint, fix_read_points
 from nokv.client.txn.scans import AsyncClusterScan, selected
 from nokv.cluster.keyspace import PLAIN_NAME, KeyRange, Keyspace
@@ -284,8 +284,8 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         # A pair is (key, value). PAUSE stands for a page that the consumer must fetch before the iteration goes on.
         pairs: Iterator[Any] = stored
         if own is not None:
-            kept = (pair for pair in stored if pair is PAUSE or own.erased_around(pair[0]) is None)
-            pairs = merge(kept, iter(own), reverse)
+            kept = (pair for pair in stored if pair is PAUSE or own.hidden_around(pair[0]) is None)
+            pairs = _merge(kept, iter(own), reverse)
 
         count = 0
         self._check()
@@ -654,3 +654,27 @@ def _raw_writes(
     if has_prefixes:
         check_step_sizes(list(writes.items()))  # a family's prefix makes its keys longer
     return writes, expiries, cleared
+
+
+def _merge(
+    stored: Iterator[tuple[bytes, bytes]], own: Iterator[tuple[bytes, bytes | None]], reverse: bool
+) -> Iterator[tuple[bytes, bytes | None]]:
+    """Merge two ordered streams. For a key that is in both, `own` wins. A value of None means deleted."""
+    ours = next(own, None)
+    for pair in stored:
+        if pair is PAUSE:
+            yield pair
+            continue
+        key, _ = pair
+        # Own writes that come before the stored key go first. `ours[0]` is the key of the next own write.
+        while ours is not None and (ours[0] > key if reverse else ours[0] < key):
+            yield ours
+            ours = next(own, None)
+        if ours is not None and ours[0] == key:
+            yield ours
+            ours = next(own, None)
+        else:
+            yield pair
+    if ours is not None:
+        yield ours
+        yield from own

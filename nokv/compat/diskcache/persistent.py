@@ -277,7 +277,7 @@ def _sequence_of(view: native.Cache) -> int | None:
     txn = database_of(native.entries_of(view).store.db)
     if not isinstance(txn, SharedTransaction) or cast("SharedDB", txn._db)._expiring:
         return None
-    return txn._snapshot.sequence
+    return txn.sequence
 
 
 def _value(pair: tuple[Any, Any] | None, operation: str) -> Any:

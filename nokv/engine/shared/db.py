@@ -49,8 +49,6 @@ from nokv._ext.read.view import View
 from nokv._ext.shared.controlpage import ControlPage
 from nokv._ext.shared.db import SharedCore
 from nokv._ext.wal.segment import TYPE_SYNCED, LiveSegmentReader, SegmentWriter
-from nokv.api.arguments import check_isolation
-from nokv.api.types import Isolation
 from nokv.engine.access import Access
 from nokv.engine.compaction.cleanup import WASTE_BYTES_MIN, is_due_at_close
 from nokv.engine.db import DB
@@ -128,6 +126,7 @@ class SharedDB(SharedCore, DB):
     then raises if `_may_lose_writes`, unless the program has already been told (`Access.has_refused`)."""
 
     _family_type = SharedFamily
+    _transaction_type = SharedTransaction
     _copies = 0  # see copies.py
     if TYPE_CHECKING:  # the stub of the compiled class cannot name the Python subclass
 
@@ -138,8 +137,6 @@ class SharedDB(SharedCore, DB):
         self._absolute_path = setup.path if os.path.isabs(setup.path) else setup.files.absolute(setup.path)
         self.durability = durability
         self._view = View(MemTable(1), (), Version([]))  # stays empty
-        self._transaction_type = SharedTransaction
-        self._snapshot_type = Snapshot
         self._setup = setup
         self._files = setup.files
         self._now_ms = setup.clock.time_ms
@@ -266,11 +263,6 @@ class SharedDB(SharedCore, DB):
     @property
     def _expiring(self) -> bool:  # type: ignore[override]
         return self._fresh()._expiring
-
-    def snapshot(self) -> Snapshot:
-        """Return a consistent read view of the current state. Close it, because it keeps memory and removed tables
-        alive."""
-        return Snapshot(self._fresh())
 
     def refresh(self) -> bool:
         """Return False, because a shared database is always up to date."""
@@ -516,14 +508,8 @@ class SharedDB(SharedCore, DB):
             # The control page's sequence advances only after both, so a commit during a drop is checked again.
             _, page = self._membership()
             sequence = page[Word.SEQUENCE]
-            if self._write_after(batch, sequence, check(), sync):
+            if self._write_after(batch, sequence, None, check(), sync):
                 return
-
-    def transaction(self, *, sync: bool | None = None, isolation: Isolation = None) -> SharedTransaction:
-        """Begin a transaction that is serializable among all processes. See `DB.transaction`."""
-        if isolation is not None:
-            check_isolation(isolation)
-        return SharedTransaction(self, sync)
 
     def _watch_source(self) -> _SharedLog:
         return _SharedLog(self)
@@ -805,6 +791,9 @@ class _SharedLog:
         if self._db._page is not self._page:
             raise Forked("the watcher was made before a fork", hint="call watch again in this process")
         return self._page[Word.SEGMENT], self._page[Word.SEQUENCE]
+
+    def log_end(self) -> tuple[int, int]:
+        return self._page[Word.SEGMENT], self._page[Word.END]
 
     def wait(self, ready: Callable[[], bool], timeout_s: float) -> None:
         ticket = self._page.arm()

@@ -11,8 +11,7 @@ from itertools import zip_longest
 from typing import Any
 
 from nokv._ext.db import db as compiled
-from nokv._ext.shared.db import PointTransaction
-from nokv.engine.handles import Family, Snapshot
+from nokv.engine.handles import Family
 from nokv.engine.transaction import Range, Transaction, split_range
 
 __all__ = ["SharedFamily", "SharedTransaction"]
@@ -48,27 +47,16 @@ class SharedFamily(Family):
         return self._reads().iterator(start, end, prefix=prefix)
 
 
-class SharedTransaction(PointTransaction, Transaction):
+class SharedTransaction(Transaction):
     """A transaction that is serializable among all processes that share the directory.
 
-    It begins as the compiled `PointTransaction`, which handles only `get`, `put` and `delete` of single keys in the
-    default family. For any other call, and for a commit that may conflict, that class hands its reads and writes
-    over to the *general* transaction, which is the Python base class `Transaction`.
-
-    A general commit has two checks. `_unchanged` runs without the lock that blocks other writers, and returns the
-    ranges that were read. `SharedDB._commit` then checks those again under that lock, against the writes in between."""
+    A commit that the compiled code cannot decide has two checks. `_unchanged` runs without the lock that blocks other
+    writers, and returns the ranges that were read. `SharedDB._commit` then checks those again under that lock, against
+    the writes in between."""
 
     # The ranges that were read. `Transaction._unchanged` builds this list and passes it only to `_changed`, which keeps
     # it here for our `_unchanged` to return. It is None until `_changed` has been called.
     _compared: list[Range] | None = None
-
-    def _begin_general(self, db: Any, sync: bool | None, snapshot: Snapshot | None) -> None:
-        """Set up the state of `Transaction`, so that it continues at the snapshot of the compiled transaction.
-
-        `PointTransaction` calls this at the handover. `snapshot` is None if the transaction has ended already."""
-        Transaction.__init__(self, db, sync)
-        if snapshot is not None:
-            self._snapshot = snapshot
 
     def _unchanged(self) -> list[Range] | None:  # type: ignore[override]
         """Raise Conflict if anything that was read has changed, and otherwise return the ranges that were read.
@@ -78,7 +66,7 @@ class SharedTransaction(PointTransaction, Transaction):
         super()._unchanged()  # if there are newer writes, this calls `_changed`, which sets `_compared`
 
         # Another process may have dropped a family that was read, so reload the families and check them again.
-        self._db._see_families()  # type: ignore[attr-defined]
+        self._db._see_families()
         self._check_not_dropped()
         return self._compared
 

@@ -15,6 +15,7 @@ SIMULATED_EVERY = 3
 ENGINE: Table = {
     "_ext.base.skipcache.GROWTH": (1,),
     "_ext.base.skipcache.RUN_ENTRIES_MIN": (1, 3),
+    "_ext.db.transaction.HIDDEN_ROWS_MIN": (1, 2),
     "_ext.memtable.memtable.FORGET_STEPS": (0, 1),
     "_ext.memtable.memtable.SETTLE_HELD_MAX": (0, 2),
     "_ext.memtable.memtable.SLOTS_FIRST": (4, 16),  # a power of two
@@ -43,7 +44,6 @@ ENGINE: Table = {
     "_ext.sst.tableparts.QUICK_BYTES_MAX": (0, 100),
     "_ext.sst.valuefile.CHUNK": (1, 100),
     "_ext.wal.segment.LARGE_PAYLOAD": (1, 300),
-    "api.buffer.INSERTS_MAX": (0, 2),
     "api.derived.COUNTED_AT_ONCE": (1, 3),
     "engine.background.cleaner.BUSY_SURVEY_S": (0.0,),
     "engine.background.compactor.MEASURED_BYTES_MIN": (1,),

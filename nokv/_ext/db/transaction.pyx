@@ -1,0 +1,560 @@
+# cython: embedsignature.format=clinic
+"""The state of a transaction on a directory, plain or shared, and its frequent methods.
+
+nokv/engine/transaction.py explains how transactions work. Its subclass adds the other methods, and the commit that has to wait
+for room or to find out what has changed. Most commits need neither, and end in the database's compiled `_write_after`.
+"""
+
+cimport cython
+from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
+from libc.stdint cimport int64_t, uint8_t
+from libc.string cimport memcpy
+
+from nokv._ext.base.batch cimport FIRST_FREE_FAMILY, FamilyRef, WriteBatch, as_bytes, check_sizes, expiry_of, with_expiry
+from nokv._ext.base.cursor cimport KIND_DELETE, KIND_EXPIRING_PUT, KIND_PUT
+from nokv._ext.base.pending cimport Node, PendingWrites, Walk
+from nokv._ext.db.apply cimport WritableStore
+from nokv._ext.db.handles cimport Snapshot
+from nokv._ext.read.scan cimport new_scan
+
+from operator import index, itemgetter
+
+from nokv._ext.base import pending
+from nokv._ext.read.view import stored_expiry
+from nokv._ext.typed.scans import WrappedScan
+from nokv.api.arguments import range_after, scan_range
+from nokv.api.numeric import addition, python_scalar
+from nokv.api.ttl import milliseconds
+from nokv.errors import Closed, Conflict, NotFound, UsageError
+
+cdef enum:
+    LAST_FAMILY = 255               # a family's id is one byte
+    NOT_READ = -1
+    DIGITS_MAX = 18                 # the sum of two numbers of this length fits into 64 bits
+
+cdef int64_t SMALL_MAX = 999_999_999_999_999_999
+cdef Py_ssize_t HIDDEN_ROWS_MIN = 8 # a scan that has passed this many stored rows in a row lets later scans jump over them
+_KNOBS = {"HIDDEN_ROWS_MIN": <size_t>&HIDDEN_ROWS_MIN}
+
+cdef object ABSENT = pending.ABSENT
+cdef object LOWER_BOUND = itemgetter(0)
+
+
+@cython.final
+cdef class UsedFamily(PendingWrites):
+    """A family that a transaction has used, with the writes to it."""
+
+    cdef readonly uint8_t number
+    cdef readonly FamilyRef handle  # None unless the family can be dropped
+    cdef int in_snapshot            # the id under which the snapshot has it, or NOT_READ
+    cdef UsedFamily following
+
+    cdef inline bint has_writes(self) except -1:
+        return len(self.values) != 0 or self.erased_ranges is not None
+
+
+@cython.final
+@cython.no_gc
+cdef class Scanned:
+    """The part first <= key < end of a family that a scan has read so far. An `end` of None means no bound."""
+
+    cdef uint8_t number
+    cdef bytes first, end
+    cdef bint includes_end          # the key `end` was read too
+
+
+cdef class TransactionCore:
+    """The compiled base class of `Transaction`."""
+
+    cdef readonly WritableStore _db
+    cdef readonly object _sync
+    cdef readonly Snapshot _snapshot
+    cdef object read_at             # the snapshot's sequence
+    cdef readonly set _keys         # the family || user key of each get from the snapshot
+    cdef list scans                 # of Scanned; None until there is one
+    cdef UsedFamily used            # the first of a linked list, in the order of their first use
+    cdef dict named                 # the handle of each family that the caller has given by a name or an id, or None
+    cdef bint open
+
+    def __init__(self, WritableStore db not None, sync):
+        self.begin(db, sync)
+
+    @cython.final
+    cdef int begin(self, WritableStore db, sync) except -1:
+        self._snapshot = Snapshot.__new__(Snapshot, db if db._ready else db._fresh())   # a ready database is its own store
+        self.read_at = self._snapshot.sequence
+        self._db, self._sync, self._keys = db, sync, set()
+        self.open = True
+        return 0
+
+    @cython.final
+    cdef int check(self) except -1:
+        if not self.open:
+            raise Closed("the transaction has ended", hint="begin another: db.transaction()")
+        return self._db.check_open()
+
+    def _check(self):
+        self.check()
+
+    # -- families -----------------------------------------------------------------------------------------------------
+    def _use(self, family):
+        """Return the state of a family. Raise Closed if the transaction has ended."""
+        return self.use(family)
+
+    def _used(self):
+        """Return the state of each family that was used, by id."""
+        cdef UsedFamily used = self.used
+        cdef dict by_id = {}
+        while used is not None:
+            by_id[used.number] = used
+            used = used.following
+        return by_id
+
+    @cython.final
+    cdef UsedFamily use(self, family):
+        """Return the state of `family`. Within one transaction an id stands for one family, even if a new one gets it meanwhile."""
+        cdef FamilyRef handle = None
+        cdef UsedFamily used
+        cdef uint8_t number = 0
+        self.check()
+        if family is not None:
+            handle = <FamilyRef>family if isinstance(family, FamilyRef) else self.find(family)
+            if handle is None:              # an id without a name, which the database accepts or refuses
+                number = self._db._family_number(family)
+            elif handle._dropped:
+                handle.refuse()
+            else:
+                number = handle.number
+        used = self.state_of(number)
+        if handle is not None and number >= FIRST_FREE_FAMILY:      # a reserved family cannot be dropped
+            if used.handle is None:
+                used.handle = handle
+            elif used.handle._dropped:      # it had the id before
+                used.handle.refuse()
+        return used
+
+    @cython.final
+    cdef FamilyRef find(self, family):
+        """Look up the handle for a name, an id or a wrapper, and remember it for the rest of the transaction."""
+        if not isinstance(family, (str, int)):
+            family = self._db._family_number(family)
+        elif self.named is not None and family in self.named:
+            return self.named[family]
+        cdef FamilyRef handle = self._db._find_family(family)
+        if handle is not None:
+            if self.named is None:
+                self.named = {}
+            self.named[family] = handle
+        return handle
+
+    @cython.final
+    cdef UsedFamily state_of(self, uint8_t number):
+        cdef UsedFamily used = self.used, previous = None
+        while used is not None:
+            if used.number == number:
+                return used
+            previous, used = used, used.following
+        used = UsedFamily.__new__(UsedFamily)
+        used.number, used.in_snapshot = number, NOT_READ
+        if previous is None:
+            self.used = used
+        else:
+            previous.following = used
+        return used
+
+    def _reader(self, uint8_t number):
+        """Return the snapshot's view of a family."""
+        self.check()
+        return self._snapshot.family(self.id_to_read(self.state_of(number)))
+
+    @cython.final
+    cdef int id_to_read(self, UsedFamily used) except -1:
+        """Return the id under which the snapshot has a family. It differs if the family was created after the snapshot."""
+        cdef FamilyRef handle = used.handle
+        if used.in_snapshot == NOT_READ:
+            if used.number == 0 or (handle is not None and not handle._dropped and self._snapshot.families.get(handle.name) == used.number):
+                used.in_snapshot = used.number
+            else:
+                used.in_snapshot = self._snapshot._family_number(used.number if handle is None else handle)
+        return used.in_snapshot
+
+    # -- reads --------------------------------------------------------------------------------------------------------
+    def get(self, key, default=None, *, family=None):
+        """Return the value of `key` as this transaction sees it, or `default`.
+
+        The commit checks that it is unchanged."""
+        return self.read(self.use(family), as_bytes(key, "key"), default)
+
+    def get_many(self, keys, *, family=None):
+        """Return the values of `keys` in their order, with None for a missing key."""
+        return [self.read(self.use(family), as_bytes(key, "key"), None) for key in keys]
+
+    @cython.final
+    cdef object read(self, UsedFamily used, bytes key, default):
+        cdef Snapshot snapshot = self._snapshot
+        if used.has_writes():
+            value = used.get(key)
+            if value is not ABSENT:
+                return default if value is None else value
+        cdef int number = self.id_to_read(used)
+        self._keys.add(stored_key(used.number, key))
+        snapshot.check()
+        return snapshot.core.read(number, key, snapshot.sequence, default, snapshot.now_ms)
+
+    def _expires_at_ms(self, bytes key not None, family):
+        """Return the time at which a key expires, or None. The caller has found a value under it."""
+        return self.expiry(self.use(family), key)
+
+    @cython.final
+    cdef object expiry(self, UsedFamily used, bytes key):
+        if used.values and key in used.values:
+            return used.expiries.get(key)
+        if not self._snapshot.core._expiring:
+            return None
+        return stored_expiry(self._snapshot.core, stored_key(self.id_to_read(used), key), self.read_at)
+
+    def scan(self, start=None, end=None, *, prefix=None, after=None, reverse=False, limit=None, keys=True, values=True, family=None):
+        """Iterate over pairs in key order, including this transaction's writes so far.
+
+        The commit checks the part of the range that was read, including the gaps between its keys."""
+        cdef UsedFamily used = self.use(family)
+        cdef bytes first, last
+        if after is not None:
+            start, end = range_after(start, end, after, reverse)
+        first, last = scan_range(start, end, prefix, limit, keys=keys, values=values)
+        if limit == 0 or (last is not None and first >= last):
+            return WrappedScan(iter(()))
+        own = used.walk(first, last, reverse) if used.has_writes() else None
+        rows = self._rows(used, own, first, last, reverse, None if limit is None else index(limit), keys, values)
+        return WrappedScan(rows, rows)
+
+    def _rows(self, UsedFamily used, Walk own, bytes first, bytes last, bint reverse, limit, bint keys, bint values):
+        """Yield the rows of a scan, and record how far the caller gets. `own` has the transaction's writes, if there are any."""
+        cdef Snapshot snapshot = self._snapshot
+        cdef Scanned scanned = Scanned.__new__(Scanned)
+        cdef Py_ssize_t count = 0
+        self.check()
+        cdef int number = self.id_to_read(used)
+        scanned.number = used.number
+        scanned.first = scanned.end = last if reverse else first    # empty so far
+        if self.scans is None:
+            self.scans = []
+        self.scans.append(scanned)
+        if own is None:
+            rows = new_scan(snapshot.core, number, snapshot.sequence, snapshot.now_ms, first, last, None, reverse, limit, True, values)
+        else:
+            rows = overlaid(snapshot, number, own, values)
+        for row in rows:
+            key = (<tuple>row)[0] if values else row
+            if reverse:
+                scanned.first = key
+            else:
+                scanned.end, scanned.includes_end = key, True
+            yield row if keys else (<tuple>row)[1]
+            self.check()
+            count += 1
+            if limit is not None and count == limit:
+                return
+        scanned.first, scanned.end, scanned.includes_end = first, last, False   # the caller has learned that no further key follows
+
+    # -- writes -------------------------------------------------------------------------------------------------------
+    def put(self, key, value, *, ttl=None, ttl_ms=None, expires_at_ms=None, family=None):
+        """Store `value` under `key` at the commit. The transaction itself sees it at once.
+
+        `ttl` (a `timedelta`) or `ttl_ms` counts from this call. `expires_at_ms` gives a Unix time instead."""
+        cdef UsedFamily used = self.use(family)
+        if expires_at_ms is not None:
+            # This batch is discarded. It only raises if the arguments are invalid.
+            WriteBatch().put(b"", b"", ttl=ttl, ttl_ms=ttl_ms, expires_at_ms=expires_at_ms)
+            expires_at_ms = python_scalar(expires_at_ms)
+        elif ttl is not None or ttl_ms is not None:
+            expires_at_ms = expiry_of(milliseconds(ttl, ttl_ms), self._db._now_ms())
+        write(used, as_bytes(key, "key"), as_bytes(value, "value"), expires_at_ms)
+
+    def delete(self, key, *, family=None):
+        """Delete `key` at the commit. It need not exist."""
+        write(self.use(family), as_bytes(key, "key"), None, None)
+
+    def increment(self, key, by=1, *, ttl=None, ttl_ms=None, family=None):
+        """Add `by` to the number at `key`, and return the sum. A missing key counts as 0.
+
+        `ttl` or `ttl_ms` applies only to a new counter. One that exists keeps its expiry."""
+        return self._increment(key, by, ttl, ttl_ms, family)
+
+    cpdef _increment(self, key, by, ttl, ttl_ms, family):
+        cdef UsedFamily used = self.use(family)
+        cdef bytes name = as_bytes(key, "key"), stored, data
+        cdef int64_t number = 0
+        if ttl is not None:
+            ttl_ms = milliseconds(ttl, ttl_ms)
+        stored = self.read(used, name, None)
+        if type(by) is int and -SMALL_MAX <= by <= SMALL_MAX and (stored is None or parse_small(stored, &number)):
+            number += <int64_t>by
+            data, total = decimal(number), number
+        else:
+            data, total = addition(by).apply(name, stored)
+        if stored is not None:
+            write(used, name, data, self.expiry(used, name))
+        else:
+            write(used, name, data, None if ttl_ms is None else expiry_of(ttl_ms, self._db._now_ms()))
+        return total
+
+    # -- commit and rollback ------------------------------------------------------------------------------------------
+    def commit(self):
+        """Apply the writes atomically. Raise Conflict, and write nothing, if anything that was read has changed.
+
+        Also raises ReadOnly, Closed, and NotFound if it writes to a dropped family. Any error ends the transaction."""
+        self.try_commit(quietly=False)
+
+    @cython.final
+    cdef bint try_commit(self, bint quietly) except -1:
+        """Commit and return True. With `quietly`, return False for an evident conflict, which saves the work of describing it."""
+        cdef WriteBatch batch
+        self.check()
+        try:
+            batch = self.batch()
+            if batch is None:
+                return True
+            written = self.write_at_once(batch)
+            if written is False and quietly:
+                return False
+            if written is not True:
+                self._commit_checked(batch)
+            return True
+        finally:
+            self.end()
+
+    @cython.final
+    cdef WriteBatch batch(self):
+        """Return the pending writes as one batch, or None if there are none."""
+        cdef WriteBatch batch = None
+        cdef UsedFamily used = self.used
+        while used is not None:
+            if used.has_writes():
+                if batch is None:
+                    batch = WriteBatch.__new__(WriteBatch)
+                add_writes(batch, used)
+            used = used.following
+        return batch
+
+    @cython.final
+    cdef object write_at_once(self, WriteBatch batch):
+        """Try the compiled commit. Return the result of `_write_after`, which is None if it has decided nothing."""
+        cdef dict written = batch.families
+        cdef UsedFamily used = self.used
+        if not self._keys and self.scans is None:
+            return self._db._write_after(batch, None, None, None, self._sync)
+        # The write must also be refused if a family that was only read is dropped, so the batch gets those handles too.
+        while used is not None:
+            if used.handle is not None and used.in_snapshot != NOT_READ and not used.has_writes():
+                if batch.families is written:
+                    batch.families = dict(written or ())
+                batch.families[used.handle] = used.handle
+            used = used.following
+        try:
+            return self._db._write_after(batch, self.read_at, self._keys, self._scanned(), self._sync)
+        except NotFound:
+            if not self._has_read_dropped():
+                raise
+            return None
+        finally:
+            batch.families = written
+
+    def _has_read_dropped(self):
+        """Return True if a family that was read is gone."""
+        cdef UsedFamily used
+        for used in self._used().values():
+            if used.handle is not None and used.handle._dropped and used.in_snapshot != NOT_READ:
+                return True
+        return False
+
+    cpdef list _scanned(self):
+        """Return the ranges of family || user key that scans have read, in order. Those that overlap are merged."""
+        cdef list ranges = [], merged
+        cdef Scanned scanned
+        if self.scans is None:
+            return ranges
+        for scanned in self.scans:
+            if scanned.first is None or (scanned.first == scanned.end and not scanned.includes_end):
+                continue                    # no part of this range was read
+            if scanned.end is not None:
+                upper = stored_key(scanned.number, scanned.end + b"\0" if scanned.includes_end else scanned.end)
+            else:
+                upper = stored_key(scanned.number + 1, b"") if scanned.number < LAST_FAMILY else None
+            ranges.append((stored_key(scanned.number, scanned.first), upper))
+        if len(ranges) < 2:
+            return ranges
+        ranges.sort(key=LOWER_BOUND)
+        merged = []
+        first, end = ranges[0]
+        for lower, upper in ranges:
+            if end is not None and lower >= end:
+                merged.append((first, end))
+                first, end = lower, upper
+            elif end is not None and (upper is None or upper > end):
+                end = upper
+        merged.append((first, end))
+        return merged
+
+    def rollback(self):
+        """Discard the writes and end the transaction. This does nothing if it has ended already."""
+        self.end()
+
+    @cython.final
+    cdef int end(self) except -1:
+        if self.open:
+            self.open = False
+            self._snapshot._release()
+            self._keys.clear()
+            self.scans = self.used = None
+        return 0
+
+    @property
+    def sequence(self):
+        """The sequence number of the snapshot that the transaction reads."""
+        return self.read_at
+
+    @property
+    def closed(self):
+        """True after a commit, a rollback or a failed commit."""
+        return not self.open
+
+    def __enter__(self):
+        self.check()
+        return self
+
+    def __exit__(self, kind, error, trace):
+        if kind is None and self.open:
+            self.try_commit(quietly=False)
+        else:
+            self.end()
+
+
+def run(WritableStore db not None, function, tuple arguments not None, attempts_max, sync):
+    """Call `function(transaction, *arguments)`, commit, and return its result. After a conflict of the commit, begin again.
+
+    The Conflict is raised after `attempts_max` attempts. None means no limit."""
+    cdef TransactionCore transaction
+    cdef Py_ssize_t attempts = 0
+    cdef bint may_repeat
+    if attempts_max is not None and attempts_max < 1:
+        raise UsageError(f"attempts_max={attempts_max} allows no attempt")
+    kind = db._transaction_type
+    while True:
+        attempts += 1
+        may_repeat = attempts_max is None or attempts + 1 <= attempts_max
+        transaction = TransactionCore.__new__(kind)
+        transaction.begin(db, sync)
+        try:
+            answer = function(transaction, *arguments)
+            try:
+                if not transaction.open or transaction.try_commit(quietly=may_repeat):
+                    return answer
+            except Conflict:
+                if not may_repeat:
+                    raise
+        finally:
+            transaction.end()
+
+
+def overlaid(Snapshot snapshot not None, uint8_t number, Walk own not None, bint values):
+    """Yield the pairs, or only the keys, of the range of `own`: its puts, merged with the stored rows that it does not hide."""
+    cdef bytes first = own.first, last = own.last, key
+    cdef bytes shown = None             # the last stored key that was yielded
+    cdef bint reverse = own.reverse
+    cdef Node put = own.advance(puts_only=True)
+    cdef Py_ssize_t passed = 0          # the hidden rows and ranges in a row that later scans would have to pass again
+    cdef tuple hidden
+    while last is None or first < last:
+        hidden = None
+        for row in new_scan(snapshot.core, number, snapshot.sequence, snapshot.now_ms, first, last, None, reverse, None, True, values):
+            key = (<tuple>row)[0] if values else row
+            while put is not None and (put.key >= key if reverse else put.key <= key):
+                yield (put.key, put.value) if values else put.key
+                put = own.advance(puts_only=True)
+            hidden = own.hidden_around(key)
+            if hidden is None and not own.has_written(key):
+                shown, passed = key, 0
+                yield row
+                continue
+            passed += 1
+            if passed >= HIDDEN_ROWS_MIN:
+                passed = 0
+                if reverse:
+                    own.hide(key, own.last if shown is None else shown)
+                else:
+                    own.hide(own.first if shown is None else shown + b"\0", key + b"\0")
+            if hidden is not None:
+                break
+
+        # Continue beyond the hidden range, without reading its keys.
+        if hidden is None or (not reverse and hidden[1] is None):
+            break
+        if reverse:
+            last = hidden[0]
+        else:
+            first = hidden[1]
+    while put is not None:
+        yield (put.key, put.value) if values else put.key
+        put = own.advance(puts_only=True)
+
+
+cdef inline int write(UsedFamily used, bytes key, bytes value, expires_at_ms) except -1:
+    check_sizes(key, 0 if value is None else PyBytes_GET_SIZE(value))
+    used.write(key, value, expires_at_ms)
+    return 0
+
+
+cdef int add_writes(WriteBatch batch, UsedFamily used) except -1:
+    """Add the writes to one family. A batch that has the family's handle is refused if the family has been dropped."""
+    cdef int number = used.number if used.handle is None else batch.family_id(used.handle)
+    if used.erased_ranges is not None:
+        for first, last in used.erased:     # range deletes go first, so that later puts in them stay
+            batch.add_range(number, first, last)
+    for key, value in used.values.items():
+        expires_at_ms = used.expiries.get(key) if used.expiries else None
+        if expires_at_ms is not None:
+            batch.add(KIND_EXPIRING_PUT, number, key, with_expiry(expires_at_ms, value))
+        else:
+            batch.add(KIND_DELETE if value is None else KIND_PUT, number, key, value)
+    return 0
+
+
+cdef bytes stored_key(uint8_t family, bytes key):
+    """Return family || key."""
+    cdef bytes stored = PyBytes_FromStringAndSize(NULL, PyBytes_GET_SIZE(key) + 1)
+    cdef char* out = PyBytes_AS_STRING(stored)
+    out[0] = <char>family
+    memcpy(out + 1, PyBytes_AS_STRING(key), PyBytes_GET_SIZE(key))
+    return stored
+
+
+cdef bint parse_small(bytes text, int64_t* number) noexcept:
+    """Parse an integer of at most DIGITS_MAX digits. Return False for anything else, which is left to api/numeric.py."""
+    cdef const char* data = PyBytes_AS_STRING(text)
+    cdef Py_ssize_t size = PyBytes_GET_SIZE(text), at
+    cdef bint is_negative = size > 0 and data[0] == c"-"
+    cdef int64_t total = 0
+    if not 0 < size - is_negative <= DIGITS_MAX:
+        return False
+    for at in range(<Py_ssize_t>is_negative, size):
+        if not c"0" <= data[at] <= c"9":
+            return False
+        total = total * 10 + (data[at] - c"0")
+    number[0] = -total if is_negative else total
+    return True
+
+
+cdef bytes decimal(int64_t number):
+    """Return the decimal text of a sum of two small integers."""
+    cdef char[DIGITS_MAX + 2] text      # a sum has one more digit, and a sign
+    cdef Py_ssize_t at = sizeof(text)
+    cdef int64_t left = -number if number < 0 else number
+    while left or at == sizeof(text):
+        at -= 1
+        text[at] = c"0" + left % 10
+        left //= 10
+    if number < 0:
+        at -= 1
+        text[at] = c"-"
+    return PyBytes_FromStringAndSize(&text[at], sizeof(text) - at)
