@@ -6,6 +6,7 @@ keeps its newest segments after a flush (`WATCHED_SEGMENTS` in wal/log.py).
 
 from __future__ import annotations
 
+import contextlib
 import time
 import weakref
 from collections import deque
@@ -39,6 +40,8 @@ _RESUME_HINT = "watch again, then scan for the current state"
 
 LogRecord = tuple[int, bytes, bytes | None, bytes | None]
 """The sequence, the key after its family's id, the value of a put, and the end of a deleted range."""
+LogEnd = tuple[int, int]
+"""The number of a segment, and an offset in it."""
 _sequence_of = itemgetter(0)  # the compiled reader makes plain tuples
 
 
@@ -48,6 +51,9 @@ class Source(Protocol):
     def position(self) -> tuple[int, int]:
         """Return the active segment, and then the newest sequence. Raises Closed."""
         ...
+
+    def log_end(self) -> LogEnd | None:
+        """Return the place at which the next record will probably begin, or None if that is not known."""
 
     def wait(self, ready: Callable[[], bool], timeout_s: float) -> None:
         """Sleep until a write or a `wake`, unless `ready()` returns True. This may return early."""
@@ -60,10 +66,19 @@ class LogCursor:
     """A position in the log, and the records of one prefix that have been read up to it. One thread at a time.
 
     `prefix` begins with the id of the family. `check_family` raises NotFound once the family has been dropped.
+    `start` is where the log ended shortly before `sequence` was read. It saves reading the segment from its beginning,
+    and is only a hint: if the records there do not continue `sequence`, the cursor searches for those that do.
     """
 
     def __init__(
-        self, files: Files, log: str, prefix: bytes, check_family: Callable[[], object], segment: int, sequence: int
+        self,
+        files: Files,
+        log: str,
+        prefix: bytes,
+        check_family: Callable[[], object],
+        segment: int,
+        sequence: int,
+        start: LogEnd | None,
     ) -> None:
         self.prefix = prefix
         self.wanted = [prefix]  # the sorted prefixes whose records `read` keeps
@@ -74,17 +89,28 @@ class LogCursor:
         self._files = files
         self._log = log  # the path of its directory
         self._check_family = check_family
+        self._start = start  # None after the first read
         self._reader: tuple[LiveSegmentReader, int] | None = None  # the mapped current segment, and its end
 
     def at_the_end(self, source: Source) -> LogCursor:
         """Return a cursor for all families at the end of the same log."""
+        start = source.log_end()
         segment, sequence = source.position()
         return LogCursor(
-            self._files, self._log, prefix=b"", check_family=lambda: None, segment=segment, sequence=sequence
+            self._files,
+            self._log,
+            prefix=b"",
+            check_family=lambda: None,
+            segment=segment,
+            sequence=sequence,
+            start=start,
         )
 
     def read(self, target: int) -> None:
         """Advance by about a megabyte, and at most to the sequence `target`. Raises FellBehind and NotFound."""
+        if self._start is not None:
+            self._map_at(*self._start)
+            self._start = None
         mapped = self._reader
         if mapped is not None:
             segment, end = mapped
@@ -110,6 +136,14 @@ class LogCursor:
             hint=f"the watcher was too slow, or tables were ingested: {_RESUME_HINT}",
         )
 
+    def _map_at(self, number: int, offset: int) -> None:
+        """Make reads begin at this offset of a segment. If the segment is gone, `read` finds out what that means."""
+        follower = Follower(self._files, self._log)
+        follower.number, follower.offset = number, offset
+        with contextlib.suppress(Corruption, FileNotFoundError):
+            segment, end, _path = next(follower.segments())
+            self._reader = (segment, end)
+
     def _advance(self, segment: LiveSegmentReader, end: int, target: int) -> bool:
         """Read one piece of a segment into `pending`. Return False if that has not moved the position."""
         before = self.sequence
@@ -125,7 +159,7 @@ class LogCursor:
         if sequence > self.sequence:
             self.segment = segment
             self.sequence = sequence
-            self._reader = None
+            self._reader = self._start = None
 
     def release(self) -> None:
         """Unmap the current segment, whose disk space would otherwise stay in use."""
@@ -179,15 +213,15 @@ class Watcher:
         after: int | None = None,
     ) -> None:
         """`check_family` raises NotFound once the family has been dropped."""
+        start = source.log_end()
         segment, sequence = source.position()
         if after is not None and after != sequence:
             if after > sequence:  # a crash may have lost writes that were not synced
                 source.close()
                 raise FellBehind(f"the database has no sequence {after}", hint=_RESUME_HINT)
-            segment = OLDEST_SEGMENT
-            sequence = after
+            segment, sequence, start = OLDEST_SEGMENT, after, None
         self._source = source
-        self._cursor = LogCursor(files, log, bytes([family]) + prefix, check_family, segment, sequence)
+        self._cursor = LogCursor(files, log, bytes([family]) + prefix, check_family, segment, sequence, start)
         self.closed = False
 
     @property
@@ -267,6 +301,10 @@ class OwnLog:
         self._check()
         return self._wal.active_segment, self._store.sequence
 
+    def log_end(self) -> LogEnd | None:
+        active = self._wal.active
+        return None if active is None else (active.number, active.end)
+
     def wait(self, ready: Callable[[], bool], timeout_s: float) -> None:
         self._signal.clear()
         self._store._dirty = False  # so the next write calls `Writer.log_is_dirty`
@@ -298,6 +336,9 @@ class _PolledLog:
     def position(self) -> tuple[int, int]:
         self._db.refresh()
         return OLDEST_SEGMENT, self._db.sequence
+
+    def log_end(self) -> None:
+        """Return None, because only the writer knows where its log ends."""
 
     def wait(self, ready: Callable[[], bool], timeout_s: float) -> None:
         time.sleep(min(timeout_s, POLL_S))

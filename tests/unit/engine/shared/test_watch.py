@@ -206,3 +206,34 @@ def test_a_commit_that_is_checked_while_another_process_drops_a_family_conflicts
         with pytest.raises(nokv.Conflict):
             txn.commit()
     assert checked.is_set()
+
+
+def test_a_new_watcher_does_not_read_earlier_records(handles, monkeypatch):
+    writer, db = handles
+    for n in range(20):
+        writer.put(b"%d" % n, b"")
+    sizes, read_changes = [], nokv.engine.watch.read_changes
+
+    def measured(segment, *arguments):
+        began = segment.offset
+        sequence = read_changes(segment, *arguments)
+        sizes.append(segment.offset - began)
+        return sequence
+
+    monkeypatch.setattr("nokv.engine.watch.read_changes", measured)
+    with db.watch() as watcher:
+        writer.put(b"a", b"1")
+        assert next(watcher).key == b"a"
+    assert 0 < sum(sizes) < 200
+
+
+@pytest.mark.parametrize("error", [-8, 3, "one record", 1 << 40])
+def test_a_watcher_misses_nothing_if_the_end_of_the_log_was_misjudged(handles, error):
+    writer, db = handles
+    writer.put(b"before", b"")
+    with db.watch() as watcher:
+        number, offset = watcher._source.log_end()
+        writer.put(b"a", b"1")
+        watcher._cursor._start = watcher._source.log_end() if error == "one record" else (number, offset + error)
+        writer.put(b"b", b"2")
+        assert [change.key for change in iter(watcher.poll, None)] == [b"a", b"b"]
