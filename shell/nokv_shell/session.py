@@ -259,16 +259,13 @@ class Session:
         return named == {"--addr"} or self.target.has_name(named_target(command))
 
     def _uses_selected_family(self, command: Command) -> bool:
-        """Return True if `use` applies to a line. At the prompt, raise UsageError if its target leaves that unclear."""
+        """Return True if `use` applies to a line. Raise UsageError if its target leaves that unclear."""
         if command.name not in IN_FAMILY or "--family" in command.given:
             return False
         if not names_target(command) or self.target.has_name(named_target(command)):
             return True
         problem = f"this line names another target, to which `use {self.family}` does not apply"
-        if self.interactive:
-            raise UsageError(problem, hint=f"add --family {self.family}, or --family {PLAIN_NAME}")
-        note(f"warning  {problem}")
-        return False
+        raise UsageError(problem, hint=f"add --family {self.family}, or --family {PLAIN_NAME}")
 
     def _run_quick(self, command: Command, sink: Sink) -> None:
         """Run a `nokv` command in this process, with the session as its host."""
@@ -320,7 +317,7 @@ class Session:
                 sink.write("ok\n")
 
     def _check_data(self, command: Command, *, writes: bool) -> None:
-        """Refuse a write to a directory that belongs to a cluster, and warn of words that may be misread."""
+        """Refuse to use the keys of a directory that belongs to a cluster, and warn of words that may be misread."""
         name, mode = self.target.name, self.target.mode
         if self._is_on_directory and mode != "standalone":
             from nokv.cli.commands.directory.migrate import cluster_beside
@@ -329,7 +326,7 @@ class Session:
             if writes:
                 raise NotSupported(f"{name} is in mode {mode}: its writes go through the cluster", hint=hint)
             if mode == "cluster":
-                note(f"warning  {name} is part of a cluster, whose writes are not shown here: {hint}")
+                raise NotSupported(f"{name} is part of a cluster, whose writes cannot be read here", hint=hint)
         if not writes or self.forms is Forms.NONE:
             return
         for token, parameter in command.parts:

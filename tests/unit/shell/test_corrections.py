@@ -308,6 +308,9 @@ def test_a_named_target_does_not_silently_drop_the_family(prompt):
     assert family_of(prompt).get(b"a") == b"1"
     with pytest.raises(UsageError, match="another target"):
         prompt("put a 1 --db other")
+    prompt.session.interactive = False
+    with pytest.raises(UsageError, match="another target"):
+        prompt("del a --db other")
 
 
 def test_text_is_not_refused_for_keys_that_it_does_not_mean():

@@ -27,6 +27,8 @@ from nokv.cli.argument_bytes import parse_bytes
 from nokv.cli.main import COMMANDS, run
 from nokv.cli.tree import every_command
 from nokv.cli.words import Forms, commands_of, is_complete, readable
+from nokv.engine.directory.mode import ModeRecord, write_mode
+from nokv.env.files import OsFiles
 from nokv.errors import NoKVError, NotFound, NotSupported, PreconditionFailed, ReadOnly, UsageError
 from nokv_shell.commands import OWN, all_commands
 from nokv_shell.completer import ShellCompleter
@@ -120,6 +122,15 @@ def test_any_line_is_parsed_or_refused(line: str) -> None:
         parse(line)
     except UsageError:
         pass  # refused with a typed error: that is the other allowed outcome
+
+
+def test_the_outdated_keys_of_a_promoted_directory_are_not_read(shell: Shell) -> None:
+    shell("put a 1")
+    shell("\\writemode off")
+    write_mode("data", ModeRecord("cluster", store_id=1, region_id=1, peer_id=101), OsFiles())
+    for line in ("get a", "scan"):
+        with pytest.raises(NotSupported, match="part of a cluster"):
+            shell(line)
 
 
 def test_put_get_scan_count_delete(shell: Shell) -> None:
