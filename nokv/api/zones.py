@@ -4,15 +4,15 @@ The two kinds have different tags (parts.pyx), so a key without a zone sorts bef
 times are. A bound of one kind would therefore select all keys of the other kind, or none. As between tuples, a datetime
 of a bound is compared only with the keys that have the same parts before it.
 
-Those keys of the other kind are adjacent, so one seek finds out whether any exists. A `Probe` describes that seek, and
-is empty in every correct program. A prefix only tests for equality, which Python allows. It is refused only if its own
+Those keys of the other kind are adjacent, so one seek finds out whether any exists. That *probe* finds nothing
+in every correct program. A prefix only tests for equality, which Python allows. It is refused only if its own
 kind is not stored there at all, because it could then never match.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterable, Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from collections.abc import AsyncIterable, Callable, Iterable, Mapping, Sequence
+from typing import Any
 
 from nokv._ext.typed.parts import leading_parts
 from nokv.errors import UsageError
@@ -25,18 +25,10 @@ LENGTH_FIRST, LENGTH_END = b"\x79", b"\x89"  # the length bytes that the microse
 PASSED_OPTIONS = ("family", "read", "timeout_s")  # the options of a call that apply to its probes too
 
 
-class Probe(NamedTuple):
-    """Stands for the keys that have the parts `head`, and then a datetime with this `tag`."""
-
-    head: bytes
-    tag: bytes
-
-    def other_kind(self) -> Probe:
-        return Probe(self.head, OTHER_TAG[self.tag])
-
-    def scan(self, reader: Any, options: Mapping[str, Any]) -> Any:
-        begin = self.head + self.tag
-        return reader.scan(begin + LENGTH_FIRST, begin + LENGTH_END, values=False, **options)
+Probe = tuple[bytes, bytes]
+"""The encoded parts before a datetime, and a tag. It stands for the keys that have these parts, and then this tag."""
+ScanPair = tuple[Any, Any]
+"""Two scans. A range is refused if the first has a key, unless there is a second that has one too."""
 
 
 class ZoneRule:
@@ -53,25 +45,39 @@ class ZoneRule:
 
         This reads nothing yet. It raises UsageError if the bounds could not even be compared with each other, or if
         `reader` is None, which stands for a batch that cannot read."""
-        in_bounds = {probe for bound in bounds if bound for probe in self._times_in(bound)}
-        in_prefix = list(self._times_in(prefix)) if prefix else []
+        in_bounds = self._times_in(bounds)
+        in_prefix = self._times_in((prefix,)) if prefix else ()
         if not in_bounds and not in_prefix:
             return None
-        if any(probe.other_kind() in in_bounds for probe in in_bounds):
-            raise UsageError("of the bounds of this range, one has a time zone and one has none", hint="use one kind")
         if reader is None:
             raise UsageError(
                 "this batch cannot check that the keys in the range have the same kind of datetime as its bounds",
                 hint="use the batch of write_batch(), or a transaction",
             )
-        passed = {name: options[name] for name in PASSED_OPTIONS if name in options} if options else options
-        conflicts = [_Conflict(probe.other_kind().scan(reader, passed), unless=None) for probe in in_bounds]
-        conflicts += [_Conflict(own.other_kind().scan(reader, passed), own.scan(reader, passed)) for own in in_prefix]
+        if options:
+            options = {name: options[name] for name in PASSED_OPTIONS if name in options}
+
+        conflicts: list[ScanPair] = []
+        for head, tag in in_bounds:
+            if (head, OTHER_TAG[tag]) in in_bounds:
+                raise UsageError("one bound of this range has a time zone, and one has none", hint="use one kind")
+            conflicts.append((_scan(reader, head + OTHER_TAG[tag], options), None))
+        for head, tag in in_prefix:
+            conflicts.append((_scan(reader, head + OTHER_TAG[tag], options), _scan(reader, head + tag, options)))
         return ZoneCheck(conflicts, self._decode)
 
-    def _times_in(self, bound: bytes) -> Iterator[Probe]:
-        for offset in self._find_times(bound):
-            yield Probe(bound[:offset], bound[offset : offset + 1])
+    def _times_in(self, bounds: Sequence[bytes | None]) -> set[Probe]:
+        probes = set()
+        for bound in bounds:
+            if bound:
+                for offset in self._find_times(bound):
+                    probes.add((bound[:offset], bound[offset : offset + 1]))
+        return probes
+
+
+def _scan(reader: Any, up_to_tag: bytes, options: Mapping[str, Any]) -> Any:
+    """Begin a scan of the keys that continue these bytes with the number of a datetime."""
+    return reader.scan(up_to_tag + LENGTH_FIRST, up_to_tag + LENGTH_END, values=False, **options)
 
 
 def rule_for_any_key() -> ZoneRule:
@@ -90,19 +96,12 @@ def rule_for_any_key() -> ZoneRule:
     return ZoneRule(find_times, decode)
 
 
-class _Conflict(NamedTuple):
-    """Two scans. A range is refused if `other_kind` has a key, and `unless` has none."""
-
-    other_kind: Any
-    unless: Any
-
-
 class ZoneCheck:
     """The probes of one range. Call `run` if their reader is blocking, and otherwise `run_async`.
 
     Either may be repeated, also after a cancellation, and then has the same outcome."""
 
-    def __init__(self, conflicts: list[_Conflict], decode: Callable[[bytes], Any]) -> None:
+    def __init__(self, conflicts: list[ScanPair], decode: Callable[[bytes], Any]) -> None:
         self._conflicts = conflicts  # those that have not been ruled out
         self._decode = decode
         self._found: Any = None  # the key of the other kind that the last of them has shown
