@@ -255,9 +255,14 @@ class Sim:
         return self.call(at, write=True, commands=command.pack_writes(list(pairs.items())), region_id=region_id)[1]
 
     def get(self, keys: list[bytes], at: SimStore | None = None, ts: int = 0, region_id: int = 1) -> list[Any]:
+        """Read the keys. Like a client, ask again for those that a partial answer has left out."""
         at = at or self.leader(region_id)
-        packed = self.call(at, write=False, commands=command.pack_gets(keys), read_ts=ts, region_id=region_id)[0]
-        return command.unpack_results(packed)
+        values: list[Any] = []
+        while len(values) < len(keys):
+            commands = command.pack_gets(keys[len(values) :])
+            packed, _ = self.call(at, write=False, commands=commands, read_ts=ts, region_id=region_id)
+            values += command.unpack_results(packed)
+        return values
 
     def scan(self, start: bytes = b"", end: bytes = b"", limit: int = 0, **options: Any) -> Any:
         packed = command.pack_scan(start, end, limit, **options)
