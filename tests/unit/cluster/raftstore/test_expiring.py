@@ -135,8 +135,10 @@ def test_two_phases_keep_the_time(sim: Sim) -> None:
 
 @pytest.mark.parametrize("seed", sampled(range(4), 4))
 @drawn_from(CLUSTER)
-def test_expired_values_are_removed_and_replicas_stay_equal(sim: Sim, seed: int) -> None:
+def test_expired_values_are_removed_and_replicas_stay_equal(sim: Sim, seed: int, monkeypatch) -> None:
     """Each store sweeps on its own schedule, and what readers see depends only on the log."""
+    # All keys are read in one answer. No coordinator tells the time during the pauses between several requests.
+    monkeypatch.setattr("nokv.cluster.raftstore.replica.reads.ANSWER_BYTES_MAX", 1 << 20)
     print(f"seed {seed}")
     rng = random.Random(seed)
     now_ms, ends = START_MS, dict[bytes, int]()
