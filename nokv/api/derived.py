@@ -3,8 +3,6 @@
 A store's own `pop`, `popitem`, `setdefault`, `increment` and `touch` run those of a transaction, and so are atomic.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple, TypeVar, cast, overload

@@ -7,8 +7,6 @@ Docker Desktop, WSL and other virtual machines get from their host pass too, bec
 Only Linux reports these facts. A local disk is recognised by one system call, without reading the table of mounts.
 """
 
-from __future__ import annotations
-
 import os
 from typing import NamedTuple
 
