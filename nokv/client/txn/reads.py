@@ -81,7 +81,13 @@ class Reader:
             while done < len(positions):  # large values arrive in several answers, all at one timestamp
                 wanted = positions[done:]
                 commands = pack_gets([keys[position] for position in wanted])
-                reply, packed = await self._sender.read(replica, route, commands, read_ts=ts, deadline=deadline)
+                try:
+                    reply, packed = await self._sender.read(replica, route, commands, read_ts=ts, deadline=deadline)
+                except AmbiguousTimestamp:
+                    if read_ts or not done:
+                        raise
+                    needs_ts = True  # Values have expired since the region's time, at which the first answer was read.
+                    return
                 try:
                     results = results_of(packed, len(wanted), partial=reply.read_ts != 0)
                 except Again as again:

@@ -78,12 +78,14 @@ NEVER_MS = (1 << 64) - 1
 FOLLOWER_LAG_MAX = 1_000
 """A follower that is this many entries behind refuses at once."""
 CONTINUATIONS_MAX = 64
-"""Maximum number of remembered timestamps at which clients were told to continue. The oldest is forgotten first."""
+"""Maximum number of remembered requests with which clients were told to continue. The oldest is forgotten first."""
 UNCONFIRMED = "the read was confirmed"
 """Completes the error message "the deadline passed before ..."."""
 
 RoundRequest = ReadRequest | WriteRequest
 """A request that takes a ReadIndex round: a read, or a write that has changed nothing."""
+_Continuation = tuple[int, ReadCommand, int]
+"""Identifies the rest of a partial answer by its timestamp, its first key and its number of keys."""
 _Slices = Generator[None, None, bytes]
 """A read in progress. Each `next` does a bounded slice of its work, and the last one returns the packed results."""
 
@@ -133,8 +135,8 @@ class ReadQueue:
         # The coordinator's newest timestamp when a doubtful read last gave up. Until a later one arrives, the
         # coordinator counts as silent, and reads do not wait for it.
         self._silent_at_ts = 0
-        # The recent timestamps that this replica has chosen for clients to read the rest of a partial answer at.
-        self._continuations: deque[int] = deque(maxlen=CONTINUATIONS_MAX)
+        # The requests with which clients will ask for the rest of recent partial answers about the present.
+        self._continuations: deque[_Continuation] = deque(maxlen=CONTINUATIONS_MAX)
 
     def requests(self) -> Iterator[RoundRequest]:
         """Yield the requests of all queues here. A read that waits for its client or the disk is in none of them."""
@@ -319,12 +321,24 @@ class ReadQueue:
     def _send(self, request: ReadRequest, results: bytes, lifetimes: Lifetimes) -> None:
         """Send the results, unless a value in them may have expired.
 
-        A read at a timestamp is never in doubt, because its timestamp decides which values have expired.
+        A read at a timestamp is never in doubt, because its timestamp decides which values have expired. The exception
+        is the rest of a partial answer, whose timestamp is only the region's time and may be far in the past.
         """
-        if lifetimes.next_ms != NEVER_MS and not request.read_ts and self._may_have_expired(lifetimes.next_ms):
-            self._doubt(request, lifetimes.next_ms)
-        else:
+        expires_ms = lifetimes.next_ms
+        if expires_ms == NEVER_MS or not self._reads_the_present(request) or not self._may_have_expired(expires_ms):
             self._replies.send(request, None, results, request.commit_ts)
+        elif request.read_ts and expires_ms <= physical_ms(self._applier.state.max_ts):
+            # The value has expired, but the parts that the client has already are of an earlier time.
+            message = f"region {self._region_id} has a value that has expired since timestamp {request.read_ts}"
+            self._replies.send(request, AmbiguousTimestamp(message))
+        else:
+            self._doubt(request, expires_ms)
+
+    def _reads_the_present(self, request: ReadRequest) -> bool:
+        """Return True unless the client has chosen a timestamp. A snapshot may have that of a continuation too."""
+        if not request.read_ts:
+            return True
+        return request.all_gets and _continuation(request.read_ts, request.reads, 0) in self._continuations
 
     def _failed(self, request: ReadRequest, error: Exception) -> None:
         """Load the data of a read that has missed the memory, or answer it with any other error."""
@@ -459,7 +473,7 @@ class ReadQueue:
                 f"timestamp {ts} is too old: versions before {applier.collected_ts} may be gone",
                 hint="take a new snapshot",
             )
-        if undated.covers(state.undated, ts) and ts not in self._continuations:
+        if undated.covers(state.undated, ts) and not self._reads_the_present(request):
             raise AmbiguousTimestamp(
                 f"region {self._region_id} was written without a coordinator around timestamp {ts}, so it cannot tell "
                 "what was visible then; take a new snapshot"
@@ -475,14 +489,18 @@ class ReadQueue:
             if len(values) < len(request.reads):  # The answer is full, and the client must ask for the other keys.
                 request.go_on_ts = request.read_ts or max(self._applier.state.max_ts, 1)  # 0 would mean the newest
                 self._timestamps.pin(request.go_on_ts)
-                if not request.read_ts:  # this timestamp is valid only for this region, not for the whole cluster
-                    self._continuations.append(request.go_on_ts)
+                if self._reads_the_present(request):  # The timestamp is valid for this region, not for the cluster.
+                    self._continuations.append(_continuation(request.go_on_ts, keys, len(values)))
             return pack_results(values)
         try:
             next(_run_commands(self._applier.view, reader, request, lifetimes))
         except StopIteration as end:
             return cast("bytes", end.value)
         return None
+
+
+def _continuation(ts: int, keys: Sequence[ReadCommand], answered: int) -> _Continuation:
+    return ts, keys[answered], len(keys) - answered
 
 
 def _is_kept(request: ReadRequest, region: Region, collected: RangeSafePoints) -> bool:

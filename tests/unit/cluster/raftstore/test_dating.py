@@ -241,3 +241,20 @@ def test_a_snapshot_and_a_ttl_outlive_their_coordinator():
         assert sim.loop.now_ns - began_ns > 5.5e9  # the simulated clocks drift by up to 7 %
 
     play(program)
+
+
+def test_no_part_of_a_large_read_has_a_value_that_had_expired_in_an_idle_region(monkeypatch):
+    monkeypatch.setattr("nokv.cluster.raftstore.replica.reads.ANSWER_BYTES_MAX", 100)
+
+    async def program(sim, reader, writer):
+        await writer.put(b"0-large", bytes(200))
+        await writer.put(b"0-session", b"token", ttl_ms=1000)
+        before = await reader.snapshot()
+        assert await before.get(b"0-session") == b"token"
+        keys = [b"0-large", b"0-large", b"0-session", b"0-missing"]
+        assert await reader.get_many(keys) == [bytes(200), bytes(200), b"token", None]
+        await asyncio.sleep(1.5)
+        assert await reader.get_many(keys) == [bytes(200), bytes(200), None, None]
+        assert await before.get(b"0-session") == b"token"
+
+    play(program)
