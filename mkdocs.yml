@@ -83,7 +83,6 @@ nav:
           - docs/reference/metrics.md
       - docs/reference/guarantees.md
       - docs/reference/platforms.md
-      - docs/reference/older_releases.md
       - docs/reference/performance.md
       - docs/reference/benchmarks.md
       - docs/reference/glossary.md
