@@ -15,7 +15,7 @@ from nokv.client.routing.attempt import Again, results_of
 from nokv.client.routing.routes import Route
 from nokv.client.routing.sender import Sender
 from nokv.cluster.mvcc.changes import SCAN_CHANGES, WITH_EXPIRIES, ChangePage, decode_page
-from nokv.errors import NoKVError, RetryError, Unavailable
+from nokv.errors import NoKVError, NotSupported, RetryError, Unavailable
 from nokv.pb import admin_pb2
 
 __all__ = ["ChangeLister", "expiries_of", "first_expiries", "read_expiries"]
@@ -56,6 +56,11 @@ async def expiries_of(sender: Sender, keys: Sequence[bytes], read_ts: int, deadl
         key, *more = (keys[position] for position in positions)
         request = admin_pb2.ExpiriesRequest(start_key=key, end_key=key + b"\0", read_ts=read_ts, more_keys=more)
         answer = await _expiries_call(sender, deadline, request)(route)
+        if more and not answer.covers_more_keys:  # The other keys would seem never to expire.
+            raise NotSupported(
+                f"a store of region {route.region.region_id} is too old for this client",
+                hint="upgrade the cluster (docs/guide/upgrading.md), or use the client of its own release",
+            )
         expiries.update((expiry.key, expiry.expires_at_ms) for expiry in answer.found)
 
     await sender.everywhere([(key, None) for key in keys], ask, deadline, read_ts=read_ts)

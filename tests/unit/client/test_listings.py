@@ -10,7 +10,7 @@ from nokv.client.routing.attempt import Again
 from nokv.client.routing.deadlines import Deadlines
 from nokv.client.txn.listings import WAITS_S, ChangeLister, expiries_of, read_expiries
 from nokv.cluster.mvcc.changes import ChangePage, RawChange, encode_page
-from nokv.errors import KeyLocked, NoKVError, NotTrusted, RetryError, Unavailable, UsageError
+from nokv.errors import KeyLocked, NoKVError, NotSupported, NotTrusted, RetryError, Unavailable, UsageError
 from nokv.pb import admin_pb2
 from tests.unit.client.test_txn_parts import now, results, virtual
 
@@ -59,8 +59,9 @@ class Sender:
         return self._next_answer()
 
 
-def expiries(key, next_key):
-    return admin_pb2.ExpiriesResponse(found=[admin_pb2.Expiry(key=key, expires_at_ms=5)], next_key=next_key)
+def expiries(key, next_key, *, covers_more_keys=True):
+    found = [admin_pb2.Expiry(key=key, expires_at_ms=5)]
+    return admin_pb2.ExpiriesResponse(found=found, next_key=next_key, covers_more_keys=covers_more_keys)
 
 
 # -- expiry times -----------------------------------------------------------------------------------------------------
@@ -92,6 +93,13 @@ async def test_the_expiry_times_of_single_keys_take_one_request():
     sender = Sender(expiries(b"a", b"b\0"))
     assert await expiries_of(sender, [b"a", b"b"], 9, now() + 4) == {b"a": 5}
     assert len(sender.calls) == 1
+
+
+@virtual
+async def test_keys_that_an_old_store_ignores_are_not_taken_for_keys_without_an_expiry():
+    sender = Sender(expiries(b"a", b"a\0", covers_more_keys=False))
+    with pytest.raises(NotSupported, match="upgrade the cluster"):
+        await expiries_of(sender, [b"a", b"b"], 9, now() + 4)
 
 
 # -- changes ----------------------------------------------------------------------------------------------------------

@@ -289,7 +289,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             lambda: [expiries(self._db, *bounds, request.read_ts or TS_MAX) for bounds in ranges], ThreadPool.CLIENTS
         )
         _, end_of_page = listed[0]  # The first listing is that of the range, and the others are of the single keys.
-        response = admin_pb2.ExpiriesResponse(next_key=end_of_page, covers_more_keys=True)  # Clients of 0.9.0 need it.
+        response = admin_pb2.ExpiriesResponse(next_key=end_of_page, covers_more_keys=True)
         for (first, _), (found, next_key) in zip(ranges, listed, strict=True):
             self._check_kept(request.region_id, first, next_key, request.read_ts)
             response.found.extend(admin_pb2.Expiry(key=key, expires_at_ms=at_ms) for key, at_ms in found)
