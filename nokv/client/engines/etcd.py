@@ -142,8 +142,11 @@ class EtcdBackend(EngineBackend):
         try:
             answer = await self._write_if(conditions, list(writes.items()), commit.expiries, deadline, cleared=cleared)
         except NotSupported as error:
-            if commit.reads and len(conditions) > self.group_keys:
-                error.add_note(f'{len(conditions):,} reads had to be checked, which isolation="snapshot" leaves out')
+            if commit.reads and len(writes) <= self.group_keys < len(conditions):
+                raise NotSupported(
+                    f"{error}; the commit has to check {len(conditions):,} reads",
+                    hint='read fewer keys, raise etcd\'s --max-txn-ops, or pass isolation="snapshot" to check no reads',
+                ) from None
             raise
         if not answer.succeeded:
             raise _conflict(conditions, answer)

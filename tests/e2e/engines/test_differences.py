@@ -55,6 +55,9 @@ def test_what_etcd_cannot_do_is_refused_by_name(etcd: str) -> None:
         }.items():
             with pytest.raises(nokv.NotSupported, match=name):
                 verb()
+        with pytest.raises(nokv.NotSupported, match="129 reads") as refused:
+            db.run(read_many_and_write)
+        assert refused.value.hint.startswith("read fewer keys")
         assert not list(db)
     refusal = call("regions", "--coordinator", etcd).stderr
     assert "needs a NoKV cluster" in refusal and "commands that read and write data" in refusal
