@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 
+from nokv.admin.maintenance.conversion import is_conversion
 from nokv.admin.maintenance.health import (
     IF_LOST,
     NEW_STORE,
@@ -108,7 +109,8 @@ def cluster_status(local: LocalCluster, tls_dir: str | None = None) -> ClusterSt
             advice = [Hint("cluster down", needs=Needs.FOLDER, target=target, note="this machine has left the cluster")]
     elif runs:
         starts = [Hint("cluster start {}", name, needs=Needs.FOLDER) for name in states if states[name] == "dead"]
-        advice = aimed(starts, target) or advice
+        if starts:  # If a process cannot start any more, nothing serves until the cluster is converted without it.
+            advice = [*aimed(starts, target), *filter(is_conversion, advice)]
     elif states or local.outside is None:  # A client's folder has nothing to start.
         advice = [Hint("cluster up", needs=Needs.FOLDER, target=target)]
         if local.outside is None:
@@ -125,7 +127,7 @@ def _for_machines(command: Hint, *, is_site: bool) -> Hint:
         return RECOVER_MACHINE
     if is_site and command.words == RECREATE_REGIONS.words:
         return RECREATE_ON_MACHINE
-    if is_site and command.condition == IF_LOST:
+    if is_site and command.condition == IF_LOST and not is_conversion(command):
         return Hint("cluster replace SITE HOST --with NEW_HOST", needs=Needs.NOTHING, condition=IF_LOST)
     if command.note == START_IT:
         where = "on the machine that does not answer; if it runs, read the logs there"

@@ -14,7 +14,7 @@ from nokv.admin.maintenance.facts import Facts
 from nokv.api.hints import Hint
 from nokv.cluster.control import NEWEST_FORMAT, STORE_SILENT_MS
 
-__all__ = ["convert_without", "heard_stores", "missing_members", "required_members"]
+__all__ = ["convert_without", "heard_stores", "is_conversion", "missing_members", "required_members"]
 
 
 def required_members(facts: Facts) -> set[str]:
@@ -44,3 +44,8 @@ def convert_without(names: Iterable[str]) -> Hint:
     condition = f"if {'it is' if len(names) == 1 else 'they are'} lost for good" if names else ""
     hint = Hint("upgrade enable {} --confirm {}", NEWEST_FORMAT, NEWEST_FORMAT, condition=condition)
     return hint.followed_by(word for name in names for word in ("--without", name))
+
+
+def is_conversion(command: Hint) -> bool:
+    """Return True for a command that `convert_without` has returned."""
+    return command.words[:2] == ("upgrade", "enable")

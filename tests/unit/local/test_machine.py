@@ -14,12 +14,13 @@ from pathlib import Path
 
 import pytest
 
+from nokv.admin.maintenance.conversion import convert_without
 from nokv.admin.maintenance.health import IF_LOST, NEW_STORE, START_IT
 from nokv.api.hints import Hint
 from nokv.client.address import locate
 from nokv.errors import PreconditionFailed, UsageError
 from nokv.local import processes
-from nokv.local.cluster import LocalCluster
+from nokv.local.cluster import LocalCluster, ProcessRecord
 from nokv.local.machine import plan_machine
 from nokv.local.status import cluster_status
 from nokv.local.units import refresh_unit
@@ -170,6 +171,17 @@ def test_the_status_of_a_site_advises_machines_instead_of_servers(monkeypatch: p
     monkeypatch.setattr("nokv.local.status.cluster", lambda *_, **__: advice)
     commands = cluster_status(LocalCluster.load("site/admin"))["next"]
     assert [command.split()[2] for command in commands] == ["up", "replace", "add"]
+
+
+def test_the_status_names_the_conversion_although_a_process_is_dead(monkeypatch: pytest.MonkeyPatch) -> None:
+    ok(*INIT)
+    local = LocalCluster.load("site/admin")
+    local.records += [ProcessRecord(f"store-{number}", "store", number, "", "", "", "") for number in (1, 3)]
+    monkeypatch.setattr(ProcessRecord, "state", property(lambda record: "dead" if record.id == 3 else "running"))
+    advice = {"next": [convert_without(["store-3"]), Hint("regions")]}
+    monkeypatch.setattr("nokv.local.status.cluster", lambda *_, **__: advice)
+    commands = cluster_status(local)["next"]
+    assert [command.words[:2] for command in commands] == [("cluster", "start"), ("upgrade", "enable")]
 
 
 def test_init_leaves_a_folder_with_other_files_alone() -> None:
