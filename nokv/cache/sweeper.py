@@ -50,8 +50,8 @@ SLICE_BYTES_MAX = 64 << 20
 NOTED_MAX = 200_000  # maximum size of `Sweeper._noted`, which is emptied when it grows beyond this
 UNCOUNTED = 1 << 62  # the size of the entries until a round has counted them
 UNLIMITED = 1 << 62  # more bytes than any eviction examines
-# The stored state ends with the census, as pairs of (access time, size). Release 0.4.0 accepts no further fields, so
-# these attributes of `_State` are stored as additional pairs, under negative access times that no entry has.
+# The stored state ends with the census, as pairs of (access time, size). These attributes of `_State` are stored as
+# additional pairs, under negative access times that no entry has.
 COUNTERS = {-1: "held", -2: "withheld", -3: "round_written", -4: "round_evicted"}
 
 

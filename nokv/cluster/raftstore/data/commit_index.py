@@ -47,8 +47,7 @@ _OUTDATED_NUMBER = 1 << 63
 OUTDATED_PREFIX = _PREFIX + _OUTDATED_NUMBER.to_bytes(8, "big")
 """The records of outdated.py are stored as if they were the rows of an index with this number.
 
-Releases up to 0.8.0 delete or replace outdated data without knowing these records, which must then not survive. Those
-releases delete all indexes when they start.
+That is only their place in the stored format. They are not an index, and stay when the indexes are deleted.
 """
 
 

@@ -60,8 +60,7 @@ def read_collected(view: Any, region_id: int) -> int:
 def kept_key(region_id: int) -> bytes:
     """Return the key, in the family `local`, of the ranges that the region's sweeps have kept for watchers.
 
-    Release 0.5.0 sweeps without updating this record, so the record must not survive a run of that release. The key
-    therefore looks like a row of the commit index number 0, which that release deletes when it starts.
+    The stored format puts it among the rows of the commit indexes, under the number 0, which no index has.
     """
     return b"commits/" + bytes(8) + region_id.to_bytes(8, "big")
 

@@ -32,9 +32,9 @@ class Member:
     name: str = ""
     client_address: str = ""
     client_urls: list[str] = field(default_factory=list)
-    """If not empty, these replace `client_address`. A member of release 0.2.0 discards them."""
+    """If not empty, these replace `client_address`."""
     peer_scheme: str = ""
-    """Either http or https. A member of release 0.3.0 discards it, and calls all others as it is called itself."""
+    """Either http or https. It is empty in a roster that release 0.3.0 has stored."""
 
 
 @dataclass(slots=True)

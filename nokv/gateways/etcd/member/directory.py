@@ -66,7 +66,7 @@ _INSTALLING_ROW = b"zinstalling"
 _IMPORTED_ROW = b"zimported"
 """Marks a finished import. It holds the fingerprint of the restored folder, or nothing for an imported file."""
 _UNFINISHED = b"\2"
-"""The format byte of `mapplied` while an entry is partly written. Release 0.2.0 refuses such a directory."""
+"""The format byte of `mapplied` while an entry is partly written."""
 _WRITTEN_LAST = b"lm"
 """The prefixes of lease and metadata rows. They cannot be rolled back, so they wait for an entry's last part."""
 _IDENTITY_FILES = INCARNATIONS_FILE, MEMBER_FILE, HOME_FILE

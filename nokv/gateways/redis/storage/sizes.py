@@ -54,7 +54,7 @@ _TAGS = {HASH: FIELDS, SET: ITEMS, ZSET: ITEMS, LIST: b"", STREAM: MESSAGES}
 class Quota(msgspec.Struct, array_like=True, frozen=True):
     """`maxmemory` of a cluster. `nokv/gateways/redis/server/quota.py` maintains it.
 
-    Releases up to 0.5.0 record no sizes, and drop the last two fields when they write the row."""
+    A row of release 0.5.0 or earlier lacks the last two fields, and its database has no recorded sizes."""
 
     bytes_max: int = 0
     policy: str = "noeviction"
