@@ -12,6 +12,8 @@ from types import TracebackType
 from typing import Any, TypeVar
 
 from nokv._ext.base.batch import WriteBatch
+from nokv._ext.db.inline import DEFERRED
+from nokv._ext.shared.db import SharedCore
 from nokv.aio.handles import AsyncFamily, AsyncSnapshot, Reads, Writes
 from nokv.aio.threads import Host, threaded
 from nokv.aio.transaction import AsyncTransaction
@@ -36,7 +38,6 @@ class AsyncDB(Reads, Writes):
 
     _target: DB
 
-    write = threaded(DB.write)
     flush = threaded(DB.flush)
     refresh = threaded(DB.refresh)
     sync = threaded(DB.sync)
@@ -50,9 +51,19 @@ class AsyncDB(Reads, Writes):
         self._host = host
         self._target = inner
         self.path = inner.path
+        host.attach(inner, is_shared=isinstance(inner, SharedCore))
 
     def _place(self) -> tuple[DB, None]:
         return self._target, None
+
+    async def write(self, batch: WriteBatch, *, sync: bool | None = None, log: bool = True) -> None:
+        """Apply all operations of the batch atomically and in order.
+
+        With `log=False` no WAL record is written, so the batch is durable only after a `flush`, `sync` or `close`."""
+        if not log or self._host.try_write_batch(self._target.write, batch, sync) is DEFERRED:
+            await self._host.call(self._target.write, batch, sync=sync, log=log)
+        elif self._host.must_pause:
+            await self._host.pause()
 
     def write_batch(self, sync: bool | None = None) -> BatchBlock:
         """Collect writes in an `async with` block, and apply them atomically at its end unless it raises."""

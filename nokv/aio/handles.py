@@ -1,7 +1,7 @@
 """The methods of a database, a family and a snapshot, as coroutines.
 
-Each call runs on a thread (`threads.py`), because it cannot be known in advance whether it will touch the disk.
-`get_many`, `put_many` and scans pay for the thread switch once for many keys.
+The frequent calls are first tried inline, on the event loop. If they would wait, they run on a thread (`threads.py`),
+as all others do. The steps are written out in each method, because a further coroutine would cost as much as a get.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast, overload
 
 from nokv._ext.db.db import Family, Snapshot, SnapshotFamily
+from nokv._ext.db.inline import DEFERRED
 from nokv.aio.scan import AsyncIterator, AsyncScan
 from nokv.aio.threads import Host, paced, threaded
 from nokv.aio.typed import DirectoryTyped
@@ -36,14 +37,14 @@ D = TypeVar("D")
 
 
 class Reads:
-    """The read methods. Each runs the method of the same name of `_target` on a thread of `_host`."""
+    """The read methods. Each lets `_host` run the method of the same name of `_target`."""
 
     _host: Host
     _target: Any  # a DB, Family, Snapshot or SnapshotFamily
 
     async def contains(self, key: Buffer) -> bool:
         """Return True if `key` has a value."""
-        return await self._host.call(self._target.get, copied(key), UNREAD) is not UNREAD
+        return await self.get(key, UNREAD) is not UNREAD
 
     def __aiter__(self) -> AsyncScan[bytes]:
         """Iterate over the keys."""
@@ -69,11 +70,21 @@ class Reads:
     async def get(self, key: Buffer, default: D) -> bytes | D: ...
     async def get(self, key: Buffer, default: Any = None) -> Any:
         """Return the value of `key`, or `default` if it is missing."""
-        return await self._host.call(self._target.get, copied(key), default)
+        found = self._host.try_get(self._target, key, default)
+        if found is DEFERRED:
+            found = await self._host.call(self._target.get, copied(key), default)
+        elif self._host.must_pause:
+            await self._host.pause()
+        return found
 
     async def get_many(self, keys: Iterable[Buffer]) -> list[bytes | None]:
         """Return the values of `keys` in their order, with None for a missing key. All come from one snapshot."""
-        found: list[bytes | None] = await self._host.call(self._target.get_many, list(map(copied, keys)))
+        keys = list(map(copied, keys))
+        found: list[bytes | None] = self._host.try_get_many(self._target.get_many, keys)
+        if found is DEFERRED:
+            found = await self._host.call(self._target.get_many, keys)
+        elif self._host.must_pause:
+            await self._host.pause()
         return found
 
     @overload
@@ -135,13 +146,17 @@ class Reads:
         found = self._target.scan(
             start, end, prefix=prefix, after=after, reverse=reverse, limit=limit, keys=keys, values=values
         )
-        return AsyncScan(self._host, found.fetch, found.close)
+        return AsyncScan(self._host, found.fetch, found.close, found._next_chunk)
 
     async def count(
         self, start: Buffer | None = None, end: Buffer | None = None, *, prefix: Buffer | None = None
     ) -> int:
         """Return the number of keys with start <= key < end and this prefix. This scans them."""
-        found: int = await self._host.call(self._target.count, copied(start), copied(end), prefix=copied(prefix))
+        found: int = self._host.try_call(self._target.count, start, end, prefix=prefix)
+        if found is DEFERRED:
+            found = await self._host.call(self._target.count, copied(start), copied(end), prefix=copied(prefix))
+        elif self._host.must_pause:
+            await self._host.pause()
         return found
 
 
@@ -242,9 +257,14 @@ class Writes:
 
         `ttl` (a `timedelta`) or `ttl_ms` makes the key expire. With `expect`, raise Conflict unless the key has that
         version (0 for a missing key), and return the new version."""
-        return await self._host.call(
-            self._target.put, copied(key), copied(value), ttl=ttl, ttl_ms=ttl_ms, expect=expect, sync=sync
-        )
+        found = self._host.try_put(self._target, key, value, ttl, ttl_ms, expect, sync)
+        if found is DEFERRED:
+            found = await self._host.call(
+                self._target.put, copied(key), copied(value), ttl=ttl, ttl_ms=ttl_ms, expect=expect, sync=sync
+            )
+        elif self._host.must_pause:
+            await self._host.pause()
+        return found
 
     async def put_many(
         self,
@@ -260,13 +280,25 @@ class Writes:
 
         `atomic=False, bulk=True` loads any number of pairs while they are being read, and bypasses the log where that
         is possible. They are durable when the call returns, and a crash keeps only the first ones."""
-        await self._host.call(
-            self._target.put_many, copied_pairs(pairs), ttl=ttl, ttl_ms=ttl_ms, atomic=atomic, bulk=bulk, sync=sync
-        )
+        pairs = copied_pairs(pairs)
+        if (
+            self._host.try_write_many(
+                self._target.put_many, pairs, ttl=ttl, ttl_ms=ttl_ms, atomic=atomic, bulk=bulk, sync=sync
+            )
+            is DEFERRED
+        ):
+            await self._host.call(
+                self._target.put_many, pairs, ttl=ttl, ttl_ms=ttl_ms, atomic=atomic, bulk=bulk, sync=sync
+            )
+        elif self._host.must_pause:
+            await self._host.pause()
 
     async def delete(self, key: Buffer, *, expect: int | None = None, sync: bool | None = None) -> None:
         """Delete `key`, which need not exist. With `expect`, raise Conflict unless it has that version."""
-        await self._host.call(self._target.delete, copied(key), expect=expect, sync=sync)
+        if self._host.try_write(self._target.delete, (key,), key, expect=expect, sync=sync) is DEFERRED:
+            await self._host.call(self._target.delete, copied(key), expect=expect, sync=sync)
+        elif self._host.must_pause:
+            await self._host.pause()
 
     async def delete_range(
         self,
@@ -298,7 +330,12 @@ class Writes:
     async def pop(self, key: bytes, default: T, *, sync: bool | None = None) -> bytes | T: ...
     async def pop(self, key: bytes, default: Any = MISSING, *, sync: bool | None = None) -> Any:
         """Delete `key` and return its value. If it is missing, return `default` or raise NotFound (a KeyError)."""
-        return await self._host.call(self._target.pop, copied(key), default, sync=sync)
+        found = self._host.try_write(self._target.pop, (key,), key, default, sync=sync)
+        if found is DEFERRED:
+            found = await self._host.call(self._target.pop, copied(key), default, sync=sync)
+        elif self._host.must_pause:
+            await self._host.pause()
+        return found
 
     async def popitem(self, *, sync: bool | None = None) -> tuple[bytes, bytes]:
         """Delete the first key and return it with its value. Raise NotFound if there is none."""
@@ -315,9 +352,15 @@ class Writes:
         sync: bool | None = None,
     ) -> bytes:
         """Return the value of `key`. If it is missing, store `default` with this time to live and return that."""
-        found: bytes = await self._host.call(
-            self._target.setdefault, copied(key), copied(default), ttl=ttl, ttl_ms=ttl_ms, sync=sync
+        found: bytes = self._host.try_write(
+            self._target.setdefault, (key, default), key, default, ttl=ttl, ttl_ms=ttl_ms, sync=sync
         )
+        if found is DEFERRED:
+            found = await self._host.call(
+                self._target.setdefault, copied(key), copied(default), ttl=ttl, ttl_ms=ttl_ms, sync=sync
+            )
+        elif self._host.must_pause:
+            await self._host.pause()
         return found
 
     async def increment(
@@ -326,16 +369,29 @@ class Writes:
         """Atomically add `by` to the decimal number at `key`, and return the sum. A missing key counts as 0.
 
         `ttl` or `ttl_ms` applies only to a new counter. One that exists keeps its expiry."""
-        return await self._host.call(self._target.increment, copied(key), by, ttl=ttl, ttl_ms=ttl_ms, sync=sync)
+        found = self._host.try_write(self._target.increment, (key,), key, by, ttl=ttl, ttl_ms=ttl_ms, sync=sync)
+        if found is DEFERRED:
+            found = await self._host.call(self._target.increment, copied(key), by, ttl=ttl, ttl_ms=ttl_ms, sync=sync)
+        elif self._host.must_pause:
+            await self._host.pause()
+        return found
 
     async def touch(self, key: Buffer, *, ttl: Ttl = None, ttl_ms: int | None = None, sync: bool | None = None) -> bool:
         """Give `key` a new time to live, or none if neither is given. Return False if it is missing."""
-        found: bool = await self._host.call(self._target.touch, copied(key), ttl=ttl, ttl_ms=ttl_ms, sync=sync)
+        found: bool = self._host.try_write(self._target.touch, (key,), key, ttl=ttl, ttl_ms=ttl_ms, sync=sync)
+        if found is DEFERRED:
+            found = await self._host.call(self._target.touch, copied(key), ttl=ttl, ttl_ms=ttl_ms, sync=sync)
+        elif self._host.must_pause:
+            await self._host.pause()
         return found
 
     async def delete_many(self, keys: Iterable[Buffer], *, sync: bool | None = None) -> None:
         """Delete these keys atomically. They need not exist."""
-        await self._host.call(self._target.delete_many, list(map(copied, keys)), sync=sync)
+        keys = list(map(copied, keys))
+        if self._host.try_write_many(self._target.delete_many, keys, sync=sync) is DEFERRED:
+            await self._host.call(self._target.delete_many, keys, sync=sync)
+        elif self._host.must_pause:
+            await self._host.pause()
 
     async def clear(self, *, sync: bool | None = None) -> None:
         """Delete every key atomically. The cost does not depend on their number."""

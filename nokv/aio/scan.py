@@ -1,7 +1,7 @@
 """Scans and iterators of a directory for asyncio.
 
-A thread fetches one chunk of items at a time. A cancelled scan keeps the chunk that was being fetched, so continuing it
-misses nothing. A cancelled move leaves an iterator where it was."""
+A scan fetches one chunk of items at a time, inline if it can and otherwise on a thread. A cancelled scan keeps the
+chunk that was being fetched, so continuing it misses nothing. A cancelled move leaves an iterator where it was."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from itertools import chain
 from types import TracebackType
 from typing import Any, Generic, TypeVar
 
+from nokv._ext.db.inline import DEFERRED
 from nokv._ext.read.iterator import Iterator
 from nokv.aio.threads import Host, outcome
 from nokv.api.arguments import as_bytes
@@ -40,11 +41,20 @@ AHEAD_BYTES = 256 << 10
 class AsyncScan(Generic[T]):
     """The result of `scan`. Use it with `async for`, from one task at a time."""
 
-    def __init__(self, host: Host, fetch: Callable[[int], list[T]], close: Callable[[], None] | None = None) -> None:
-        """`fetch(count)` returns the next items, and `close` releases their source. Both run on threads of `host`."""
+    def __init__(
+        self,
+        host: Host,
+        fetch: Callable[[int], list[T]],
+        close: Callable[[], None] | None = None,
+        fetch_inline: Callable[[], tuple[list[T], bool]] | None = None,
+    ) -> None:
+        """`fetch(count)` returns the next items, and `close` releases their source. Both run on threads of `host`.
+
+        `fetch_inline` returns some items, and whether the source has ended and released itself."""
         self._host = host
         self._fetch = fetch
         self._close = close
+        self._fetch_inline = fetch_inline  # None once a chunk has needed a thread, because the next may need one too
         self._chunk: deque[T] = deque()  # the items that have been fetched, and not returned yet
         self._size = CHUNK_FIRST  # the number of items to fetch next
         # The fetch that has been started, until its items are taken. It outlives a cancelled wait.
@@ -66,6 +76,10 @@ class AsyncScan(Generic[T]):
         """Wait for one more chunk, and add it to `_chunk`. After an error, every later call raises UsageError."""
         if self._failed:
             raise UsageError(f"the scan ended with an error before ({self._failed})", hint="begin a new scan")
+        if self._fetch_inline is not None and self._take_inline(self._fetch_inline):
+            if self._host.must_pause:
+                await self._host.pause()
+            return
         if self._pending is None:
             self._pending = self._host.submit(_fetch_chunk, self._fetch, self._size, self._host.scan_bytes_max)
 
@@ -84,6 +98,22 @@ class AsyncScan(Generic[T]):
             self._ended = ended
             self._size = min(size * 4, CHUNK_MAX)
             self._chunk.extend(items)
+
+    def _take_inline(self, fetch_inline: Callable[[], tuple[list[T], bool]]) -> bool:
+        """Add one more chunk to `_chunk` without a thread. Return False if that is not possible."""
+        try:
+            found = self._host.try_call(fetch_inline)
+        except BaseException as error:
+            self._failed = f"{type(error).__name__}: {error}"
+            raise
+        if found is DEFERRED:
+            self._fetch_inline = None
+            return False
+        items, self._ended = found
+        self._chunk.extend(items)
+        if self._ended:
+            self._close = None
+        return True
 
     async def fetch(self, count: int) -> list[T]:
         """Return the next `count` items, or fewer at the end of the scan."""

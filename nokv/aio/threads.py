@@ -1,12 +1,15 @@
-"""The threads behind an `AsyncDB`. Each engine call runs on one of them while the event loop awaits its result.
+"""The threads behind an `AsyncDB`. A call that may wait runs on one of them while the event loop awaits its result.
 
-- The event loop checks a call, hands it to the pool and awaits it. It never touches a file, a lock or the log.
+- The event loop first tries a call inline (_ext/db/inline.pyx). If it needs the disk, a sync, a lock or much time, the
+  loop hands it to the pool and awaits it.
 - The pool runs the call. The compiled engine releases the GIL while it decodes, compresses and syncs.
 - One thread reads the log for all watchers, while there are any.
 - One closing thread finally waits for the pool, and then closes the database.
 
 A call that is cancelled before a thread has begun it is not made. One that has begun runs to its end, and its result is
-lost. `close` waits for the calls that have begun, and later calls raise Closed. A host belongs to no event loop, so a
+lost. Until then no call is made inline, because it would overtake the cancelled one.
+
+`close` waits for the calls that have begun, and later calls raise Closed. A host belongs to no event loop, so a
 database that one loop opened (`asyncio.run`, a test's fixture) may be used and closed by the next.
 """
 
@@ -23,6 +26,7 @@ from concurrent.futures import ThreadPoolExecutor
 from types import CoroutineType
 from typing import Any, Concatenate, ParamSpec, TypeVar, cast
 
+from nokv._ext.db.inline import InlineCalls
 from nokv.engine.watch_hub import WatchHub
 from nokv.env.contention import KeyQueues
 from nokv.errors import Closed, UsageError
@@ -37,8 +41,8 @@ STEP_S = 0.005  # `paced` holds the event loop for about this long at a time
 _hosts: weakref.WeakSet[Host] = weakref.WeakSet()
 
 
-class Host:
-    """The threads of one database. `closing` is None while it is open, and then the future of its `close`."""
+class Host(InlineCalls):
+    """Runs the calls of one database. `closing` is None while it is open, and then the future of its `close`."""
 
     def __init__(self, threads: int, *, scan_bytes_max: int = 0) -> None:
         if threads < 1:
@@ -61,15 +65,38 @@ class Host:
         """Hand a call to the pool. Raises Closed once `close` has begun."""
         if self.closing is not None:
             raise Closed("the database is closed", hint="open it again with nokv.aio.open")
-        return self.pool.submit(function, *args, **kwargs)
+        future = self.pool.submit(function, *args, **kwargs)
+        if self.threads == 1:  # A single thread makes the calls of all tasks in their order.
+            self._keep_ahead(future)
+        return future
+
+    def _keep_ahead(self, future: concurrent.futures.Future[Any]) -> None:
+        """Make no call inline until this one has ended."""
+        self.preceding.add(future)
+        future.add_done_callback(self.preceding.discard)
 
     async def call(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Run a call on a thread of the pool, and return its result."""
-        return await asyncio.wrap_future(self.submit(function, *args, **kwargs))
+        future = self.submit(function, *args, **kwargs)
+        try:
+            return await asyncio.wrap_future(future)
+        except asyncio.CancelledError:
+            self._keep_ahead(future)
+            raise
+
+    async def pause(self) -> None:
+        """Let other tasks run. The caller of an inline call has to await this if `must_pause` is true."""
+        time_slice = self.time_slice
+        if (finish := self.take_unfinished()) is not None:
+            await outcome(self.submit(finish))
+        else:
+            await asyncio.sleep(0)
+        self.end_slice(time_slice)
 
     async def close(self, last: Callable[[], None]) -> None:
         """Wait for the calls that have begun, and then call `last` on a thread. A second call waits for the first."""
         if self.closing is None:
+            self.detach()
             closer = ThreadPoolExecutor(1, "nokv-aio-close")
 
             def shut() -> None:
@@ -130,6 +157,7 @@ def _after_fork_in_child() -> None:
     for host in list(_hosts):
         host.pool = ThreadPoolExecutor(host.threads, "nokv-aio")
         host.watches = WatchHub()
+        host.preceding.clear()
 
 
 os.register_at_fork(after_in_child=_after_fork_in_child)

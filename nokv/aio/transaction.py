@@ -7,6 +7,8 @@ from collections.abc import Callable, Iterable
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar, cast, overload
 
+from nokv._ext.base.batch import FamilyRef
+from nokv._ext.db.inline import DEFERRED
 from nokv._ext.typed.scans import WrappedScan
 from nokv.aio.scan import AsyncScan
 from nokv.aio.threads import Host
@@ -40,6 +42,18 @@ class AsyncTransaction:
     def _locked(self, function: Callable[..., T], *args: Any, **kwargs: Any) -> T:
         with self._mutex:  # a cancelled call may still be running
             return function(*args, **kwargs)
+
+    def _try(self, attempt: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Make one of the host's inline attempts, unless a thread has the transaction.
+
+        A family's name or id is left to a thread too, because looking it up may take a lock."""
+        family = kwargs.get("family")
+        if (family is not None and not isinstance(family, FamilyRef)) or not self._mutex.acquire(blocking=False):
+            return DEFERRED
+        try:
+            return attempt(*args, **kwargs)
+        finally:
+            self._mutex.release()
 
     def _scanning(self, scan: WrappedScan[T]) -> AsyncScan[T]:
         # A scan sorts the pending writes, which another scan may be reading.
@@ -99,15 +113,25 @@ class AsyncTransaction:
         """Return the value of `key` as this transaction sees it, or `default`.
 
         The commit checks that it is unchanged."""
-        return await self._host.call(
-            self._locked, self._inner.get, copied(key), default, family=blocking_family(family)
-        )
+        found = self._try(self._host.try_call, self._inner.get, key, default, family=blocking_family(family))
+        if found is DEFERRED:
+            found = await self._host.call(
+                self._locked, self._inner.get, copied(key), default, family=blocking_family(family)
+            )
+        elif self._host.must_pause:
+            await self._host.pause()
+        return found
 
     async def get_many(self, keys: Iterable[Buffer], *, family: FamilyLike = None) -> list[bytes | None]:
         """Return the values of `keys` in their order, with None for a missing key."""
-        found: list[bytes | None] = await self._host.call(
-            self._locked, self._inner.get_many, list(map(copied, keys)), family=blocking_family(family)
+        keys = list(map(copied, keys))
+        found: list[bytes | None] = self._try(
+            self._host.try_get_many, self._inner.get_many, keys, family=blocking_family(family)
         )
+        if found is DEFERRED:
+            found = await self._host.call(self._locked, self._inner.get_many, keys, family=blocking_family(family))
+        elif self._host.must_pause:
+            await self._host.pause()
         return found
 
     def scan(
@@ -161,9 +185,11 @@ class AsyncTransaction:
 
     async def ttl(self, key: Buffer, *, family: FamilyLike = None) -> int | None:
         """Return the milliseconds until `key` expires, or None if it does not. Raise NotFound if it is missing."""
-        found: int | None = await self._host.call(
-            self._locked, self._inner.ttl, copied(key), family=blocking_family(family)
-        )
+        found: int | None = self._try(self._host.try_call, self._inner.ttl, key, family=blocking_family(family))
+        if found is DEFERRED:
+            found = await self._host.call(self._locked, self._inner.ttl, copied(key), family=blocking_family(family))
+        elif self._host.must_pause:
+            await self._host.pause()
         return found
 
     def put(
@@ -202,9 +228,14 @@ class AsyncTransaction:
     async def pop(self, key: Buffer, default: D, *, family: FamilyLike = None) -> bytes | D: ...
     async def pop(self, key: Buffer, default: Any = MISSING, *, family: FamilyLike = None) -> Any:
         """Delete `key` and return its value. If it is missing, return `default` or raise NotFound (a KeyError)."""
-        return await self._host.call(
-            self._locked, self._inner.pop, copied(key), default, family=blocking_family(family)
-        )
+        found = self._try(self._host.try_call, self._inner.pop, key, default, family=blocking_family(family))
+        if found is DEFERRED:
+            found = await self._host.call(
+                self._locked, self._inner.pop, copied(key), default, family=blocking_family(family)
+            )
+        elif self._host.must_pause:
+            await self._host.pause()
+        return found
 
     async def popitem(self, *, family: FamilyLike = None) -> tuple[bytes, bytes]:
         """Delete the first key and return it with its value. Raise NotFound if there is none."""
@@ -223,15 +254,27 @@ class AsyncTransaction:
         family: FamilyLike = None,
     ) -> bytes:
         """Return the value of `key`. If it is missing, store `default` with this time to live and return that."""
-        found: bytes = await self._host.call(
-            self._locked,
+        found: bytes = self._try(
+            self._host.try_call,
             self._inner.setdefault,
-            copied(key),
-            copied(default),
+            key,
+            default,
             ttl=ttl,
             ttl_ms=ttl_ms,
             family=blocking_family(family),
         )
+        if found is DEFERRED:
+            found = await self._host.call(
+                self._locked,
+                self._inner.setdefault,
+                copied(key),
+                copied(default),
+                ttl=ttl,
+                ttl_ms=ttl_ms,
+                family=blocking_family(family),
+            )
+        elif self._host.must_pause:
+            await self._host.pause()
         return found
 
     async def increment(
@@ -240,17 +283,36 @@ class AsyncTransaction:
         """Add `by` to the number at `key`, and return the sum. A missing key counts as 0.
 
         `ttl` or `ttl_ms` applies only to a new counter. One that exists keeps its expiry."""
-        return await self._host.call(
-            self._locked, self._inner.increment, copied(key), by, ttl=ttl, ttl_ms=ttl_ms, family=blocking_family(family)
+        found = self._try(
+            self._host.try_call, self._inner.increment, key, by, ttl=ttl, ttl_ms=ttl_ms, family=blocking_family(family)
         )
+        if found is DEFERRED:
+            found = await self._host.call(
+                self._locked,
+                self._inner.increment,
+                copied(key),
+                by,
+                ttl=ttl,
+                ttl_ms=ttl_ms,
+                family=blocking_family(family),
+            )
+        elif self._host.must_pause:
+            await self._host.pause()
+        return found
 
     async def touch(
         self, key: Buffer, *, ttl: Ttl = None, ttl_ms: int | None = None, family: FamilyLike = None
     ) -> bool:
         """Give `key` a new time to live, or none if neither is given. Return False if it is missing."""
-        found: bool = await self._host.call(
-            self._locked, self._inner.touch, copied(key), ttl=ttl, ttl_ms=ttl_ms, family=blocking_family(family)
+        found: bool = self._try(
+            self._host.try_call, self._inner.touch, key, ttl=ttl, ttl_ms=ttl_ms, family=blocking_family(family)
         )
+        if found is DEFERRED:
+            found = await self._host.call(
+                self._locked, self._inner.touch, copied(key), ttl=ttl, ttl_ms=ttl_ms, family=blocking_family(family)
+            )
+        elif self._host.must_pause:
+            await self._host.pause()
         return found
 
     def delete_many(self, keys: Iterable[Buffer], family: FamilyLike = None) -> None:
@@ -261,7 +323,10 @@ class AsyncTransaction:
         """Apply the writes atomically. Raise Conflict, and write nothing, if anything that was read has changed.
 
         Also raises ReadOnly, Closed, and NotFound if it writes to a dropped family. Any error ends the transaction."""
-        await self._host.call(self._locked, self._inner.commit)
+        if self._try(self._host.try_commit, self._inner) is DEFERRED:
+            await self._host.call(self._locked, self._inner.commit)
+        elif self._host.must_pause:
+            await self._host.pause()
 
     async def rollback(self) -> None:
         """Discard the writes and end the transaction. This does nothing if it has ended already."""

@@ -63,7 +63,7 @@ class DirectoryTyped(AsyncTyped[K, V]):
         await put_many(pairs, **options)
 
     def _checked_scan(self, wanted: Range, options: Mapping[str, Any]) -> tuple[Any, None]:
-        """Check the time zones on the thread that fetches the first items, which saves a thread switch."""
+        """Check the time zones in the call that fetches the first items, which may save a thread switch."""
         check = self._zone_check(self._blocking.raw, wanted, options)
         if check is None:
             return wanted.scan(self.raw, options), None
@@ -73,7 +73,11 @@ class DirectoryTyped(AsyncTyped[K, V]):
             check.run()
             return cast("list[Any]", found.fetch(count))
 
-        return AsyncScan(self._host, fetch, found.close), None
+        def fetch_inline() -> tuple[list[Any], bool]:
+            check.run()
+            return cast("tuple[list[Any], bool]", found._next_chunk())
+
+        return AsyncScan(self._host, fetch, found.close, fetch_inline), None
 
     def _within_batch(self, batch: Any) -> TransactionTyped[K, V]:
         blocking = self._blocking.within(batch)

@@ -19,6 +19,7 @@ from operator import itemgetter
 from typing import Any, NoReturn
 
 from nokv._ext.base.batch import WriteBatch, checked_pairs, expiry_after
+from nokv._ext.base.budget import refuse_inline
 from nokv._ext.db.handles import Family
 from nokv._ext.db.transaction import TransactionCore
 from nokv._ext.read.iterator import changed
@@ -101,6 +102,7 @@ class Transaction(TransactionCore, TransactionMethods):
 
     # -- the commit beside other writes -------------------------------------------------------------------------------
     def _commit_checked(self, batch: WriteBatch) -> None:
+        refuse_inline()
         self._db._commit(batch, self._unchanged, sync=self._sync)
 
     def _unchanged(self) -> None:

@@ -149,6 +149,10 @@ def _listed(name: str, annotation: str) -> str:
     return f"list(map(copied, {name}))" if re.fullmatch(r"Iterable\[\w+]", annotation) else name
 
 
+def _unchanged(name: str, _annotation: str) -> str:
+    return name
+
+
 def _copied(name: str, annotation: str) -> str:
     """Copy the buffers that a coroutine gives to a thread, because other tasks may refill them while it waits."""
     if annotation == "Pairs":
@@ -296,15 +300,49 @@ def typed_view(method: Method, *, awaited: bool = False, collects: bool = False)
 
 
 # -- a directory for asyncio ------------------------------------------------------------------------------------------
+INLINE = {
+    "get": "try_get(self._target, key, default)",
+    "get_many": "try_get_many({function}, {arguments})",
+    "count": "try_call({function}, {arguments})",
+    "put": "try_put(self._target, key, value, ttl, ttl_ms, expect, sync)",
+    "put_many": "try_write_many({function}, {arguments})",
+    "delete_many": "try_write_many({function}, {arguments})",
+    "setdefault": "try_write({function}, (key, default), {arguments})",
+} | dict.fromkeys(["delete", "pop", "increment", "touch"], "try_write({function}, (key,), {arguments})")
+"""The inline attempt of each method that has one (nokv/_ext/db/inline.pyx). The others always need a thread."""
+INLINE_IN_TRANSACTIONS = {
+    "get_many": "try_get_many, {function}, {arguments}",
+    "commit": "try_commit, self._inner",
+} | dict.fromkeys(["get", "ttl", "pop", "setdefault", "increment", "touch"], "try_call, {function}, {arguments}")
+
+
+def _inline_first(method: Method, attempt: str, on_thread: str) -> list[str]:
+    """Return the statements that make an inline attempt, and then the call on a thread if that is deferred."""
+    body = []
+    for name, taken in (("keys", "list(map(copied, keys))"), ("pairs", "copied_pairs(pairs)")):
+        if taken in on_thread:  # an iterator can be consumed only once
+            body.append(f"{name} = {taken}")
+            on_thread = on_thread.replace(taken, name)
+    pause = ["elif self._host.must_pause:", "    await self._host.pause()"]
+    returns = _text(method.whole.returns)
+    if returns == "None":
+        return [*body, f"if {attempt} is DEFERRED:", f"    {on_thread}", *pause]
+    body.append(f"found = {attempt}" if returns == "Any" else f"found: {returns} = {attempt}")
+    return [*body, "if found is DEFERRED:", f"    found = {on_thread}", *pause, "return found"]
+
+
 def threaded(declared: Method) -> list[str]:
     method = _implemented("nokv:DB", declared.name)
     function = f"self._target.{method.name}"
     if declared.is_scan:
         body = [f"found = {function}({_arguments(method.whole)})"]
-        body.append("return AsyncScan(self._host, found.fetch, found.close)")
+        body.append("return AsyncScan(self._host, found.fetch, found.close, found._next_chunk)")
     else:
         call = _call("await self._host.call", function, _arguments(method.whole, _copied))
         body = _returning(call, method)
+        if method.name in INLINE:
+            attempt = INLINE[method.name].format(function=function, arguments=_arguments(method.whole, _unchanged))
+            body = _inline_first(method, f"self._host.{attempt}", call)
     return _define(method, body, awaited=not declared.is_scan, retype=_asyncio_types)
 
 
@@ -324,7 +362,12 @@ def threaded_transaction(declared: Method) -> list[str]:
         arguments.args.append(arguments.kwonlyargs.pop(at))
         arguments.defaults.append(arguments.kw_defaults.pop(at) or ast.Constant(None))
     else:
-        body = _returning(_call("await self._host.call", "self._locked", function, passed), method)
+        call = _call("await self._host.call", "self._locked", function, passed)
+        body = _returning(call, method)
+        if method.name in INLINE_IN_TRANSACTIONS:
+            plain = _arguments(method.whole, _unchanged).replace("=family", "=blocking_family(family)")
+            attempt = INLINE_IN_TRANSACTIONS[method.name].format(function=function, arguments=plain)
+            body = _inline_first(method, f"self._try(self._host.{attempt})", call)
     return _define(method, body, awaited=any("await" in line for line in body), retype=_asyncio_types)
 
 

@@ -11,6 +11,7 @@ from libc.stdint cimport int64_t, uint8_t
 from libc.string cimport memcpy
 
 from nokv._ext.base.batch cimport FIRST_FREE_FAMILY, FamilyRef, WriteBatch, as_bytes, check_sizes, expiry_of, with_expiry
+from nokv._ext.base.budget cimport ENTRY_COST, spend
 from nokv._ext.base.cursor cimport KIND_DELETE, KIND_EXPIRING_PUT, KIND_PUT
 from nokv._ext.base.pending cimport Node, PendingWrites, Walk
 from nokv._ext.db.apply cimport WritableStore
@@ -20,6 +21,7 @@ from nokv._ext.read.scan cimport new_scan
 from operator import index, itemgetter
 
 from nokv._ext.base import pending
+from nokv._ext.base.budget import WouldWait
 from nokv._ext.read.view import stored_expiry
 from nokv._ext.typed.scans import WrappedScan
 from nokv.api.arguments import range_after, scan_range
@@ -30,6 +32,7 @@ from nokv.errors import Closed, Conflict, NotFound, UsageError
 cdef enum:
     LAST_FAMILY = 255               # a family's id is one byte
     NOT_READ = -1
+    WRITE_COST = 4                  # an inline commit spends this many times the size of its writes
     DIGITS_MAX = 18                 # the sum of two numbers of this length fits into 64 bits
 
 cdef int64_t SMALL_MAX = 999_999_999_999_999_999
@@ -323,6 +326,35 @@ cdef class TransactionCore:
             return True
         finally:
             self.end()
+
+    def _has_writes(self):
+        cdef UsedFamily used = self.used
+        while used is not None and not used.has_writes():
+            used = used.following
+        return used is not None
+
+    def _commit_inline(self):
+        """Commit a small transaction of single keys. Raise WouldWait, and stay open, if `commit` has to do or to refuse that."""
+        cdef UsedFamily used = self.used
+        cdef WriteBatch batch
+        self.check()
+        spend(len(self._keys) * ENTRY_COST)
+        while used is not None:
+            if used.erased_ranges is not None or (used.handle is not None and used.handle._dropped):
+                raise WouldWait
+            for key, value in used.values.items():
+                spend(WRITE_COST * (ENTRY_COST + len(key) + (0 if value is None else len(value))))
+            used = used.following
+        try:
+            batch = self.batch()
+            if batch is not None and (self.scans is not None or self.write_at_once(batch) is not True):
+                raise WouldWait
+        except WouldWait:
+            raise
+        except BaseException:
+            self.end()
+            raise
+        self.end()
 
     @cython.final
     cdef WriteBatch batch(self):

@@ -12,6 +12,9 @@ values are large. `list` asks for the length first, and that call produces the c
 Short scans are frequent, so they avoid work. The merge cursor is borrowed from the view and given back at the end (`Walker` in
 view.pxd). A value is unpacked only if the scan returns it. Long runs of deleted keys are recorded for later readers, which jump
 over them (base/skipcache.pyx).
+
+In an inline call (base/budget.pyx), a chunk that needs the disk or too much time is given up. The scan then narrows its bounds to the
+keys that it has not returned yet, so that another thread can continue it with a new cursor.
 """
 
 from itertools import islice
@@ -27,6 +30,7 @@ from libc.stdlib cimport free, malloc, realloc
 from libc.string cimport memcmp, memcpy, memset
 
 from nokv._ext.base.batch cimport as_bytes, successor
+from nokv._ext.base.budget cimport ENTRY_COST, is_inline, spend
 from nokv._ext.base.cursor cimport (
     CURSOR_OK,
     KIND_DELETE,
@@ -57,10 +61,13 @@ from nokv._ext.base.skipcache cimport (
 )
 from nokv._ext.read.rangetombstones cimport use_skip_cache
 from nokv._ext.base.merge cimport merge_alone, merge_defer_values, merge_has_newer
+from nokv._ext.memtable.memtable cimport MemTable
 from nokv._ext.read.view cimport STATE_OPEN, Store, View, Walker
 from nokv._ext.runtime.lock cimport SIDE_BY_SIDE, Reading, begin_reading, end_reading, lock_now, reader_number
 from nokv._ext.sst.residency cimport read_clock
 
+from nokv._ext.base.budget import WouldWait
+from nokv._ext.sst.residency import NotInMemory
 from nokv.errors import Corruption, UsageError
 
 cdef extern from *:
@@ -191,6 +198,7 @@ cdef class Scan:
     cdef bint only_counts           # each item is True, because only their number is wanted
     cdef bint holds_sequence, time_pinned  # the store holds `sequence`, and `now_ms`, for this scan
     cdef bint busy                  # a chunk is being produced, which may release the GIL
+    cdef bint is_inline             # this chunk is being produced in an inline call
     cdef bint exhausted             # the cursor has passed the last key
     cdef bint released              # the view is released; only the items in the chunk are left
     cdef str failure                # the error that ended the scan, or None
@@ -431,6 +439,10 @@ cdef class Scan:
             self._discard_chunk()
         return total
 
+    def _next_chunk(self):
+        """Return the next chunk as a list, and whether the scan has ended. An inline call that is given up loses no item."""
+        return self.take_chunk() or [], self.released
+
     cdef int _fail_again(self) except -1:
         """Raise an error on every call after a failure, so that a failed scan does not look complete."""
         raise UsageError(f"the scan ended with an error before ({self.failure})", hint="begin a new scan")
@@ -452,8 +464,10 @@ cdef class Scan:
             watch_end(self.watched_cache, &self.watch)
             self.watched_cache = NULL
 
-    cdef inline bint _note_skipped(self, Cursor* c, bint backward) noexcept:
+    cdef inline bint _note_skipped(self, Cursor* c, bint backward) except -1:
         """Note an entry that gave no value. Return True if the skip cache has moved `c` to the next entry to read."""
+        if self.is_inline:
+            spend(ENTRY_COST)
         if not self.is_skipping:
             self._begin_skipping()
         return pass_entry(&self.walker.passage, c, self.count, backward)
@@ -502,6 +516,14 @@ cdef class Scan:
             raise UsageError("the scan is in use by another thread", hint="one thread walks a scan at a time")
         if 0 <= self.remaining < want:
             want = self.remaining
+        cdef bytes passed = None        # the last key of the previous chunk, in an inline call
+        self.is_inline = is_inline()
+        if self.is_inline:
+            if not is_ready_for_inline(self.core, self.view) or (self.walker != NULL and not self.walker.kept):
+                raise WouldWait
+            spend(want * ENTRY_COST)
+            if self.walker != NULL:
+                passed = self.last[:self.last_size - 1]
         self.position = self.count = 0
         self.chunk_bytes = 0
         self.busy = True
@@ -529,6 +551,9 @@ cdef class Scan:
                 if self.c.status < 0:
                     self.view.version.raise_status(self.c.status)
         except BaseException as error:
+            if self.is_inline and isinstance(error, (WouldWait, NotInMemory)):
+                self._rewind(passed)
+                raise
             self.failure = f"{type(error).__name__}: {error}"       # not the error itself: its traceback may lead back here
             self._discard_chunk()
             if self.walker != NULL:
@@ -544,6 +569,34 @@ cdef class Scan:
             self._release()
         if self.chunk_size < CHUNK_MAX:
             self.chunk_size = min(self.chunk_size * CHUNK_GROWTH, CHUNK_MAX)
+        return 0
+
+    cdef int _rewind(self, bytes passed) except -1:
+        """Give up the chunk and the cursor. The next chunk begins after the key `passed`, or at the start if that is None."""
+        cdef uint8_t family = self.lower[0]
+        cdef bytes lower, upper = None
+        self._discard_chunk()
+        self._end_watch()
+        if self.walker != NULL:
+            self.walker.kept = False
+            self.view.give_back(self.walker)
+        self.walker, self.c, self.last, self.last_size = NULL, NULL, NULL, 0
+        self.must_advance = self.exhausted = False
+        if passed is None:
+            return 0
+        try:
+            lower = self.lower[1:self.lower_size] if self.reverse else passed + b"\0"
+            if self.reverse:
+                upper = passed
+            elif self.upper_size and self.upper[0] == family:
+                upper = self.upper[1:self.upper_size]
+            if self.lower != self.inline_bounds:
+                free(self.lower)
+            self.set_bounds(family, lower, upper)
+        except MemoryError:
+            self.failure = "MemoryError"
+            self._release()
+            raise
         return 0
 
     cdef int _reserve_items(self, Py_ssize_t want) except -1:
@@ -579,6 +632,8 @@ cdef class Scan:
     cdef inline int _load_value(self, Cursor* c) except -1:
         if not load_value(c):
             self.view.version.raise_status(c.status)
+        if self.is_inline:
+            spend(c.value.size)
         return 0
 
     cdef object _item(self, Cursor* c, size_t size, int kind):
@@ -716,6 +771,20 @@ cdef class Scan:
                 self._note_skipped(c, backward=True)
         self.exhausted = True
         return 0
+
+
+cdef bint is_ready_for_inline(Store core, View view) except -1:
+    """Return False if a scan of this view may do work that no budget limits.
+
+    It sorts the new keys of a memtable, or waits for a thread that does. It passes any number of entries that a range delete hides.
+    And if it is the last user of an old view, its end frees memtables and files."""
+    cdef MemTable mem
+    if view is not core._view or view.version.range_source_count:
+        return False
+    for mem in (view.mem, *view.immutables):
+        if mem.t.settling or mem.t.pending_count > SORT_WITH_GIL_MAX or mem.t.piece_count:
+            return False
+    return True
 
 
 cdef bint has_only_records(View view) noexcept nogil:

@@ -23,6 +23,7 @@ from libc.stdlib cimport calloc, free, malloc, realloc
 from libc.string cimport memcpy, memset
 
 from nokv._ext.base.batch cimport KEY_BYTES_MAX, as_bytes
+from nokv._ext.base.budget cimport UNCOUNTED_BYTES_MAX, spend
 from nokv._ext.runtime.ownership cimport disown
 from nokv._ext.sst.blockcache cimport CachedBlock, hold_block, release_block
 from nokv._ext.base.cursor cimport (
@@ -408,6 +409,8 @@ cdef Extent _missing_block(TableData* t, bytes prefix) noexcept:
 
 cdef inline bytes copy_value(const Slice* value):
     """Copy a value. Raise Unreadable if it is in a mapped file that the disk could not read."""
+    if value.size > UNCOUNTED_BYTES_MAX:
+        spend(value.size)
     cdef bytes copy = PyBytes_FromStringAndSize(<const char*>value.data, <Py_ssize_t>value.size)
     check_read(value.data, value.size)
     return copy

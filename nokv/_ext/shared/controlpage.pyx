@@ -26,6 +26,7 @@ from posix.fcntl cimport O_CLOEXEC
 from posix.unistd cimport close, getpid
 
 from nokv._ext.base.batch cimport BATCH_HEADER_SIZE
+from nokv._ext.base.budget cimport refuse_inline
 from nokv._ext.base.codec cimport get_fixed32, get_fixed64
 from nokv._ext.wal.pagewise cimport clear_pagewise
 from nokv._ext.wal.segment cimport RECORD_ALIGN, RECORD_BATCH, SegmentReader, SegmentWriter
@@ -319,6 +320,7 @@ cdef class ControlPage:
                 if owner == 0 and nokv_swap(&self.words.lock, 0, self.slot):
                     return 0
                 nokv_relax()
+            refuse_inline()
             self.check_outside()
 
             # The wait is unusually long, so ask the kernel whether the owner has died, and if so take the lock from it.

@@ -23,6 +23,7 @@ class TailCore(Core):
     def _forget_log(self) -> None: ...
 
 class SharedCore(Core):
+    _is_unfinished: bool
     _page: ControlPage | None
     _tail: Any  # a subclass of TailCore, or None
     _writer: SegmentWriter | None

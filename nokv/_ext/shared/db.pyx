@@ -30,6 +30,7 @@ from nokv._ext.base.batch cimport (
     record_size,
     sequences_are_sound,
 )
+from nokv._ext.base.budget cimport ENTRY_COST, is_inline, refuse_inline, spend
 from nokv._ext.shared.controlpage cimport ControlPage, Words, load, store
 from nokv._ext.base.codec cimport Reader, get_fixed32, get_fixed64, put_fixed32, put_fixed64, read_byte, read_bytes, reader
 from nokv._ext.base.cursor cimport EXPIRY_SIZE, KIND_DELETE, KIND_PUT, KIND_RANGE_DELETE, compare_bytes, kind_expires
@@ -44,6 +45,8 @@ from nokv._ext.wal.pagewise cimport clear_pagewise, copy_pagewise, log_record
 from nokv._ext.wal.segment cimport RECORD_ALIGN, RECORD_BATCH, RECORD_HEADER_SIZE, LiveSegmentReader, SegmentWriter
 from nokv._ext.threads.clock cimport nokv_monotonic_ns
 from nokv._ext.threads.gilhandoff cimport gil_give_way, gil_needed
+
+from functools import partial
 
 from nokv._ext.read.iterator import changed
 from nokv.api.arguments import range_after
@@ -60,6 +63,7 @@ cdef enum:
     CURRENT_TIME = 0                    # in place of a snapshot's time, by which values expire
     GATHERED_BYTES = 8192               # the capacity of a `Gathered` batch
     GATHERED_RECORD_BYTES_MAX = 1024    # a larger record is not worth copying into the gathered batch
+    REPLAY_COST = 4                     # an inline call spends this much on each byte of a record, which may have many entries
     COUNT_OFFSET = 8                    # a batch begins with its first sequence (8 bytes) and its number of operations (4)
     LENGTH_OFFSET = 4                   # the header of a log record has the length of its payload at this offset
 
@@ -192,7 +196,7 @@ cdef class TailCore(Core):
         cdef uint32_t size = 0, count
         cdef uint64_t first, last
         cdef int kind = 0
-        cdef bint is_only_one
+        cdef bint is_only_one, has_budget = is_inline()
         while True:
             # 1. Read the next batch.
             last = self.sequence + gathered.count
@@ -200,6 +204,8 @@ cdef class TailCore(Core):
                 return True
             if self.broken or self.segment is None:
                 return False
+            if has_budget:
+                spend(<size_t>self.next_size() * REPLAY_COST + ENTRY_COST)
             if self.record_bytes_max and self.next_size() > self.record_bytes_max:
                 self.oversized = True
                 return False
@@ -298,6 +304,9 @@ cdef class SharedCore(Core):
     cdef readonly uint64_t _epoch       # the page's epoch when it named the segment that `_writer` maps
     cdef public uint64_t _names         # the page's `names` counter when the families were last read
     cdef public uint64_t _check_at_ns   # the first write after this monotonic time calls `_after_write`
+    cdef readonly bint _is_unfinished   # inline writes have left the rest of `after_append` to a thread
+    cdef uint64_t unfinished_bytes      # the size of those writes
+    cdef bint unfinished_deletes        # they include a delete
     cdef public uint64_t _delete_check_at_ns    # the same for deletes and `_after_delete`
 
     # -- reads --------------------------------------------------------------------------------------------------------
@@ -322,6 +331,7 @@ cdef class SharedCore(Core):
                 if tail.follow(target):
                     return tail
         self.check_open()
+        refuse_inline()
         return <TailCore?>self._catch_up()
 
     def _fresh(self):
@@ -332,6 +342,7 @@ cdef class SharedCore(Core):
         """Reload the families if another process has created or dropped one."""
         if not self.is_joined() or self._names != load(&self._page.words.names):
             self.check_open()
+            refuse_inline()
             self._read_families()
 
     def get(self, key, default=None):
@@ -384,6 +395,8 @@ cdef class SharedCore(Core):
             return False
         if words.retired or (words.reserved and self._page.excludes_me()):
             return False
+        if words.pending != words.end:
+            refuse_inline()
         self._page.recover_end(writer)                # after a writer has died, this may let other threads run
         return writer is self._writer and not words.failed and writer.has_room(size)
 
@@ -404,6 +417,7 @@ cdef class SharedCore(Core):
                 if has_room:
                     return 0
             self.check_open()
+            refuse_inline()
             self._make_room(size, deletes if batch is None else batch._only_deletes)
 
     @cython.final
@@ -479,6 +493,8 @@ cdef class SharedCore(Core):
             page.wake()
         if (self.durability == DURABILITY_SYNC) if sync is None else sync:
             self._sync_log()
+        elif is_inline():
+            return self.leave_unfinished(size, deletes)
         elif self.durability and <uint64_t>nokv_monotonic_ns() > self._check_at_ns:
             self._after_write()
         if deletes and <uint64_t>nokv_monotonic_ns() > self._delete_check_at_ns:
@@ -488,6 +504,32 @@ cdef class SharedCore(Core):
         if gil_needed[0] > 0:
             gil_give_way()
         return 0
+
+    @cython.final
+    cdef int leave_unfinished(self, uint64_t size, bint deletes) except -1:
+        """Note whether `after_append` has work after an inline write, which must not wait."""
+        cdef uint64_t now_ns = nokv_monotonic_ns()
+        cdef bint is_paced = self._page is not None and load(&self._page.words.pace) != 0
+        if is_paced or (self.durability and now_ns > self._check_at_ns) or (deletes and now_ns > self._delete_check_at_ns):
+            self._is_unfinished = True
+            self.unfinished_bytes += size
+            self.unfinished_deletes |= deletes
+        if gil_needed[0] > 0:
+            gil_give_way()
+        return 0
+
+    def _take_unfinished(self):
+        """Return a function that does the work which inline writes have left, or None if there is none."""
+        cdef uint64_t size = self.unfinished_bytes
+        cdef bint deletes = self.unfinished_deletes
+        if not self._is_unfinished:
+            return None
+        self._is_unfinished = self.unfinished_deletes = False
+        self.unfinished_bytes = 0
+        return partial(self._finish_writes, size, deletes)
+
+    def _finish_writes(self, uint64_t size, bint deletes):
+        self.after_append(size, deletes, sync=False)
 
     def _mark(self, uint64_t epoch, int kind, bytes payload not None):
         """Append a record that is not a batch, unless the epoch is over or the log has no room for it now."""

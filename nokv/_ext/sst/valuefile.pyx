@@ -29,6 +29,7 @@ from libc.string cimport memcmp, memcpy
 from posix.uio cimport iovec
 
 from nokv._ext.base.batch cimport VALUE_BYTES_MAX
+from nokv._ext.base.budget cimport spend
 from nokv._ext.base.buffer cimport append, reserve
 from nokv._ext.base.codec cimport Reader, get_fixed32, get_fixed64, left, put_fixed32, put_fixed64, read_varint, reader
 from nokv._ext.base.crc32c cimport crc32c, crc32c_copy
@@ -237,6 +238,7 @@ cdef bytes read_value(dict values, const Slice* stored):
         raise Corruption("a reference to a value file is malformed")
     cdef ValueFile file = file_of(values, &ref)
     cdef const uint8_t* data = file.base + ref.offset
+    spend(ref.size)
     cdef bint in_memory = is_in_memory(file, &ref)
     if not in_memory:
         if not may_wait():
@@ -248,6 +250,8 @@ cdef bytes read_value(dict values, const Slice* stored):
             with nogil:
                 crc = crc32c(0, data, ref.size)
     size = ref.size if ref.form == FORM_PLAIN else expanded_size(&ref, data, file.form)
+    if ref.form != FORM_PLAIN:
+        spend(size)
     value = PyBytes_FromStringAndSize(NULL, size)
     out = <uint8_t*>PyBytes_AS_STRING(value)
     with nogil:
@@ -283,6 +287,7 @@ cdef bytes get_value(dict values, const Slice* stored):
     if file.cache is None:
         return read_value(values, stored)
     if find_decoded(file.cache.data, &file.decoded, ref.offset, &cached) != NULL:
+        spend(cached.size)
         return PyBytes_FromStringAndSize(<const char*>cached.data, <Py_ssize_t>cached.size)
     cdef bytes value = read_value(values, stored)
     if admits(file.cache.data, len(value)):

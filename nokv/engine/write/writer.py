@@ -34,6 +34,7 @@ from typing import Protocol
 
 from nokv._ext.base.arena import ArenaPool
 from nokv._ext.base.batch import WriteBatch
+from nokv._ext.base.budget import refuse_inline
 from nokv._ext.db.apply import WritableStore
 from nokv._ext.memtable.memtable import MemTable
 from nokv._ext.read.view import View
@@ -131,6 +132,7 @@ class Writer(WritePort):
     # -- room for the next record -------------------------------------------------------------------------------------
     def make_room(self, store: WritableStore, size: int, deletes: bool) -> bool:
         """Rotate the log, replace the memtable, or wait, until a record of `size` bytes fits."""
+        refuse_inline()
         if self.is_nested():
             self._room_for_nested(store, size)
             return True
@@ -392,6 +394,7 @@ class Writer(WritePort):
 
     # -- the log ------------------------------------------------------------------------------------------------------
     def append_unmapped(self, store: WritableStore, batch: WriteBatch, log: bool) -> None:
+        refuse_inline()
         nested = self.is_nested()
         with contextlib.nullcontext() if nested else self._access.write:
             self.append(store, batch, log=log, nested=nested)

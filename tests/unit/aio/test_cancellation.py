@@ -16,6 +16,7 @@ import pytest
 
 import nokv.aio
 from nokv.aio import scan
+from nokv.aio.threads import Host
 
 ROWS = {b"%d-row" % number: b"%d" % number for number in range(10)}  # The simulated cluster has a border at b"5-".
 KEYS, PAIRS = list(ROWS), list(ROWS.items())
@@ -322,10 +323,15 @@ async def run_cases(db, cases):
 
 
 @pytest.mark.parametrize("shared", [False, pytest.param(True, marks=pytest.mark.long(ci=True))])
-async def test_a_directory_works_after_each_cancellation(memory_path, monkeypatch, shared):
+@pytest.mark.parametrize("inline", [False, True])
+async def test_a_directory_works_after_each_cancellation(memory_path, monkeypatch, shared, inline):
     monkeypatch.setattr(scan, "CHUNK_FIRST", 1)
     # With more threads, a cancelled write could end during a later case, and make its transaction conflict.
     async with nokv.aio.open(memory_path / "db", shared=shared, durability="process", threads=1) as db:
+        if inline:
+            monkeypatch.setattr(Host, "must_pause", True)  # so that each call has a point to be cancelled at
+        else:
+            db._host.detach()
         await run_cases(db, DIRECTORY_CASES)
 
 

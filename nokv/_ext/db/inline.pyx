@@ -1,0 +1,174 @@
+"""Makes the calls of an asyncio handle *inline*, on the event loop's own thread, if they need no wait and little time.
+
+A thread switch costs as much as fifty gets. So each `try_` method first makes its call here, where reads from the disk are forbidden
+(sst/residency.pyx) and work is limited (base/budget.pyx). A call that meets either limit has had no effect. The method then
+returns DEFERRED, and the caller repeats the call on a thread.
+
+An inline write stores into the mapped log. The kernel may delay such a store, but a write on another thread would hold the GIL
+meanwhile, and so stop the event loop just as long.
+
+Inline calls do not suspend their task. So they share a time slice, and once that is over, `must_pause` tells each caller to let
+other tasks run. The pause follows the call, so that it does not change the order in which calls take effect.
+"""
+
+from cpython.bytes cimport PyBytes_GET_SIZE
+from cpython.object cimport PyObject_Call
+from libc.stdint cimport int64_t
+
+from nokv._ext.base.batch cimport WriteBatch
+from nokv._ext.base.budget cimport ENTRY_COST, set_budget
+from nokv._ext.db.apply cimport WritableStore
+from nokv._ext.sst.residency cimport allow_waits
+from nokv._ext.threads.clock cimport nokv_monotonic_ns
+
+from nokv._ext.base.budget import WouldWait
+from nokv._ext.sst.residency import NotInMemory
+
+cdef extern from "Python.h":
+    int PyGC_Disable()
+    int PyGC_Enable()
+
+cdef enum:
+    DURABILITY_SYNC = 2             # every write is synced, unless it says otherwise
+    SLICE_NS = 1_000_000
+    BUDGET_BYTES = 256 << 10
+    WRITE_BYTES_MAX = 64 << 10      # a larger write is deferred; each operation counts as ENTRY_COST more
+    KEYS_MAX = 256                  # a read of more keys is deferred
+
+cdef object deferred = object()
+DEFERRED = deferred
+
+
+cdef class InlineCalls:
+    """The inline calls of one database. None is made before `attach`, after `detach`, or while `preceding` is not empty."""
+
+    cdef WritableStore store
+    cdef bint is_shared
+    cdef int64_t slice_end_ns
+    cdef bint owes_pause            # a call has raised after the end of the slice, so its task has not paused
+    cdef readonly bint must_pause
+    cdef readonly set preceding     # the calls on threads that a later call must not overtake
+
+    def __cinit__(self, *args, **kwargs):
+        self.preceding = set()
+
+    def attach(self, WritableStore store not None, *, bint is_shared):
+        self.store, self.is_shared = store, is_shared
+
+    def detach(self):
+        self.store = None
+
+    @property
+    def time_slice(self):
+        """Identifies the current time slice, for `end_slice`."""
+        return self.slice_end_ns
+
+    def end_slice(self, int64_t time_slice):
+        """Begin a new slice after a pause, unless another task has done so. One iteration of the event loop thus has one slice."""
+        if time_slice == self.slice_end_ns:
+            self.slice_end_ns = nokv_monotonic_ns() + SLICE_NS
+
+    def take_unfinished(self):
+        """Return a function that a thread has to call, to finish the inline writes to a shared directory, or None."""
+        return self.store._take_unfinished() if self.is_shared and self.store is not None else None
+
+    # -- reads --------------------------------------------------------------------------------------------------------
+    def try_call(self, function, /, *arguments, **options):
+        """Return the result of a function that writes nothing to the store."""
+        return attempt(self, function, arguments, options)
+
+    def try_get(self, target, key, default):
+        return attempt(self, target.get, (key, default), None)
+
+    def try_get_many(self, function, list keys not None, /, **options):
+        return attempt(self, function, (keys,), options) if len(keys) <= KEYS_MAX else deferred
+
+    # -- writes -------------------------------------------------------------------------------------------------------
+    def try_put(self, target, key, value, ttl, ttl_ms, expect, sync):
+        if expect is not None or size_of(key) + size_of(value) > WRITE_BYTES_MAX:
+            return deferred
+        if ttl is None and ttl_ms is None and sync is None:
+            return attempt_write(self, target.put, (key, value), None, sync)
+        return attempt_write(self, target.put, (key, value), {"ttl": ttl, "ttl_ms": ttl_ms, "sync": sync}, sync)
+
+    def try_write(self, function, tuple operands not None, /, *arguments, **options):
+        """Return the result of a function that writes `operands`, which are keys and values, with the option `sync`."""
+        cdef Py_ssize_t size = 0
+        for operand in operands:
+            size += size_of(operand)
+        if size > WRITE_BYTES_MAX or options.get("expect") is not None:
+            return deferred
+        return attempt_write(self, function, arguments, options, options["sync"])
+
+    def try_write_many(self, function, items, /, **options):
+        """Return the result of a function that writes `items`. Only a list of keys or of pairs can be measured first."""
+        cdef Py_ssize_t size = 0
+        if type(items) is not list or options.get("bulk"):
+            return deferred
+        for item in <list>items:
+            if type(item) is tuple and len(<tuple>item) == 2:
+                size += ENTRY_COST + size_of((<tuple>item)[0]) + size_of((<tuple>item)[1])
+            else:
+                size += ENTRY_COST + size_of(item)
+            if size > WRITE_BYTES_MAX:
+                return deferred
+        return attempt_write(self, function, (items,), options, options["sync"])
+
+    def try_write_batch(self, function, batch, sync):
+        if not isinstance(batch, WriteBatch) or (<WriteBatch>batch).range_deletes:
+            return deferred
+        if (<WriteBatch>batch).size + <size_t>(<WriteBatch>batch).count * ENTRY_COST > WRITE_BYTES_MAX:
+            return deferred
+        return attempt_write(self, function, (batch,), {"sync": sync}, sync)
+
+    def try_commit(self, transaction):
+        if not transaction._has_writes():
+            return attempt(self, transaction._commit_inline, (), None)
+        return attempt_write(self, transaction._commit_inline, (), None, transaction._sync)
+
+
+cdef inline Py_ssize_t size_of(item) except -1:
+    """Return the size of a key or a value. One of an unusual type counts as too large."""
+    if type(item) is bytes:
+        return PyBytes_GET_SIZE(item)
+    if type(item) is bytearray:
+        return len(<bytearray>item)
+    return item.nbytes if type(item) is memoryview else WRITE_BYTES_MAX + 1
+
+
+cdef object attempt(InlineCalls calls, function, tuple arguments, dict options):
+    """Return the result of a call, or DEFERRED. Errors of the call are raised."""
+    if calls.store is None or calls.preceding or calls.owes_pause:
+        calls.owes_pause = False
+        return deferred
+    cdef bint was_collecting = PyGC_Disable()   # a finalizer that uses a database must not meet the limits
+    cdef bint could_wait = allow_waits(False)
+    cdef int64_t budget = set_budget(BUDGET_BYTES)
+    try:
+        result = function(*arguments) if not options else PyObject_Call(function, arguments, options)
+    except (WouldWait, NotInMemory):
+        return deferred
+    except BaseException:
+        calls.owes_pause = nokv_monotonic_ns() > calls.slice_end_ns
+        raise
+    finally:
+        set_budget(budget)
+        allow_waits(could_wait)
+        if was_collecting:
+            PyGC_Enable()
+    calls.must_pause = nokv_monotonic_ns() > calls.slice_end_ns
+    return result
+
+
+cdef object attempt_write(InlineCalls calls, function, tuple arguments, dict options, sync):
+    """Like `attempt`, but first rule out the waits that come after a write, when it can no longer be refused."""
+    cdef WritableStore store = calls.store
+    if store is None or ((store.durability == DURABILITY_SYNC) if sync is None else sync):
+        return deferred
+    # The first write after a sync has to schedule the next one.
+    if not calls.is_shared and not (store._ready and store._dirty):
+        return deferred
+    result = attempt(calls, function, arguments, options)
+    if calls.is_shared and store._is_unfinished:
+        calls.must_pause = True
+    return result

@@ -1,0 +1,375 @@
+"""A call that needs no disk, no sync, no lock and little time finishes on the event loop. Any other needs a thread."""
+
+import asyncio
+import contextlib
+import os
+import threading
+import time
+from collections import Counter
+from datetime import datetime, timedelta
+from random import Random
+
+import pytest
+
+import nokv
+import nokv.aio
+from nokv.aio.threads import Host
+from nokv.engine.write.writer import Writer
+from tests.support.knobs import knobs
+from tests.support.waiting import async_until
+from tests.unit.aio.test_db import Gate
+
+ROWS = {b"%03d" % number: b"value %d" % number for number in range(50)}
+LARGE = bytes(1 << 20)
+
+
+@pytest.fixture
+def threaded(monkeypatch):
+    """The names of the functions that have been handed to a thread."""
+    names, submit = [], Host.submit
+
+    def recording(host, function, *args, **kwargs):
+        names.append(getattr(function, "__name__", "_finish_writes"))
+        return submit(host, function, *args, **kwargs)
+
+    monkeypatch.setattr(Host, "submit", recording)
+    return names
+
+
+@pytest.fixture(params=[False, True], ids=["plain", "shared"])
+async def db(request, tmp_path):
+    async with nokv.aio.open(tmp_path / "db", shared=request.param, durability="process", families=["f"]) as opened:
+        await opened.put_many(ROWS)
+        await opened.get(b"")
+        yield opened
+
+
+async def rows_of(scan):
+    return [row async for row in scan]
+
+
+async def test_small_calls_need_no_thread(db, threaded):
+    family = await db.family("f")
+    await family.put_many(ROWS)
+    threaded.clear()
+    for handle in (db, family):
+        await handle.put(b"new", bytearray(b"1"), ttl_ms=10**9)
+        await handle.put_many({b"x": b"1", b"y": b"2", b"z": b"3"})
+        assert await handle.increment(b"new", 2) == 3
+        assert await handle.setdefault(b"new", b"other") == b"3"
+        assert await handle.touch(b"new")
+        assert await handle.pop(b"new") == b"3"
+        await handle.delete(b"x")
+        await handle.delete_many(iter([b"y", b"z"]))
+    async with db.write_batch() as batch:
+        batch.put_many(ROWS)
+    async with db.transaction() as txn:
+        txn.put(b"001", await txn.get(b"001", family=family))
+        assert await txn.get_many([b"001", b"x"]) == [ROWS[b"001"], None]
+    async with db.snapshot() as snapshot:
+        for reader in (db, family, snapshot, snapshot.family("f"), db.typed(key=bytes, value=bytes)):
+            assert await reader.get(b"007") == ROWS[b"007"]
+            assert await reader.get(b"x", 5) == 5
+            assert await reader.contains(b"007") and not await reader.contains(b"x")
+            assert await reader.get_many(iter(ROWS)) == list(ROWS.values())
+            assert await reader.count() == len(ROWS)
+            async with reader.scan() as scan:
+                assert await rows_of(scan) == list(ROWS.items())
+    assert set(threaded) <= {"_finish_writes"}  # A shared directory looks for garbage after its first delete.
+
+
+async def test_a_range_of_datetimes_needs_no_thread(db, threaded):
+    view = (await db.family("f")).typed(key=(str, datetime), value=int)
+    pairs = [(("a", datetime(2020, 1, 1) + timedelta(days)), days) for days in range(5)]
+    await view.put_many(pairs)
+    threaded.clear()
+    assert await rows_of(view.scan(pairs[1][0], pairs[4][0])) == pairs[1:4]
+    assert not threaded
+
+
+@pytest.mark.parametrize("flushed", [False, True])
+async def test_large_values_and_many_keys_go_to_a_thread(db, threaded, flushed):
+    many = {b"many %d" % number: b"" for number in range(5000)}
+    for write in (db.put(b"large", LARGE), db.put_many(many), db.put_many({b"large": LARGE})):
+        threaded.clear()
+        await write
+        assert threaded
+    if flushed:
+        await db.flush()
+    for read, expected in (
+        (lambda: db.get(b"large"), LARGE),
+        (lambda: db.get_many([b"large"]), [LARGE]),
+        (lambda: db.get_many(many), list(many.values())),
+        (lambda: db.count(prefix=b"many"), len(many)),
+        (lambda: rows_of(db.scan(prefix=b"large")), [(b"large", LARGE)]),
+        (lambda: rows_of(db.scan(prefix=b"large", keys=False, reverse=True)), [LARGE]),
+    ):
+        for _ in range(2):  # the second time, the data is in memory
+            threaded.clear()
+            assert await read() == expected
+            assert threaded
+    async with db.transaction() as txn:
+        txn.put(b"large", LARGE)
+        threaded.clear()
+    assert threaded
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+@pytest.mark.parametrize("how", ["keys", "range"])
+async def test_a_scan_passes_many_deleted_keys_on_a_thread(db, threaded, how, reverse):
+    deleted = [b"025 %d" % number for number in range(10_000)]
+    await db.put_many(dict.fromkeys(deleted, b""))
+    await db.count()  # sorts the memtable
+    await (db.delete_many(deleted) if how == "keys" else db.delete_range(prefix=b"025 "))
+    await db.get(b"")
+    threaded.clear()
+    assert await rows_of(db.scan(reverse=reverse)) == sorted(ROWS.items(), reverse=reverse)
+    assert threaded
+
+
+@pytest.mark.parametrize("seed", range(3))
+async def test_a_thread_continues_a_scan_exactly_where_the_loop_gave_up(tmp_path, threaded, seed):
+    random, outcomes = Random(seed), Counter()
+    keys = [b"", *(b"%04d" % number + b"\0" * random.choice([0, 1, 100]) for number in range(1500))]
+    model = {key: bytes(random.choice([5] * 200 + [300_000])) for key in keys}
+    # With this setting, new tables count as being on the disk.
+    with knobs({"_ext.sst.residency.ASKS_PAGE_CACHE": 0}):
+        async with nokv.aio.open(tmp_path, durability="process", families=["f", "g"], table_bytes=1 << 16) as db:
+            await (await db.family("g")).put(b"", b"of the next family")
+            family = await db.family("f")
+            await family.put_many(model)
+            for _ in range(4):
+                for _ in range(25):
+                    start, end = sorted(random.sample(keys, 2))
+                    start, end = random.choice([start, None]), random.choice([end, None])
+                    reverse, limit = random.random() < 0.5, random.choice([None, 20, 100, 400])
+                    found = [pair for pair in model.items() if (start or b"") <= pair[0] < (end or b"z")]
+                    expected = sorted(found, reverse=reverse)[:limit]
+                    threaded.clear()
+                    scan = family.scan(start, end, reverse=reverse, limit=limit)
+                    rows = await scan.fetch(1)
+                    began_inline = not threaded
+                    changed = random.choice(keys)
+                    model[changed] = random.randbytes(5)
+                    await family.put(changed, model[changed])  # which the scan must not see
+                    assert rows + await rows_of(scan) == expected
+                    outcomes[began_inline, "_fetch_chunk" in threaded] += 1
+                removed = random.sample(keys, 200)
+                await family.delete_many(removed)
+                model = {key: model[key] for key in model.keys() - removed}
+                await db.flush()
+    assert outcomes[True, True] and outcomes[True, False] and outcomes[False, True]
+
+
+async def test_a_read_from_the_disk_goes_to_a_thread(tmp_path, threaded):
+    with knobs({"_ext.sst.residency.ASKS_PAGE_CACHE": 0}):
+        with nokv.open(tmp_path) as blocking:
+            blocking.put_many(ROWS)
+            blocking.flush()
+        async with nokv.aio.open(tmp_path) as db:
+            threaded.clear()
+            assert await db.get(b"007") == ROWS[b"007"]
+            assert threaded == ["get"]
+
+
+@pytest.mark.parametrize("shared", [False, True])
+@pytest.mark.parametrize(("durability", "sync"), [("process", True), ("sync", None)])
+async def test_a_write_that_syncs_goes_to_a_thread(tmp_path, threaded, shared, durability, sync):
+    async with nokv.aio.open(tmp_path, shared=shared, durability=durability) as db:
+
+        async def commit():
+            async with db.transaction(sync=sync) as txn:
+                txn.put(b"k", b"1")
+
+        writes = db.put(b"k", b"1", sync=sync), db.put_many(ROWS, sync=sync), db.increment(b"k", sync=sync), commit()
+        for write in (*writes, db.delete(b"k", sync=sync)):
+            await db.put(b"other", b"", sync=False)
+            threaded.clear()
+            await write
+            assert threaded and threaded[0] != "_finish_writes"
+
+
+async def test_the_loop_runs_while_writers_are_locked_out(db, threaded):
+    entered, released = threading.Event(), threading.Event()
+
+    def check():
+        entered.set()
+        assert released.wait(60)
+
+    batch = nokv.WriteBatch()
+    batch.put(b"n", b"1")
+    holder = asyncio.create_task(asyncio.to_thread(db._target.write_if, batch, check))
+    await async_until(entered.is_set)
+    writes = asyncio.gather(db.put(b"k", b"v"), db.increment(b"n"))
+    try:
+        await async_until(lambda: {"put", "increment"} <= set(threaded))
+        assert await db.get(b"k") is None
+    finally:
+        released.set()
+    await holder
+    assert await writes == [None, 2]
+
+
+async def test_a_writer_makes_room_on_a_thread(tmp_path, monkeypatch, threaded):
+    threads, wait_for_room = set(), Writer._wait_for_room
+
+    def recording(*args, **kwargs):
+        threads.add(threading.current_thread())
+        wait_for_room(*args, **kwargs)
+
+    monkeypatch.setattr(Writer, "_wait_for_room", recording)
+    async with nokv.aio.open(tmp_path, durability="process", write_buffer_bytes=1 << 18) as db:
+        for number in range(1500):
+            await db.put(b"%d" % number, bytes(1000))
+            assert await db.increment(b"n") == number + 1
+        assert await db.count() == 1501
+    assert threads and threading.current_thread() not in threads
+    assert threaded.count("put") < 1000
+
+
+async def test_a_long_log_of_another_handle_is_read_on_a_thread(tmp_path, threaded):
+    async with nokv.aio.open(tmp_path, shared=True, durability="process") as db:
+        with nokv.open(tmp_path, shared=True, durability="process") as other:
+            for count, needs_thread in ((10_000, True), (3, False)):
+                await db.get(b"k")
+                for number in range(count):
+                    other.put(b"k", b"%d" % number)
+                threaded.clear()
+                assert await db.get(b"k") == b"%d" % (count - 1)
+                assert bool(threaded) == needs_thread
+
+
+async def test_inline_writes_to_a_shared_directory_get_their_sync_scheduled(tmp_path, monkeypatch):
+    async with nokv.aio.open(tmp_path, shared=True, durability="interval") as db:
+        await db.put(b"k", b"0")
+        threads = []
+        monkeypatch.setattr(type(db._target), "_after_write", lambda _: threads.append(threading.current_thread()))
+        db._target._check_at_ns = 0
+        await db.put(b"k", b"1")
+        assert len(threads) == 1 and threading.current_thread() not in threads
+
+
+async def test_concurrent_transactions_lose_no_update(db):
+    async def add(txn):
+        value = int(await txn.get(b"n", b"0"))
+        await asyncio.sleep(0)
+        txn.put(b"n", b"%d" % (value + 1))
+
+    async def work():
+        for _ in range(20):
+            await db.run(add)
+            await db.increment(b"n")
+
+    await asyncio.gather(*(work() for _ in range(5)))
+    assert await db.get(b"n") == b"200"
+
+
+async def pop_missing(db):
+    with contextlib.suppress(nokv.NotFound):
+        await db.pop(b"missing")
+
+
+@pytest.mark.parametrize(
+    "call",
+    [lambda db: db.get(b"001"), lambda db: db.put(b"k", b"v"), lambda db: rows_of(db.scan(b"x")), pop_missing],
+    ids=["get", "put", "scan", "error"],
+)
+async def test_a_busy_task_lets_others_run_and_can_be_cancelled(db, call):
+    calls = 0
+
+    async def busy():
+        nonlocal calls
+        while calls < 200:
+            await call(db)
+            calls += 1
+            time.sleep(0.0003)  # stands for the task's own work
+
+    task, runs = asyncio.create_task(busy()), []
+    while calls < 30:
+        before = calls
+        await asyncio.sleep(0)
+        runs.append(calls - before)
+    assert max(runs) <= 6
+    task.cancel()
+    await asyncio.wait([task])
+    assert task.cancelled()
+
+
+async def test_a_call_does_not_overtake_a_cancelled_write(tmp_path, threaded):
+    gate = Gate()
+    async with nokv.aio.open(tmp_path, durability="process", files=gate) as db:
+        await db.put(b"k", b"0")
+        gate.open.clear()
+        try:
+            cancelled = asyncio.create_task(db.put(b"k", b"1", sync=True))
+            await async_until(gate.waiting.is_set)
+            cancelled.cancel()
+            await asyncio.wait([cancelled])
+            threaded.clear()
+            assert await db.get(b"k") == b"1"
+            await db.put(b"k", b"2")
+            assert threaded == ["get", "put"]
+        finally:
+            gate.open.set()
+        await async_until(lambda: not db._host.preceding)
+        assert await db.get(b"k") == b"2"
+        assert threaded == ["get", "put"]
+
+
+async def test_one_thread_keeps_the_order_of_all_tasks(tmp_path):
+    async with nokv.aio.open(tmp_path, durability="process", threads=1) as db:
+        await db.put(b"k", b"first")
+        assert (await asyncio.gather(db.put(b"k", LARGE), db.put(b"k", b"last"), db.get(b"k")))[-1] == b"last"
+
+
+async def test_no_call_is_made_once_a_close_has_begun(db):
+    released, scan, txn = threading.Event(), db.scan(), db.transaction()
+    running = db._host.submit(released.wait, 60)
+    closing = asyncio.create_task(db.close())
+    try:
+        await async_until(lambda: db.closed)
+        for call in (db.get(b"001"), db.put(b"k", b"v"), anext(scan), txn.get(b"001"), txn.commit()):
+            with pytest.raises(nokv.Closed):
+                await call
+    finally:
+        released.set()
+    await closing
+    assert running.result()
+
+
+def test_a_later_loop_makes_calls_inline(tmp_path, threaded):
+    async def write():
+        db = await nokv.aio.open(tmp_path, durability="process")
+        await db.put(b"k", b"v")
+        return db
+
+    db = asyncio.run(write())
+    threaded.clear()
+    assert asyncio.run(db.get(b"k")) == b"v"
+    assert not threaded
+    asyncio.run(db.close())
+
+
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+@pytest.mark.parametrize("shared", [False, True])
+def test_the_child_of_a_fork_writes_only_to_a_shared_directory(tmp_path, shared):
+    async def opened():
+        db = await nokv.aio.open(tmp_path, shared=shared, durability="process", threads=1)
+        await db.put(b"k", b"parent")
+        return db
+
+    db, released = asyncio.run(opened()), threading.Event()
+    db._host.submit(released.wait, 60)  # The child must not wait for this call.
+    if (child := os.fork()) == 0:
+        status = 2
+        try:
+            asyncio.run(db.put(b"k", b"child"))
+            status = 0
+        except nokv.Closed:
+            status = 1
+        finally:
+            os._exit(status)
+    released.set()
+    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == (0 if shared else 1)
+    assert asyncio.run(db.get(b"k")) == (b"child" if shared else b"parent")
+    asyncio.run(db.close())
