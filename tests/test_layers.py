@@ -121,6 +121,7 @@ NETWORK_FILES = frozenset(
         "nokv/cluster/multiraft/snapshot_stream.py",
         "nokv/cluster/multiraft/stream.py",
         "nokv/cluster/multiraft/transport.py",
+        "nokv/cluster/raftstore/control/cleaner.py",
         "nokv/cluster/raftstore/control/cut_off.py",
         "nokv/cluster/raftstore/control/heartbeats.py",
         "nokv/cluster/raftstore/control/progress.py",
