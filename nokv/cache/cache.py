@@ -43,6 +43,7 @@ from nokv.cache.directory import DirectoryStore
 from nokv.cache.diskcache_files import NotImported
 from nokv.cache.entries import Entries
 from nokv.cache.memoize.leases import Leases
+from nokv.cache.memoize.results import storable
 from nokv.cache.settings import SIZE_LIMIT_MIN, Settings
 from nokv.cache.store import FALLBACK, Batch, Store
 from nokv.client.address import Address, AddressLike, locate
@@ -56,9 +57,9 @@ if TYPE_CHECKING:
 
     from nokv.api import Store as Database
     from nokv.api import Transaction
-    from nokv.cache.memoize.memo import Memoized
+    from nokv.cache.memoize.memo import Memo, Memoized
 
-__all__ = ["Cache", "atomically", "entries_of", "exclusively", "open_cache", "portable_serializer"]
+__all__ = ["Cache", "MemoBacking", "atomically", "entries_of", "exclusively", "open_cache", "portable_serializer"]
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -381,9 +382,9 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
 
         def decorate(function: Callable[P, T]) -> Memoized[P, T]:
             keys = Keys(function, name, key, ignored_names(function, ignored, key) if ignored else ())
-            memo = Memo(self, keys, expire=expire, tag=tag, wait=wait)
+            memo = Memo(self, MemoBacking(), keys, expire, tag, wait)
             wrapper = memoized(memo)
-            wrapper.cache_clear = memo.clear
+            wrapper.cache_clear = functools.partial(_clear_results, memo)
             return cast("Memoized[P, T]", wrapper)
 
         return decorate
@@ -419,6 +420,26 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
 
     def __repr__(self) -> str:
         return f"<nokv.Cache {self.location!r}>"
+
+
+class MemoBacking:
+    """The `Backing` of a memoized function (memoize/memo.py) in a `Cache`."""
+
+    def storable(self, cache: Cache, key: str, result: Any) -> Any:
+        return storable(result, cache._serializer)
+
+    def leases(self, cache: Cache) -> Leases:
+        return cache._leases
+
+    def uncount_miss(self, cache: Cache) -> None:
+        if cache._misses:
+            cache._misses -= 1
+
+
+def _clear_results(memo: Memo) -> None:
+    """Remove all results of a memoized function."""
+    for first in "(=#":  # One of these follows the name in a key, so that `f` does not clear `f2`.
+        entries_of(memo.cache).remove_where(lambda *_: True, encode_key(memo.keys.name + first))
 
 
 def entries_of(cache: Cache) -> Entries:

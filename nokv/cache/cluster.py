@@ -58,18 +58,18 @@ class ClusterStore(Store):
             return True
         return super().recover(db, error, attempt)
 
-    def look(self, step: Callable[[Any], T], default: T) -> T:
-        """Run a step that only reads. The thread notes the reads, once the stored settings are known."""
+    def look(self, operation: Callable[[Any], T], default: T) -> T:
+        """Run an operation that only reads. The thread notes the reads, once the stored settings are known."""
         if self._stored is None:
-            return super().look(step, default)
+            return super().look(operation, default)
         has_thread = self._start_noting()
         if not has_thread:
-            return super().look(step, default)
+            return super().look(operation, default)
         db = self.db
         try:
-            return step(db)
+            return operation(db)
         except NoKVError as error:
-            return self.retry(step, db, error)
+            return self.retry(operation, db, error)
 
     def _start_noting(self) -> bool:
         """Return True if the thread runs. Otherwise the caller has to do its work."""

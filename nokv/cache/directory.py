@@ -30,6 +30,7 @@ from nokv.cache.settings import Settings, cull_limit_of, limit_of
 from nokv.cache.space import DiskSpace
 from nokv.cache.store import ATTEMPTS_MAX, NAMESPACE_DEFAULT, NOTE_S, UNOPENED, Batch, Store, log
 from nokv.cache.sweeper import STEPS_PER_LIMIT, Sweeper, engine_options
+from nokv.engine import cache_api
 from nokv.engine.copies import forget
 from nokv.engine.directory.checks import typed_os_errors
 from nokv.engine.directory.contents import SHARED_DIRECTORY, SHARED_FILES
@@ -160,7 +161,7 @@ class DirectoryStore(Store):
         try:
             self._options_size_limit = self.size_limit
             if self._timeout_s is not None and not self.read_only:
-                db._reserved_timeout_s = self._timeout_s
+                cache_api.set_reserved_timeout(db, self._timeout_s)
             if not self._is_current(db):
                 _close(db)
                 return False
@@ -209,16 +210,16 @@ class DirectoryStore(Store):
         """Set how long a write waits for a block of `reserved`."""
         self._timeout_s = timeout_s
         if (db := self.db) is not UNOPENED and not self.read_only:
-            database_of(db)._reserved_timeout_s = timeout_s
+            cache_api.set_reserved_timeout(database_of(db), timeout_s)
 
     # -- calls --------------------------------------------------------------------------------------------------------
-    def write(self, step: Callable[[Any], T]) -> T:
+    def write(self, operation: Callable[[Any], T]) -> T:
         if self.options.get("durability") != "sync":
-            return super().write(step)
+            return super().write(operation)
 
         # The sync is separate, because after its failure the write has happened, and `run` must not repeat it.
         def commit(db: Any) -> T:
-            answer: T = db.run(step, sync=False)
+            answer: T = db.run(operation, sync=False)
             _sync_written(db)
             return answer
 
@@ -233,7 +234,7 @@ class DirectoryStore(Store):
         def begin(db: Any) -> tuple[Any, Any]:
             """Reserve the log and begin the transaction. `run` may repeat this, so a failure releases the log."""
             with contextlib.ExitStack() as undo:
-                undo.enter_context(db._reserved())
+                undo.enter_context(cache_api.reserved(database_of(db)))
                 txn = db.transaction(sync=False)
                 stack.push(undo.pop_all())
                 return db, txn
@@ -267,8 +268,7 @@ class DirectoryStore(Store):
         with contextlib.suppress(NoKVError, OSError):
             if self._transactions or self.read_only:
                 return bool(self._transactions)
-            _, page = self.db._membership()
-            return bool(page.is_reserved())
+            return bool(cache_api.control_page(database_of(self.db)).is_reserved())
         return False
 
     def _pay(self, sweeper: Sweeper, db: Any) -> None:
@@ -309,9 +309,7 @@ class DirectoryStore(Store):
         """Return the size of the tables and of the data that is only in the log. Spare room in the log is left out."""
 
         def volume(db: Any) -> int:
-            reader = db if self.read_only else db._fresh()  # a shared database has its memtable in its tail
-            mem = reader._view.mem
-            return int(db.table_bytes() + (mem.used_bytes if len(mem) else 0))
+            return int(db.table_bytes() + cache_api.memtable_bytes(database_of(db), is_shared=not self.read_only))
 
         return self.look(volume, 0)
 
@@ -350,20 +348,20 @@ class DirectoryStore(Store):
     def _is_current(self, db: Any) -> bool:
         """Return False if a process that opens the cache now would get another database. A store that does not evict
         stays with its database when the directory is moved."""
-        db._check_open()
+        db = database_of(db)
+        cache_api.check_open(db)
         if self.size_limit is None and not self.read_only:
-            member, _ = db._membership()
-            return not member.folder.is_removed
+            return not cache_api.is_folder_removed(db)
         if self._has_successor():
             return False
         if self.read_only:
             return True
         try:  # The path must still lead to the control page that this process has open.
             at_path = os.stat(f"{generation_path(self.location, self._generation)}/{PAGE_FILE}")
-            _, page = db._membership()
+            page = cache_api.control_page(db)
             return os.path.samestat(at_path, os.fstat(page.descriptor.fileno()))
         except OSError as error:
-            db._check_open()  # another thread may have closed the descriptor
+            cache_api.check_open(db)  # another thread may have closed the descriptor
             # Such an error says nothing about the files. The process may have given up its privileges, for example.
             return error.errno in NOT_DAMAGE
 
@@ -405,8 +403,7 @@ class DirectoryStore(Store):
             if attempt > 0 or isinstance(error, ReadOnly):
                 return False
         elif not self._seems_current(db):
-            if db._is_removed:
-                db._retire()  # this ends its helper, and tells the other processes at once
+            cache_api.retire_if_removed(database_of(db))
             if self._newest_generation() <= self._generation:
                 log("the cache %s was removed while it was open, and starts again", self.location)
         elif not self._heal(error, db):
@@ -468,12 +465,12 @@ class DirectoryStore(Store):
 
     def mark_sent(self) -> None:
         if (db := self.db) is not UNOPENED and not self.read_only:
-            db._mark_sent()
+            cache_api.mark_sent(database_of(db))
 
     def keep_while_sent(self, copy: object) -> None:
         if not self.read_only:
             try:
-                self.db._keep_while_sent(copy)
+                cache_api.keep_while_sent(database_of(self.db), copy)
             except NoKVError:  # the database is not open, and the copy's first call deals with that
                 forget(weakref.ref(copy))
 

@@ -1,6 +1,6 @@
 """The caches of releases 0.3.0 and 0.4.0, whose keys have no mark and are among the program's own.
 
-Such a cache stays where it is, because processes of the earlier release may still use it. Its prefix does not prove
+Such a cache stays where it is, because processes of the previous release also use it there. Its prefix does not prove
 that a key is the cache's, so each row is also checked for the form that a cache gives it. Any other row is the
 program's: the cache does not see it, and never changes it.
 

@@ -34,8 +34,8 @@ class Adapter:
         """Return the same keys as a transaction sees them."""
         raise NotImplementedError
 
-    def run(self, step: Callable[[Any], T], **options: Any) -> T:
-        answer: T = self.handle.run(lambda txn: step(self.within(txn)), **options)
+    def run(self, operation: Callable[[Any], T], **options: Any) -> T:
+        answer: T = self.handle.run(lambda txn: operation(self.within(txn)), **options)
         return answer
 
     def transaction(self, **options: Any) -> Adapter:

@@ -21,6 +21,7 @@ from nokv.cache.codec import Malformed, decode_value, encode_entry
 from nokv.cache.keyspace import MARK
 from nokv.cache.settings import Settings, decode_settings, limit_of
 from nokv.cache.sweeper import stored_access_time
+from nokv.engine import cache_api
 from nokv.engine.directory.contents import CACHE_LABEL, CACHE_LABEL_MAGIC
 from nokv.env.descriptors import fill_standard_descriptors
 from nokv.env.files import OsFiles
@@ -128,7 +129,7 @@ def survey(db: Any) -> tuple[dict[str, Settings | None], bool]:
         namespace = prefix.removeprefix(MARK).removesuffix(b"/")
         caches[namespace.decode(errors="replace")] = settings
     # A family with an id other than 0, which is that of the plain one, counts as other data.
-    return caches, other_keys or any(db._versions.families.values())
+    return caches, other_keys or cache_api.has_families(db)
 
 
 def marked_prefixes(db: Any) -> list[bytes]:

@@ -54,7 +54,7 @@ def make_keyspace(db: Any, prefix: bytes, settings: bytes, *, holds_only_caches:
     def unless_created(write: Callable[[Any], None]) -> Any:
         """Call `write` in a transaction of the new keyspace. If the cache exists, return its keys instead."""
 
-        def step(txn: Any) -> Any:
+        def operation(txn: Any) -> Any:
             if (found := find_keyspace(db, prefix, txn)) is not None:
                 return found
             if family is None:
@@ -64,7 +64,7 @@ def make_keyspace(db: Any, prefix: bytes, settings: bytes, *, holds_only_caches:
                 write(FamilyKeys(txn, family))
             return None
 
-        return db.run(step)
+        return db.run(operation)
 
     # Copy any entries of an earlier release first. The settings come last, because they make the cache exist.
     if list(db.scan(prefix=prefix.removeprefix(MARK), values=False, limit=1)):

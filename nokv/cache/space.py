@@ -27,6 +27,7 @@ from nokv.cache.keyspace import MARK, Adapter, FamilyKeys, database_of
 from nokv.cache.layout import marked_prefixes
 from nokv.cache.settings import decode_settings, limit_of
 from nokv.cache.sweeper import STEPS_PER_LIMIT, Sweeper, stored_size
+from nokv.engine import cache_api
 from nokv.engine.directory.contents import WAL_DIRECTORY
 from nokv.engine.shared.folder import Word
 from nokv.env.ownership import PARTIAL
@@ -101,7 +102,7 @@ class DiskSpace:
             sweeper.withhold(db, int(share * FREED_SHARE * limit / 2))
 
         # 2. Remove garbage.
-        database_of(db)._compact_garbage(over + margin)
+        cache_api.compact_garbage(database_of(db), over + margin)
         if _log_bytes(db) > margin and self._excess(db, limit, needed) > 0:
             # The segment of a large entry may outlive its flush. Only another flush frees it, which needs a write.
             sweeper.withhold(db, size=0)
@@ -112,7 +113,7 @@ class DiskSpace:
         if may_evict and (over := self._excess(db, limit, needed)) > 0:
             has_shrunk = sweeper.shrink(db, int(share * over))
             if has_shrunk:
-                database_of(db)._compact_garbage(over + margin)
+                cache_api.compact_garbage(database_of(db), over + margin)
 
         # 4. If even that was not enough, remember it, so that the next writes do not wait needlessly.
         if self._excess(db, limit, needed) > 0:
@@ -145,7 +146,7 @@ class DiskSpace:
         sized for that limit, so the namespaces also get the part of it that this cache does not explain."""
         whole = database_of(db)
         # Any named family, and any key that is no cache's, counts as data without a limit.
-        if isinstance(db, FamilyKeys) or any(whole._versions.families.values()):
+        if isinstance(db, FamilyKeys) or cache_api.has_families(whole):
             return None
         if isinstance(db, Adapter):  # a cache in the layout of release 0.4.0
             return 0 if _holds_only(whole, self._prefix.removeprefix(MARK)) else None
@@ -177,7 +178,7 @@ class DiskSpace:
             with contextlib.suppress(OSError):  # the write notices a directory that has been removed
                 descriptor = os.open(f"{db.path}/{WAL_DIRECTORY}", os.O_RDONLY | os.O_DIRECTORY)
                 stack.callback(os.close, descriptor)
-                _, page = db._membership()
+                page = cache_api.control_page(database_of(db))
                 self._waits_for_turn = _lock(descriptor, page, TURN_S_MAX if self._waits_for_turn else 0)
                 stack.callback(fcntl.flock, descriptor, fcntl.LOCK_UN)  # the child of a fork may have the descriptor
             stack.callback(vars(self._thread).clear)

@@ -4,8 +4,9 @@ add what each kind of database needs.
 A call is repeated only after an error that proves that it wrote nothing. Work that follows a write, such as eviction,
 never raises, because the caller would take that for a failure of the write.
 
-A *step* is a function that does the work of one call on a database or a transaction. To *note* a read is to record that
-an entry was used, so that eviction spares it. The *sweeper* evicts, and has the clock for access times (sweeper.py).
+An *operation* is a function that does the work of one call on a database or a transaction. To *note* a read is to
+record that an entry was used, so that eviction spares it. The *sweeper* evicts, and has the clock for access times
+(sweeper.py).
 """
 
 from __future__ import annotations
@@ -138,29 +139,29 @@ class Store(StoreCore):
         return self.key_bytes_max - self.look(lambda db: getattr(db, "key_bytes_added", 0), default=0)
 
     # -- calls --------------------------------------------------------------------------------------------------------
-    def run(self, step: Callable[[Any], T]) -> T:
-        """Return `step(db)`. If the database has to be opened or replaced, do that, and call `step` again."""
+    def run(self, operation: Callable[[Any], T]) -> T:
+        """Return `operation(db)`. If the database has to be opened or replaced, do that, and call it again."""
         if monotonic() > self.due:
             self.attend()
         db = self.db
         try:
-            return step(db)
+            return operation(db)
         except NoKVError as error:
-            return self.retry(step, db, error)
+            return self.retry(operation, db, error)
 
-    def write(self, step: Callable[[Any], T]) -> T:
-        """Return `step(transaction)`, and commit."""
+    def write(self, operation: Callable[[Any], T]) -> T:
+        """Return `operation(transaction)`, and commit."""
         self.check_writable()
-        return self.run(lambda db: db.run(step))  # type: ignore[no-any-return]
+        return self.run(lambda db: db.run(operation))  # type: ignore[no-any-return]
 
-    def retry(self, step: Callable[[Any], T], db: Database, error: NoKVError) -> T:
-        """Continue `run` after `step(db)` has raised `error`."""
+    def retry(self, operation: Callable[[Any], T], db: Database, error: NoKVError) -> T:
+        """Continue `run` after `operation(db)` has raised `error`."""
         for attempt in range(ATTEMPTS_MAX):
             if not self.recover(db, error, attempt):
                 break
             db = self.db
             try:
-                return step(db)
+                return operation(db)
             except NoKVError as again:
                 error = again
         raise error
@@ -172,10 +173,10 @@ class Store(StoreCore):
             return True
         return False
 
-    def look(self, step: Callable[[Any], T], default: T) -> T:
-        """Call `run` for a step that only reads. Return `default` if it fails in a cache whose failures are misses."""
+    def look(self, operation: Callable[[Any], T], default: T) -> T:
+        """Run an operation that only reads. Return `default` if it fails in a cache whose failures are misses."""
         try:
-            return self.run(step)
+            return self.run(operation)
         except NoKVError as error:
             self.excuse(error)
             return default
@@ -346,17 +347,17 @@ class Batch:
         self.check_writable = store.check_writable
         self.lists_expired = store.lists_expired
 
-    def run(self, step: Callable[[Any], T]) -> T:
-        return step(self.db)
+    def run(self, operation: Callable[[Any], T]) -> T:
+        return operation(self.db)
 
-    def write(self, step: Callable[[Any], T]) -> T:
+    def write(self, operation: Callable[[Any], T]) -> T:
         self.check_writable()
-        return step(self.db)
+        return operation(self.db)
 
-    def look(self, step: Callable[[Any], T], default: T) -> T:
-        return step(self.db)
+    def look(self, operation: Callable[[Any], T], default: T) -> T:
+        return operation(self.db)
 
-    def retry(self, step: Callable[[Any], T], db: Database, error: NoKVError) -> T:
+    def retry(self, operation: Callable[[Any], T], db: Database, error: NoKVError) -> T:
         raise error
 
     def recover(self, db: Database, error: NoKVError, attempt: int = 0) -> bool:

@@ -11,16 +11,15 @@ import inspect
 import os
 import time
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
-from nokv.cache.codec import MISSING, encode_key
+from nokv.cache.codec import MISSING
 from nokv.cache.memoize.keys import Keys
-from nokv.cache.memoize.leases import NO_LEASE
-from nokv.cache.memoize.results import storable
+from nokv.cache.memoize.leases import NO_LEASE, Leases
 from nokv.cache.store import log
 from nokv.errors import NoKVError, Unavailable, UsageError
 
-__all__ = ["Memo", "memoized"]
+__all__ = ["Backing", "Memo", "memoized"]
 
 PAUSE_MIN_S = 0.001  # a waiter's first pause, which then doubles
 PAUSE_MAX_S = 0.05
@@ -33,11 +32,24 @@ _received: dict[bytes, Any] = {}
 """The caches of functions that other processes have sent. A worker gets the same function again with each task."""
 
 
-class Memo:
-    """A function and the cache of its results. `cache` has `get`, `set`, `_serializer` and, unless `wait` is 0,
-    `_leases`. It can be pickled."""
+class Backing(Protocol):
+    """What a memoized function needs of its cache beyond `get`, `set` and `read_only`. It has no state of its own."""
 
-    def __init__(self, cache: Any, keys: Keys, expire: Any = None, tag: Any = None, wait: float | None = 0) -> None:
+    def storable(self, cache: Any, key: str, result: Any) -> Any:
+        """Return what to store for a result. Raise an error if a hit would have other types."""
+
+    def leases(self, cache: Any) -> Leases:
+        """Return the leases that this process holds in the cache."""
+
+    def uncount_miss(self, cache: Any) -> None:
+        """Take one miss out of the statistics."""
+
+
+class Memo:
+    """A function and the cache of its results. It can be pickled."""
+
+    def __init__(self, cache: Any, backing: Backing, keys: Keys, expire: Any, tag: Any, wait: float | None = 0) -> None:
+        self.backing = backing
         self.cache = cache
         self.keys = keys
         self.function = keys.function
@@ -140,11 +152,6 @@ class Memo:
             if token != NO_LEASE:
                 await asyncio.shield(asyncio.to_thread(self._release, token, failed))
 
-    def clear(self) -> None:
-        """Remove all results of the function."""
-        for first in "(=#":  # One of these follows the name in a key, so that `f` does not clear `f2`.
-            self.cache._entries.remove_where(lambda *_: True, encode_key(self.keys.name + first))
-
     def get(self, entry: Any, *, again: bool = False) -> Any:
         """Return the stored result, or MISSING.
 
@@ -157,8 +164,8 @@ class Memo:
         except Exception as error:  # a serializer may raise anything
             self._failed(error, began)
             return MISSING
-        if again and self.cache._misses:
-            self.cache._misses -= 1
+        if again:
+            self.backing.uncount_miss(self.cache)
         return value
 
     def put(self, entry: str, value: Any) -> bool:
@@ -168,7 +175,9 @@ class Memo:
             return False
         try:
             self._require_unchanged(entry)
-            return bool(self.cache.set(entry, self._storable(entry, value), self.expire, tag=self.tag))
+            return bool(
+                self.cache.set(entry, self.backing.storable(self.cache, entry, value), self.expire, tag=self.tag)
+            )
         except Exception as error:  # a serializer may raise anything
             self._failed(error, began)
             return False
@@ -182,17 +191,13 @@ class Memo:
                 hint="if the result does not depend on that variable, name it in memoize's ignore=",
             )
 
-    def _storable(self, entry: str, value: Any) -> Any:
-        """Return what to store for a result. Raise an error if a hit would have other types."""
-        return storable(value, self.cache._serializer)
-
     def _take(self, entry: str, deadline: float) -> bytes | None:
         """Return a lease's token, NO_LEASE if the caller should compute without one, or None if it should wait."""
         began = time.monotonic()
         if began >= deadline or self._bypass_until > began or self.cache.read_only or entry in _computing.get():
             return NO_LEASE
         try:
-            token: bytes | None = self.cache._leases.take(entry)
+            token: bytes | None = self.backing.leases(self.cache).take(entry)
         except NoKVError as error:
             self._failed(error, began)
             return NO_LEASE
@@ -200,7 +205,7 @@ class Memo:
 
     def _release(self, token: bytes, failed: bool) -> None:
         if token != NO_LEASE:
-            self.cache._leases.release(token, failed=failed)
+            self.backing.leases(self.cache).release(token, failed=failed)
 
     def _failed(self, error: Exception, began: float) -> None:
         """Deal with an error of a call of the cache that started at the time `began`. Only the first one is logged."""
@@ -225,7 +230,7 @@ class Memo:
 
 
 if TYPE_CHECKING:
-    from typing import ParamSpec, Protocol, Self, TypeVar, overload
+    from typing import ParamSpec, Self, TypeVar, overload
 
     P = ParamSpec("P")
     R = TypeVar("R", covariant=True)

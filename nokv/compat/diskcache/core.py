@@ -28,6 +28,8 @@ from nokv.cache import cache as native
 from nokv.cache.codec import MISSING, PICKLE, Pickled, Record, make_serializer
 from nokv.cache.directory import FOLDER_MODE, DirectoryStore
 from nokv.cache.entries import ROWS_PER_TRANSACTION, Entries, Unpacked
+from nokv.cache.memoize.leases import Leases
+from nokv.cache.memoize.results import read_back, require_same_types, storable
 from nokv.cache.store import FALLBACK
 from nokv.compat.diskcache.call_keys import args_to_key, full_name
 from nokv.compat.diskcache.disk import (
@@ -545,7 +547,7 @@ class Cache(FrontCore):
             raise TypeError("name cannot be callable")
         from nokv.compat.diskcache.memoizing import memoize
 
-        return memoize(self, name, typed, expire, tag, ignore)
+        return memoize(self, MemoBacking(), name, typed, expire, tag, ignore)
 
     # -- settings and statistics --------------------------------------------------------------------------------------
     def reset(self, key: str, value: Any = ENOVAL, update: bool = True) -> Any:
@@ -637,15 +639,15 @@ class Cache(FrontCore):
                 if not (retry or self._patient):
                     raise
 
-    def _atomically(self, step: Callable[[native.Cache], T], retry: bool = True) -> T:
-        """Return `step(cache)`, and make all its calls of this object one transaction. It may be called repeatedly."""
+    def _atomically(self, operation: Callable[[native.Cache], T], retry: bool = True) -> T:
+        """Return `operation(cache)`, and make its calls of this object one transaction. It may be repeated."""
 
         def run(view: native.Cache) -> T:
             with self._through(view):
-                return step(view)
+                return operation(view)
 
         return self._write(
-            retry, lambda cache: step(cache) if self._is_inside_transact else native.atomically(cache, run)
+            retry, lambda cache: operation(cache) if self._is_inside_transact else native.atomically(cache, run)
         )
 
     @contextlib.contextmanager
@@ -741,6 +743,29 @@ class Cache(FrontCore):
 # As in diskcache, each standard setting, counter and measure is also an attribute, such as `cache.size_limit`.
 for _name in (*DEFAULT_SETTINGS, *COUNTERS, *MEASURES):
     setattr(Cache, _name, _Setting(_name))
+
+
+class MemoBacking:
+    """The `Backing` of a memoized function (memoizing.py) in a `Cache`, whose results pass through its Disk."""
+
+    def storable(self, cache: Cache, key: str, result: Any) -> Any:
+        if not cache._hooked:
+            return storable(result, cache._serializer)
+        stored = cache._stored_value(result, key=key)
+        serializer = None if cache._pickles else cache._serializer  # The Disk does the pickling.
+        require_same_types(result, cache._load(read_back(stored, serializer)))
+        return result
+
+    def leases(self, cache: Cache) -> Leases:
+        return native.MemoBacking().leases(cache._cache)
+
+    def uncount_miss(self, cache: Cache) -> None:
+        if cache._unsaved["misses"]:
+            cache._unsaved["misses"] -= 1
+
+    def settings(self, cache: Cache) -> dict[str, Any]:
+        """Return the stored settings as this process has last read them."""
+        return cache._store.settings
 
 
 def _is_own_argument(name: str) -> bool:

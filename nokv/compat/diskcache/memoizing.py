@@ -12,13 +12,12 @@ import random
 import threading
 import time
 from collections.abc import Callable, Collection
-from typing import Any
+from typing import Any, Protocol
 
 from nokv.cache.codec import MISSING, SCALARS, stable_repr
 from nokv.cache.memoize.fingerprint import Fingerprint, Role
 from nokv.cache.memoize.keys import Keys
-from nokv.cache.memoize.memo import Memo, memoized
-from nokv.cache.memoize.results import read_back, require_same_types
+from nokv.cache.memoize.memo import Backing, Memo, memoized
 from nokv.compat.diskcache.call_keys import args_to_key, full_name
 from nokv.errors import NoKVError
 
@@ -27,52 +26,49 @@ __all__ = ["memoize", "memoize_stampede"]
 Ignore = Collection[int | str]
 
 
-def memoize(cache: Any, name: str | None, typed: bool, expire: Any, tag: Any, ignore: Ignore) -> Callable[[Any], Any]:
+class _Backing(Backing, Protocol):
+    def settings(self, cache: Any) -> dict[str, Any]:
+        """Return the cache's stored settings as this process has last read them."""
+
+
+def memoize(
+    cache: Any, backing: _Backing, name: str | None, typed: bool, expire: Any, tag: Any, ignore: Ignore
+) -> Callable[[Any], Any]:
     """Return the decorator of `Cache.memoize`."""
 
     def decorate(function: Any) -> Any:
-        return memoized(_ImportingMemo(cache, Keys(function, name, ignored=ignore), expire, tag, typed))
+        return memoized(_ImportingMemo(cache, backing, Keys(function, name, ignored=ignore), expire, tag, typed))
 
     return decorate
 
 
 def memoize_stampede(
-    cache: Any, name: str | None, expire: float, tag: Any, beta: float, ignore: Ignore
+    cache: Any, backing: Backing, name: str | None, expire: float, tag: Any, beta: float, ignore: Ignore
 ) -> Callable[[Any], Any]:
     """Return the decorator of the recipe `memoize_stampede`."""
 
     def decorate(function: Any) -> Any:
         keys = Keys(function, name, ignored=ignore)
         keys.name += "~"  # its entries differ from those of `memoize`
-        return memoized(_EarlyMemo(cache, keys, expire, tag, beta))
+        return memoized(_EarlyMemo(cache, backing, keys, expire, tag, beta))
 
     return decorate
 
 
-class _DiskMemo(Memo):
-    """Stores its results through the cache's Disk."""
-
-    def _storable(self, entry: str, value: Any) -> Any:
-        if not self.cache._hooked:
-            return super()._storable(entry, value)
-        stored = self.cache._stored_value(value, key=entry)
-        serializer = None if self.cache._pickles else self.cache._serializer  # The Disk does the pickling.
-        require_same_types(value, self.cache._load(read_back(stored, serializer)))
-        return value
-
-
-class _ImportingMemo(_DiskMemo):
+class _ImportingMemo(Memo):
     """Also finds the results that diskcache has stored, after they were imported."""
 
-    def __init__(self, cache: Any, keys: Keys, expire: Any, tag: Any, typed: bool) -> None:
-        super().__init__(cache, keys, expire, tag)
+    backing: _Backing
+
+    def __init__(self, cache: Any, backing: _Backing, keys: Keys, expire: Any, tag: Any, typed: bool) -> None:
+        super().__init__(cache, backing, keys, expire, tag)
         self._typed = typed
 
     def call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         if (entry := self.entry_of(args, kwargs)) is None:
             return self.function(*args, **kwargs)
         value = self.get(entry)
-        if value is MISSING and self.cache._store.settings.get("imported"):
+        if value is MISSING and self.backing.settings(self.cache).get("imported"):
             value = self._get_imported(args, kwargs)
         if value is MISSING:
             value = self.function(*args, **kwargs)
@@ -106,18 +102,18 @@ class _ImportingMemo(_DiskMemo):
         diskcache has not recorded which code computed them. They go to the first function that asks for them, so that a
         later change of that function gets new results."""
         setting, prefix = f"imported:{name}", self.keys.prefix(self.cache)
-        if setting not in self.cache._store.settings:
+        if setting not in self.backing.settings(self.cache):
             self.cache.reset("imported")  # This reads all settings again.
-        if setting not in self.cache._store.settings:
+        if setting not in self.backing.settings(self.cache):
             self.cache.reset(setting, prefix)
-        return bool(self.cache._store.settings[setting] == prefix)
+        return bool(self.backing.settings(self.cache)[setting] == prefix)
 
 
-class _EarlyMemo(_DiskMemo):
+class _EarlyMemo(Memo):
     """Stores the list of a result, the seconds that it took, and the time of its expiry."""
 
-    def __init__(self, cache: Any, keys: Keys, expire: float, tag: Any, beta: float) -> None:
-        super().__init__(cache, keys, expire, tag)
+    def __init__(self, cache: Any, backing: Backing, keys: Keys, expire: float, tag: Any, beta: float) -> None:
+        super().__init__(cache, backing, keys, expire, tag)
         self._beta = beta
 
     def call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:

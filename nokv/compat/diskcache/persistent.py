@@ -13,17 +13,15 @@ import os
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, MutableMapping, Sequence
 from itertools import chain, islice, zip_longest
-from typing import TYPE_CHECKING, Any, Self, cast
+from typing import Any, Self
 
 from nokv.cache import cache as native
 from nokv.cache.entries import Entries
 from nokv.cache.keyspace import database_of
 from nokv.compat.diskcache.core import ENOVAL, Cache
 from nokv.compat.diskcache.ordering import scan_queue
+from nokv.engine import cache_api
 from nokv.engine.shared.handles import SharedTransaction
-
-if TYPE_CHECKING:
-    from nokv.engine.shared.db import SharedDB
 
 __all__ = ["Deque", "Index"]
 
@@ -275,9 +273,7 @@ def _sequence_of(view: native.Cache) -> int | None:
     """Return the number of writes that a transaction sees. Return None if entries can also vanish by expiring, or if
     the cache is not in a directory."""
     txn = database_of(native.entries_of(view).store.db)
-    if not isinstance(txn, SharedTransaction) or cast("SharedDB", txn._db)._expiring:
-        return None
-    return txn.sequence
+    return cache_api.writes_seen(txn) if isinstance(txn, SharedTransaction) else None
 
 
 def _value(pair: tuple[Any, Any] | None, operation: str) -> Any:

@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection
 from typing import Any
 
 from nokv.compat.diskcache.call_keys import full_name
-from nokv.compat.diskcache.core import Cache
+from nokv.compat.diskcache.core import Cache, MemoBacking
 
 __all__ = ["Averager", "BoundedSemaphore", "Lock", "RLock", "barrier", "memoize_stampede", "throttle"]
 
@@ -208,4 +208,4 @@ def memoize_stampede(
         raise TypeError("name cannot be callable")
     from nokv.compat.diskcache import memoizing
 
-    return memoizing.memoize_stampede(cache, name, expire, tag, beta, ignore)
+    return memoizing.memoize_stampede(cache, MemoBacking(), name, expire, tag, beta, ignore)
