@@ -2,11 +2,13 @@
 
 A blocking caller takes the pairs from its iterable on its own thread, while the event loop writes the earlier slices.
 The iterable of an asyncio caller blocks the loop instead, for any length of time, so it takes turns with the slices.
+Other tasks also get a turn while a slow iterable fills one slice.
 """
 
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from itertools import chain, islice
@@ -30,6 +32,7 @@ SLICES_UNDER_WAY_MAX = 4
 SAMPLED_KEYS = 32
 REGIONS_FOR_A_SLICE = 3
 JOINED_MAX = 8
+STEP_S = 0.05  # other tasks run after an iterable has spent this long on one slice
 _IN_MEMORY = (list, tuple, dict)
 
 
@@ -73,17 +76,38 @@ class BulkLoad:
 
     async def run(self, pairs: Pairs) -> None:
         """Write the pairs. An exception says how many of them are stored."""
-        slices = _slices_of(pairs)
+        slices = _slices_of(pairs) if isinstance(pairs, _IN_MEMORY) else None
         try:
-            for part in slices:
-                await self._add(part)
-                # A few slices gather before their tasks first run. No deadline may run while the program is in control.
-                if not isinstance(pairs, _IN_MEMORY) and self._has_begun:
-                    await self._finish_under_way()
+            if slices is None:
+                await self._add_stream(pairs.items() if isinstance(pairs, Mapping) else pairs)
+            else:
+                for part in slices:
+                    await self._add(part)
             await self._finish()
         except (Exception, asyncio.CancelledError) as error:
             await self._fail(error)
             raise
+
+    async def _add_stream(self, pairs: Pairs) -> None:
+        """Add the pairs of an iterable in slices. No deadline may run while the iterable is in control."""
+        part: list[Pair] = []
+        size, due = 0, time.monotonic() + STEP_S
+        for ((key, value),) in checked_slices(pairs, 1, SLICE_BYTES):
+            part.append((key, value))
+            size += len(key) + len(value)
+            if len(part) >= SLICE_PAIRS or size >= SLICE_BYTES:
+                await self._add(part)
+                part, size = [], 0
+                if self._has_begun:  # A few slices gather before their tasks first run.
+                    await self._finish_under_way()
+            elif time.monotonic() > due:
+                await self._finish_under_way()
+                await asyncio.sleep(0)
+            else:
+                continue
+            due = time.monotonic() + STEP_S
+        if part:
+            await self._add(part)
 
     def run_blocking(self, pairs: Pairs, wait: Callable[[Coroutine[Any, Any, None]], None]) -> None:
         """Like `run`, on another thread. `wait` runs a coroutine on the event loop."""

@@ -327,6 +327,26 @@ async def test_a_view_lets_other_tasks_run_while_it_reads_a_stream(memory_path, 
         assert await view.count() == 3 and await view.ttl(2) > 0.9 * HOUR_MS and await db.count() == 0
 
 
+@pytest.mark.parametrize("bulk", [False, True])
+async def test_every_asyncio_view_lets_other_tasks_run_beside_a_slow_generator(opener, monkeypatch, bulk):
+    monkeypatch.setattr("nokv.aio.threads.STEP_S", -1)  # Every pair has taken too long.
+    monkeypatch.setattr("nokv.client.bulk.STEP_S", -1)
+
+    def rows():
+        turns = []
+        for number in range(3):
+            assert len(turns) == number
+            asyncio.get_running_loop().call_soon(turns.append, number)
+            yield number, "row"
+
+    async with opener(True) as db:
+        await db.clear()
+        for handle in (db, await db.family(next(NAMES), create=True)):
+            view = handle.typed(key=int, value=str)
+            await view.put_many(rows(), atomic=False, bulk=bulk)
+            assert await view.count() == 3
+
+
 async def test_a_timedelta_counts_as_seconds(db):
     if hasattr(db, "coordinators"):
         assert await result(db.get(b"k", timeout_s=timedelta(minutes=1))) is None
