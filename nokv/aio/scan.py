@@ -14,9 +14,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from itertools import chain
 from types import TracebackType
-from typing import Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
-from nokv._ext.db.inline import DEFERRED
+from nokv._ext.db.inline import ChunkedScan
 from nokv._ext.read.iterator import Iterator
 from nokv.aio.threads import Host, outcome
 from nokv.api.arguments import as_bytes
@@ -38,8 +38,12 @@ AHEAD_BYTES = 256 << 10
 """An iterator stops reading ahead at this size."""
 
 
-class AsyncScan(Generic[T]):
+class AsyncScan(ChunkedScan, Generic[T]):
     """The result of `scan`. Use it with `async for`, from one task at a time."""
+
+    _host: Host
+    # The fetch that has been started, until its items are taken. It outlives a cancelled wait.
+    _pending: concurrent.futures.Future[tuple[list[T], bool]] | None = None
 
     def __init__(
         self,
@@ -51,35 +55,20 @@ class AsyncScan(Generic[T]):
         """`fetch(count)` returns the next items, and `close` releases their source. Both run on threads of `host`.
 
         `fetch_inline` returns some items, and whether the source has ended and released itself."""
-        self._host = host
+        ChunkedScan.__init__(self, host, fetch_inline)
         self._fetch = fetch
         self._close = close
-        self._fetch_inline = fetch_inline  # None once a chunk has needed a thread, because the next may need one too
-        self._chunk: deque[T] = deque()  # the items that have been fetched, and not returned yet
-        self._size = CHUNK_FIRST  # the number of items to fetch next
-        # The fetch that has been started, until its items are taken. It outlives a cancelled wait.
-        self._pending: concurrent.futures.Future[tuple[list[T], bool]] | None = None
-        self._ended = False  # no more items are fetched, because the last has come or the scan is closed
-        self._failed = ""  # describes the error that has ended the scan
+        self._size = CHUNK_FIRST  # the number of items that a thread fetches next
 
-    def __aiter__(self) -> AsyncScan[T]:
-        return self
+    if TYPE_CHECKING:
 
-    async def __anext__(self) -> T:
-        while not self._chunk:
-            if self._ended:
-                raise StopAsyncIteration
-            await self._next_chunk()
-        return self._chunk.popleft()
+        def __aiter__(self) -> AsyncScan[T]: ...
+        async def __anext__(self) -> T: ...
 
     async def _next_chunk(self) -> None:
-        """Wait for one more chunk, and add it to `_chunk`. After an error, every later call raises UsageError."""
+        """Add one more chunk from a thread. After an error, every later call raises UsageError."""
         if self._failed:
             raise UsageError(f"the scan ended with an error before ({self._failed})", hint="begin a new scan")
-        if self._fetch_inline is not None and self._take_inline(self._fetch_inline):
-            if self._host.must_pause:
-                await self._host.pause()
-            return
         if self._pending is None:
             self._pending = self._host.submit(_fetch_chunk, self._fetch, self._size, self._host.scan_bytes_max)
 
@@ -97,38 +86,25 @@ class AsyncScan(Generic[T]):
             self._pending = None
             self._ended = ended
             self._size = min(size * 4, CHUNK_MAX)
-            self._chunk.extend(items)
-
-    def _take_inline(self, fetch_inline: Callable[[], tuple[list[T], bool]]) -> bool:
-        """Add one more chunk to `_chunk` without a thread. Return False if that is not possible."""
-        try:
-            found = self._host.try_call(fetch_inline)
-        except BaseException as error:
-            self._failed = f"{type(error).__name__}: {error}"
-            raise
-        if found is DEFERRED:
-            self._fetch_inline = None
-            return False
-        items, self._ended = found
-        self._chunk.extend(items)
-        if self._ended:
-            self._close = None
-        return True
+            self._add(items)
 
     async def fetch(self, count: int) -> list[T]:
         """Return the next `count` items, or fewer at the end of the scan."""
-        while len(self._chunk) < count and not self._ended:
-            await self._next_chunk()
-        return [self._chunk.popleft() for _ in range(min(count, len(self._chunk)))]
+        while self._buffered < count and not self._ended:
+            if not self._take_inline():
+                await self._next_chunk()
+            elif self._host.must_pause:
+                await self._host.pause()
+        return self._take(min(count, self._buffered))
 
     async def close(self) -> None:
         """Release the scan. This also happens at its end and when it is garbage collected."""
-        self._chunk.clear()
+        self._take(self._buffered)
         self._ended = True
         if self._pending is not None:
             await asyncio.wait([asyncio.wrap_future(self._pending)])
             self._pending = None
-        if self._close is not None:
+        if self._close is not None and not self._is_released:
             await self._host.call(self._close)
 
     async def __aenter__(self) -> AsyncScan[T]:

@@ -127,6 +127,79 @@ cdef class InlineCalls:
         return attempt_write(self, transaction._commit_inline, (), None, transaction._sync)
 
 
+cdef class ChunkedScan:
+    """The frequent steps of an asyncio scan. The subclass has `_next_chunk`, which gets the chunks that `_take_inline` cannot."""
+
+    cdef readonly InlineCalls _host
+    cdef public object _fetch_inline    # None once a chunk has needed a thread, because the next may need one too
+    cdef public bint _ended             # no more items are fetched, because the last has come or the scan is closed
+    cdef readonly bint _is_released     # the source has ended inline, so it need not be closed
+    cdef public str _failed             # describes the error that has ended the scan, or is None
+    cdef list items                     # those from `position` on have been fetched, and not returned yet
+    cdef Py_ssize_t position
+
+    def __cinit__(self, *args, **kwargs):
+        self.items = []
+
+    def __init__(self, InlineCalls host not None, fetch_inline):
+        self._host, self._fetch_inline = host, fetch_inline
+
+    def __aiter__(self):
+        return self
+
+    async def __anext__(self):
+        while self.position == len(self.items):
+            if self._ended:
+                raise StopAsyncIteration
+            if not self._take_inline():
+                await self._next_chunk()
+            elif self._host.must_pause:
+                await self._host.pause()
+        item = self.items[self.position]
+        self.items[self.position] = None
+        self.position += 1
+        return item
+
+    cpdef bint _take_inline(self) except -1:
+        """Add one more chunk without a thread. Return False if that is not possible."""
+        if self._fetch_inline is None:
+            return False
+        fetch, self._fetch_inline = self._fetch_inline, None
+        try:
+            found = attempt(self._host, fetch, (), None)
+        except BaseException as error:
+            self._failed = f"{type(error).__name__}: {error}"
+            raise
+        if found is deferred:
+            return False
+        self._fetch_inline = fetch
+        items, self._ended = found
+        self._is_released = self._ended
+        self._add(items)
+        return True
+
+    cpdef _add(self, list items):
+        """Append a list of fetched items, which belongs to the scan afterwards."""
+        if self.position == len(self.items):
+            self.items, self.position = items, 0
+        else:
+            del self.items[:self.position]
+            self.position = 0
+            self.items += items
+
+    @property
+    def _buffered(self):
+        return len(self.items) - self.position
+
+    def _take(self, Py_ssize_t count):
+        """Return up to `count` of the items that have been fetched."""
+        cdef list taken = self.items[self.position:self.position + max(0, min(count, len(self.items)))]
+        self.position += len(taken)
+        if self.position == len(self.items):
+            self.items, self.position = [], 0
+        return taken
+
+
 cdef inline Py_ssize_t size_of(item) except -1:
     """Return the size of a key or a value. One of an unusual type counts as too large."""
     if type(item) is bytes:
