@@ -47,7 +47,7 @@ RUNTIME = "nokv._ext.runtime.utility"
 LEVELS = {
     # Every pipelined Redis command, or every Raft entry, passes through these.
     "-O2": """
-        cluster.raftcodec redis.dispatch redis.heads redis.keyspace redis.parser redis.ranks redis.replies redis.step
+        cluster.raftcodec redis.dispatch redis.heads redis.keyspace redis.parser redis.ranks redis.replies redis.unit
         redis.uses
     """,
     # These spend their time in the interpreter. -O2 would take 1.4 times as long to compile them.

@@ -29,7 +29,7 @@ from nokv.cache.layout import Label, generation_path, generations, survey
 from nokv.cache.settings import Settings, cull_limit_of, limit_of
 from nokv.cache.space import DiskSpace
 from nokv.cache.store import ATTEMPTS_MAX, NAMESPACE_DEFAULT, NOTE_S, UNOPENED, Batch, Store, log
-from nokv.cache.sweeper import STEPS_PER_LIMIT, Sweeper, engine_options
+from nokv.cache.sweeper import QUANTA_PER_LIMIT, Sweeper, engine_options
 from nokv.engine import cache_api
 from nokv.engine.copies import forget
 from nokv.engine.directory.checks import typed_os_errors
@@ -187,7 +187,7 @@ class DirectoryStore(Store):
     def load_settings(self, db: Any, changes: Settings | None = None) -> None:
         before = self.settings
         super().load_settings(db, changes)
-        self.large_bytes = sys.maxsize if self.size_limit is None else self.size_limit // STEPS_PER_LIMIT
+        self.large_bytes = sys.maxsize if self.size_limit is None else self.size_limit // QUANTA_PER_LIMIT
         if db is self.db and self.settings != before:
             self._update_label(database_of(db))
 

@@ -26,7 +26,7 @@ from nokv.api.arguments import successor
 from nokv.cache.keyspace import MARK, Adapter, FamilyKeys, database_of
 from nokv.cache.layout import marked_prefixes
 from nokv.cache.settings import decode_settings, limit_of
-from nokv.cache.sweeper import STEPS_PER_LIMIT, Sweeper, stored_size
+from nokv.cache.sweeper import QUANTA_PER_LIMIT, Sweeper, stored_size
 from nokv.engine import cache_api
 from nokv.engine.directory.contents import WAL_DIRECTORY
 from nokv.engine.shared.folder import Word
@@ -69,10 +69,10 @@ class DiskSpace:
     def pay(self, db: Any, sweeper: Sweeper, limit: int) -> None:
         """Call `sweeper.pay`, and then wait if the directory is full."""
         # Deduct about the bytes written since the last call: one step, and the amount by which that was overdrawn.
-        self._credit += sweeper.credit - sweeper.step_bytes
+        self._credit += sweeper.credit - sweeper.quantum_bytes
         sweeper.pay(db, self._thread.replaced)
         if self._credit <= 0:  # a large cache has many files, so it is not measured with each step
-            self._credit = limit // STEPS_PER_LIMIT
+            self._credit = limit // QUANTA_PER_LIMIT
             if self._excess(db, limit, more=0) > 0:
                 with self.turn(db):
                     self.make_room(db, sweeper, limit, size=0, replaced=0)

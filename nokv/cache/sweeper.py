@@ -5,7 +5,7 @@ A *hand* moves over the entries in the order of their keys, one *slice* at a tim
 removes the entries that are older than the cutoff, and counts the others. When it has passed them all, a *round* ends,
 and the count gives the cutoff for the next one. The *room* of the entries is the size limit, less the part that is
 *withheld* for the log and the garbage of a directory (space.py).
-A process records its writes in *steps* of a fixed size, so that few of them change the shared state.
+A process records its writes in *quanta* of a fixed size, so that few of them change the shared state.
 
 The clock for access times counts the bytes that all processes have written, so no real clock is needed. Each write
 counts as a share of the size limit at that time, so the clock keeps rising when the cache is opened with another limit.
@@ -27,11 +27,11 @@ if TYPE_CHECKING:
     from nokv.api import Store as Database
     from nokv.api import Transaction
 
-__all__ = ["STEPS_PER_LIMIT", "Sweeper", "engine_options", "stored_access_time", "stored_size"]
+__all__ = ["QUANTA_PER_LIMIT", "Sweeper", "engine_options", "stored_access_time", "stored_size"]
 
 TICKS_PER_LIMIT = 64  # the access time rises this often while the size limit is written once
 UNITS_PER_LIMIT = 1 << 40  # the stored total of all writes rises this much in the same time
-STEPS_PER_LIMIT = 256  # a process reports its writes this often while it writes the size limit once
+QUANTA_PER_LIMIT = 256  # a process reports its writes this often while it writes the size limit once
 KEPT_SHARE = 2 / 3  # a cutoff spares this share of the room
 SWEEP_RATIO = 6  # the size of a slice, as a multiple of the bytes that it should evict
 SWEEP_RATIO_MAX = 16  # bytes that a sweep may examine for each byte written
@@ -41,7 +41,7 @@ SEPARATE_BYTES = 512  # an entry of this size is stored in a value file, togethe
 PIECE_BYTES_MAX = 16 << 20  # the largest size of a memtable and of a log segment
 L0_FILES_MAX = 16  # a cache that would need more tables in level 0 gets ordinary levels
 LEVEL_BASE_BYTES_MAX = 256 << 20
-STEP_BYTES_MAX = 1 << 20
+QUANTUM_BYTES_MAX = 1 << 20
 ROUNDS_MAX = 3  # for one eviction: the remainder of the current round, one to count, and one to evict
 ACCESS_TIME_MAX = 0xFFFFFFFF  # it is stored in four bytes
 SLICES_PER_LIMIT = 32  # a slice is at most this part of the limit, so that little more is evicted than is needed
@@ -169,13 +169,14 @@ def stored_access_time(data: bytes | None) -> int | None:
 
 
 def stored_size(data: bytes | None, size_limit: int) -> int:
-    """Return about the most that a cache's entries take, given its sweeper's state. That is missing before a step."""
+    """Return about the most that a cache's entries take, given its sweeper's state. That is missing before the first
+    quantum."""
     state = _State.parse(data)
-    return _step_bytes(size_limit) + (0 if state is None else max(state.held, 0))
+    return _quantum_bytes(size_limit) + (0 if state is None else max(state.held, 0))
 
 
-def _step_bytes(size_limit: int) -> int:
-    return min(size_limit // STEPS_PER_LIMIT, STEP_BYTES_MAX)
+def _quantum_bytes(size_limit: int) -> int:
+    return min(size_limit // QUANTA_PER_LIMIT, QUANTUM_BYTES_MAX)
 
 
 class Sweeper:
@@ -189,15 +190,15 @@ class Sweeper:
         self._entries = prefix + b"e"  # the prefix of the entries' keys
         self._notes = prefix + b"u"  # the prefix of the keys under which reads are noted
         self._state_key = prefix + b"s"  # the key of the `_State`
-        self.step_bytes = _step_bytes(size_limit)
+        self.quantum_bytes = _quantum_bytes(size_limit)
         self._noted: set[bytes] = set()  # the names whose reads are stored with the current access time
         self.access_time = 0
         self.restart()
 
     def restart(self) -> None:
-        """Take the first step after a random number of bytes, so that short-lived processes do their share too."""
+        """Record the first quantum after a random number of bytes, so that short-lived processes do their share too."""
         # The bytes that this process may write before it has to call `pay`.
-        self.credit = int(_random() * self.step_bytes)
+        self.credit = int(_random() * self.quantum_bytes)
 
     def note(self, db: Database, keys: set[bytes]) -> None:
         """Fetch the current access time, and record that these entries have been read."""
@@ -221,8 +222,8 @@ class Sweeper:
         """Record the bytes that have been written, and evict for them. Call it when `credit` is negative.
 
         `replaced` is the size of the entries that the writes are known to have overwritten."""
-        steps = (-self.credit + self.step_bytes - 1) // self.step_bytes  # rounded up
-        written = steps * self.step_bytes
+        quanta = (-self.credit + self.quantum_bytes - 1) // self.quantum_bytes  # rounded up
+        written = quanta * self.quantum_bytes
         self.credit += written
 
         def record(state: _State) -> None:
@@ -254,7 +255,7 @@ class Sweeper:
             self._withhold(state, unused_room + size)
 
         state = self._change(db, withhold)
-        evicted = self._evict(db, state, slice_bytes=SWEEP_RATIO * max(size, self.step_bytes))
+        evicted = self._evict(db, state, slice_bytes=SWEEP_RATIO * max(size, self.quantum_bytes))
         return evicted > 0
 
     def cull(self, db: Database) -> None:
@@ -359,12 +360,12 @@ class Sweeper:
     def _change(self, db: Database, change: Callable[[_State], None]) -> _State:
         """Apply `change` to the stored state in a transaction, and return the result."""
 
-        def step(txn: Transaction) -> _State:
+        def update(txn: Transaction) -> _State:
             state = _State.decode(txn.get(self._state_key))
             change(state)
             txn.put(self._state_key, state.encode())
             return state
 
-        state = db.run(step)
+        state = db.run(update)
         self._set_access_time(state)
         return state

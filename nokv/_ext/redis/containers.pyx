@@ -49,15 +49,15 @@ cpdef Py_ssize_t hash_put(Keyspace call, Entry entry, tuple words, bint keeps_ex
     cdef bint is_new = not entry.size
     cdef bytes row
     if len(words) > 2 and call.state.has_peers and not is_new:
-        call.step.prefetch([field_row(entry, field) for field in words[::2]])
+        call.unit.prefetch([field_row(entry, field) for field in words[::2]])
     for at in range(0, len(words), 2):
         row = field_row(entry, words[at])
         # A new hash has no stored rows, but these words may name a field twice.
-        if (call.step.writes.get(row) if is_new else call.step.get(row)) is None:
+        if (call.unit.writes.get(row) if is_new else call.unit.get(row)) is None:
             added += 1
         elif entry.field_expiry_ms and not keeps_expiries:
             call.persist_field(entry, words[at])
-        call.step.put(row, words[at + 1])
+        call.unit.put(row, words[at + 1])
     entry.size += added
     return added
 
@@ -83,7 +83,7 @@ def hmset(Executor call not None, bytes key not None, *words):
 def hincrby(Keyspace call not None, bytes key not None, bytes field not None, bytes amount not None):
     cdef int64_t before = 0, change = parse_integer(amount)
     cdef Entry entry = call.open_key(key, HASH)
-    cdef bytes old = call.step.get(field_row(entry, field)) if entry.size else None
+    cdef bytes old = call.unit.get(field_row(entry, field)) if entry.size else None
     if old is not None and not read_integer(old, len(old), &before):
         raise CommandError("ERR hash value is not an integer")
     cdef object total = checked_sum(before, change)
@@ -94,7 +94,7 @@ def hincrby(Keyspace call not None, bytes key not None, bytes field not None, by
 
 def hget(Keyspace call not None, bytes key not None, bytes field not None):
     cdef Entry entry = call.lookup_key(key, HASH)
-    return None if entry is None else call.step.get(field_row(entry, field))
+    return None if entry is None else call.unit.get(field_row(entry, field))
 
 
 def hmget(Keyspace call not None, bytes key not None, *fields):
@@ -106,7 +106,7 @@ def hgetall(Keyspace call not None, bytes key not None):
     if entry is None:
         return {}
     cdef Py_ssize_t skip = len(entry.rows) + 1          # the prefix and the tag `f`, after which `g` ends the range
-    return {after(row, skip): value for row, value in call.step.scan(entry.rows + b"f", entry.rows + b"g")}
+    return {after(row, skip): value for row, value in call.unit.scan(entry.rows + b"f", entry.rows + b"g")}
 
 
 # -- lists ------------------------------------------------------------------------------------------------------------
@@ -119,7 +119,7 @@ cpdef int list_extend(Keyspace call, Entry entry, values, bint right) except -1:
     for value in values:
         if not right:
             entry.numbers[FIRST_NUMBER] -= 1
-        call.step.put(list_row(entry, entry.size if right else 0), value)
+        call.unit.put(list_row(entry, entry.size if right else 0), value)
         entry.size += 1
     return 0
 
@@ -127,15 +127,15 @@ cpdef int list_extend(Keyspace call, Entry entry, values, bint right) except -1:
 cpdef list list_slice(Keyspace call, Entry entry, int64_t start, int64_t stop):
     """Return the elements with start <= index < stop."""
     if stop == start + 1:               # a get is cheaper than a scan
-        return [call.step.get(list_row(entry, start))]
-    return call.step.scan_values(list_row(entry, start), list_row(entry, stop))
+        return [call.unit.get(list_row(entry, start))]
+    return call.unit.scan_values(list_row(entry, start), list_row(entry, stop))
 
 
 cpdef int list_cut(Keyspace call, Entry entry, int64_t count, bint right) except -1:
     """Remove elements from one end without reading them. The caller saves the entry."""
     for _ in range(count):
         entry.size -= 1
-        call.step.put(list_row(entry, entry.size if right else 0), None)
+        call.unit.put(list_row(entry, entry.size if right else 0), None)
         if not right:
             entry.numbers[FIRST_NUMBER] += 1
     return 0
@@ -223,7 +223,7 @@ cpdef int stream_append(Keyspace call, Entry entry, uint64_t ms, uint64_t sequen
     name[0] = c'e'
     store_number(&name[1], ms, 8)
     store_number(&name[9], sequence, 8)
-    call.step.put(joined(entry.rows, name, sizeof(name), b""), pack(fields))
+    call.unit.put(joined(entry.rows, name, sizeof(name), b""), pack(fields))
     entry.numbers[LAST_MS], entry.numbers[LAST_SEQUENCE] = ms, sequence
     entry.numbers[MESSAGES_ADDED] += 1
     entry.size += 1
@@ -250,7 +250,7 @@ def xadd_shortcut(Keyspace call not None, bytes key not None, *words):
         return NotImplemented
 
     # The id must rise even if the clock has gone back.
-    cdef uint64_t ms = max(<uint64_t>call.step.now_ms, entry.numbers[LAST_MS])
+    cdef uint64_t ms = max(<uint64_t>call.unit.now_ms, entry.numbers[LAST_MS])
     cdef uint64_t sequence = entry.numbers[LAST_SEQUENCE] + 1 if ms == entry.numbers[LAST_MS] else 0
     stream_append(call, entry, ms, sequence, words[id_at + 1:])
     call.save_key(entry, b"xadd", new_version=True)

@@ -2,7 +2,7 @@
 """Runs commands. Every command that works on data goes through `Executor.execute`, whether it comes from the fast path,
 a transaction, a script or a round on a cluster.
 
-    Executor    runs one command against a step, which buffers the writes, and undoes a command that fails
+    Executor    runs one command against a unit, which buffers the writes, and undoes a command that fails
     Session     the state of one connection that the fast path needs
     FastPath    takes requests from sessions, runs them on one executor, commits them together, and sends the replies
 
@@ -24,7 +24,7 @@ from nokv._ext.redis.parser cimport Parser
 from nokv._ext.redis.replies cimport Output
 from nokv._ext.redis.rows cimport monotonic_ns
 from nokv._ext.redis.state cimport COMMANDS_MAX, CommandCounts, SharedState
-from nokv._ext.redis.step cimport Step
+from nokv._ext.redis.unit cimport UnitOfWork
 from nokv._ext.sst.residency cimport allow_waits
 
 from nokv._ext.redis.parser import ProtocolError
@@ -113,7 +113,7 @@ cdef struct Savepoint:
 
 cdef inline Savepoint savepoint_of(Executor call) except *:
     cdef Savepoint point
-    point.writes = len(call.step.undo)
+    point.writes = len(call.unit.undo)
     point.changed = len(call.changed)
     point.expired = len(call.expired)
     point.messages = len(call.messages)
@@ -124,7 +124,7 @@ cdef inline Savepoint savepoint_of(Executor call) except *:
 cdef int roll_back_to(Executor call, Savepoint point, tuple spaces) except -1:
     """Undo everything since `point`. `spaces` is the value that `call.spaces` had then, which a struct cannot hold."""
     call.spaces = spaces
-    call.step.roll_back(point.writes)
+    call.unit.roll_back(point.writes)
     del call.changed[point.changed:]
     del call.expired[point.expired:]
     del call.messages[point.messages:]
@@ -152,8 +152,8 @@ cdef class Executor(Keyspace):
     that is no script raises LongCommand after `loop_ns_max`, unless that is negative. `depth` is the number of
     commands that are running, so it is above 0 when a script calls a command."""
 
-    def __init__(self, SharedState state not None, Step step not None):
-        Keyspace.__init__(self, state, step)
+    def __init__(self, SharedState state not None, UnitOfWork unit not None):
+        Keyspace.__init__(self, state, unit)
         self.protocol = 2
         self.refusal = state.refusal
         self.slow = []
@@ -182,18 +182,18 @@ cdef class Executor(Keyspace):
 
         # 2. Set its time limit, and apply the client's permissions and tracking.
         if not is_nested:
-            self.step.unchecked_rows = 0
+            self.unit.unchecked_rows = 0
         if is_nested or len(words) > LONG_COMMAND_WORDS_MAX:
-            self.step.loop_ns_max = NO_LIMIT
+            self.unit.loop_ns_max = NO_LIMIT
         else:
-            self.step.loop_ns_max = self.loop_ns_max
+            self.unit.loop_ns_max = self.loop_ns_max
         if isinstance(self.client, Session):
             session = <Session>self.client
             if session.denied and command.name in session.denied:
                 return CommandError(session.denied[command.name])
             if session.tracking is not None and command.reads:
                 session.tracking.note_read(command, words)
-                self.step.loop_ns_max = NO_LIMIT        # An invalidation must not overtake the reply.
+                self.unit.loop_ns_max = NO_LIMIT        # An invalidation must not overtake the reply.
 
         # 3. Run it. A compiled shortcut returns NotImplemented for the cases that it leaves to the Python function.
         self.command = command
@@ -216,7 +216,7 @@ cdef class Executor(Keyspace):
         finally:
             self.depth -= 1
             self.counts_hits = False
-            self.step.loop_ns_max = NO_LIMIT
+            self.unit.loop_ns_max = NO_LIMIT
 
         # 4. Count it.
         finished_ns = monotonic_ns()
@@ -233,21 +233,21 @@ cdef class Executor(Keyspace):
 
     def stored_writes(self):
         """Return the rows to commit. A value of None deletes its row."""
-        if not self.step.has_oversized:
-            return self.step.writes
-        rows, extended = self.step.stored_writes(self.state.new_id)
+        if not self.unit.has_oversized:
+            return self.unit.writes
+        rows, extended = self.unit.stored_writes(self.state.new_id)
         if extended:
             rows.update(self.require_version(OVERSIZED_ROWS_VERSION))
         return rows
 
     def write_to(self, db):
-        """Commit the step to a directory, as one record of its log. Return about how much memory that takes."""
+        """Commit the unit to a directory, as one record of its log. Return about how much memory that takes."""
         return write_rows(self, db, WriteBatch())
 
 
 cdef int64_t write_rows(Executor call, object db, WriteBatch batch) except -1:
-    """Write the rows of a step, and return about how many bytes they take in the memtable."""
-    cdef dict rows = call.stored_writes() if call.step.has_oversized else call.step.writes
+    """Write the rows of a unit, and return about how many bytes they take in the memtable."""
+    cdef dict rows = call.stored_writes() if call.unit.has_oversized else call.unit.writes
     for key, value in rows.items():
         batch.add(KIND_DELETE if value is None else KIND_PUT, 0, key, value)
     if rows:
@@ -255,22 +255,22 @@ cdef int64_t write_rows(Executor call, object db, WriteBatch batch) except -1:
     return batch.size + ROW_BYTES * len(rows)
 
 
-cdef int64_t settle_writes(Step step, Py_ssize_t savepoint) except -1:
+cdef int64_t settle_writes(UnitOfWork unit, Py_ssize_t savepoint) except -1:
     """Return about how much the writes since `savepoint` add to the commit. They cannot be rolled back afterwards.
 
     A row that is written again adds only its growth, and its earlier value is freed."""
     cdef int64_t size = 0
     cdef Py_ssize_t at
-    if step.moved_bytes * BATCH_REQUESTS_MAX <= BATCH_BYTES_MAX:        # too little to be worth counting exactly
-        return step.moved_bytes
-    for at in range(savepoint, len(step.undo), 2):      # for each write, `undo` has its key and the step's earlier value
-        key = step.undo[at]
-        previous = step.undo[at + 1]
-        size += len(step.writes[key] or b"")
+    if unit.moved_bytes * BATCH_REQUESTS_MAX <= BATCH_BYTES_MAX:        # too little to be worth counting exactly
+        return unit.moved_bytes
+    for at in range(savepoint, len(unit.undo), 2):      # for each write, `undo` has its key and the unit's earlier value
+        key = unit.undo[at]
+        previous = unit.undo[at + 1]
+        size += len(unit.writes[key] or b"")
         if type(previous) is bytes:
             size -= len(previous)
-            step.undo[at + 1] = None
-        else:                           # the step had no value for this row yet
+            unit.undo[at + 1] = None
+        else:                           # the unit had no value for this row yet
             size += len(key)
     return max(size, 0)
 
@@ -330,7 +330,7 @@ cdef class Session:
 cdef class FastPath:
     """Serves requests from a directory, without returning to Python between them.
 
-    The requests that arrive in one event-loop iteration, from any client, share one step and one commit. So the head and
+    The requests that arrive in one event-loop iteration, from any client, share one unit and one commit. So the head and
     the index of a collection are written once for all of them. Replies are sent only after the commit. If it fails, they
     are taken back, and the general path runs the requests one by one.
 
@@ -338,7 +338,7 @@ cdef class FastPath:
     up, or if a command has messages, was slow, or has changed keys while `watchers` or `blocked` is not empty. Such a
     command is committed at once, because a blocked client must be served before the next one runs.
 
-    A request is *pending* from when it has run until its commit, if the step holds anything to commit by then. Even a read is,
+    A request is *pending* from when it has run until its commit, if the unit holds anything to commit by then. Even a read is,
     because it may have seen an uncommitted write. These invariants hold, and assertions check them:
 
     - `uncommitted` has exactly the clients with pending requests, and `pending_count` is the number of these requests.
@@ -484,7 +484,7 @@ cdef class FastPath:
                 client.output_size_before = client.output.buffer.size
                 client.db_before = client.db
             call.use(client.db)
-            call.step.set_time((wall_offset_ns + now_ns) // 1000, now_ns)
+            call.unit.set_time((wall_offset_ns + now_ns) // 1000, now_ns)
 
             # 3. Run the request. After a failed commit, the requeued requests must run before any later one.
             if not self.run_request(client, command, words):
@@ -505,7 +505,7 @@ cdef class FastPath:
         cdef Savepoint before = savepoint_of(call)
         cdef tuple spaces_before = call.spaces
         cdef bint could_wait = allow_waits(False)       # a read that needs the disk raises instead of blocking the event loop
-        call.step.moved_bytes = 0
+        call.unit.moved_bytes = 0
         try:
             reply = call.execute(command, words)
         except Exception:               # the general path runs it again, and loads its rows, moves it to a thread or reports it
@@ -519,12 +519,12 @@ cdef class FastPath:
         client.output.add(reply)
         client.db = call.db
         # `undo` also has the writes of earlier pending requests, so a read that may have seen them becomes pending too.
-        if call.step.undo or call.messages or call.slow:
+        if call.unit.undo or call.messages or call.slow:
             if not client.pending:
                 self.uncommitted.append(client)
             client.pending.append(words)
             self.pending_count += 1
-            self.pending_bytes += settle_writes(call.step, before.writes)
+            self.pending_bytes += settle_writes(call.unit, before.writes)
         return True
 
     cdef bint is_observed(self) except -1:
@@ -541,7 +541,7 @@ cdef class FastPath:
         cdef Py_ssize_t requests_max
         if not self.pending_count:
             return False
-        requests_max = BATCH_REQUESTS_MAX if len(self.call.step.writes) > FEW_ROWS else FEW_ROWS_REQUESTS_MAX
+        requests_max = BATCH_REQUESTS_MAX if len(self.call.unit.writes) > FEW_ROWS else FEW_ROWS_REQUESTS_MAX
         if self.pending_count >= requests_max:
             return True
         if self.pending_bytes > min(<int64_t>BATCH_BYTES_MAX, self.call.state.room_bytes):
@@ -605,7 +605,7 @@ cdef class FastPath:
             self.batch = WriteBatch()                   # `clear` would keep its large buffer
         else:
             self.batch.clear()
-        call.step.clear()
+        call.unit.clear()
         self.pending_count = 0
         self.pending_bytes = 0
         for client in self.uncommitted:

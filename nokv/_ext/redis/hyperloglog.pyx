@@ -243,7 +243,7 @@ cdef Py_ssize_t raise_sparse(uint8_t* data, Py_ssize_t size, Py_ssize_t index, u
     """Raise a register of a sparse counter to `zeros`, in a buffer with room for four more bytes.
 
     Return the new size, HIGH_ENOUGH or TRUNCATED."""
-    cdef Py_ssize_t at = HEADER_BYTES, previous = HEADER_BYTES, width = 0, run = 0, count, _step
+    cdef Py_ssize_t at = HEADER_BYTES, previous = HEADER_BYTES, width = 0, run = 0, count, _unit
     cdef uint8_t[5] codes
     cdef uint8_t value
 
@@ -269,7 +269,7 @@ cdef Py_ssize_t raise_sparse(uint8_t* data, Py_ssize_t size, Py_ssize_t index, u
 
     # 3. Join neighbouring runs of one value. Like Redis, look at five codes from the previous one on, so that the size is the same.
     at = previous
-    for _step in range(5):
+    for _unit in range(5):
         if at + 1 >= size:
             break
         value = code_value(data[at])

@@ -1,31 +1,31 @@
 """The class through which Redis commands read and change keys. keyspace.pyx explains it.
 
 A *row* is a key and value of the underlying store. Each Redis key has one row called its *head*, and a collection or a long
-string has further rows. A *step* (step.pxd) reads rows and collects the writes that are committed together.
+string has further rows. A *unit* of work (unit.pxd) reads rows and collects the writes that are committed together.
 """
 
 from libc.stdint cimport int64_t
 
 from nokv._ext.redis.heads cimport Entry, Space
 from nokv._ext.redis.state cimport SharedState, Stats
-from nokv._ext.redis.step cimport Step
+from nokv._ext.redis.unit cimport UnitOfWork
 
 cdef enum:
     ANY_KIND = -1                       # for a lookup that accepts every kind of key
 
-cdef class Keyspace:                    # the keys as one step sees them
+cdef class Keyspace:                    # the keys as one unit sees them
     cdef readonly SharedState state
-    cdef readonly Step step
+    cdef readonly UnitOfWork unit
     cdef public Stats stats
     cdef public tuple spaces
     cdef readonly Space space           # the prefixes of the selected database, `db`
     cdef readonly int db
-    cdef public bytes slot              # selects the counter row to which this step adds
+    cdef public bytes slot              # selects the counter row to which this unit adds
     cdef public str events
     cdef public dict heads_read         # row -> head as it was read, for validation at the commit; None if not needed
     # `changed` and `expired` list (database, key) pairs, where a key of None stands for the whole database.
     cdef readonly list changed, expired, messages
-    # `needs_write` is set once the step has seen something expire, and `counts_hits` while a command runs that only
+    # `needs_write` is set once the unit has seen something expire, and `counts_hits` while a command runs that only
     # reads.
     cdef public bint needs_write, has_watch_markers, counts_hits
     cdef int use(self, int db) except -1        # selects a database

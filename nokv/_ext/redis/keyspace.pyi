@@ -3,7 +3,7 @@ from typing import Any
 
 from nokv._ext.redis.heads import Entry, Space
 from nokv._ext.redis.state import SharedState, Stats
-from nokv._ext.redis.step import Step
+from nokv._ext.redis.unit import UnitOfWork
 
 WRONG_TYPE: str
 TRASH: bytes
@@ -13,7 +13,7 @@ class KeyHeld(Exception): ...
 
 class Keyspace:
     state: SharedState
-    step: Step
+    unit: UnitOfWork
     stats: Stats
     spaces: tuple[Space, ...]
     space: Space
@@ -28,7 +28,7 @@ class Keyspace:
     has_watch_markers: bool
     counts_hits: bool
     now_ms: int
-    def __init__(self, state: SharedState, step: Step) -> None: ...
+    def __init__(self, state: SharedState, unit: UnitOfWork) -> None: ...
     def select(self, db: int) -> None: ...
     def find(self, key: bytes, kind: int | None = None) -> Entry | None: ...
     def open(self, key: bytes, kind: int) -> Entry: ...

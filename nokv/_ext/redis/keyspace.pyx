@@ -1,10 +1,10 @@
 # cython: boundscheck=True, wraparound=True
-"""The keys of the databases within one step: their heads, expiry, counts and events.
+"""The keys of the databases within one unit: their heads, expiry, counts and events.
 
 Each Redis key has one row in the store that is called its *head* (heads.pyx), and may have further rows. A command finds
 an `Entry`, which is the decoded head, changes it and its rows, and saves it. Every change of a key writes its head, so
 two gateways that change the same key always conflict. Saving or removing a head also updates the expiry indexes and the
-counts of its database, in the same step.
+counts of its database, in the same unit.
 """
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
@@ -16,7 +16,7 @@ from nokv._ext.redis.heads cimport (
 )
 from nokv._ext.redis.rows cimport joined, load_number, numbered, store_number
 from nokv._ext.redis.state cimport SharedState
-from nokv._ext.redis.step cimport Step
+from nokv._ext.redis.unit cimport UnitOfWork
 
 from nokv._ext.redis.replies import CommandError
 from nokv.errors import Corruption
@@ -39,18 +39,18 @@ class KeyHeld(Exception):
 
 
 cdef class Keyspace:
-    """The keys of the databases as one step sees them.
+    """The keys of the databases as one unit sees them.
 
     A subclass provides `publish(topic, payload)` and `expire_fields(entry)`.
 
     `changed` and `expired` list (database, key) pairs, where a key of None stands for the whole database. `needs_write`
-    is set once the step has seen something expire. On a cluster and for a long command, `heads_read` collects the heads
+    is set once the unit has seen something expire. On a cluster and for a long command, `heads_read` collects the heads
     that were read.
     """
 
-    def __init__(self, SharedState state not None, Step step not None):
+    def __init__(self, SharedState state not None, UnitOfWork unit not None):
         self.state = state
-        self.step = step
+        self.unit = unit
         self.stats = state.stats
         self.spaces = state.spaces
         self.events = state.events
@@ -62,7 +62,7 @@ cdef class Keyspace:
 
     @property
     def now_ms(self):
-        return self.step.now_ms
+        return self.unit.now_ms
 
     cdef int use(self, int db) except -1:
         self.space = <Space?>self.spaces[db]
@@ -79,12 +79,12 @@ cdef class Keyspace:
 
     cdef Entry lookup_key(self, bytes key, int kind):
         cdef bytes row = joined(self.space.heads, b"", 0, key)
-        cdef bytes head = self.step.get(row)
+        cdef bytes head = self.unit.get(row)
         cdef Entry entry = None if head is None else decode_head(self.space, key, head)
         # A call that notes its heads is validated at its commit, so it ignores held keys. Any other must not change one
         # of them. `counts_hits` is set exactly while a command runs that only reads.
         if self.heads_read is not None:
-            if row not in self.step.writes:
+            if row not in self.unit.writes:
                 self.heads_read[row] = head
         elif self.state.held_keys is not None and not self.counts_hits and key in self.state.held_keys:
             raise KeyHeld
@@ -99,7 +99,7 @@ cdef class Keyspace:
             self.stats.hits += 1
 
         if self.state.uses is not None:
-            self.state.uses.touch(row, self.step.now_ms)
+            self.state.uses.touch(row, self.unit.now_ms)
         if kind != ANY_KIND and entry.kind != kind:
             raise CommandError(WRONG_TYPE)
         return entry
@@ -118,7 +118,7 @@ cdef class Keyspace:
         """Return the values of these rows of a collection, with None for those that do not exist."""
         if not entry.size:
             return [None] * len(names)
-        return self.step.get_many([joined(entry.rows, tag, len(tag), name) for name in names])
+        return self.unit.get_many([joined(entry.rows, tag, len(tag), name) for name in names])
 
     def present(self, Entry entry not None, bytes tag not None, names):
         """Return a dict of those of these rows of a collection that exist."""
@@ -135,7 +135,7 @@ cdef class Keyspace:
         entry.lowest = entry.highest = b""
         if not entry.size:
             return 0
-        cdef bytes bounds = self.step.get(bounds_row(entry))
+        cdef bytes bounds = self.unit.get(bounds_row(entry))
         if bounds is not None:
             decode_bounds(entry, bounds)
         return 0
@@ -175,13 +175,13 @@ cdef class Keyspace:
                 entry.version_token = self.state.version_token
             write_head(self, entry)
             if bounded and entry.highest:
-                self.step.put(bounds_row(entry), encode_bounds(entry))
+                self.unit.put(bounds_row(entry), encode_bounds(entry))
         if self.events and event:
             self.emit(EVENT_CLASSES[entry.kind], event, entry.key)
         # As in Redis, the event `del` follows that of the command which has emptied the key.
         if emptied and entry.stored_expiry != NOT_STORED:
             if bounded:
-                self.step.put(bounds_row(entry), None)
+                self.unit.put(bounds_row(entry), None)
             self.drop_head(entry)
             self.emit("g", b"del", entry.key)
         return 0
@@ -204,7 +204,7 @@ cdef class Keyspace:
         return self.drop_head(entry)
 
     cdef int drop_head(self, Entry entry) except -1:
-        self.step.put(joined(self.space.heads, b"", 0, entry.key), None)
+        self.unit.put(joined(self.space.heads, b"", 0, entry.key), None)
         self.changed.append((self.db, entry.key))
         if entry.stored_field_expiry:
             self.index_field_expiry(entry, 0)
@@ -216,17 +216,17 @@ cdef class Keyspace:
             return 0
         if entry.kind == STRING and entry.size <= DELETED_AT_ONCE_MAX * CHUNK_BYTES:
             for number in range((entry.size + CHUNK_BYTES - 1) // CHUNK_BYTES):
-                self.step.put(numbered(entry.rows, number, b""), None)
+                self.unit.put(numbered(entry.rows, number, b""), None)
         elif entry.size > DELETED_AT_ONCE_MAX or entry.kind == STREAM:     # a stream's size leaves out its groups
             self.discard(entry.rows)
         else:
-            for row, _ in self.step.scan(entry.rows, entry.rows + b"\xff"):     # no tag or number begins with 0xFF
-                self.step.put(row, None)
+            for row, _ in self.unit.scan(entry.rows, entry.rows + b"\xff"):     # no tag or number begins with 0xFF
+                self.unit.put(row, None)
         return 0
 
     def discard(self, bytes prefix not None, int64_t after_ms=0):
         """Leave the rows with this prefix to the sweeper. The prefix must never be used again."""
-        self.step.put(numbered(TRASH, self.step.now_ms + after_ms, prefix), b"")
+        self.unit.put(numbered(TRASH, self.unit.now_ms + after_ms, prefix), b"")
 
     cdef int account(self, Entry entry, int64_t expiry) except -1:
         """Keep the expiry index and the counts of the database in step with the head.
@@ -237,9 +237,9 @@ cdef class Keyspace:
         cdef int added_expiring = expiring_count(expiry) - expiring_count(before)
         entry.stored_expiry = expiry
         if before > 0:
-            self.step.put(numbered(self.space.expiries, before, entry.key), None)
+            self.unit.put(numbered(self.space.expiries, before, entry.key), None)
         if expiry > 0:
-            self.step.put(numbered(self.space.expiries, expiry, entry.key), b"")
+            self.unit.put(numbered(self.space.expiries, expiry, entry.key), b"")
         if added_keys or added_expiring:
             add_to_counts(self, added_keys, added_expiring)
         if before == NOT_STORED:
@@ -249,9 +249,9 @@ cdef class Keyspace:
     cdef int index_field_expiry(self, Entry entry, int64_t expiry) except -1:
         """Move the hash to this time in the index of expiring fields, or remove it from the index if `expiry` is 0."""
         if entry.stored_field_expiry:
-            self.step.put(numbered(self.space.field_expiries, entry.stored_field_expiry, entry.key), None)
+            self.unit.put(numbered(self.space.field_expiries, entry.stored_field_expiry, entry.key), None)
         if expiry:
-            self.step.put(numbered(self.space.field_expiries, expiry, entry.key), b"")
+            self.unit.put(numbered(self.space.field_expiries, expiry, entry.key), b"")
         entry.stored_field_expiry = expiry
         return 0
 
@@ -277,21 +277,21 @@ cdef inline bytes bounds_row(Entry entry):
 cdef bytes new_prefix(Keyspace keyspace):
     """Return an unused prefix for the rows of a key, and tell a cluster's snapshot that it has no such rows."""
     cdef bytes prefix = keyspace.space.members + keyspace.state.next_id()
-    if keyspace.step.source_prefetch is not None:       # Each dry run draws another id, so fetching its rows would never end.
-        keyspace.step.source.unused_prefixes.add(prefix)
+    if keyspace.unit.source_prefetch is not None:       # Each dry run draws another id, so fetching its rows would never end.
+        keyspace.unit.source.unused_prefixes.add(prefix)
     return prefix
 
 
 cdef inline Entry without_expired(Keyspace keyspace, Entry entry):
     """Remove the key or those of its fields that have expired. Return the entry, or None if nothing is left."""
-    if 0 < entry.expires_ms < keyspace.step.now_ms:
+    if 0 < entry.expires_ms < keyspace.unit.now_ms:
         keyspace.needs_write = True
         keyspace.remove_key(entry)
         removal = keyspace.changed.pop()    # not a change for WATCH: clients saw the key as absent before
         keyspace.expired.append(removal)
         keyspace.emit("x", b"expired", entry.key)
         return None
-    if 0 < entry.field_expiry_ms < keyspace.step.now_ms:
+    if 0 < entry.field_expiry_ms < keyspace.unit.now_ms:
         keyspace.needs_write = True
         keyspace.expire_fields(entry)
         if not entry.size:
@@ -302,7 +302,7 @@ cdef inline Entry without_expired(Keyspace keyspace, Entry entry):
 cdef inline int write_head(Keyspace keyspace, Entry entry) except -1:
     """Write the head, and update the indexes and counts that depend on it."""
     cdef bytes row = joined(keyspace.space.heads, b"", 0, entry.key)
-    keyspace.step.put(row, encode_head(entry))
+    keyspace.unit.put(row, encode_head(entry))
     keyspace.changed.append((keyspace.db, entry.key))
     if entry.expires_ms != entry.stored_expiry:
         keyspace.account(entry, entry.expires_ms)
@@ -320,9 +320,9 @@ cdef inline int expiring_count(int64_t stored_expiry) noexcept:
 
 
 cdef inline int add_to_counts(Keyspace keyspace, int added_keys, int added_expiring) except -1:
-    """Change the numbers of keys and of expiring keys in this step's counter row. They wrap around below zero."""
+    """Change the numbers of keys and of expiring keys in this unit's counter row. They wrap around below zero."""
     cdef bytes row = joined(keyspace.space.counters, b"", 0, keyspace.slot)
-    cdef bytes old = keyspace.step.get(row) or bytes(COUNTS_BYTES)
+    cdef bytes old = keyspace.unit.get(row) or bytes(COUNTS_BYTES)
     if len(old) != COUNTS_BYTES:
         raise Corruption("the key count of a Redis database is damaged")
     cdef uint64_t keys = load_number(old, NUMBER_BYTES)
@@ -330,7 +330,7 @@ cdef inline int add_to_counts(Keyspace keyspace, int added_keys, int added_expir
     cdef char[COUNTS_BYTES] counts
     store_number(counts, keys + added_keys, NUMBER_BYTES)
     store_number(&counts[NUMBER_BYTES], expiring + added_expiring, NUMBER_BYTES)
-    keyspace.step.put(row, PyBytes_FromStringAndSize(counts, COUNTS_BYTES))
+    keyspace.unit.put(row, PyBytes_FromStringAndSize(counts, COUNTS_BYTES))
     return 0
 
 
@@ -338,9 +338,9 @@ cdef inline int announce_new_key(Keyspace keyspace, bytes key) except -1:
     """Make a new key known to eviction, to clients that WATCH its absence, and to subscribers."""
     cdef bytes marker
     if keyspace.state.uses is not None:
-        keyspace.state.uses.note_creation(keyspace.space.heads + key, keyspace.step.now_ms)
+        keyspace.state.uses.note_creation(keyspace.space.heads + key, keyspace.unit.now_ms)
     if keyspace.has_watch_markers:
         marker = WATCH_MARKERS + bytes([keyspace.db]) + key
-        if keyspace.step.get(marker) is not None:
-            keyspace.step.put(marker, None)
+        if keyspace.unit.get(marker) is not None:
+            keyspace.unit.put(marker, None)
     return keyspace.emit("n", b"new", key)

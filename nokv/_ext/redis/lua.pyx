@@ -1,7 +1,7 @@
 # cython: boundscheck=True
 """Runs Lua scripts, and converts between their values and replies. lua_state.h explains the rules for errors.
 
-A script runs inside one step. As in Redis, what it has written before an error stays. If it passes a limit, `run` raises
+A script runs inside one unit. As in Redis, what it has written before an error stays. If it passes a limit, `run` raises
 instead, so that its writes are undone. No Python object gets into Lua, and no metamethod runs during a conversion.
 
 Lua's C interface works on a stack. A positive index counts from its bottom, and a negative one from its top, so -1 is the top

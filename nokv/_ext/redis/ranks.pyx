@@ -28,7 +28,7 @@ from nokv._ext.redis.heads cimport SET, ZSET, Entry
 from nokv._ext.redis.integers cimport index_range, parse_integer
 from nokv._ext.redis.keyspace cimport Keyspace
 from nokv._ext.redis.rows cimport after, is_word, joined, load_number, numbered, part, store_number
-from nokv._ext.redis.step cimport Step
+from nokv._ext.redis.unit cimport UnitOfWork
 from nokv._ext.redis.text cimport read_integer
 
 from itertools import accumulate
@@ -297,7 +297,7 @@ cpdef Py_ssize_t shared_length(bytes left, bytes right) except -1:
 cdef class Ranked:
     """The items of one set or sorted set. It keeps `entry.size` up to date, and the caller saves the entry."""
 
-    cdef Step step
+    cdef UnitOfWork unit
     cdef Entry entry
     cdef bytes prefix
     cdef dict changed                   # nodes that `change` has not written yet, by number; None is a removed one
@@ -308,7 +308,7 @@ cdef class Ranked:
     cdef public Py_ssize_t run_max, children_max        # tests lower them to get deep trees
 
     def __cinit__(self, Keyspace call not None, Entry entry not None):
-        self.step = call.step
+        self.unit = call.unit
         self.entry = entry
         self.prefix = joined(entry.rows, b"o", 1, b"")
         self.run_max = RUN_ITEMS_MAX
@@ -329,7 +329,7 @@ cdef class Ranked:
         if self.bounded and self.entry.highest:         # an empty `highest` means that the bounds are unknown
             low = max(low, self.entry.lowest)
             end = min(end, prefix_end(self.prefix + self.entry.highest))
-        return self.step.scan_names(self.prefix + low, end, reverse, limit, len(self.prefix) + skip)
+        return self.unit.scan_names(self.prefix + low, end, reverse, limit, len(self.prefix) + skip)
 
     def rank(self, bytes item not None):
         """Return the number of items that are smaller."""
@@ -368,7 +368,7 @@ cdef class Ranked:
         for item in added:
             self.add(item)
         for number, node in self.changed.items():
-            self.step.put(self.row(number), node)
+            self.unit.put(self.row(number), node)
         self.changed = None
         if self.bounded and removed and self.entry.size:
             self.tighten_bounds(min(removed)[:BOUND_BYTES], max(removed)[:BOUND_BYTES])
@@ -394,7 +394,7 @@ cdef class Ranked:
             entry.highest = max(entry.highest, item[:BOUND_BYTES])
         if entry.size == self.run_max and not self.has_tree():
             self.new_node([[], [entry.size], []])       # the root, as a leaf that counts all items as one run
-        self.step.put(joined(self.prefix, b"", 0, item), b"")
+        self.unit.put(joined(self.prefix, b"", 0, item), b"")
         entry.size += 1
         self.descend(item, rank=0, change=1)
         if self.depth and self.path[self.depth - 1].count >= self.run_max:      # this count is without the new item
@@ -405,7 +405,7 @@ cdef class Ranked:
         """Delete an item that exists, subtract it in the tree, and remove the children that have become empty."""
         cdef Branch* branch
         cdef int level
-        self.step.put(joined(self.prefix, b"", 0, item), None)
+        self.unit.put(joined(self.prefix, b"", 0, item), None)
         self.entry.size -= 1
         self.descend(item, rank=0, change=-1)
         for level in range(self.depth):
@@ -456,12 +456,12 @@ cdef class Ranked:
         """Return the node with the changes so far, or None if it is missing."""
         cdef bytes node = self.changed.get(number) if self.changed else None
         if node is None:
-            node = self.step.get(self.row(number))
+            node = self.unit.get(self.row(number))
         return node
 
     cdef bint is_dry_run(self) except -1:
         """Return True if a cluster's dry run has lacked a row, so that a missing node may merely be unfetched."""
-        return self.step.source_prefetch is not None and self.step.source.lacks_rows
+        return self.unit.source_prefetch is not None and self.unit.source.lacks_rows
 
     cdef int split_run(self, Branch* branch) except -1:
         """Halve the run at the end of the path, to which an item has just been added."""
@@ -518,8 +518,8 @@ cdef class Ranked:
     def check(self):
         """Raise InvariantError unless the entry, the tree and the items agree. This reads all rows, and is for tests."""
         cdef bytes nodes_prefix = self.entry.rows + b"n"
-        cdef dict unvisited = dict(self.step.scan(nodes_prefix, prefix_end(nodes_prefix)))
-        cdef list items = self.step.scan_names(self.prefix, prefix_end(self.prefix), False, None, len(self.prefix))
+        cdef dict unvisited = dict(self.unit.scan(nodes_prefix, prefix_end(nodes_prefix)))
+        cdef list items = self.unit.scan_names(self.prefix, prefix_end(self.prefix), False, None, len(self.prefix))
         require(len(items) == self.entry.size, "the entry's size is the number of items")
         require(items == self.between(), "the bounds include every item")
         if self.has_tree():
@@ -595,9 +595,9 @@ cpdef int zset_change(Keyspace call, Entry entry, list added, list removed) exce
     cdef bytes item
     Ranked(call, entry).change(added, removed)
     for item in removed:
-        call.step.put(score_row(entry, after(item, SCORE_BYTES)), None)
+        call.unit.put(score_row(entry, after(item, SCORE_BYTES)), None)
     for item in added:
-        call.step.put(score_row(entry, after(item, SCORE_BYTES)), part(item, 0, SCORE_BYTES))
+        call.unit.put(score_row(entry, after(item, SCORE_BYTES)), part(item, 0, SCORE_BYTES))
     return 0
 
 
@@ -606,7 +606,7 @@ def sadd(Keyspace call not None, bytes key not None, *members):
     cdef Entry entry = call.open_key(key, SET)
     if len(members) == 1:               # the usual case builds no set and no dict
         new = members
-        if entry.size and call.step.get(joined(entry.rows, b"o", 1, members[0])) is not None:
+        if entry.size and call.unit.get(joined(entry.rows, b"o", 1, members[0])) is not None:
             return 0
     else:
         new = set(members).difference(call.present(entry, b"o", members))
@@ -674,7 +674,7 @@ def zadd(Keyspace call not None, bytes key not None, *words):
 
     cdef Entry entry = call.open_key(key, ZSET)
     if len(scores) > 1 and entry.size and call.state.has_peers:
-        call.step.prefetch([score_row(entry, member) for member in words[first + 1::2]])
+        call.unit.prefetch([score_row(entry, member) for member in words[first + 1::2]])
 
     # 2. Decide for each member whether it is added, moved or left alone. `current` begins with its encoded score.
     cdef dict new = {}                  # the items to add, by member; a member may be named twice
@@ -685,7 +685,7 @@ def zadd(Keyspace call not None, bytes key not None, *words):
         member = words[first + 2 * at + 1]
         current = new.get(member)
         if current is None and entry.size:
-            current = call.step.get(score_row(entry, member))
+            current = call.unit.get(score_row(entry, member))
         if current is None:
             if not options.xx:
                 accepted_score = score
@@ -723,7 +723,7 @@ def zscore(Keyspace call not None, bytes key not None, bytes member not None):
     cdef Entry entry = call.lookup_key(key, ZSET)
     if entry is None:
         return None
-    cdef bytes score = call.step.get(score_row(entry, member))
+    cdef bytes score = call.unit.get(score_row(entry, member))
     if score is None:
         return None
     return score_of(score)

@@ -1,5 +1,5 @@
 # cython: boundscheck=True, wraparound=True
-"""The rows of a cluster's snapshot that a round has fetched so far. It is the source of that round's steps.
+"""The rows of a cluster's snapshot that a round has fetched so far. It is the source of that round's units.
 
 A round trip for each row would cost far more than the commands. So a round first runs as a dry run: a row that has not
 been fetched is noted and counts as absent. The caller then fetches all noted rows together and runs the round again,

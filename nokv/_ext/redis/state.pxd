@@ -1,4 +1,4 @@
-"""The state that all steps of one gateway share."""
+"""The state that all units of one gateway share."""
 
 cimport cython
 from libc.stdint cimport int64_t, uint32_t, uint64_t
@@ -16,7 +16,7 @@ cdef class Stats:
     cdef CommandCounts[COMMANDS_MAX] commands
     cdef public uint64_t hits, misses
 
-cdef class SharedState:                 # what all steps of one gateway share
+cdef class SharedState:                 # what all units of one gateway share
     cdef readonly bint has_peers        # other gateways may change the same keys
     cdef uint64_t id_high, id_low       # the last id that was given to the rows of a key
     cdef uint32_t version_token         # the last token that was given to a head

@@ -1,5 +1,5 @@
 # cython: boundscheck=True, wraparound=True
-"""The state that all steps of one gateway share, as far as compiled code uses it: settings, ids and counters."""
+"""The state that all units of one gateway share, as far as compiled code uses it: settings, ids and counters."""
 
 cimport cython
 from cpython.bytes cimport PyBytes_FromStringAndSize

@@ -31,8 +31,8 @@ def read(Keyspace call not None, Entry entry not None, int64_t start=0, int64_t 
         return b""
     cdef int64_t number, first = start // CHUNK_BYTES, last = (stop - 1) // CHUNK_BYTES
     cdef list chunks = []
-    for chunk in call.step.get_many([numbered(entry.rows, number, b"") for number in range(first, last + 1)]):
-        call.step.count_bytes(CHUNK_BYTES - len(chunk or b""))  # the zeros count too, because they take memory
+    for chunk in call.unit.get_many([numbered(entry.rows, number, b"") for number in range(first, last + 1)]):
+        call.unit.count_bytes(CHUNK_BYTES - len(chunk or b""))  # the zeros count too, because they take memory
         chunks.append((chunk or b"").ljust(CHUNK_BYTES, b"\0"))
     return b"".join(chunks)[start - first * CHUNK_BYTES:stop - first * CHUNK_BYTES]
 
@@ -70,8 +70,8 @@ def write(Keyspace call not None, Entry entry not None, int64_t start, bytes dat
     for first in range(start - start % CHUNK_BYTES, stop, CHUNK_BYTES):
         row = numbered(entry.rows, first // CHUNK_BYTES, b"")
         part = data[max(first - start, 0):first + CHUNK_BYTES - start]
-        old = call.step.get(row) if len(part) < CHUNK_BYTES and first < entry.size else None
-        call.step.put(row, overwritten(old or b"", max(start - first, 0), part))
+        old = call.unit.get(row) if len(part) < CHUNK_BYTES and first < entry.size else None
+        call.unit.put(row, overwritten(old or b"", max(start - first, 0), part))
     entry.size = max(entry.size, stop)
 
 
@@ -90,7 +90,7 @@ cpdef int64_t expiry_of(Executor call, bytes unit, bytes amount) except -1:
     """Return the Unix time in milliseconds that the option EX, PX, EXAT or PXAT names."""
     cdef int64_t count = parse_integer(amount)
     cdef int64_t unit_ms = 1000 if unit[0] in b"eE" else 1                      # EX and EXAT count seconds
-    cdef int64_t base_ms = 0 if len(unit) == 4 else call.step.now_ms            # EXAT and PXAT are absolute
+    cdef int64_t base_ms = 0 if len(unit) == 4 else call.unit.now_ms            # EXAT and PXAT are absolute
     if count <= 0 or count > (INT64_MAX - base_ms) // unit_ms:
         raise CommandError(f"ERR invalid expire time in '{call.command.name}' command")
     return base_ms + count * unit_ms

@@ -10,10 +10,10 @@ decides which of their versions can go. This module does the work, under three i
 3. The sweeps of a store share one budget, however many regions it has, so they run one at a time.
 
 The first invariant lets every replica sweep by itself, without a Raft entry, as TiKV's GC in compactions does. For the
-second, a sweep walks the commit records in *steps* of bounded work, which have nothing to do with the steps of a
-transaction. In a search step, a background thread searches a snapshot, without the GIL, for the next key that has
-garbage, and loads the entries after it into memory. In the delete step that follows, the store's thread reads from that
-key again, where no write can come in between, and deletes.
+second, a sweep walks the commit records in *slices* of bounded work.
+In a search slice, a background thread searches a snapshot, without the GIL, for the next key that has
+garbage, and loads the entries after it into memory. In the delete slice that follows, the store's thread reads from
+that key again, where no write can come in between, and deletes.
 
 See docs/internals/execution.md.
 """
@@ -51,17 +51,17 @@ from nokv.rpc.region import Region
 __all__ = ["GarbageCollector"]
 
 SEARCH_ENTRIES = 25_000
-"""A search step does at most the work of reading this many entries."""
+"""A search slice does at most the work of reading this many entries."""
 DELETE_ENTRIES = 5_000
-"""A delete step does the work of reading this many entries, which takes about a millisecond.
+"""A delete slice does the work of reading this many entries, which takes about a millisecond.
 
-An event loop that applies large batches of writes has few iterations left for steps. There a delete step may take as
+An event loop that applies large batches of writes has few iterations left for slices. There a delete slice may take as
 long as the largest recent batch did. The next two constants estimate that time.
 """
 APPLY_ENTRIES = 20
 """Applying one write takes about as long as reading this many entries."""
 APPLY_WRITES_MAX = 10_000
-"""A batch of more writes than this does not lengthen a delete step any further."""
+"""A batch of more writes than this does not lengthen a delete slice any further."""
 WRITE_BYTES = 4096
 """Every WRITE_BYTES of written data count as one more write, so that large values cause sweeps sooner."""
 PROMOTED_TS = 1
@@ -71,7 +71,7 @@ SAMPLE_KEY_BYTES = 512
 WHOLE_REGION = (b"", b"")
 
 SHARE = 10
-"""A step costs SHARE times its duration in the budget, so sweeps run for 1 / SHARE of the time."""
+"""A slice costs SHARE times its duration in the budget, so sweeps run for 1 / SHARE of the time."""
 TOMBSTONE_SHARE = 2
 """Replaces SHARE for the sweeps of deleted ranges. They get more time, because the other sweeps wait for them."""
 SAVED_NS = 2_000_000_000
@@ -86,13 +86,13 @@ PACE_ENTRIES_MAX = 250_000
 """The capacity of the budget's entry bucket, and also its largest debt."""
 
 
-class _StepResult(NamedTuple):
+class _SliceResult(NamedTuple):
     """The result of one call of the compiled `sweep`."""
 
     next_key: bytes | None
     """The encoded key to continue at, or None at the end of the range."""
     collected_ts: int
-    """Readers below this timestamp would miss a version that is garbage. It is 0 if the step has found no garbage."""
+    """Readers below this timestamp would miss a version that is garbage. It is 0 if the slice has found no garbage."""
     entries_seen: int
     expires_ms: int
     """The time at which the next value expires, or 0."""
@@ -103,8 +103,8 @@ class _StepResult(NamedTuple):
 class _Budget:
     """Limits the sweeps of the whole store to a share of the time, unless they would fall behind the writes.
 
-    It consists of two token buckets, and a step may run if either allows it. The time bucket fills as time passes, and
-    holds `now_ns - _cooldown_until_ns`. The entry bucket gets PACE tokens for each write, and holds `_entries`. A step
+    It consists of two token buckets, and a slice may run if either allows it. The time bucket fills as time passes, and
+    holds `now_ns - _cooldown_until_ns`. The entry bucket gets PACE tokens for each write, and holds `_entries`. A slice
     is charged after it has run, so either bucket can be in debt.
     """
 
@@ -119,7 +119,7 @@ class _Budget:
         self._entries = min(self._entries + PACE * writes, PACE_ENTRIES_MAX)
 
     def spend(self, entries: int, time_ns: int, now_ns: int) -> None:
-        """Charge a step to both buckets, so that sweeps get the larger of the two rates and not their sum."""
+        """Charge a slice to both buckets, so that sweeps get the larger of the two rates and not their sum."""
         self._entries = max(self._entries - entries, -PACE_ENTRIES_MAX)
         begins_ns = max(self._cooldown_until_ns, now_ns - SAVED_NS)
         self._cooldown_until_ns = min(begins_ns + time_ns, now_ns + SAVED_NS)
@@ -198,7 +198,7 @@ class GarbageCollector:
         self._asked: deque[tuple[StorePeer, Callable[[], None]]] = deque()
         self._sweep: _Sweep | None = None
         self._writes = 0
-        self._largest_batch = 0  # the most writes that were applied at once since the last step
+        self._largest_batch = 0  # the most writes that were applied at once since the last slice
         self.sweeps = 0
         self.deletes = 0
 
@@ -405,14 +405,14 @@ class GarbageCollector:
             batch.delete_range(*swept.segment.engine_range(), swept.segment.space.id)
             self._write(run, batch, swept.floor)
 
-    def _step(
+    def _slice(
         self, run: _Sweep, sequence: int, low: bytes, now_ms: int, delete_entries: int, batch: WriteBatch | None
-    ) -> _StepResult:
-        """Run one step in the current range, from the encoded key `low` on. Any thread may call this.
+    ) -> _SliceResult:
+        """Run one slice in the current range, from the encoded key `low` on. Any thread may call this.
 
-        With a batch it is a delete step, which reads about `delete_entries` entries and adds its deletes to the batch.
-        Without one it is a search step. That stops at the first key with garbage, and then loads the next
-        `delete_entries` entries into memory, so that the delete step does not wait for the disk.
+        With a batch it is a delete slice, which reads about `delete_entries` entries and adds its deletes to the batch.
+        Without one it is a search slice. That stops at the first key with garbage, and then loads the next
+        `delete_entries` entries into memory, so that the delete slice does not wait for the disk.
         """
         segment, floor, safe = run.ranges[0]
         _, write_family, default_family = run.view.family_ids
@@ -436,7 +436,7 @@ class GarbageCollector:
             read_ahead=delete_entries,
             swept_ts=0 if run.findings is None else run.findings.section.swept_ts,
         )
-        return _StepResult(*result)
+        return _SliceResult(*result)
 
     def _search(self, run: _Sweep, low: bytes) -> None:
         """Find the next key that has garbage in the background, delete from there on, and continue."""
@@ -454,18 +454,18 @@ class GarbageCollector:
         snapshot = self._storage.db.snapshot()
         now_ms = _time_of(run.peer)
 
-        def search() -> tuple[_StepResult, int]:
+        def search() -> tuple[_SliceResult, int]:
             began_ns = now_ns()
             with snapshot:
-                found = self._step(run, snapshot.sequence, low, now_ms, delete_entries, batch=None)
+                found = self._slice(run, snapshot.sequence, low, now_ms, delete_entries, batch=None)
                 return found, now_ns() - began_ns
 
         self._runtime.background(search, partial(self._searched, run, delete_entries))
 
     def _searched(
-        self, run: _Sweep, delete_entries: int, result: tuple[_StepResult, int] | None, error: BaseException | None
+        self, run: _Sweep, delete_entries: int, result: tuple[_SliceResult, int] | None, error: BaseException | None
     ) -> None:
-        """Take the result and the duration of a search step, on the store's thread, and delete what it has found."""
+        """Take the result and the duration of a search slice, on the store's thread, and delete what it has found."""
         if result is None or run.is_outdated:
             self._abandon(run)
             if error is not None:
@@ -483,24 +483,24 @@ class GarbageCollector:
         self._continue(run, next_key)
 
     def _delete(self, run: _Sweep, low: bytes, delete_entries: int) -> bytes | None:
-        """Run a delete step, which also sees the writes since the search. Return the key to continue at."""
+        """Run a delete slice, which also sees the writes since the search. Return the key to continue at."""
         batch = WriteBatch()
         began_ns = self._runtime.now_ns()
-        found = self._step(run, self._storage.db.sequence, low, _time_of(run.peer), delete_entries, batch)
+        found = self._slice(run, self._storage.db.sequence, low, _time_of(run.peer), delete_entries, batch)
         if len(batch):
             self._write(run, batch, found.collected_ts)
         self._count(run, found, self._runtime.now_ns() - began_ns)
         return found.next_key
 
-    def _count(self, run: _Sweep, found: _StepResult, took_ns: int) -> None:
-        """Charge a step to the budget, and note what it has found."""
+    def _count(self, run: _Sweep, found: _SliceResult, took_ns: int) -> None:
+        """Charge a slice to the budget, and note what it has found."""
         share = TOMBSTONE_SHARE if run.kind is _SweepKind.TOMBSTONES else SHARE
         self._budget.spend(found.entries_seen + found.promoted_lookups, share * took_ns, self._runtime.now_ns())
         if run.findings is not None:
             run.findings.note(found.entries_seen, found.expires_ms, found.entries_removed)
 
     def _continue(self, run: _Sweep, next_key: bytes | None) -> None:
-        """Take the next step at `next_key`, or in the next range. A section that has become long enough ends here."""
+        """Take the next slice at `next_key`, or in the next range. A section that has become long enough ends here."""
         if next_key is None:
             run.ranges.popleft()
             self._next_range(run)

@@ -73,7 +73,7 @@ async def evict(steps, policy, count, peer_ranks=(), meanwhile=()):
         steps.state.uses = own
         for _ in range(count + 1):
             if count:
-                count -= len(await eviction.step(count))
+                count -= len(await eviction.remove_batch(count))
     assert count == 0
     return b"".join(await command(steps, "KEYS *")).decode()
 
@@ -104,7 +104,7 @@ async def test_many_small_evictions_take_similar_shares_of_small_and_of_large_ke
             )
             wanted = 500
             while wanted > 0:
-                wanted -= sum(await sizes_of(read, await eviction.step(wanted)))
+                wanted -= sum(await sizes_of(read, await eviction.remove_batch(wanted)))
     small, large = [2000 - len(await command(steps, f"KEYS {prefix}*")) for prefix in "ab"]
     assert small < 1.4 * large
 

@@ -207,7 +207,7 @@ def test_a_bad_file_changes_nothing(nokv, tmp_path, message):
 def test_an_interrupted_import_leaves_whole_keys(nokv, monkeypatch):
     save(Key(0, b"big", STRING, 1 << 50, [b"old"], 3), Key(0, b"gone", STRING, 5, [b"x"], 1))
     assert "1 key had expired" in nokv("redis", "import", "in.rdb", *DATA)
-    members, steps = [b"%d" % n for n in range(5000)], loading.steps
+    members, steps = [b"%d" % n for n in range(5000)], loading.units
     save(Key(0, b"big", LIST, 0, members, 5000))
     assert "--confirm data" in nokv("redis", "import", "in.rdb", *DATA, code=4)
 
@@ -216,7 +216,7 @@ def test_an_interrupted_import_leaves_whole_keys(nokv, monkeypatch):
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patch:
-        patch.setattr(loading, "steps", interrupted)
+        patch.setattr(loading, "units", interrupted)
         assert "can be repeated" in nokv("redis", "import", "in.rdb", "--confirm", "data", *DATA, code=130)
     found = stored(nokv)
     assert found.pop(b"big") == ([b"old"], 1 << 50) and [expiry > 0 for _, expiry in found.values()] == [True]

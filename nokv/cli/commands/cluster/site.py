@@ -1,7 +1,7 @@
 """`nokv cluster init`: prepare the folders of a cluster on several machines.
 
 A *site* is the directory with these folders and the list of the machines (`nokv.local.site`). A *node* is one machine
-in that list, and its number is the id of its processes. The *steps* are the commands that the operator runs next.
+in that list, and its number is the id of its processes.
 """
 
 from __future__ import annotations

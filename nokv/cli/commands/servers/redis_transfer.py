@@ -55,8 +55,8 @@ SILENCE_S = 60.0
 """Timeout for each reply of a running Redis."""
 NEARLY_FULL = 0.9
 """An import or an export warns if it fills its target beyond this share of `maxmemory`."""
-ETCD_STEP_BYTES = 16 << 10
-"""A transaction of etcd has at most 128 operations, so an import into etcd takes smaller steps."""
+ETCD_UNIT_BYTES = 16 << 10
+"""A transaction of etcd has at most 128 operations, so an import into etcd takes smaller units."""
 GZIP_MAGIC = b"\x1f\x8b"
 
 
@@ -115,9 +115,9 @@ def import_(
         # 2. Read it again, and store it.
         if not dry_run:
             is_etcd = any(re.match(r"etcds?://", address) for address in target.coordinators)
-            step_bytes = ETCD_STEP_BYTES if is_etcd else loading.STEP_BYTES
-            steps = loading.steps(source.with_progress(source.reader(), "imported", line), survey, now_ms, step_bytes)
-            _load(target, steps, confirm)
+            unit_bytes = ETCD_UNIT_BYTES if is_etcd else loading.UNIT_BYTES
+            units = loading.units(source.with_progress(source.reader(), "imported", line), survey, now_ms, unit_bytes)
+            _load(target, units, confirm)
     payload = {**_counts(survey.types), "expired": survey.expired, "left_out": left_out, "dry_run": dry_run}
     emit("redis-import", payload, output, partial(_summary, "would import" if dry_run else "imported"))
 
@@ -233,8 +233,8 @@ def _key_text(name: bytes) -> str:
     return repr(name[:64]).removeprefix("b")
 
 
-def _load(target: Target, steps: Iterator[list[loading.Part]], confirm: str) -> None:
-    """Write `steps` to the target. The event loop runs one at a time, so that a prompt or Ctrl-C comes in between."""
+def _load(target: Target, units: Iterator[list[loading.Part]], confirm: str) -> None:
+    """Write `units` to the target. The event loop runs one at a time, so that a prompt or Ctrl-C comes in between."""
 
     async def connect() -> Database:
         try:
@@ -254,7 +254,7 @@ def _load(target: Target, steps: Iterator[list[loading.Part]], confirm: str) -> 
         usage_before = runner.run(database.run(read_usage, writes=False)) if database.state.has_peers else None
         done = 0
         try:
-            for parts in steps:
+            for parts in units:
                 runner.run(database.run(partial(loading.store, parts)))
                 done += sum(part.last for part in parts)  # A large key has several parts.
         except BaseException:

@@ -43,7 +43,7 @@ def _store(call: Call, users: Iterable[User], reply: Reply) -> Reply:
     """Store all users. The client gets `reply` once the other gateways have been told to load them."""
     if len(row := pack(list(users))) > USERS_BYTES_MAX:
         raise CommandError("ERR all users together may take at most 1 MiB")
-    call.step.put(USERS, row)
+    call.unit.put(USERS, row)
 
     def spread(client: Client) -> Reply:
         async def run() -> Reply:

@@ -67,14 +67,14 @@ class Page:
         # 1. Find where the scan goes on.
         position, count = None, self.count
         if cursor:
-            position = call.state.positions.get(cursor) or stored_position(call.step, call.space, cursor)
+            position = call.state.positions.get(cursor) or stored_position(call.unit, call.space, cursor)
             if position is None:
                 position = Position(cursor, _search(call, cursor, prefix, start, end), size())
             start = max(start, prefix + position.name)
             count <<= position.doublings
 
         # 2. Read the page. One more row shows that the scan is not over, and names its next position.
-        rows = [(row[len(prefix) :], value) for row, value in call.step.scan(start, end, limit=count + 1)]
+        rows = [(row[len(prefix) :], value) for row, value in call.unit.scan(start, end, limit=count + 1)]
         reached = None
         if len(rows) > count:
             name, _ = rows.pop()
@@ -95,7 +95,7 @@ class Page:
 def _record(call: Call, advance: Advance) -> None:
     """Keep the position that a scan has reached: in memory, and now or later in the store."""
     if call.state.has_other_gateways:  # The client may send its next call to another gateway at once.
-        store_advances(call.step, [advance])
+        store_advances(call.unit, [advance])
     elif not call.lacks_rows():
         call.state.positions.save_later(advance)
     if advance.reached is not None:
@@ -108,7 +108,7 @@ def _search(call: Call, cursor: int, prefix: bytes, start: bytes, end: bytes) ->
         raise CommandError("ERR invalid cursor")
     if call.lacks_rows():  # this dry run is repeated when the cursor's rows have been fetched
         return b""
-    names = (row[len(prefix) :] for row, _ in call.step.walk(start, end))
+    names = (row[len(prefix) :] for row, _ in call.unit.walk(start, end))
     return next((name for name in names if _hashed(name) == cursor), b"")
 
 

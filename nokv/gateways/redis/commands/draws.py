@@ -18,19 +18,19 @@ RANDOM_AMONG_ROWS_MAX = 32
 
 def random_row(call: Call, prefix: bytes) -> Pair | None:
     """Return a random row with this prefix. Among many rows the chances are not equal, because none are counted."""
-    step, random = call.step, call.state.random
+    unit, random = call.unit, call.state.random
     start, end = span(prefix)
     # Descend as in a trie. At the first byte in which the rows differ, draw one of its values, and keep that branch.
-    while len(rows := step.scan(start, end, limit=RANDOM_AMONG_ROWS_MAX + 1)) > RANDOM_AMONG_ROWS_MAX:
+    while len(rows := unit.scan(start, end, limit=RANDOM_AMONG_ROWS_MAX + 1)) > RANDOM_AMONG_ROWS_MAX:
         first, _ = rows[0]
-        [(last, _)] = step.scan(start, end, reverse=True, limit=1)
+        [(last, _)] = unit.scan(start, end, reverse=True, limit=1)
         shared = shared_length(first, last)
         lowest = first[shared] if shared < len(first) else -1
         byte = random.randint(lowest, last[shared])
         if byte < 0:  # This stands for the first row, which ends before that byte.
             rows = rows[:1]
             break
-        [(branch, _)] = step.scan(last[:shared] + bytes([byte]), end, limit=1)  # the first one from that byte on
+        [(branch, _)] = unit.scan(last[:shared] + bytes([byte]), end, limit=1)  # the first one from that byte on
         start, end = span(branch[: shared + 1])
     if not rows:
         return None

@@ -120,6 +120,6 @@ def _random_fields(call: Call, entry: Entry, count: int) -> list[Pair]:
         return list(islice(draws, -count))
     distinct = dict(draws)
     if len(distinct) < count:  # among uneven names, most draws can hit the same field
-        first = call.step.scan(*span(prefix), limit=count * _FALLBACK_ROWS_PER_DRAW)
+        first = call.unit.scan(*span(prefix), limit=count * _FALLBACK_ROWS_PER_DRAW)
         distinct.update((row[len(prefix) :], value) for row, value in call.state.random.sample(first, count))
     return list(distinct.items())[:count]

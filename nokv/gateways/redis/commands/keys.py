@@ -166,8 +166,8 @@ def _copy(call: Call, source: Entry, key: bytes, replaces: bool) -> bool:
     entry.field_expiry_ms = source.field_expiry_ms
     if source.rows:
         entry.rows = call.new_rows()
-        for row, value in call.step.scan(*span(source.rows)):
-            call.step.put(entry.rows + row[len(source.rows) :], value)
+        for row, value in call.unit.scan(*span(source.rows)):
+            call.unit.put(entry.rows + row[len(source.rows) :], value)
     call.save(entry)
     return True
 
@@ -225,7 +225,7 @@ def swapdb(call: Call, one: bytes, other: bytes) -> Reply:
     call.assign({first: call.spaces[second].number, second: call.spaces[first].number})
     if first != second:
         for db in (first, second):  # WATCH must notice a swap even if it is reversed again.
-            call.step.put(SWAPS + bytes([db]), call.state.new_id())
+            call.unit.put(SWAPS + bytes([db]), call.state.new_id())
     return OK
 
 

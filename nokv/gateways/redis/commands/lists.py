@@ -85,7 +85,7 @@ def lindex(call: Call, key: bytes, index: bytes) -> Reply:
     entry = call.find(key, LIST)
     if entry is None or not -entry.size <= (at := integer(index)) < entry.size:
         return None
-    return call.step.get(list_row(entry, at % entry.size))
+    return call.unit.get(list_row(entry, at % entry.size))
 
 
 @family.writes("LSET key index element")
@@ -93,7 +93,7 @@ def lset(call: Call, key: bytes, index: bytes, value: bytes) -> Reply:
     entry = call.existing(key, LIST)
     if not -entry.size <= (at := integer(index)) < entry.size:
         raise CommandError("ERR index out of range")
-    call.step.put(list_row(entry, at % entry.size), value)
+    call.unit.put(list_row(entry, at % entry.size), value)
     call.save(entry, b"lset")
     return OK
 
@@ -135,7 +135,7 @@ def lrem(call: Call, key: bytes, number: bytes, value: bytes) -> Reply:
     from_right = count < 0
     # A queue's oldest job usually finishes first. Removing it needs no scan.
     end_index = entry.size - 1 if from_right else 0
-    if abs(count) == 1 and entry.size and call.step.get(list_row(entry, end_index)) == value:
+    if abs(count) == 1 and entry.size and call.unit.get(list_row(entry, end_index)) == value:
         list_cut(call, entry, 1, from_right)
         call.save(entry, b"lrem")
         return 1
@@ -177,5 +177,5 @@ def _splice(call: Call, entry: Entry, start: int, stop: int, values: list[bytes]
 
 def _positions(call: Call, entry: Entry, wanted: bytes, backwards: bool, within: int | None = None) -> Iterator[int]:
     """Return the indexes of the elements that equal `wanted`, among the first `within` from one end."""
-    rows = islice(call.step.walk(list_row(entry, 0), list_row(entry, entry.size), reverse=backwards), within)
+    rows = islice(call.unit.walk(list_row(entry, 0), list_row(entry, entry.size), reverse=backwards), within)
     return (entry.size - 1 - at if backwards else at for at, (_, value) in enumerate(rows) if value == wanted)

@@ -76,7 +76,7 @@ def config_set(call: Call, *words: bytes) -> Reply:
         client.server.configure(changed(dataclasses.replace(client.server.settings)))
         return OK
 
-    # The step checks the values and stores those that all gateways share. `apply` runs once, after the commit.
+    # The unit checks the values and stores those that all gateways share. `apply` runs once, after the commit.
     wanted = changed(Settings(**_shared_settings(call)))
     if call.state.has_peers:
         call.share_limit(wanted.disk_bytes_max, wanted.eviction_policy)
@@ -86,7 +86,7 @@ def config_set(call: Call, *words: bytes) -> Reply:
 
 
 def _shared_settings(call: Call) -> dict[str, Any]:
-    """Return the settings that come from the step, because on a cluster any gateway may have changed them."""
+    """Return the settings that come from the unit, because on a cluster any gateway may have changed them."""
     limit = {"disk_bytes_max": call.quota.bytes_max, "eviction_policy": call.quota.policy}
     return {"events": call.events} | (limit if call.state.has_peers else {})
 
@@ -100,7 +100,7 @@ def resetstat(client: Client) -> Reply:
 @family.declare("TIME")
 def time_(call: Call) -> Reply:
     """Return the clock by which keys expire. Scripts use it to name events, so no two calls get the same value."""
-    state, now_us = call.state, call.step.clock_us()
+    state, now_us = call.state, call.unit.clock_us()
     if 0 <= state.last_time_us - now_us < TIME_AHEAD_US_MAX:
         now_us = state.last_time_us + 1
     state.last_time_us = now_us

@@ -1,11 +1,11 @@
-"""MULTI, EXEC and WATCH. The queued commands run in one step, so they are one record or one transaction. Pure.
+"""MULTI, EXEC and WATCH. The queued commands run in one unit, so they are one record or one transaction. Pure.
 
 WATCH remembers the version token of each key, which shows a change by any gateway. A key that is created and deleted
 again has no version token. In a directory its watchers are told of each commit. On a cluster WATCH leaves a marker row
 for an absent key, and the transaction that creates the key deletes the marker.
 
-A *step* is one atomic unit of reads and writes. A command that has only the connection returns `Deferred` to get a
-step, and a step returns `Later` for what must run once, after its commit.
+A *unit* of work is one atomic group of reads and writes. A command that has only the connection returns `Deferred` to
+get a unit, and a unit returns `Later` for what must run once, after its commit.
 """
 
 from __future__ import annotations
@@ -107,22 +107,22 @@ def _watch(versions: dict[bytes, KeyVersion], client: Client) -> Reply:
 
 def _version(call: Call, key: bytes, *, marks: bool) -> KeyVersion:
     """Return the present version of a key. With `marks`, an absent key on a cluster gets a marker that will last."""
-    step = call.step
-    entry, swap = call.find(key), step.get(SWAPS + bytes([call.db]))
+    unit = call.unit
+    entry, swap = call.find(key), unit.get(SWAPS + bytes([call.db]))
     if entry is not None or not call.state.has_peers:
         return KeyVersion(version_token=None if entry is None else entry.version_token, marker=None, swap=swap)
 
     # A marker holds an id and the time at which it ends. A renewal keeps the id, so that it fails no other client's
     # EXEC, and lasts twice as long as needed, so that most WATCH commands write nothing.
     row = WATCH_MARKERS + bytes([call.db]) + key
-    marker = step.get(row) or b""
+    marker = unit.get(row) or b""
     until_ms = int.from_bytes(marker[ID_BYTES:])
     marker_id = marker[:ID_BYTES] if until_ms >= call.now_ms else None
     if marks and until_ms < call.now_ms + MARKER_MS:
         marker_id = marker_id or call.state.new_id()
         until_ms = call.now_ms + 2 * MARKER_MS
-        step.put(row, marker_id + u64(until_ms))
-        if int.from_bytes(step.get(WATCHED_UNTIL) or b"") < until_ms:  # only until then do writers look for markers
-            step.put(WATCHED_UNTIL, u64(until_ms + MARKER_MS))
+        unit.put(row, marker_id + u64(until_ms))
+        if int.from_bytes(unit.get(WATCHED_UNTIL) or b"") < until_ms:  # only until then do writers look for markers
+            unit.put(WATCHED_UNTIL, u64(until_ms + MARKER_MS))
         call.needs_write = call.has_watch_markers = True
     return KeyVersion(version_token=None, marker=marker_id, swap=swap)

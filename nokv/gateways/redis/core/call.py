@@ -1,9 +1,9 @@
-"""The context of a command: the keyspace within one step, and how its client wants to be answered. Pure.
+"""The context of a command: the keyspace within one unit, and how its client wants to be answered. Pure.
 
-A *step* is one atomic unit of reads and writes of rows. On a cluster it may first be a *dry run*, which finds out which
-rows to fetch and is then repeated. A key's *head* is the row with its type, size and expiry. A *space* is the set of
-rows that one database uses, and the *catalog* names the space of each. The *sweeper* removes expired and discarded rows
-in the background.
+A *unit* of work is one atomic group of reads and writes of rows. On a cluster it may first be a *dry run*, which finds
+out which rows to fetch and is then repeated. A key's *head* is the row with its type, size and expiry. A *space* is the
+set of rows that one database uses, and the *catalog* names the space of each. The *sweeper* removes expired and
+discarded rows in the background.
 
 The operations on single keys are in the compiled base classes, in `nokv/_ext/redis/keyspace.pyx` and `dispatch.pyx`.
 """
@@ -37,14 +37,14 @@ NO_REPLY = object()
 OVERDUE_MAX = 1000
 """Maximum number of expired keys that one KEYS or DBSIZE removes. The sweeper removes the rest."""
 EXPIRED_FIELDS_MAX = 512
-"""Maximum number of a hash's expired fields that one step removes, if the step can be put off."""
+"""Maximum number of a hash's expired fields that one unit removes, if the unit can be put off."""
 LATE_COMMIT_MS = 60_000
 """How long after a flush another gateway may still commit into the old space."""
 
 
 @dataclass
 class ExpiryBacklog(Exception):
-    """A hash has too many expired fields for one step. The job is discarded, and runs again when they are gone."""
+    """A hash has too many expired fields for one unit. The job is discarded, and runs again when they are gone."""
 
     db: int
     key: bytes
@@ -65,7 +65,7 @@ class Blocked:
 
 @dataclass(slots=True)
 class Deferred:
-    """Returned by a command that was given the connection: this function computes the reply in a step."""
+    """Returned by a command that was given the connection: this function computes the reply in a unit."""
 
     function: Callable[[Call], Reply]
     requests: Sequence[Request]
@@ -73,23 +73,23 @@ class Deferred:
 
 
 class Call(Executor):
-    """The first argument of every command that works on data. One call may run several commands in its step."""
+    """The first argument of every command that works on data. One call may run several commands in its unit."""
 
     state: GatewayState
     command: Command
     on_thread = False
-    """The step does not run on the event loop, so a script may take its time."""
+    """The unit does not run on the event loop, so a script may take its time."""
     may_put_off = False
-    """The owner of the step handles ExpiryBacklog."""
+    """The owner of the unit handles ExpiryBacklog."""
     _fields_left: int | None = None
     """During `remove_overdue`, the number of expired fields that may still be removed. It is None at other times."""
     quota = NO_QUOTA
-    """On a cluster: `maxmemory` as this step has loaded or stored it."""
+    """On a cluster: `maxmemory` as this unit has loaded or stored it."""
 
     # -- running commands ---------------------------------------------------------------------------------------------
     def run(self, *words: bytes) -> Reply:
         """Run a command that works on data, and raise its error reply if it has one."""
-        self.step.moved_bytes = 0
+        self.unit.moved_bytes = 0
         reply = self.attempt(resolve(words), list(words))
         if isinstance(reply, CommandError):
             raise reply
@@ -97,7 +97,7 @@ class Call(Executor):
 
     def lacks_rows(self) -> bool:
         """Return True in a dry run that has needed a row which was not fetched yet. Its results will be discarded."""
-        return isinstance(source := self.step.source, SnapshotRows) and source.lacks_rows
+        return isinstance(source := self.unit.source, SnapshotRows) and source.lacks_rows
 
     def block(self, keys: Sequence[bytes], kind: int, timeout_ms: int, last_words: Sequence[bytes] = ()) -> Reply:
         """Return the result of a blocking command that has found nothing. In MULTI or a script it does not wait."""
@@ -189,26 +189,26 @@ class Call(Executor):
     def keys(self, prefix: bytes = b"") -> Iterator[bytes]:
         """Yield the keys of the selected database that have this prefix and have not expired."""
         space, skip = self.space, len(self.space.heads)
-        for row, head in self.step.walk(*span(space.heads + prefix)):
+        for row, head in self.unit.walk(*span(space.heads + prefix)):
             entry = decode_head(space, row[skip:], head)
             if not (entry.expires_ms or entry.field_expiry_ms) or self.is_alive(entry):
                 yield entry.key
 
     def overdue(self, index: bytes, limit: int) -> list[bytes]:
         """Return the keys whose time in this expiry index has passed."""
-        rows = self.step.scan(index, index + u64(self.now_ms), limit=limit)
+        rows = self.unit.scan(index, index + u64(self.now_ms), limit=limit)
         return [row[len(index) + TIME_BYTES :] for row, _ in rows]
 
     def remove_overdue(self, keys: Sequence[bytes], collections_max: int | None = None) -> bool:
         """Remove those of these keys that have expired, and some expired fields. Return True if more may be left.
 
         A cluster needs a scan for each collection, and stops after `collections_max` of them."""
-        self.step.prefetch([self.space.heads + key for key in keys])
+        self.unit.prefetch([self.space.heads + key for key in keys])
         self._fields_left = max(EXPIRED_FIELDS_MAX, len(keys))
         collections = 0
         try:
             for key in keys:
-                if self.state.has_peers and (head := self.step.get(self.space.heads + key)):
+                if self.state.has_peers and (head := self.unit.get(self.space.heads + key)):
                     is_collection = decode_head(self.space, key, head).kind != layout.STRING
                     collections += 1 if is_collection else 0
                 with suppress(RowsMissing):  # A dry run goes on, so that the scans of all keys are fetched together.
@@ -221,7 +221,7 @@ class Call(Executor):
 
     def stored_counts(self, space: Space) -> tuple[int, int]:
         """Like `counts`, but include the keys that have expired and are not removed yet."""
-        slots = [COUNTS.unpack(value) for _, value in self.step.scan(*span(space.counters))]
+        slots = [COUNTS.unpack(value) for _, value in self.unit.scan(*span(space.counters))]
         return sum(keys for keys, _ in slots), sum(expiring for _, expiring in slots)
 
     def counts(self, space: Space) -> tuple[int, int]:
@@ -232,7 +232,7 @@ class Call(Executor):
 
     def flush(self, db: int) -> None:
         """Empty a database by giving it a new space, unless it has no counter row and so has never had a key."""
-        if self.step.scan(*span(self.spaces[db].counters), limit=1):
+        if self.unit.scan(*span(self.spaces[db].counters), limit=1):
             self.discard(self.spaces[db].prefix, LATE_COMMIT_MS if self.state.has_peers else 0)
             self.assign({db: max(space.number for space in self.spaces) + 1})
 
@@ -240,14 +240,14 @@ class Call(Executor):
         """Give these databases other spaces."""
         spaces = [numbers.get(db, space.number) for db, space in enumerate(self.spaces)]
         row = layout.encode_catalog(self.version(), spaces)
-        self.step.put(layout.CATALOG, row)
+        self.unit.put(layout.CATALOG, row)
         self.spaces = layout.decode_catalog(row)
         self.select(self.db)
         self.changed.extend((db, None) for db in numbers)  # None stands for all keys of the database.
 
     def version(self) -> int:
         """Return the format version of the stored data."""
-        catalog = self.step.get(layout.CATALOG)
+        catalog = self.unit.get(layout.CATALOG)
         return catalog[0] if catalog else 1  # The version is the catalog's first byte.
 
     def require_version(self, version: int) -> dict[bytes, bytes]:
@@ -255,18 +255,18 @@ class Call(Executor):
         if self.version() >= version:
             return {}
         row = layout.encode_catalog(version, [space.number for space in self.spaces])
-        self.step.put(layout.CATALOG, row)
+        self.unit.put(layout.CATALOG, row)
         return {layout.CATALOG: row}
 
     # -- maxmemory on a cluster ---------------------------------------------------------------------------------------
     def load_quota(self) -> Quota:
-        self.quota = decode_quota(self.step.get(layout.QUOTA))
+        self.quota = decode_quota(self.unit.get(layout.QUOTA))
         self.refusal = OUT_OF_MEMORY if self.quota.is_full else None
         return self.quota
 
     def store_quota(self, quota: Quota) -> None:
         if quota != self.quota:
-            self.step.put(layout.QUOTA, layout.pack(quota))
+            self.unit.put(layout.QUOTA, layout.pack(quota))
             self.load_quota()
 
     def share_limit(self, bytes_max: int, policy: str) -> None:
@@ -283,13 +283,13 @@ class Call(Executor):
 
     def forget_count(self) -> None:
         """Note that the following writes do not record their sizes."""
-        quota = decode_quota(self.step.get(layout.QUOTA))
+        quota = decode_quota(self.unit.get(layout.QUOTA))
         if quota.counted_ms:
             self.store_quota(replace(quota, counted_ms=0))
 
     # -- messages -----------------------------------------------------------------------------------------------------
     def publish(self, topic: bytes, payload: bytes) -> int:
-        """Return the number of receivers. The message is delivered when the step has been committed."""
+        """Return the number of receivers. The message is delivered when the unit has been committed."""
         if self.state.has_peers:
             return Relay(self, self.state).send(topic, payload)
         if receivers := self.state.subscriptions.receivers(topic):
@@ -299,5 +299,5 @@ class Call(Executor):
     def share_events(self, letters: str) -> None:
         """Store `notify-keyspace-events` for all gateways, because any of them may remove an expired key."""
         if self.state.has_peers:
-            self.step.put(layout.EVENTS, letters.encode() or None)
+            self.unit.put(layout.EVENTS, letters.encode() or None)
             self.events = letters

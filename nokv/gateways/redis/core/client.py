@@ -33,7 +33,7 @@ class KeyVersion:
 
 @dataclass(slots=True)
 class Later:
-    """A reply that this function computes after the commit. A step may run several times, but this runs once."""
+    """A reply that this function computes after the commit. A unit may run several times, but this runs once."""
 
     function: Callable[[Client], Reply]
 

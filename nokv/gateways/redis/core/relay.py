@@ -6,7 +6,8 @@ log conflict, so all subscribers see messages in the order of their commits.
 
 Requests between gateways, such as CLIENT LIST, go through a separate inbox that needs no order.
 
-A *topic* is a channel or a pattern, after one byte for its kind. A *step* is one atomic unit of reads and writes.
+A *topic* is a channel or a pattern, after one byte for its kind. A *unit* of work is one atomic group of reads and
+writes.
 """
 
 from __future__ import annotations
@@ -69,17 +70,17 @@ def message_row(gateway: bytes, number: int) -> bytes:
 
 
 class Relay:
-    """Reads and writes these rows within one step, for the gateway that has this `state`."""
+    """Reads and writes these rows within one unit, for the gateway that has this `state`."""
 
     def __init__(self, keyspace: Keyspace, state: GatewayState) -> None:
         self._keyspace = keyspace
-        self._step = keyspace.step
+        self._unit = keyspace.unit
         self._state = state
 
     # -- gateways -----------------------------------------------------------------------------------------------------
     def _leases(self) -> dict[bytes, int]:
         """Return when the lease of each registered gateway ends or has ended, by its name."""
-        rows = ((row[len(GATEWAYS) :], until) for row, until in self._step.scan(*span(GATEWAYS)))
+        rows = ((row[len(GATEWAYS) :], until) for row, until in self._unit.scan(*span(GATEWAYS)))
         # A row of another shape is a key of the program that shares the store.
         return {
             name: int.from_bytes(until) for name, until in rows if len(name) == ID_BYTES and len(until) == _NUMBER_BYTES
@@ -88,7 +89,7 @@ class Relay:
     def peers(self) -> list[bytes]:
         """Return the other gateways that hold a lease."""
         leases = self._leases() if self._state.has_peers else {}
-        return [name for name, until_ms in leases.items() if name != self._state.name and until_ms > self._step.now_ms]
+        return [name for name, until_ms in leases.items() if name != self._state.name and until_ms > self._unit.now_ms]
 
     def addresses(self) -> dict[bytes, tuple[str, int]]:
         """Return where the other gateways receive wake-up datagrams."""
@@ -100,62 +101,62 @@ class Relay:
 
     def has_earlier_peer(self) -> bool:
         """Return True if a gateway holds a lease that is too old to record the sizes of its writes."""
-        return None in self._step.get_many([MAIL + peer + _RECORDS_SIZES_TAG for peer in self.peers()])
+        return None in self._unit.get_many([MAIL + peer + _RECORDS_SIZES_TAG for peer in self.peers()])
 
     def _addresses(self, kind: bytes) -> dict[bytes, tuple[str, int]]:
         peers = self.peers()
-        rows = self._step.get_many([MAIL + peer + kind for peer in peers])
+        rows = self._unit.get_many([MAIL + peer + kind for peer in peers])
         return {peer: unpack(_ADDRESS, row) for peer, row in zip(peers, rows, strict=True) if row}
 
     def started_gateways(self) -> int:
-        return int.from_bytes(self._step.get(GATEWAY_COUNT) or b"")
+        return int.from_bytes(self._unit.get(GATEWAY_COUNT) or b"")
 
     def next_gateway_number(self) -> int:
         """Count the start of this gateway, and return its number."""
         number = self.started_gateways() + 1
-        self._step.put(GATEWAY_COUNT, u64(number))
-        quota = decode_quota(self._step.get(QUOTA))
+        self._unit.put(GATEWAY_COUNT, u64(number))
+        quota = decode_quota(self._unit.get(QUOTA))
         # This gateway records sizes too, so a count that was complete stays complete.
         if quota.counted_ms and quota.recording_gateways == number - 1:
-            self._step.put(QUOTA, pack(replace(quota, recording_gateways=number)))
+            self._unit.put(QUOTA, pack(replace(quota, recording_gateways=number)))
         return number
 
     def is_registered(self) -> bool:
-        return self._step.get(GATEWAYS + self._state.name) is not None
+        return self._unit.get(GATEWAYS + self._state.name) is not None
 
     def register(self, address: tuple[str, int], client_address: tuple[str, int]) -> None:
         """Store where this gateway receives wake-up datagrams and where it serves clients, and take its lease."""
-        self._step.put(MAIL + self._state.name + _CLIENT_ADDRESS_TAG, pack(client_address))
-        self._step.put(MAIL + self._state.name + _ADDRESS_TAG, pack(address))
-        self._step.put(MAIL + self._state.name + _RECORDS_SIZES_TAG, b"")
+        self._unit.put(MAIL + self._state.name + _CLIENT_ADDRESS_TAG, pack(client_address))
+        self._unit.put(MAIL + self._state.name + _ADDRESS_TAG, pack(address))
+        self._unit.put(MAIL + self._state.name + _RECORDS_SIZES_TAG, b"")
         self.renew(())
 
     def renew(self, topics: Iterable[bytes]) -> None:
         """Renew the lease, and store the current number of subscribers of these topics."""
-        self._step.put(GATEWAYS + self._state.name, u64(self._step.now_ms + LEASE_MS))
+        self._unit.put(GATEWAYS + self._state.name, u64(self._unit.now_ms + LEASE_MS))
         for topic in topics:
             count = self._state.subscriptions.count(topic)
-            self._step.put(MAIL + self._state.name + _TOPIC_TAG + topic, u64(count) if count else None)
+            self._unit.put(MAIL + self._state.name + _TOPIC_TAG + topic, u64(count) if count else None)
 
     def forget(self, gateway: bytes) -> None:
         """Remove a gateway. Its rows go only after a lease's time, because other gateways may still add to them."""
-        self._step.delete(GATEWAYS + gateway)
+        self._unit.delete(GATEWAYS + gateway)
         self._keyspace.discard(MAIL + gateway, LEASE_MS)
 
     def forget_dead(self) -> None:
         for name, until_ms in self._leases().items():
-            if name != self._state.name and until_ms + FORGOTTEN_AFTER_MS < self._step.now_ms:
+            if name != self._state.name and until_ms + FORGOTTEN_AFTER_MS < self._unit.now_ms:
                 self.forget(name)
 
     # -- messages -----------------------------------------------------------------------------------------------------
     def topics(self, gateway: bytes, kind: bytes) -> list[bytes]:
         """Return the topics of this kind that have subscribers at a gateway."""
         prefix = MAIL + gateway + _TOPIC_TAG
-        return [row[len(prefix) :] for row, _ in self._step.scan(*span(prefix + kind))]
+        return [row[len(prefix) :] for row, _ in self._unit.scan(*span(prefix + kind))]
 
     def count(self, gateway: bytes, topic: bytes) -> int:
         """Return the number of subscribers of a topic at a gateway."""
-        return int.from_bytes(self._step.get(MAIL + gateway + _TOPIC_TAG + topic) or b"")
+        return int.from_bytes(self._unit.get(MAIL + gateway + _TOPIC_TAG + topic) or b"")
 
     def send(self, topic: bytes, payload: bytes) -> int:
         """Append a message to the logs of its receivers, and return the number of receivers that are alive."""
@@ -167,21 +168,21 @@ class Relay:
                 receivers += sum(self.count(peer, each) for each in matching(self.topics(peer, PATTERN), topic))
                 if receivers:
                     self._append(peer, topic, payload)
-                    if until_ms > self._step.now_ms:
+                    if until_ms > self._unit.now_ms:
                         total += receivers
         return total
 
     def _append(self, gateway: bytes, topic: bytes, payload: bytes) -> None:
-        number = int.from_bytes(self._step.get(last_message_row(gateway)) or b"") + 1
-        self._step.put(last_message_row(gateway), u64(number))
-        self._step.put(message_row(gateway, number), pack((topic, payload)))
+        number = int.from_bytes(self._unit.get(last_message_row(gateway)) or b"") + 1
+        self._unit.put(last_message_row(gateway), u64(number))
+        self._unit.put(message_row(gateway, number), pack((topic, payload)))
         self._keyspace.messages.append(Message(topic, payload, gateway, number))
 
     def receive(self, gateway: bytes, after: int) -> list[Message]:
         """Return the next messages of a log."""
         start, end = message_row(gateway, after + 1), message_row(gateway, after + 1 + RECEIVED_AT_ONCE_MAX)
         messages, size = [], 0
-        for row, message in self._step.walk(start, end):
+        for row, message in self._unit.walk(start, end):
             topic, payload = unpack(_MESSAGE, message)
             number = int.from_bytes(row[-_NUMBER_BYTES:])
             messages.append(Message(topic, payload, gateway, number))
@@ -193,12 +194,12 @@ class Relay:
     # -- requests -----------------------------------------------------------------------------------------------------
     def post(self, gateway: bytes, letter: Letter) -> None:
         """Put a letter into a gateway's inbox. Its row begins with the time, so that old letters can be skipped."""
-        self._step.put(MAIL + gateway + _INBOX_TAG + u64(self._step.now_ms) + self._state.new_id(), pack(letter))
+        self._unit.put(MAIL + gateway + _INBOX_TAG + u64(self._unit.now_ms) + self._state.new_id(), pack(letter))
 
     def take_letters(self) -> list[Letter]:
         """Remove and return the letters in this gateway's inbox."""
         start, end = span(MAIL + self._state.name + _INBOX_TAG)
-        rows = self._step.scan(start + u64(self._step.now_ms - INBOX_MS), end, limit=LETTERS_AT_ONCE_MAX)
+        rows = self._unit.scan(start + u64(self._unit.now_ms - INBOX_MS), end, limit=LETTERS_AT_ONCE_MAX)
         for row, _ in rows:
-            self._step.delete(row)
+            self._unit.delete(row)
         return [unpack(_LETTER, letter) for _, letter in rows]

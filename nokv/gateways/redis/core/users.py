@@ -94,7 +94,7 @@ _SWITCHES: dict[bytes, dict[str, object]] = {
 
 
 def stored_users(keyspace: Keyspace) -> dict[bytes, User]:
-    row = keyspace.step.get(USERS)
+    row = keyspace.unit.get(USERS)
     return {} if row is None else {user.name: user for user in unpack(_USERS, row)}
 
 

@@ -1,8 +1,8 @@
 """Finds, stores and runs scripts. `sandbox.lua` defines what they can reach.
 
 On a cluster, scripts are stored in rows, so that EVALSHA works at every gateway. SCRIPT FLUSH starts a new generation
-of these rows. A script runs within one *step*, an atomic unit of reads and writes. On a cluster the step may first be a
-*dry run*, which finds out which rows to fetch and is then repeated.
+of these rows. A script runs within one *unit* of work, an atomic group of reads and writes. On a cluster the unit may
+first be a *dry run*, which finds out which rows to fetch and is then repeated.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ logger = logging.getLogger("nokv.redis")
 
 MEMORY_BYTES_MAX = 512 << 20
 LOOP_US_MAX = 100_000
-"""A step with a script that takes longer is run again on a thread, so that SCRIPT KILL can be served."""
+"""A unit with a script that takes longer is run again on a thread, so that SCRIPT KILL can be served."""
 _SHA1HEX, _LOG = 3, 4  # the kinds of host calls in lua_library.h
 _LOG_LEVELS = {b"0": logging.DEBUG, b"1": logging.DEBUG, b"2": logging.INFO, b"3": logging.WARNING}
 
@@ -49,7 +49,7 @@ class Interpreter(LuaState):
             raise LimitError("ERR Script killed by user with SCRIPT KILL, and undone")
         if spent_s * 1000 > call.state.settings.script_ms_max:
             raise LimitError("ERR the script ran longer than lua-time-limit, and was undone")
-        if not call.on_thread and call.step.clock_us() - call.step.now_us > LOOP_US_MAX:
+        if not call.on_thread and call.unit.clock_us() - call.unit.now_us > LOOP_US_MAX:
             raise NeedsThread
 
     def call_other(self, kind: int, words: list[bytes]) -> Reply:
@@ -101,8 +101,8 @@ def load(call: Call, source: bytes, *, permanent: bool) -> Script:
     if call.state.has_peers and (permanent or script.generation != _generation(call)):
         own_row, shared_row = _rows(call, script.digest)
         row = own_row if permanent else shared_row
-        if call.step.get(row) != source:
-            call.step.put(row, source)
+        if call.unit.get(row) != source:
+            call.unit.put(row, source)
         _note_stored(call, script, row)
     return script
 
@@ -113,7 +113,7 @@ def find(call: Call, digest: bytes) -> Script | None:
     if script is not None and (not call.state.has_peers or script.generation == _generation(call)):
         return _remember(call, digest, script.source)
     rows = _rows(call, digest) if call.state.has_peers else []
-    for row, source in zip(rows, call.step.get_many(rows), strict=True):
+    for row, source in zip(rows, call.unit.get_many(rows), strict=True):
         if source is not None and digest_of(source) == digest:
             script = _remember(call, digest, source)
             _note_stored(call, script, row)
@@ -126,7 +126,7 @@ def flush(call: Call) -> None:
     call.state.scripts.clear()
     if call.state.has_peers:
         call.discard(SCRIPTS + _generation(call), LATE_COMMIT_MS)
-        call.step.put(SCRIPT_GENERATION, call.state.new_id())
+        call.unit.put(SCRIPT_GENERATION, call.state.new_id())
 
 
 def _remember(call: Call, digest: bytes, source: bytes) -> Script:
@@ -144,7 +144,7 @@ def _remember(call: Call, digest: bytes, source: bytes) -> Script:
 
 def _generation(call: Call) -> bytes:
     """Return the id that the last SCRIPT FLUSH has stored, or zeros if there was none."""
-    return call.step.get(SCRIPT_GENERATION) or bytes(ID_BYTES)
+    return call.unit.get(SCRIPT_GENERATION) or bytes(ID_BYTES)
 
 
 def _rows(call: Call, digest: bytes) -> list[bytes]:
@@ -156,5 +156,5 @@ def _rows(call: Call, digest: bytes) -> list[bytes]:
 
 def _note_stored(call: Call, script: Script, row: bytes) -> None:
     """Note that `row` holds the script in the present generation, so that later calls need not read that row."""
-    if row not in call.step.writes:  # the step's own write may never be committed
+    if row not in call.unit.writes:  # the unit's own write may never be committed
         script.generation = _generation(call)

@@ -1,7 +1,7 @@
-"""Reads the keys of all databases as one step sees them, with one page of rows in memory at a time. Pure.
+"""Reads the keys of all databases as one unit sees them, with one page of rows in memory at a time. Pure.
 
-A *step* reads one snapshot of the rows. A key's *head* is the row with its type, size and expiry, and a *space* is the
-set of rows that one database uses.
+A *unit* of work reads one snapshot of the rows. A key's *head* is the row with its type, size and expiry, and a *space*
+is the set of rows that one database uses.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def stored_keys(call: Call) -> Iterator[Key]:
         for entries in _pages(call, space):
             _fetch_small_collections(call, entries)
             for entry in entries:
-                call.step.moved_bytes = 0  # The limit on the bytes that a command reads starts again for each key.
+                call.unit.moved_bytes = 0  # The limit on the bytes that a command reads starts again for each key.
                 yield stored_key(call, db, entry)
 
 
@@ -44,14 +44,14 @@ def key_count(call: Call) -> int:
 
 
 def _spaces(call: Call) -> Sequence[Space]:
-    if (catalog := call.step.get(layout.CATALOG)) is None:
+    if (catalog := call.unit.get(layout.CATALOG)) is None:
         raise NotFound("there is no Redis data here", hint="nokv export writes plain keys and values")
     return layout.decode_catalog(catalog)
 
 
 def _pages(call: Call, space: Space) -> Iterator[list[Entry]]:
     """Yield the entries that have not expired, in lists of a bounded size."""
-    heads = call.step.walk(*span(space.heads))
+    heads = call.unit.walk(*span(space.heads))
     while page := list(islice(heads, PAGE_KEYS)):
         entries = (decode_head(space, row[len(space.heads) :], head) for row, head in page)
         yield [entry for entry in entries if not 0 < entry.expires_ms < call.now_ms]
@@ -61,7 +61,7 @@ def _fetch_small_collections(call: Call, entries: list[Entry]) -> None:
     """Ask a cluster for the rows of these keys in one round trip. Rows that this misses are fetched when they are read.
 
     Collections that were created one after the other have consecutive ids, and share a scan."""
-    source = call.step.source
+    source = call.unit.source
     if not isinstance(source, SnapshotRows) or source.fetch is None:
         return
     small = [entry for entry in entries if entry.kind != STRING and entry.size <= PREFETCHED_MEMBERS_MAX]
@@ -80,7 +80,7 @@ def _fetch_small_collections(call: Call, entries: list[Entry]) -> None:
 def stored_key(call: Call, db: int, entry: Entry) -> Key:
     """Return one key, whose items are read when they are iterated."""
     # The head's time may be left over from fields that no longer expire.
-    has_expiring = entry.field_expiry_ms and call.step.scan(*span(entry.rows + BY_TIME), limit=1)
+    has_expiring = entry.field_expiry_ms and call.unit.scan(*span(entry.rows + BY_TIME), limit=1)
     field_expiry_ms = entry.field_expiry_ms if has_expiring else 0
     return Key(db, entry.key, entry.kind, entry.expires_ms, _items(call, entry), entry.size, field_expiry_ms)
 
@@ -89,11 +89,11 @@ def has_expiring_fields(call: Call) -> bool:
     """Return True if any hash has a field with an expiry."""
     if call.version() < layout.EXPIRING_FIELDS_VERSION:
         return False
-    for db, space in enumerate(layout.decode_catalog(call.step.get(layout.CATALOG))):
+    for db, space in enumerate(layout.decode_catalog(call.unit.get(layout.CATALOG))):
         # The index also has hashes whose expiring fields were deleted or made persistent.
-        for row, _ in call.step.walk(*span(space.field_expiries)):
+        for row, _ in call.unit.walk(*span(space.field_expiries)):
             name = row[len(space.field_expiries) + layout.TIME_BYTES :]
-            head = call.step.get(space.heads + name)
+            head = call.unit.get(space.heads + name)
             if head is not None and stored_key(call, db, decode_head(space, name, head)).field_expiry_ms:
                 return True
     return False
@@ -124,7 +124,7 @@ def _items(call: Call, entry: Entry) -> Iterator[Any]:
 def _rows(call: Call, entry: Entry, tag: bytes) -> Iterator[Pair]:
     """Yield the rows of a collection. A file states their number first, so a wrong size raises Corruption."""
     prefix, count = entry.rows + tag, 0
-    for row, value in call.step.walk(*span(prefix)):
+    for row, value in call.unit.walk(*span(prefix)):
         count += 1
         if count <= entry.size:
             yield row[len(prefix) :], value

@@ -1,7 +1,7 @@
-"""Stores the keys of an RDB file, in steps, each of which is one atomic write. Pure.
+"""Stores the keys of an RDB file, in units, each of which is one atomic write. Pure.
 
-A file is read twice. `survey` finds damage and what cannot be stored, before anything is written. `steps` then cuts the
-keys into steps of a bounded size. A key that needs several steps grows under another name and is renamed by the last
+A file is read twice. `survey` finds damage and what cannot be stored, before anything is written. `units` then cuts the
+keys into units of a bounded size. A key that needs several units grows under another name and is renamed by the last
 one, so that every key is replaced as a whole. What an interrupted import leaves under that name expires.
 """
 
@@ -24,9 +24,9 @@ from nokv.gateways.redis.storage.field_expiry import set_expiry
 from nokv.gateways.redis.storage.layout import DATABASES, HASH, LIST, SET, STREAM, STRING, TYPE_NAMES, ZSET
 from nokv.gateways.redis.storage.stream import MESSAGE_ID_BYTES, Group, OpenGroup, Stream
 
-STEP_BYTES = 1 << 20
+UNIT_BYTES = 1 << 20
 ITEM_BYTES = 1 << 10
-"""Each item counts this much more than its size, so that a step has at most about a thousand items."""
+"""Each item counts this much more than its size, so that a unit has at most about a thousand items."""
 GROWING = b"nokv-import:"
 """The prefix of the name under which a large key grows."""
 GROWING_MS = 3_600_000
@@ -45,7 +45,7 @@ class Survey:
 
 @dataclass(slots=True)
 class Part:
-    """The items of one key that one step stores. A small key has one part, which is its `first` and its `last`."""
+    """The items of one key that one unit stores. A small key has one part, which is its `first` and its `last`."""
 
     key: Key
     items: list[Any]
@@ -90,33 +90,33 @@ def _item_bytes(kind: int, item: Any) -> int:
     return 0  # the totals or a group of a stream
 
 
-def steps(keys: Iterable[Key], found: Survey, now_ms: int, step_bytes: int = STEP_BYTES) -> Iterator[list[Part]]:
+def units(keys: Iterable[Key], found: Survey, now_ms: int, unit_bytes: int = UNIT_BYTES) -> Iterator[list[Part]]:
     """Yield the parts for each call of `store`. `now_ms` is the time that the survey used."""
-    step: list[Part] = []
+    unit: list[Part] = []
     size = 0
     for key in keys:
         if 0 < key.expires_ms <= now_ms or (key.db, key.name) in found.left_out:
             continue
 
-        # Begin the key, in a new step if this one is full.
-        if size >= step_bytes:
-            yield step
-            step, size = [], 0
+        # Begin the key, in a new unit if this one is full.
+        if size >= unit_bytes:
+            yield unit
+            unit, size = [], 0
         part = Part(key, [], first=True, last=True)
-        step.append(part)
+        unit.append(part)
         size += len(key.name) + ITEM_BYTES
 
-        # Add its items. If they overflow the step, the key continues as a new part in the next one.
+        # Add its items. If they overflow the unit, the key continues as a new part in the next one.
         for item in _small_items(key.items) if key.kind == STREAM else key.items:
-            if size >= 2 * step_bytes and part.items:  # With this much room, a key of up to one step is never cut.
+            if size >= 2 * unit_bytes and part.items:  # With this much room, a key of up to one unit is never cut.
                 part.last = False
-                yield step
+                yield unit
                 part = Part(key, [], first=False, last=True)
-                step, size = [part], 0
+                unit, size = [part], 0
             part.items.append(item)
             size += _item_bytes(key.kind, item) + ITEM_BYTES
-    if step:
-        yield step
+    if unit:
+        yield unit
 
 
 def _small_items(items: Iterable[Any]) -> Iterator[Any]:
@@ -132,12 +132,12 @@ def _small_items(items: Iterable[Any]) -> Iterator[Any]:
 
 
 def store(parts: list[Part], call: Call) -> None:
-    """Store the parts of one step."""
+    """Store the parts of one unit."""
     growing = GROWING + call.state.name.hex().encode()
-    call.step.prefetch([call.spaces[part.key.db].heads + part.key.name for part in parts])
+    call.unit.prefetch([call.spaces[part.key.db].heads + part.key.name for part in parts])
     for part in parts:
         key = part.key
-        call.step.moved_bytes = 0  # The limit for one command applies to each part by itself.
+        call.unit.moved_bytes = 0  # The limit for one command applies to each part by itself.
 
         # 1. Create the key, or find what its earlier parts have stored.
         name = key.name if part.first and part.last else growing

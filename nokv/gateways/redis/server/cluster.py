@@ -1,6 +1,6 @@
 """Runs jobs on a cluster. A *job* is a function, such as a client's command, that must run atomically.
 
-A *row* is a key of the store, and a *head* is the row that describes one Redis key. A *step* buffers the
+A *row* is a key of the store, and a *head* is the row that describes one Redis key. A *unit* of work buffers the
 reads and writes of one transaction, and a `Call` gives the commands access to it.
 
 The jobs that have gathered in a queue run as one round: one after the other, in one transaction. So they never conflict
@@ -37,7 +37,7 @@ from nokv._ext.redis.dispatch import NeedsThread
 from nokv._ext.redis.keyspace import WATCH_MARKERS
 from nokv._ext.redis.snapshot import CACHE_BYTES_LIMIT, Scan, SnapshotRows
 from nokv._ext.redis.state import Stats
-from nokv._ext.redis.step import Step
+from nokv._ext.redis.unit import UnitOfWork
 from nokv.errors import Conflict, NotSupported, RetryError, Unavailable, UsageError
 from nokv.gateways.redis.core.call import Call, ExpiryBacklog
 from nokv.gateways.redis.server.database import Database, Job, SnapshotReader, read_each
@@ -54,7 +54,7 @@ ROUND_KEYS_MAX = 1024
 ROUND_BYTES_MAX = 4 << 20
 """A round takes no further job once it has this many keys, or has read and written this many bytes."""
 PREFETCHED_KEY_BYTES_MAX = 4096
-"""The head of a longer key is left to the step, which knows how very long keys are stored."""
+"""The head of a longer key is left to the unit, which knows how very long keys are stored."""
 SCAN_BYTES_MAX = 16 << 20
 SCANS_AT_ONCE_MAX = 128
 DRY_RUNS_MAX = 8
@@ -114,8 +114,8 @@ class _Snapshot:
         self.transaction = transaction
         self.rows = SnapshotRows()
 
-    def new_step(self) -> Step:
-        return Step(self.rows, self.transaction.snapshot_ms() * 1000)
+    def new_unit(self) -> UnitOfWork:
+        return UnitOfWork(self.rows, self.transaction.snapshot_ms() * 1000)
 
     async def fetch(self, keys: Sequence[bytes], scans: Sequence[Scan]) -> None:
         """Read these rows and ranges from the cluster, concurrently, and add them to `rows`."""
@@ -171,19 +171,19 @@ class _Snapshot:
         return await asyncio.to_thread(function, on_thread)
 
     async def record_growth(self, call: Call) -> int:
-        """Add the size rows to the writes of a step, and return how much the keys grow."""
+        """Add the size rows to the writes of a unit, and return how much the keys grow."""
 
         def compare(_on_thread: bool) -> tuple[int, list[Pair]]:
-            return sizes.record_growth(self.new_step(), call.step.writes, call.slot)
+            return sizes.record_growth(self.new_unit(), call.unit.writes, call.slot)
 
         # Once a round has moved to a thread, its reads block, so they must not return to the event loop.
-        if self.rows.fetch is not None or len(call.step.writes) > sizes.COMPARED_AT_ONCE_MAX:
+        if self.rows.fetch is not None or len(call.unit.writes) > sizes.COMPARED_AT_ONCE_MAX:
             growth, size_rows = await self.run_on_thread(compare)
         else:
             growth, size_rows = await self.run(compare)
-        call.step.moved_bytes = 0  # The size rows must not push a step that has succeeded over its limit.
+        call.unit.moved_bytes = 0  # The size rows must not push a unit that has succeeded over its limit.
         for row, value in size_rows:
-            call.step.put(row, value)
+            call.unit.put(row, value)
         return growth
 
     async def commit(self, call: Call) -> None:
@@ -230,10 +230,10 @@ class ClusterDatabase(Database):
         """Run a function that touches no Redis key in its own transaction, so that it waits for no round."""
 
         def run(snapshot: _Snapshot, on_thread: bool) -> tuple[Call, _T]:
-            call = Call(self.state, snapshot.new_step())
+            call = Call(self.state, snapshot.new_unit())
             result = function(call)
-            if call.step.has_oversized:  # the commit may have to rewrite the catalog
-                call.spaces = layout.decode_catalog(call.step.get(layout.CATALOG))
+            if call.unit.has_oversized:  # the commit may have to rewrite the catalog
+                call.spaces = layout.decode_catalog(call.unit.get(layout.CATALOG))
             return call, result
 
         for attempts_left in reversed(range(ATTEMPTS_ALONE_MAX)):
@@ -250,24 +250,24 @@ class ClusterDatabase(Database):
 
     async def _commit_with_sizes(self, snapshot: _Snapshot, call: Call) -> None:
         """Commit a call. Under `maxmemory`, the same transaction records how much its keys have grown."""
-        growth = await snapshot.record_growth(call) if call.quota.bytes_max and call.step.writes else 0
+        growth = await snapshot.record_growth(call) if call.quota.bytes_max and call.unit.writes else 0
         await snapshot.commit(call)
         if growth:
             self.grown_bytes += growth
             self.on_growth()
         elif not call.quota.bytes_max and (call.changed or call.expired):
-            self.unrecorded_ms = call.step.clock_us() // 1000
+            self.unrecorded_ms = call.unit.clock_us() // 1000
 
     async def read_snapshot(self, function: Callable[[Call], _T]) -> _T:
         async with self.client.transaction(isolation="snapshot") as transaction:
             snapshot = _Snapshot(transaction)
-            return await snapshot.run_on_thread(lambda _on_thread: function(Call(self.state, snapshot.new_step())))
+            return await snapshot.run_on_thread(lambda _on_thread: function(Call(self.state, snapshot.new_unit())))
 
     @asynccontextmanager
     async def snapshot(self) -> AsyncIterator[SnapshotReader]:
         async def read(function: Callable[[Call], _T]) -> _T:
             snapshot = _Snapshot(transaction)
-            return await snapshot.run(lambda _on_thread: function(Call(self.state, snapshot.new_step())))
+            return await snapshot.run(lambda _on_thread: function(Call(self.state, snapshot.new_unit())))
 
         async with self.client.transaction(isolation="snapshot") as transaction:
             yield read
@@ -320,7 +320,7 @@ class ClusterDatabase(Database):
             unfinished = []
             for (_, end), (rows, next_row) in zip(ranges, read_each(reads, call), strict=False):
                 for row, _ in rows:
-                    call.step.delete(row)
+                    call.unit.delete(row)
                 if next_row is not None:
                     unfinished.append((next_row, end))
             return unfinished
@@ -499,10 +499,10 @@ class ClusterDatabase(Database):
     def _round(self, worker: _Worker, jobs: list[Job], snapshot: _Snapshot, on_thread: bool) -> Call:
         """Run the first jobs and set `worker.results`. The others wait for the next round if these move many bytes."""
         # 1. Load the settings that all gateways share.
-        step = snapshot.new_step()
-        call = Call(self.state, step)
-        call.spaces = layout.decode_catalog(step.get(layout.CATALOG))
-        call.events = (step.get(layout.EVENTS) or b"").decode("latin-1")
+        unit = snapshot.new_unit()
+        call = Call(self.state, unit)
+        call.spaces = layout.decode_catalog(unit.get(layout.CATALOG))
+        call.events = (unit.get(layout.EVENTS) or b"").decode("latin-1")
         call.load_quota()
         call.may_put_off = True
         call.stats = Stats()  # They are added to the gateway's only if this run is the one that commits.
@@ -510,7 +510,7 @@ class ClusterDatabase(Database):
         call.on_thread = on_thread
         if worker.writes:
             call.heads_read = {}
-            call.has_watch_markers = int.from_bytes(step.get(layout.WATCHED_UNTIL) or b"") >= call.now_ms
+            call.has_watch_markers = int.from_bytes(unit.get(layout.WATCHED_UNTIL) or b"") >= call.now_ms
             self._has_watch_markers = call.has_watch_markers
 
         # 2. Run the jobs. None of them may inherit the client of the one before.
@@ -533,29 +533,29 @@ class ClusterDatabase(Database):
                 result = _MOVED
                 call.needs_write = False
             worker.results.append((result, call.db))
-            if step.moved_bytes > ROUND_BYTES_MAX:
+            if unit.moved_bytes > ROUND_BYTES_MAX:
                 break
 
         # 3. Write back the heads that were only read, so that a concurrent change of one of them is a conflict.
-        if call.heads_read and (step.writes or call.needs_write):
-            step.moved_bytes = 0
-            for row in call.heads_read.keys() - step.writes.keys():
-                step.put(row, call.heads_read[row])
+        if call.heads_read and (unit.writes or call.needs_write):
+            unit.moved_bytes = 0
+            for row in call.heads_read.keys() - unit.writes.keys():
+                unit.put(row, call.heads_read[row])
         return call
 
     # -- priority -----------------------------------------------------------------------------------------------------
     async def _request_priority(self, worker: _Worker, call: Call, duration_s: float) -> None:
         """Ask other workers to leave this round's rows alone, because one that keeps a key busy would always win."""
         duration_ms = min(int(duration_s * 1000) + 1, PRIORITY_MS_MAX)  # rounded up
-        until_ms = call.step.clock_us() // 1000 + duration_ms
-        digests = _digests(call.step.writes) if len(call.step.writes) <= PRIORITY_ROWS_MAX else ()
+        until_ms = call.unit.clock_us() // 1000 + duration_ms
+        digests = _digests(call.unit.writes) if len(call.unit.writes) <= PRIORITY_ROWS_MAX else ()
         worker.honoured = _PRIORITY_HEADER.pack(duration_ms, self.state.new_id(), until_ms) + b"".join(digests)
         await self.client.put(PRIORITY, worker.honoured)
 
     async def _yield_to_priority(self, worker: _Worker, call: Call) -> bool:
         """If another worker has asked for priority on a row of this round, wait for it and return True."""
-        request = call.step.source.fetched(PRIORITY) if worker.writes and call.step.writes else None
-        if not request or request == worker.honoured or PRIORITY in call.step.writes:
+        request = call.unit.source.fetched(PRIORITY) if worker.writes and call.unit.writes else None
+        if not request or request == worker.honoured or PRIORITY in call.unit.writes:
             return False
 
         # A short row counts as padded with zeros, which make it a request that has ended.
@@ -565,7 +565,7 @@ class ClusterDatabase(Database):
             return False
         # A digest may also match by chance, which only costs a needless wait.
         names_rows = len(request) > _PRIORITY_HEADER.size
-        if names_rows and not any(digest in request for digest in _digests(call.step.writes)):
+        if names_rows and not any(digest in request for digest in _digests(call.unit.writes)):
             return False
 
         # Wait until the request ends or is withdrawn. A worker yields to each request only once.
@@ -587,5 +587,5 @@ def _digests(rows: Iterable[bytes]) -> Iterable[bytes]:
 
 def _withdraw(request: bytes | None, call: Call) -> None:
     """Delete a priority request, unless another worker has replaced it with its own."""
-    if call.step.get(PRIORITY) == request:
-        call.step.delete(PRIORITY)
+    if call.unit.get(PRIORITY) == request:
+        call.unit.delete(PRIORITY)

@@ -383,7 +383,7 @@ class Connection(Session, asyncio.Protocol):
         self._reply(error)
 
     def _submit(self, first: Command, words: list[bytes]) -> None:
-        """Run a request in a step. On a cluster, the requests that follow it go into the same job."""
+        """Run a request in a unit. On a cluster, the requests that follow it go into the same job."""
         requests = [(first, words)]
         if self.server.state.has_peers:
             while len(requests) < self._pipeline_max and (request := self._next_on_data()):
@@ -423,7 +423,7 @@ class Connection(Session, asyncio.Protocol):
         replies = []
         for command, words in requests:
             replies.append(call.attempt(command, words))
-            if type(replies[-1]) is Blocked or call.step.moved_bytes > ROUND_BYTES_MAX:
+            if type(replies[-1]) is Blocked or call.unit.moved_bytes > ROUND_BYTES_MAX:
                 break
         return replies
 

@@ -5,8 +5,8 @@ script is atomic, and no client waits long for another. Here the data is stored 
 the disk and a collection may be larger than the memory. The problem is to keep both promises on one event loop.
 
 The unit of work is a *job*: a function that receives a `Call` and returns a result. It may be one command, a
-transaction, a script, or a piece of the gateway's own work. The call reads and writes through a *step*, which buffers
-all writes until the job has returned. These invariants hold:
+transaction, a script, or a piece of the gateway's own work. The call reads and writes through a *unit* of work, which
+buffers all writes until the job has returned. These invariants hold:
 
 - The writes of a job are committed together or not at all, and its submitter learns the result only afterwards.
 - A job changes no data before its commit. So it can be discarded at any point, and run again from its beginning.
@@ -49,7 +49,7 @@ from nokv._ext.redis.dispatch import NeedsThread
 from nokv._ext.redis.keyspace import KeyHeld
 from nokv._ext.redis.replies import CommandError
 from nokv._ext.redis.snapshot import RowsMissing
-from nokv._ext.redis.step import LongCommand, Step
+from nokv._ext.redis.unit import LongCommand, UnitOfWork
 from nokv._ext.sst.residency import NotInMemory, without_waiting
 from nokv.errors import Corruption, ReadOnly
 from nokv.gateways.redis.commands.registry import install_commands
@@ -140,7 +140,7 @@ class Database(ABC):
         """Check the format of the data, or write the catalog if there is none."""
 
         def check(call: Call) -> None:
-            row = call.step.get(layout.CATALOG)
+            row = call.unit.get(layout.CATALOG)
             call.spaces = layout.decode_catalog(row)
             if row is None:
                 call.assign({})
@@ -194,7 +194,7 @@ class Database(ABC):
         for prefix in prefixes:
             await self.drop(prefix)
         if rows:
-            await self.run(lambda call: [call.step.put(row, None) for row in rows])
+            await self.run(lambda call: [call.unit.put(row, None) for row in rows])
 
     def _put_off(self, job: Job, backlog: ExpiryBacklog) -> None:
         """Submit a job again when the expired fields of a hash are gone. Other jobs run between the removals."""
@@ -262,7 +262,7 @@ class DirectoryDatabase(Database):
 
     def new_call(self) -> Call:
         """Return a call on the current data, for a job on the event loop."""
-        call = Call(self.state, Step(self.db, time.time_ns() // 1000))
+        call = Call(self.state, UnitOfWork(self.db, time.time_ns() // 1000))
         call.may_put_off = True
         call.loop_ns_max = LOOP_NS_MAX
         return call
@@ -285,7 +285,7 @@ class DirectoryDatabase(Database):
             result = without_waiting(job.function, call)
         except NotInMemory:
             # Loading helps only if it is known what to load. A background job finds that out in a dry run.
-            if job.loads_left and (job.is_background or call.step.missed_rows or call.step.missed_scan):
+            if job.loads_left and (job.is_background or call.unit.missed_rows or call.unit.missed_scan):
                 self._load(job, call)
             else:
                 self._leave_loop(job, LongCommand() if job.may_run_beside else NeedsThread())
@@ -319,15 +319,15 @@ class DirectoryDatabase(Database):
         if job.is_background:
             self._cold_reads.load(partial(self._dry_run, job), partial(self._retry, [job]))
             return
-        if call.step.missed_scan is not None:
-            self._cold_reads.load(partial(self._load_range, *call.step.missed_scan), partial(self._retry, [job]))
+        if call.unit.missed_scan is not None:
+            self._cold_reads.load(partial(self._load_range, *call.unit.missed_scan), partial(self._retry, [job]))
             return
 
         # Single rows are collected until the end of this loop iteration, so that one thread loads those of all clients.
         if not self._missing_jobs:
             asyncio.get_running_loop().call_soon(self._load_missed_rows)
         self._missing_jobs.append(job)
-        self._missed_rows += call.step.missed_rows
+        self._missed_rows += call.unit.missed_rows
         self._missed_rows += [call.space.heads + key for key in job.likely_keys()]
         job.likely_keys = list  # A later miss need not load them again.
 
@@ -344,8 +344,8 @@ class DirectoryDatabase(Database):
             self.db.get_many(rows[at : at + ROWS_PER_LOAD])
 
     def _load_range(self, start: bytes, end: bytes, reverse: bool, limit: int | None) -> None:
-        # Unlike the engine's scan, that of a step also loads the parts of large values. Its clock is not used.
-        Step(self.db, 0).scan(start, end, reverse, limit)
+        # Unlike the engine's scan, that of a unit also loads the parts of large values. Its clock is not used.
+        UnitOfWork(self.db, 0).scan(start, end, reverse, limit)
 
     def _dry_run(self, job: Job) -> None:
         """Run a job on a snapshot and discard its writes. That brings everything which it reads into memory."""
@@ -363,7 +363,7 @@ class DirectoryDatabase(Database):
         return call
 
     def _read_call(self, snapshot: Snapshot) -> Call:
-        return Call(self.state, Step(snapshot, time.time_ns() // 1000))
+        return Call(self.state, UnitOfWork(snapshot, time.time_ns() // 1000))
 
     def _retry(self, jobs: list[Job]) -> None:
         for job in jobs:
@@ -471,9 +471,9 @@ class DirectoryDatabase(Database):
             return False
 
         # Other jobs have created and removed keys meanwhile. So the batch applies its own change to the current counts.
-        for row in call.step.writes.keys() & [space.counters + call.slot for space in call.spaces]:
+        for row in call.unit.writes.keys() & [space.counters + call.slot for space in call.spaces]:
             written, before, current = map(
-                _counts, (call.step.writes[row], call.step.source.get(row), self.db.get(row))
+                _counts, (call.unit.writes[row], call.unit.source.get(row), self.db.get(row))
             )
             rebased = (now + own - old for own, old, now in zip(written, before, current, strict=True))
             batch.put(row, layout.COUNTS.pack(*rebased))

@@ -1,7 +1,7 @@
-"""Evicts keys by a `maxmemory-policy`, in small steps, for a directory and for a cluster.
+"""Evicts keys by a `maxmemory-policy`, in small batches, for a directory and for a cluster.
 
-Each step removes some of the keys that the policy ranks lowest (`sampling.py`). The caller knows the size of the data,
-says what each key frees, and asks for steps until there is enough room.
+Each batch removes some of the keys that the policy ranks lowest (`sampling.py`). The caller knows the size of the data,
+says what each key frees, and asks for batches until there is enough room.
 
 A *row* is a key of the store, and a *head* is the row that describes one Redis key. A *use* is an access to a key,
 which the LRU and LFU policies record in a table in memory.
@@ -25,8 +25,8 @@ from nokv.gateways.redis.storage.layout import STRING
 RECLAIM_FROM = 0.95  # From this size on, a gateway tries to make room,
 EVICT_TO = 0.85  # and an eviction goes on until the data has fallen to this one.
 
-KEYS_PER_STEP_MAX = 256
-MEMBERS_PER_STEP_MAX = 4096
+KEYS_PER_BATCH_MAX = 256
+MEMBERS_PER_BATCH_MAX = 4096
 STRING_BYTES_PER_MEMBER = 2048
 """Removing this much of a string counts as much work as removing one member of a collection."""
 MEASURED_AT_ONCE_MAX = 32
@@ -58,7 +58,7 @@ class Victim:
 
 @dataclass(slots=True, kw_only=True)
 class Eviction:
-    """A series of steps under one policy, which choose among the keys of one snapshot."""
+    """A series of batches under one policy, which choose among the keys of one snapshot."""
 
     database: Database
     read: SnapshotReader
@@ -76,7 +76,7 @@ class Eviction:
     _candidates: list[Candidate] = field(default_factory=list)
     _victims: list[Victim] = field(default_factory=list)  # the first candidates, whose heads have been read
 
-    async def step(self, wanted_bytes: float) -> list[Victim]:
+    async def remove_batch(self, wanted_bytes: float) -> list[Victim]:
         """Evict some keys, but none after `wanted_bytes` are freed. Return the evicted keys."""
         # A key that has been written since the snapshot stays, unless two attempts find only such keys.
         victims: list[Victim] = []
@@ -87,18 +87,18 @@ class Eviction:
         return await self._remove(victims, spares_written=False)
 
     async def _take_victims(self, wanted_bytes: float) -> list[Victim]:
-        """Return the keys for one step, the lowest rank first."""
+        """Return the keys for one batch, the lowest rank first."""
         if not self._victims:
             await self._read_victims()
 
-        # Bound the work of the step, and then stop at the key that frees enough.
+        # Bound the work of the batch, and then stop at the key that frees enough.
         victims = []
         members = 0
         for victim in self._victims:
             victims.append(victim)
             entry = victim.entry
             members += entry.size // STRING_BYTES_PER_MEMBER if entry.kind == STRING else entry.size
-            if members > MEMBERS_PER_STEP_MAX:
+            if members > MEMBERS_PER_BATCH_MAX:
                 break
         victims = await self._enough(victims, wanted_bytes)
 
@@ -115,9 +115,9 @@ class Eviction:
                 self.read, self.indexes, self._ranks, spares_half=self.policy.endswith("lfu")
             )
 
-        first = self._candidates[:KEYS_PER_STEP_MAX]
-        del self._candidates[:KEYS_PER_STEP_MAX]
-        heads = await self.read(lambda call: call.step.get_many([row for _, row in first]))
+        first = self._candidates[:KEYS_PER_BATCH_MAX]
+        del self._candidates[:KEYS_PER_BATCH_MAX]
+        heads = await self.read(lambda call: call.unit.get_many([row for _, row in first]))
         for (index, row), head in zip(first, heads, strict=True):
             if head is not None:
                 entry = decode_head(index.space, row.removeprefix(index.space.heads), head)
@@ -168,9 +168,9 @@ class Eviction:
     def _remove_key(self, call: Call, victim: Victim, spares_written: bool) -> bool:
         """Remove a victim from the present data, and return True, unless it has changed in a way that protects it."""
         call.select(victim.db)
-        call.step.moved_bytes = 0  # The limit for one command does not apply to all keys of a step together.
+        call.unit.moved_bytes = 0  # The limit for one command does not apply to all keys of a batch together.
         is_flushed_or_swapped = not victim.row.startswith(call.space.heads)
-        if is_flushed_or_swapped or (head := call.step.get(victim.row)) is None:
+        if is_flushed_or_swapped or (head := call.unit.get(victim.row)) is None:
             return False
         entry = decode_head(call.space, victim.entry.key, head)
         if spares_written and entry.version_token != victim.entry.version_token:

@@ -312,7 +312,7 @@ class Gateway:
 
     def answered(self, call: Call) -> None:
         """Apply the effects of a commit that must follow its replies."""
-        if self.tracker.sessions:  # after the replies, which may hold a value that the same step has replaced
+        if self.tracker.sessions:  # after the replies, which may hold a value that the same unit has replaced
             self.tracker.invalidate([key for _, key in call.changed + call.expired], call.client)
         if queues := self.waiting.queues:
             changed = call.changed + call.expired

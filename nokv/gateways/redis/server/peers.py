@@ -297,7 +297,7 @@ class Peers:
             await self._database.client.delete_range(message_row(name, first), message_row(name, last + 1))
         elif first <= last:
             rows = [message_row(name, number) for number in range(first, last + 1)]
-            await self._database.run_alone(lambda call: [call.step.put(row, None) for row in rows])  # None deletes.
+            await self._database.run_alone(lambda call: [call.unit.put(row, None) for row in rows])  # None deletes.
         if name == self._state.name:
             self._deleted = last
         return False
@@ -314,8 +314,8 @@ class Peers:
             rows = [self._state.spaces[db].heads + key for db, key in places]
             if max(map(len, rows)) <= PREFETCHED_KEY_BYTES_MAX:
                 heads = await self._database.client.get_many(rows)
-            else:  # Only a step knows how very long keys are stored.
-                heads = await self._database.run_alone(lambda call: call.step.get_many(rows))
+            else:  # Only a unit knows how very long keys are stored.
+                heads = await self._database.run_alone(lambda call: call.unit.get_many(rows))
             for place, head in zip(places, heads, strict=True):
                 # No head is empty, so the default wakes a queue at its first poll, even if its key is absent.
                 if place in waiting.queues and waiting.polled.get(place, b"") != head:

@@ -48,7 +48,7 @@ class PositionSaver:
         def store(call: Call) -> None:
             # A database that was flushed meanwhile has a new space, and its old one must get no more rows.
             unflushed = {space.number for space in call.spaces}
-            store_advances(call.step, [advance for advance in advances if advance.space.number in unflushed])
+            store_advances(call.unit, [advance for advance in advances if advance.space.number in unflushed])
 
         def done(error: Exception | None, _db: int) -> None:
             if error is not None:  # Clients learn of a failed disk or cluster from their own writes.

@@ -270,7 +270,7 @@ class ClusterQuota:
         # evict at most a quarter of the keys.
         keys_left = min(sum(index.keys for index in usage.indexes) // 4 + 1, EVICTED_PER_SNAPSHOT_MAX)
         while keys_left > 0 and (excess_bytes := self.used_bytes() - quota.bytes_max * EVICT_TO) > 0:
-            evicted = await eviction.step(excess_bytes)
+            evicted = await eviction.remove_batch(excess_bytes)
             if not evicted:
                 break
             keys_left -= len(evicted)
@@ -292,9 +292,9 @@ class ClusterQuota:
 
         def store(call: Call) -> None:
             quota = call.load_quota()
-            for space in layout.decode_catalog(call.step.get(layout.CATALOG)):
+            for space in layout.decode_catalog(call.unit.get(layout.CATALOG)):
                 size = missing.get(space.number, 0)
-                call.step.put(sizes.size_row(space.prefix), sizes.encode_size(size) if size else None)
+                call.unit.put(sizes.size_row(space.prefix), sizes.encode_size(size) if size else None)
             # The count is complete only if the limit was not changed meanwhile.
             if quota.bytes_max and quota.requests == usage.quota.requests:
                 call.store_quota(replace(quota, counted_ms=usage.now_ms, recording_gateways=usage.started_gateways))
@@ -327,7 +327,7 @@ def _release_lease(call: Call) -> None:
 
 async def _unrecorded_bytes(read: SnapshotReader, space: Space) -> int:
     """Return the size of a database's keys, minus what the slots of its size rows have recorded."""
-    size = await read(lambda call: sizes.decode_size(call.step.get(sizes.size_row(space.prefix))))
+    size = await read(lambda call: sizes.decode_size(call.unit.get(sizes.size_row(space.prefix))))
     size -= await read(partial(sizes.recorded_bytes, space))
     start: bytes | None = space.heads
     _, end = span(space.members)  # This section follows the heads.
@@ -344,6 +344,6 @@ async def _sizes_of(read: SnapshotReader, victims: list[Victim]) -> list[int]:
         entry = victim.entry
         if entry.kind == STRING:
             return sizes.HEAD_BYTES + len(entry.key) + entry.size
-        return sizes.HEAD_BYTES + len(entry.key) + sizes.total_bytes(call.step.walk(*span(entry.rows)))
+        return sizes.HEAD_BYTES + len(entry.key) + sizes.total_bytes(call.unit.walk(*span(entry.rows)))
 
     return await read(partial(read_each, [partial(size_of, victim) for victim in victims]))

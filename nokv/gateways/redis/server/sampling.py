@@ -71,7 +71,7 @@ def used_spaces(call: Call) -> dict[int, Space]:
 
     Most databases are empty, and one scan skips all of those that are neighbours. Each skip costs a cluster a round
     trip, so after a few of them the remaining spaces count as used."""
-    spaces = layout.decode_catalog(call.step.get(layout.CATALOG))
+    spaces = layout.decode_catalog(call.unit.get(layout.CATALOG))
     used = {}
     _, end_of_spaces = span(SPACES)
     next_row = b""  # the first row that the latest scan has found
@@ -80,7 +80,7 @@ def used_spaces(call: Call) -> dict[int, Space]:
         space = spaces[db]
         if next_row < space.prefix and skips < SKIPS_MAX:
             skips += 1
-            if not (rows := call.step.scan(space.prefix, end_of_spaces, limit=1)):
+            if not (rows := call.unit.scan(space.prefix, end_of_spaces, limit=1)):
                 break
             next_row, _ = rows[0]
         _, end_of_space = span(space.prefix)
@@ -249,4 +249,4 @@ def _cutoff(ranks: list[int], share: float = EVICTED_SHARE) -> float:
 
 
 def _scan(start: bytes, end: bytes, count: int, call: Call) -> list[Pair]:
-    return call.step.scan(start, end, limit=count)
+    return call.unit.scan(start, end, limit=count)

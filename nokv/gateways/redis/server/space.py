@@ -27,7 +27,7 @@ from typing import IO
 
 from nokv._ext.base.disk import allocate
 from nokv._ext.redis.heads import SPACES
-from nokv._ext.redis.step import PART_OWNERS, PARTS
+from nokv._ext.redis.unit import PART_OWNERS, PARTS
 from nokv.engine.tree.live_size import LiveSize, merge_level_0
 from nokv.gateways.redis.core.call import Call
 from nokv.gateways.redis.core.settings import Settings
@@ -55,8 +55,8 @@ CHECKED_BYTES_MAX = 256 << 10
 """The size is checked whenever clients have written this many bytes, or `maxmemory / CHECKS_PER_LIMIT` if less."""
 SHARES_PER_LIMIT = 1024
 """A measurement divides a full directory into about this many samples."""
-STEPS_PER_MEASUREMENT = 64
-"""After this many steps of an eviction, the sizes count as out of date and are measured again."""
+BATCHES_PER_MEASUREMENT = 64
+"""After this many batches of an eviction, the sizes count as out of date and are measured again."""
 NEVER_MEASURED = -1
 OWNER_BYTES_MAX = 4096
 """Keys are told apart by this many bytes, because the store cuts very long ones."""
@@ -384,11 +384,11 @@ class DiskSpace:
         )
         target_bytes = settings.disk_bytes_max * EVICT_TO
         keys_left = sum(index.keys for index in indexes)
-        for _ in range(STEPS_PER_MEASUREMENT):
+        for _ in range(BATCHES_PER_MEASUREMENT):
             if self._live_bytes <= target_bytes:
                 return False
             eviction.now_ms = self._active_ms
-            evicted = await eviction.step(self._live_bytes - target_bytes)
+            evicted = await eviction.remove_batch(self._live_bytes - target_bytes)
             if not evicted:
                 break
             for victim in evicted:

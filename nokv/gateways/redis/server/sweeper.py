@@ -19,7 +19,7 @@ from functools import partial
 
 from nokv._ext.redis.heads import SPACES
 from nokv._ext.redis.keyspace import TRASH, WATCH_MARKERS
-from nokv._ext.redis.step import PART_OWNERS, PARTS, points_to
+from nokv._ext.redis.unit import PART_OWNERS, PARTS, points_to
 from nokv.errors import NoKVError, NotSupported, UsageError
 from nokv.gateways.redis.core.call import Call
 from nokv.gateways.redis.server.database import Database
@@ -95,7 +95,7 @@ class Sweeper:
                 return True
 
         self._at_once = min(self._at_once + 1, self._at_once_max)
-        # A step removes only a few collections, so reading many more keys for the next one would be wasted.
+        # A unit removes only a few collections, so reading many more keys for the next one would be wasted.
         self._page_keys = 2 * EXPIRED_COLLECTIONS_MAX if more else 2 * limit
         return more or any(len(keys) == limit for keys in overdue.values())
 
@@ -122,7 +122,7 @@ class Sweeper:
 
         def unused(call: Call, page: list[Pair]) -> list[bytes]:
             page = [(row, owner) for row, owner in page if _is_owner(row, owner)]
-            values = call.step.source.get_many([owner for _, owner in page])
+            values = call.unit.source.get_many([owner for _, owner in page])
             pairs = zip(page, values, strict=True)
             return [row for (row, _), value in pairs if not points_to(value, row.removeprefix(PART_OWNERS))]
 
@@ -147,7 +147,7 @@ class Sweeper:
         def read(call: Call) -> tuple[bytes, list[bytes]]:
             """Return the position of the following page, and the chosen rows of this one."""
             _, end = span(prefix)
-            page = call.step.scan(self._positions.get(prefix, prefix), end, limit=DROPPED_AT_ONCE_MAX)
+            page = call.unit.scan(self._positions.get(prefix, prefix), end, limit=DROPPED_AT_ONCE_MAX)
             if len(page) < DROPPED_AT_ONCE_MAX:
                 return prefix, choose(call, page)
             last_row, _ = page[-1]
@@ -172,7 +172,7 @@ def _overdue(limit: int, call: Call) -> dict[int, list[bytes]]:
         space = spaces[db]
         for index in (space.expiries, space.field_expiries):
             if first < index:  # most databases are empty, and one scan skips all of those that are neighbours
-                if not (rows := call.step.scan(index, end_of_spaces, limit=1)):
+                if not (rows := call.unit.scan(index, end_of_spaces, limit=1)):
                     return found
                 first, _ = rows[0]
             if first < index + u64(call.now_ms):  # An index is ordered by time, so it has an overdue row.
@@ -199,7 +199,7 @@ def _first_rows(call: Call, start: bytes, end: bytes, count: int, is_ours: Calla
     """Return the keys of the first `count` rows of ours in a range."""
     rows: list[bytes] = []
     while True:
-        page = call.step.scan(start, end, limit=count)
+        page = call.unit.scan(start, end, limit=count)
         rows += [row for row, _ in page if is_ours(row)]
         if len(rows) >= count or len(page) < count:
             return rows[:count]

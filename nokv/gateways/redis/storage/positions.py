@@ -4,7 +4,7 @@ Each database has ROWS rows with two positions each, and a cursor selects its ro
 and pushes the last one out. A position moves to the back once its scan has gone on from it. So the many cursors of a
 fast scan replace each other, and leave that of a paused scan alone.
 
-A *row* is a key of the store, a *space* is the prefix of one database's rows, and a *step* is one transaction.
+A *row* is a key of the store, a *space* is the prefix of one database's rows, and a *unit* of work is one transaction.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Annotated, NamedTuple
 import msgspec
 
 from nokv._ext.redis.heads import SPACES, Space
-from nokv._ext.redis.step import Step
+from nokv._ext.redis.unit import UnitOfWork
 from nokv.gateways.redis.storage.layout import SECTION_AT, pack, unpack
 
 ROWS = 8192
@@ -59,26 +59,26 @@ def holds_positions(row: bytes) -> bool:
     return row.startswith(SPACES) and row.startswith(_SECTION, SECTION_AT)
 
 
-def stored_position(step: Step, space: Space, cursor: int) -> Position | None:
+def stored_position(unit: UnitOfWork, space: Space, cursor: int) -> Position | None:
     """Return the position of a cursor, or None if it was never stored or has been pushed out."""
-    positions = decode_positions(step.get(_row_of(space, cursor)))
+    positions = decode_positions(unit.get(_row_of(space, cursor)))
     return next((position for position in positions if position.cursor == cursor), None)
 
 
-def store_advances(step: Step, advances: Sequence[Advance]) -> None:
+def store_advances(unit: UnitOfWork, advances: Sequence[Advance]) -> None:
     """Move each used position to the back of its row, and put each reached one at the front of its own."""
     for space, used, reached in advances:
         if used:  # The cursor 0 begins a scan, and has no position.
             row = _row_of(space, used)
-            positions = decode_positions(step.get(row))
+            positions = decode_positions(unit.get(row))
             if len(positions) > 1 and positions[0].cursor == used:
-                step.put(row, pack(positions[::-1]))
+                unit.put(row, pack(positions[::-1]))
         if reached is not None and len(reached.name) <= STORED_NAME_BYTES_MAX:
             row = _row_of(space, reached.cursor)
-            positions = decode_positions(step.get(row))
+            positions = decode_positions(unit.get(row))
             if positions[:1] != [reached]:  # It is not at the front yet.
                 others = [position for position in positions if position.cursor != reached.cursor]
-                step.put(row, pack([reached, *others[:1]]))
+                unit.put(row, pack([reached, *others[:1]]))
 
 
 def _row_of(space: Space, cursor: int) -> bytes:

@@ -20,7 +20,7 @@ from nokv._ext.redis.containers import FIELDS, MESSAGES
 from nokv._ext.redis.heads import SPACES, Entry, Space
 from nokv._ext.redis.keyspace import Keyspace
 from nokv._ext.redis.ranks import ITEMS
-from nokv._ext.redis.step import Step
+from nokv._ext.redis.unit import UnitOfWork
 from nokv.gateways.redis.storage.layout import (
     HASH,
     HEADS,
@@ -117,10 +117,10 @@ def decode_size(value: bytes | None) -> int:
 
 def recorded_bytes(space: Space, keyspace: Keyspace) -> int:
     """Return the sum of all size rows of a database."""
-    return sum(decode_size(value) for _, value in keyspace.step.scan(*span(size_row(space.prefix))))
+    return sum(decode_size(value) for _, value in keyspace.unit.scan(*span(size_row(space.prefix))))
 
 
-def record_growth(before: Step, writes: Mapping[bytes, bytes | None], slot: bytes) -> tuple[int, list[Pair]]:
+def record_growth(before: UnitOfWork, writes: Mapping[bytes, bytes | None], slot: bytes) -> tuple[int, list[Pair]]:
     """Return how much these writes add to the keys, and the size rows that record it. `before` does not see them."""
     growth: Counter[bytes] = Counter()  # by the prefix of each space
     written = list(filter(belongs_to_key, writes))
@@ -139,7 +139,7 @@ def read_piece(start: bytes, end: bytes, rows_max: int, keyspace: Keyspace) -> t
     """Return the first rows of a range, and where the rest begins unless there is none. Large rows end it early."""
     rows: list[Pair] = []
     size = 0
-    for row, value in keyspace.step.walk(start, end):
+    for row, value in keyspace.unit.walk(start, end):
         rows.append((row, value))
         size += len(row) + len(value)
         if len(rows) >= rows_max or size >= PIECE_BYTES_MAX:
@@ -153,8 +153,8 @@ def estimated_bytes(keyspace: Keyspace, entry: Entry, samples: int) -> int:
         return HEAD_BYTES + len(entry.key) + entry.size
     start, end = span(entry.rows + _TAGS[entry.kind])
     total = count = 0
-    step = keyspace.step
-    rows = step.scan(start, end, limit=samples) if 0 < samples <= SCANNED_SAMPLES_MAX else step.walk(start, end)
+    unit = keyspace.unit
+    rows = unit.scan(start, end, limit=samples) if 0 < samples <= SCANNED_SAMPLES_MAX else unit.walk(start, end)
     for row, value in rows:
         total += ROW_BYTES + len(row) - len(start) + len(value)
         count += 1

@@ -117,7 +117,7 @@ class Stream:
     def __init__(self, keyspace: Keyspace, entry: Entry) -> None:
         self.keyspace = keyspace
         self.entry = entry
-        self._step = keyspace.step
+        self._unit = keyspace.unit
         last_ms, last_sequence, deleted_ms, deleted_sequence, self.added, self._numbers = entry.fields
         self.last = last_ms << 64 | last_sequence
         self.last_deleted = deleted_ms << 64 | deleted_sequence
@@ -141,7 +141,7 @@ class Stream:
         self.added += 1
 
     def remove(self, id_: int) -> None:
-        self._step.delete(self._row(id_))
+        self._unit.delete(self._row(id_))
         self.entry.size -= 1
         self._first = None
 
@@ -151,21 +151,21 @@ class Stream:
         The id 0 removes the floor.
         """
         if self.keyspace.state.has_peers or not id_:
-            self._step.put(self.entry.rows + b"l", id_.to_bytes(MESSAGE_ID_BYTES) if id_ else None)
+            self._unit.put(self.entry.rows + b"l", id_.to_bytes(MESSAGE_ID_BYTES) if id_ else None)
 
     def _message_bounds(self, first: int, last: int) -> tuple[bytes, bytes]:
         """Return the range of the rows of these messages, from the floor on. It is empty for an empty stream."""
         if self.keyspace.state.has_peers and self.entry.size:
-            first = max(first, int.from_bytes(self._step.get(self.entry.rows + b"l") or b""))
+            first = max(first, int.from_bytes(self._unit.get(self.entry.rows + b"l") or b""))
         return _bounds(self.entry.rows + MESSAGES, first, last if self.entry.size else -1)
 
     def get(self, id_: int) -> list[bytes] | None:
-        row = self._step.get(self._row(id_))
+        row = self._unit.get(self._row(id_))
         return None if row is None else unpack(MESSAGE_FIELDS, row)
 
     def ids(self, last: int = ID_MAX) -> Iterator[int]:
         """Return the ids of the messages up to `last`, in order."""
-        return (int.from_bytes(row[-MESSAGE_ID_BYTES:]) for row, _ in self._step.walk(*self._message_bounds(0, last)))
+        return (int.from_bytes(row[-MESSAGE_ID_BYTES:]) for row, _ in self._unit.walk(*self._message_bounds(0, last)))
 
     def first(self) -> int:
         """Return the id of the first message, or 0 if there is none."""
@@ -175,7 +175,7 @@ class Stream:
 
     def range(self, first: int, last: int, limit: int | None, *, reverse: bool = False) -> list[Message]:
         bounds = self._message_bounds(first, min(last, self.last))
-        rows = self._step.scan(*bounds, reverse=reverse, limit=limit)
+        rows = self._unit.scan(*bounds, reverse=reverse, limit=limit)
         return [(int.from_bytes(row[-MESSAGE_ID_BYTES:]), unpack(MESSAGE_FIELDS, fields)) for row, fields in rows]
 
     def has_gap_from(self, id_: int) -> bool:
@@ -196,11 +196,11 @@ class Stream:
         return self.added - self.entry.size + (id_ == first)  # The first message counts for its own id.
 
     def group(self, name: bytes) -> OpenGroup | None:
-        row = self._step.get(self.entry.rows + b"g" + name)
+        row = self._unit.get(self.entry.rows + b"g" + name)
         return None if row is None else OpenGroup(self, unpack(_GROUP, row))
 
     def groups(self) -> list[OpenGroup]:
-        return [OpenGroup(self, unpack(_GROUP, row)) for _, row in self._step.scan(*span(self.entry.rows + b"g"))]
+        return [OpenGroup(self, unpack(_GROUP, row)) for _, row in self._unit.scan(*span(self.entry.rows + b"g"))]
 
     def _row(self, id_: int) -> bytes:
         return self.entry.rows + MESSAGES + id_.to_bytes(MESSAGE_ID_BYTES)
@@ -213,19 +213,19 @@ class OpenGroup:
         self.stream = stream
         self.group = group
         self.delivered = int.from_bytes(group.delivered)
-        self._step = stream.keyspace.step
+        self._unit = stream.keyspace.unit
         self._row = stream.entry.rows + b"g" + group.name
         self._rows = stream.entry.rows + b"r" + u64(group.number)
         self._consumers: dict[bytes, Consumer] = {}
 
     def save(self) -> None:
         self.group.delivered = self.delivered.to_bytes(MESSAGE_ID_BYTES)
-        self._step.put(self._row, pack(self.group))
+        self._unit.put(self._row, pack(self.group))
         for name, consumer in self._consumers.items():
-            self._step.put(self._rows + b"c" + name, pack(consumer))
+            self._unit.put(self._rows + b"c" + name, pack(consumer))
 
     def destroy(self) -> None:
-        self._step.delete(self._row)
+        self._unit.delete(self._row)
         self.stream.keyspace.discard(self._rows)
 
     def lag(self) -> int | None:
@@ -242,29 +242,29 @@ class OpenGroup:
         self.delivered = id_
 
     def consumer(self, name: bytes) -> Consumer | None:
-        if name not in self._consumers and (row := self._step.get(self._rows + b"c" + name)):
+        if name not in self._consumers and (row := self._unit.get(self._rows + b"c" + name)):
             self._consumers[name] = unpack(_CONSUMER, row)
         return self._consumers.get(name)
 
     def consumers(self) -> list[Consumer]:
-        return [unpack(_CONSUMER, row) for _, row in self._step.scan(*span(self._rows + b"c"))]
+        return [unpack(_CONSUMER, row) for _, row in self._unit.scan(*span(self._rows + b"c"))]
 
     def seen(self, name: bytes) -> Consumer:
         """Return the consumer, which is created if it is new, and note that it was seen now."""
         if (consumer := self.consumer(name)) is None:
             consumer = self._consumers[name] = Consumer(name, self.stream.new_number(), seen_ms=0)
             self.stream.save(b"xgroup-createconsumer", quietly=True)
-        consumer.seen_ms = self._step.now_ms
+        consumer.seen_ms = self._unit.now_ms
         return consumer
 
     def remove_consumer(self, consumer: Consumer) -> None:
         for id_, pending in list(self.all_pending(first=0, last=ID_MAX, consumer=consumer)):
             self.release(id_, pending)
         del self._consumers[consumer.name]
-        self._step.delete(self._rows + b"c" + consumer.name)
+        self._unit.delete(self._rows + b"c" + consumer.name)
 
     def pending(self, id_: int) -> Pending | None:
-        row = self._step.get(self._list(consumer=None) + id_.to_bytes(MESSAGE_ID_BYTES))
+        row = self._unit.get(self._list(consumer=None) + id_.to_bytes(MESSAGE_ID_BYTES))
         return None if row is None else unpack(_PENDING, row)
 
     def all_pending(
@@ -272,7 +272,7 @@ class OpenGroup:
     ) -> Iterator[tuple[int, Pending]]:
         """Return the pending messages with ids from `first` to `last`, of one consumer or of the whole group."""
         last = last if (consumer or self.group).pending else -1  # spares a scan over acknowledged messages
-        rows = self._step.walk(*_bounds(self._list(consumer), first, last), reverse=reverse)
+        rows = self._unit.walk(*_bounds(self._list(consumer), first, last), reverse=reverse)
         return ((int.from_bytes(row[-MESSAGE_ID_BYTES:]), unpack(_PENDING, value)) for row, value in rows)
 
     def assign(self, id_: int, old: Pending | None, new: Pending) -> None:
@@ -290,7 +290,7 @@ class OpenGroup:
     def _write(self, id_: int, consumer: Consumer, value: bytes | None, change: int) -> None:
         """Store both rows of a pending message, or delete them for None, and add `change` to both counts."""
         for owner in (None, consumer):
-            self._step.put(self._list(owner) + id_.to_bytes(MESSAGE_ID_BYTES), value)
+            self._unit.put(self._list(owner) + id_.to_bytes(MESSAGE_ID_BYTES), value)
         consumer.pending += change
         self.group.pending += change
 

@@ -127,7 +127,7 @@ async def test_reads_go_on_beside_a_long_read(database):
 )
 async def test_an_export_needs_no_round_trip_for_each_collection(database, line):
     def export(call):
-        fetch = call.step.source.fetch = mock.Mock(wraps=call.step.source.fetch)
+        fetch = call.unit.source.fetch = mock.Mock(wraps=call.unit.source.fetch)
         return sum(bool(list(key.items)) for key in stored_keys(call)), fetch.call_count
 
     await database.start()

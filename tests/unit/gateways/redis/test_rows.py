@@ -20,7 +20,7 @@ from nokv._ext.redis.heads import Entry, Space
 from nokv._ext.redis.ranks import Ranked
 from nokv._ext.redis.replies import CommandError
 from nokv._ext.redis.snapshot import RowsMissing, SnapshotRows
-from nokv._ext.redis.step import Step
+from nokv._ext.redis.unit import UnitOfWork
 from nokv.errors import InvariantError, ReadOnly
 from nokv.gateways.redis.core.call import Call
 from nokv.gateways.redis.core.settings import Settings
@@ -47,10 +47,10 @@ class CountedSteps(DirectoryDatabase):
         self.committed = self._count_writes
 
     def new_call(self):
-        return Call(self.state, Step(self, self.now_ms * 1000))
+        return Call(self.state, UnitOfWork(self, self.now_ms * 1000))
 
     def _count_writes(self, call):
-        self.rows += len(call.step.writes)
+        self.rows += len(call.unit.writes)
 
     def get(self, key):
         return self.get_many([key])[0]
@@ -111,7 +111,7 @@ def test_a_step_reads_like_a_dict_with_its_own_writes(steps, seed, common):
         return bytes(random.choices(b"\0\xc0") + [1] * common + random.choices(b"\0\xff", k=random.randrange(4)))
 
     for _ in range(8):
-        step, saved = (call := steps.new_call()).step, (0, dict(model))
+        step, saved = (call := steps.new_call()).unit, (0, dict(model))
         for _ in range(25 if common else 250):
             key, chance = new_key(), random.random()
             model[key] = random.choice([None] * (1 + 4 * seed) + [random.randbytes(2)])
@@ -176,7 +176,7 @@ def test_the_check_notices_a_damaged_tree(steps, nodes, invariant):
     entry.fields = [4]  # the number of the newest node
     ranked.check()
     for number, node in nodes.items():
-        call.step.put(b"rowsn" + number.to_bytes(8), node and msgpack.encode(node))
+        call.unit.put(b"rowsn" + number.to_bytes(8), node and msgpack.encode(node))
     with pytest.raises(InvariantError, match=invariant):
         ranked.check()
 
@@ -490,7 +490,9 @@ async def test_on_a_cluster_scans_of_a_queue_skip_its_finished_jobs(steps):
     assert not [row for row in finished for start, end in ranges if start <= row < end]
     rows = SnapshotRows()  # a dry run must not ask for the whole range before it has the bounds
     while True:
-        reply = Call(steps.state, Step(rows, steps.now_ms * 1000)).attempt(COMMANDS[b"zrange"], b"ZRANGE z 0 0".split())
+        reply = Call(steps.state, UnitOfWork(rows, steps.now_ms * 1000)).attempt(
+            COMMANDS[b"zrange"], b"ZRANGE z 0 0".split()
+        )
         if not rows.lacks_rows:
             break
         keys, scans = rows.take_missing()
@@ -499,7 +501,7 @@ async def test_on_a_cluster_scans_of_a_queue_skip_its_finished_jobs(steps):
             rows.add_range(wanted, steps.scan(wanted.start, wanted.end), complete=True)
     assert reply == [b"waits"] and not [row for row in finished for start, end in ranges if start <= row < end]
     older = DirectoryDatabase(steps.db)  # like release 0.2.0, it does not update the bounds
-    older.new_call = lambda: Call(older.state, Step(steps.db, steps.now_ms * 1000))
+    older.new_call = lambda: Call(older.state, UnitOfWork(steps.db, steps.now_ms * 1000))
     await command(older, "ZADD z 0 urgent")
     assert await command(steps, "ZRANGE z 0 -1") == [b"urgent", b"waits"]
 
@@ -559,7 +561,7 @@ async def test_fields_that_expire_together_are_removed_in_small_steps(tmp_path, 
     await command(
         database, f"HSET h kept 1 {fields.replace(' ', ' x ')} x", f"HPEXPIREAT h {now_ms} FIELDS 3000 {fields}"
     )
-    database.committed = lambda call: sizes.append(len(call.step.writes))
+    database.committed = lambda call: sizes.append(len(call.unit.writes))
     with mock.patch("nokv.gateways.redis.server.database.time", SimpleNamespace(time_ns=lambda: (now_ms + 1) * 10**6)):
         if line:
             first, other = submitted(database, line), submitted(database, "SET other 1", "DEL other")

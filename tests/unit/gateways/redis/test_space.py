@@ -12,7 +12,7 @@ import pytest
 
 import nokv
 from nokv._ext.redis.dispatch import find_command
-from nokv._ext.redis.step import Step
+from nokv._ext.redis.unit import UnitOfWork
 from nokv.engine.tree.live_size import LiveSize
 from nokv.gateways.redis.core.relay import Relay
 from nokv.gateways.redis.core.settings import Settings
@@ -275,7 +275,7 @@ class ClusterQuota:
 
     def stored_bytes(self):
         prefixes = [prefix for space in self.database.state.spaces for prefix in (space.heads, space.members)]
-        step = Step(self.client.db, 0)  # It joins the pieces of oversized rows.
+        step = UnitOfWork(self.client.db, 0)  # It joins the pieces of oversized rows.
         return sum(sizes.total_bytes(step.scan(*layout.span(prefix))) for prefix in prefixes)
 
 

@@ -9,7 +9,7 @@ import threading
 import pytest
 
 import nokv
-from nokv._ext.redis.step import LongCommand
+from nokv._ext.redis.unit import LongCommand
 from nokv.gateways.redis.core.settings import Settings
 from nokv.gateways.redis.core.table import every_command
 from nokv.gateways.redis.server import database

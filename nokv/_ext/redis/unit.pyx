@@ -1,7 +1,7 @@
 # cython: boundscheck=True, wraparound=True
 """One atomic step over ordered rows. It reads a snapshot plus its own writes, and can roll writes back.
 
-A step is a small transaction buffer, like RocksDB's WriteBatchWithIndex. `writes` has the latest value of each written
+A unit is a small transaction buffer, like RocksDB's WriteBatchWithIndex. `writes` has the latest value of each written
 row, and `undo` lists each write with the value that it replaced, so a savepoint is a length of that list. Most commands
 never scan after a write, so the written keys are only sorted when a scan needs them.
 
@@ -30,8 +30,8 @@ cdef enum:
     KEY_BYTES_MAX = 56064
     VALUE_BYTES_MAX = 8000000
     PART_BYTES = 1048576
-    MOVED_BYTES_MAX = 1073741824        # a step may read and write this many bytes
-    ALL_ROWS = MOVED_BYTES_MAX          # as the limit of a scan: more rows than a step can have
+    MOVED_BYTES_MAX = 1073741824        # a unit may read and write this many bytes
+    ALL_ROWS = MOVED_BYTES_MAX          # as the limit of a scan: more rows than a unit can have
     NO_TIME_LIMIT = -1                  # as a value of `loop_ns_max`
     UNDO_STRIDE = 2                     # each write has two elements in `undo`: its key, and the value that it replaced
     NUMBER_BYTES = 4                    # the length of a key's tail, and the number of a part, are stored in this many bytes
@@ -44,7 +44,7 @@ cdef enum:
 
 cdef Py_ssize_t PAGE_ROWS = 1000
 cdef Py_ssize_t PAGE_BYTES = 1048576    # the pages of a scan grow until one has PAGE_ROWS rows, or this size
-cdef Py_ssize_t EMPTY_RANGES_MAX = 16   # beyond this many, the oldest entry of `Step.empty_ranges` is dropped
+cdef Py_ssize_t EMPTY_RANGES_MAX = 16   # beyond this many, the oldest entry of `UnitOfWork.empty_ranges` is dropped
 cdef Py_ssize_t ROWS_PER_CHECK = 2048   # the clock is read once for this many rows
 _KNOBS = {
     "PAGE_ROWS": <size_t>&PAGE_ROWS,
@@ -57,7 +57,7 @@ PARTS = b"\xffRx"
 PART_OWNERS = b"\xffRo"
 cdef bytes POINTER_MARK = bytes.fromhex("9be1c4d07a3f58e26d0b91f4a7c3852e")
 cdef bytes AFTER_DIGESTS = b"\xff" * 33          # appended to a cut key, it sorts after every digest of 32 bytes
-cdef object UNWRITTEN = object()                # stands for a row that the step has not written; None is a deletion
+cdef object UNWRITTEN = object()                # stands for a row that the unit has not written; None is a deletion
 
 
 class LongCommand(Exception):
@@ -87,14 +87,14 @@ def points_to(bytes stored_value, bytes parts_id not None):
 
 
 @cython.final
-cdef class Step:
-    """One atomic step, which reads `source` together with its own writes.
+cdef class UnitOfWork:
+    """One atomic unit, which reads `source` together with its own writes.
 
-    `source` has `get`, `get_many` and `scan`, and does not change while the step runs. A remote one also has `prefetch`.
-    `moved_bytes` counts the values that were read and written. Past 1 GiB the step raises UsageError, so a caller that
+    `source` has `get`, `get_many` and `scan`, and does not change while the unit runs. A remote one also has `prefetch`.
+    `moved_bytes` counts the values that were read and written. Past 1 GiB the unit raises UsageError, so a caller that
     streams what it reads resets the count.
 
-    If a directory raises NotInMemory, the step notes what it was reading: `missed_rows` is a list of stored keys, and
+    If a directory raises NotInMemory, the unit notes what it was reading: `missed_rows` is a list of stored keys, and
     `missed_scan` is (start, end, reverse, limit).
     """
 
@@ -106,7 +106,7 @@ cdef class Step:
         self.writes = {}
         self.undo = []
         self.ordered = []
-        # This maps (the bound at which a scan began, reverse) to a range (start, end) in which the step has deleted all
+        # This maps (the bound at which a scan began, reverse) to a range (start, end) in which the unit has deleted all
         # rows. Without it, each of many pops from one queue would step over the rows of all earlier pops.
         self.empty_ranges = {}
         self.missed_rows = []
@@ -120,11 +120,11 @@ cdef class Step:
         self.began_ns = began_ns
 
     def clock_us(self):
-        """Return the current time. Unlike `now_us`, it advances while the step runs."""
+        """Return the current time. Unlike `now_us`, it advances while the unit runs."""
         return self.now_us + (monotonic_ns() - self.began_ns) // 1000
 
     cdef int clear(self) except -1:
-        """Forget all writes, so that the fast path can use this step for its next batch."""
+        """Forget all writes, so that the fast path can use this unit for its next batch."""
         self.moved_bytes = 0
         if self.undo:
             self.writes.clear()
@@ -391,13 +391,13 @@ cdef class Step:
 @cython.final
 @cython.freelist(4)
 cdef class Pages:
-    """The pages of one scan, with the step's own writes merged in.
+    """The pages of one scan, with the unit's own writes merged in.
 
     Each page has *all* rows of the range from `low` to `high`. That range begins as everything which is left. It shrinks
-    if the source has more rows than fit into the page, and again if the step has written more. The next page goes on
+    if the source has more rows than fit into the page, and again if the unit has written more. The next page goes on
     from there, so a row is neither skipped nor repeated."""
 
-    cdef Step step
+    cdef UnitOfWork unit
     cdef bytes start, end               # the range that is left
     cdef bytes low, high                # the range that the current page covers
     cdef bytes origin                   # the bound at which the scan began
@@ -406,14 +406,14 @@ cdef class Pages:
     cdef Py_ssize_t rows                # how many rows the next page asks for
     cdef Py_ssize_t page_bytes          # the size of the stored values in the current page
 
-    cdef int open(self, Step step, bytes start, bytes end, bint reverse, Py_ssize_t rows) except -1:
-        self.step = step
+    cdef int open(self, UnitOfWork unit, bytes start, bytes end, bint reverse, Py_ssize_t rows) except -1:
+        self.unit = unit
         self.start = start
         self.end = end
         self.reverse = reverse
         self.rows = rows
         self.origin = end if reverse else start
-        empty = step.empty_ranges.get((self.origin, reverse)) if step.empty_ranges else None
+        empty = unit.empty_ranges.get((self.origin, reverse)) if unit.empty_ranges else None
         if empty is not None:
             empty_start, empty_end = empty
             if reverse:
@@ -431,10 +431,10 @@ cdef class Pages:
             page = self.stored_page()
         except NotInMemory:
             limit = None if rows_wanted is None else max(rows_wanted, self.rows)
-            self.step.missed_scan = self.start, self.end, self.reverse, limit
+            self.unit.missed_scan = self.start, self.end, self.reverse, limit
             raise
-        self.step.count_rows(len(page))
-        if self.step.undo:
+        self.unit.count_rows(len(page))
+        if self.unit.undo:
             page = self.with_own_writes(page)
         self.has_found_rows |= len(page) > 0
         if self.reverse:
@@ -456,10 +456,10 @@ cdef class Pages:
             start = start[:KEY_BYTES_MAX]
             end = end if len(end) <= KEY_BYTES_MAX else end[:KEY_BYTES_MAX] + AFTER_DIGESTS
 
-        for pair in self.step.source_scan(start, end, reverse=self.reverse, limit=self.rows):
+        for pair in self.unit.source_scan(start, end, reverse=self.reverse, limit=self.rows):
             key, value = pair
             if is_pointer(value):
-                value = self.step.decoded(value)
+                value = self.unit.decoded(value)
                 pair = key, value
             page.append(pair)
             oversized |= len(key) >= KEY_BYTES_MAX
@@ -483,8 +483,8 @@ cdef class Pages:
 
         These keys are stored in the order of their digests, so they can only be sorted together."""
         page = [(key, value) for key, value in page if not key.startswith(prefix)]
-        for key, value in self.step.source_scan(prefix, prefix + AFTER_DIGESTS, reverse=False, limit=ALL_ROWS):
-            page.append((key, self.step.decoded(value)))
+        for key, value in self.unit.source_scan(prefix, prefix + AFTER_DIGESTS, reverse=False, limit=ALL_ROWS):
+            page.append((key, self.unit.decoded(value)))
         if self.reverse:
             self.low = max(prefix, self.start)
         else:
@@ -506,9 +506,9 @@ cdef class Pages:
         return whole
 
     cdef list with_own_writes(self, list page):
-        """Return the page as the step's writes have changed it."""
-        cdef dict writes = self.step.writes, empty_ranges = self.step.empty_ranges
-        cdef list own = self.step.written_keys(self.low, self.high, self.reverse, self.rows)
+        """Return the page as the unit's writes have changed it."""
+        cdef dict writes = self.unit.writes, empty_ranges = self.unit.empty_ranges
+        cdef list own = self.unit.written_keys(self.low, self.high, self.reverse, self.rows)
         if not own:
             return page
         if len(own) == self.rows:       # more written keys may follow, so the page ends with the last of these

@@ -9,7 +9,7 @@ class LongCommand(Exception): ...
 def points_to(stored_value: bytes | None, parts_id: bytes) -> bool: ...
 
 @final
-class Step:
+class UnitOfWork:
     source: Any
     writes: dict[bytes, bytes | None]
     has_oversized: bool

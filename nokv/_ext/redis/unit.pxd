@@ -2,7 +2,7 @@ cimport cython
 from libc.stdint cimport int64_t
 
 @cython.final
-cdef class Step:
+cdef class UnitOfWork:
     cdef readonly object source
     cdef object source_get
     cdef object source_scan
