@@ -3,6 +3,7 @@
 import json
 import os
 import shlex
+import shutil
 import subprocess
 import sys
 import threading
@@ -13,6 +14,7 @@ import pytest
 import nokv
 from nokv.backup.transfer import repeats, spool
 from nokv.backup.transfer.directory import DirectoryRows
+from nokv.cli.main import run
 from tests.e2e.helpers.commands import call, ok
 
 AT = ("--db", "data")
@@ -89,6 +91,15 @@ def test_a_pipe_gets_every_row_with_its_whole_key_and_value():
     assert len(json.loads(ok("scan", "--json", *AT))["rows"]) == len(ROWS)
     assert sh(f"{SHELL} -c scan").stdout.splitlines() == [*lines, "(150 shown)"]
     assert ok("scan", "--limit", 3, *AT).splitlines() == lines[:3]
+
+
+def test_a_terminal_has_a_default_limit(capsys, monkeypatch):
+    fill(ROWS)
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    for options, count in (([], 100), (["--limit", "0"], 150)):
+        assert run(["keys", *options, *AT]) == 0
+        printed = capsys.readouterr()
+        assert len(printed.out.splitlines()) == count and ("more follow" in printed.err) == (count == 100)
 
 
 def test_a_pipe_gets_every_prefix():
@@ -206,3 +217,22 @@ def test_if_missing_does_not_take_other_files_for_a_database(option, name):
     refused = call("backup", "restore", "backups", option, "volume", "--if-missing")
     assert refused.returncode == 4 and "not empty" in refused.stderr
     assert "holds a database" in ok("backup", "restore", "backups", "--workdir", "data", "--if-missing")
+
+
+@pytest.mark.long(ci=True)
+def test_a_restored_cluster_is_skipped_and_gives_up_no_family_unasked():
+    fill({b"user:1": b"Ada"})
+    fill({b"order:1": b"tea"}, "orders")
+    ok("backup", "create", "backups", *AT)
+    restore = ["backup", "restore", "backups", "--dir", "c", "--stores", 1, "--meta-roots", 1, "--if-missing"]
+    try:
+        ok(*restore)
+        assert "holds a cluster" in ok(*restore)
+        assert "too: orders" in call("export", "-", "--db", "c").stderr
+        assert ok("export", "-", "--prefix", "user:", "--db", "c") == ok("export", "-", "--family", "plain", *AT)
+        assert "has a family orders too" in call("copy", "c", "copied", "--family", "orders").stderr
+        assert not os.path.exists("copied")
+    finally:
+        ok("cluster", "down", "--db", "c")
+    shutil.rmtree("c/store-1")
+    assert call(*restore).returncode == 4
