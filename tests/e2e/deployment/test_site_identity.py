@@ -11,6 +11,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -60,10 +61,10 @@ class LoopbackSite:
         ok("cluster", "down", f"--db=node-{old}")
 
 
-def previous(*words: str, check: bool = True) -> str:
-    """Run a command of the previous release."""
+def previous(*words: str, check: bool = True, release: str = PREVIOUS) -> str:
+    """Run a command of an earlier release."""
     environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
-    command = [environment_of(PREVIOUS) / "bin/nokv", *words]
+    command = [environment_of(release) / "bin/nokv", *words]
     return subprocess.run(command, env=environment, check=check, stdout=subprocess.PIPE, text=True).stdout
 
 
@@ -313,15 +314,16 @@ def test_a_recovery_names_the_region_that_it_leaves_out_and_takes_it_if_asked(si
 @pytest.mark.long(ci=False)
 def test_machines_that_have_met_a_mistaken_cluster_found_their_own(site: LoopbackSite) -> None:
     """Release 0.8.0 started the machine on the directories of the local cluster."""
-    previous("cluster", "up", "--db=node-3", "--stores=3", "--detach")
-    previous("cluster", "down", "--db=node-3")
-    previous("cluster", "init", "site", *site.hosts(1, 2, 3), f"--source={site.net}.99")
+    older = partial(previous, release="0.8.0")
+    older("cluster", "up", "--db=node-3", "--stores=3", "--detach")
+    older("cluster", "down", "--db=node-3")
+    older("cluster", "init", "site", *site.hosts(1, 2, 3), f"--source={site.net}.99")
     for number in (1, 2, 3):
         shutil.copytree(f"site/node-{number}", f"node-{number}", dirs_exist_ok=True)
-        previous("cluster", "up", f"--db=node-{number}", "--detach", check=False)
+        older("cluster", "up", f"--db=node-{number}", "--detach", check=False)
     until(lambda: "asks the leader to rebuild it" in Path("node-1/meta-root-1.log").read_text())
     for number in (1, 2, 3):
-        previous("cluster", "down", f"--db=node-{number}")
+        older("cluster", "down", f"--db=node-{number}")
     for number in (1, 2, 3):
         ok("cluster", "up", f"--db=node-{number}", "--detach")
     site.fill(b"real", 3)
