@@ -46,10 +46,11 @@ _LETTERS = {
     "STORE_ATTR": "T",
     "STORE_SUBSCR": "U",
     "BINARY_SUBSCR": "b",
+    "BUILD_TUPLE": "t",
     "COPY": "c",
 }
 _STEP = re.compile("A|Kb")  # `.name` or `["name"]`
-_ADDS_TO_ITEM = re.compile("[VKG]A*cc")  # `[key] += ...`
+_ADDS_TO_ITEM = re.compile("[VKG]A*(?:(?:[VKG]A*)+t)?cc")  # `[key] += ...` or `[key, other] += ...`
 _STORES_ITEM = re.compile("[VKG]A*U")  # `[key] = ...`
 _ADDS_TO_ITSELF = re.compile("[VK][+=]S")  # what follows the first `count` in `count += 1`
 
@@ -141,7 +142,7 @@ def _note_load(variable: Usage, letters: str, operands: list[object], start: int
         target.is_tally = True
         target.part(str(operand))  # In a class of the program, this is an ordinary method.
     elif _ADDS_TO_ITEM.match(letters, place) or (stores_sum and _STORES_ITEM.match(letters, place)):
-        is_named = letters[place] == "K" and isinstance(operand, str)
+        is_named = letters.startswith(("Kc", "KU"), place) and isinstance(operand, str)
         (target.part(str(operand)) if is_named else target).is_tally = True
     elif letters.startswith("cA", place):  # `self.calls += 1`
         target.part(str(operands[place + 1])).is_tally = True

@@ -21,8 +21,9 @@ import logging
 import marshal
 import struct
 import sys
+import threading
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from contextvars import ContextVar
 from itertools import chain
 from operator import attrgetter
@@ -55,6 +56,8 @@ _SHOWN_BY_REPR = ("datetime:date", "datetime:timedelta", "decimal:Decimal", "uui
 _LOCKS = ("_thread:lock", "_thread:RLock")  # They hold no data.
 _OUR_ATTRIBUTES = ("__cache_key__", "__wrapped__", "cache_clear")  # of a memoized function
 _NEVER_DATA = ("nokv", "unittest", "mock")  # Handles and mocks can be taken apart, but their parts say nothing.
+# The attributes in which HTTP clients keep their credentials and their server, with or without an underscore.
+_CLIENT_SETTINGS = {mark + name for name in ("headers", "auth", "params", "api_key", "base_url") for mark in ("", "_")}
 # These show the contents of another object. Each function returns those contents.
 _VIEWS: dict[type, Callable[[Any], Any]] = {
     MappingProxyType: dict,
@@ -286,7 +289,12 @@ class Fingerprint:
         cls: Any = type(value)
         if issubclass(cls, _BUILT_IN):
             return self._reduced(value, kind, usage)
+        if kind.is_holder:
+            return f"{self._class_name(cls)}({self._attributes(value, kind, usage)})"
         if not is_library(cls.__module__, self._package):
+            if kind.is_compiled and kind.has_equality and (data := self._as_data(value)) is not None:
+                self.is_watchable = False
+                return data  # It is a subclass of a value such as an array.
             needs_identity = kind.is_compiled or _is_sentinel(value, kind)
             attributes = self._attributes(value, kind, with_methods(usage, cls))
             return f"{self._class_name(cls)}({self._identity(value) if needs_identity else ''}{attributes})"
@@ -301,10 +309,16 @@ class Fingerprint:
             self.is_watchable = False
             return data
 
-        # The state of a service changes all the time, so only the attributes that the function names count with it.
-        if not usage.parts or not kind.has_dict or kind.package in _NEVER_DATA:
+        # The state of a service changes all the time, so only a few of its attributes count with it.
+        if not kind.has_dict or kind.package in _NEVER_DATA:
             return self._identity(value)
-        named = {name: item for name, item in kind.attributes(value).items() if name in usage.parts}
+        named = _named_attributes(value, kind, usage)
+        is_local = issubclass(cls, threading.local)
+        if is_local:  # A thread's user counts. Its own connection does not, or no two threads would share a result.
+            named |= {name: item for name, item in vars(value).items() if self._as_data(item) is not None}
+        if not named and not usage.parts:
+            self.is_watchable &= not is_local
+            return self._identity(value)
         return self._identity(value) + self._members(value, named, usage)
 
     def _as_data(self, value: object) -> str | None:
@@ -445,6 +459,20 @@ class Fingerprint:
         value = read(owner, name)
         self.watches.append((read, owner, name, value))
         return value
+
+
+def _named_attributes(service: object, kind: Kind, usage: Usage) -> dict[str, Any]:
+    """Return the attributes of a library's object that a function names, and those that say for whom a client acts."""
+    attributes = kind.attributes(service)
+    named = {name: item for name, item in attributes.items() if name in usage.parts or name in _CLIENT_SETTINGS}
+    for name in ("headers", "_headers"):  # The class of httpx fills a cache when its items are first read.
+        if isinstance(named.get(name), Mapping):
+            named[name] = dict(named[name])
+    if hasattr(type(service), "__getattr__"):  # It may keep its attributes in a dict, as `app.state` of Starlette does.
+        for table in attributes.values():
+            if type(table) is dict:
+                named = {name: table[name] for name in usage.parts if name in table} | named
+    return named
 
 
 def _is_counter(value: object) -> bool:

@@ -16,6 +16,10 @@ __all__ = ["Kind", "is_library", "is_published", "kind_of", "package_of", "self_
 _IMMUTABLE_TYPE = 1 << 8  # Py_TPFLAGS_IMMUTABLETYPE
 _RECORD_MARKS = ("__dataclass_fields__", "__struct_fields__", "__attrs_attrs__", "__pydantic_fields_set__")
 _PICKLE_HOOKS = ("__reduce_ex__", "__reduce__", "__getstate__")
+_HOLDERS = frozenset(
+    {"types.SimpleNamespace", "argparse.Namespace", "os._Environ"}
+    | {"collections.ChainMap", "collections.UserDict", "collections.UserList"}
+)
 _CLASSES_MAX = 1024
 
 
@@ -29,6 +33,8 @@ class Kind:
     """The class or a base is not written in Python, so its objects have state outside their attributes."""
     is_record: bool
     """It is a dataclass, an attrs class, a msgspec struct or a pydantic model."""
+    is_holder: bool
+    """It comes with Python, and has no state but what the program has put into it. A subclass may be a service."""
     has_dict: bool
     has_equality: bool
     has_pickle_hook: bool
@@ -67,6 +73,7 @@ def kind_of(cls: Any) -> Kind:
         slots=tuple(slots.values()),
         is_compiled=is_compiled,
         is_record=not is_compiled and any(hasattr(cls, mark) for mark in _RECORD_MARKS),
+        is_holder=f"{cls.__module__}.{cls.__qualname__}" in _HOLDERS,
         has_dict=bool(cls.__dictoffset__) or issubclass(cls, threading.local),
         has_equality=any("__eq__" in vars(base) for base in bases),
         has_pickle_hook=any(hook in vars(base) for base in bases for hook in _PICKLE_HOOKS),

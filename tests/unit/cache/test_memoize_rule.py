@@ -1,6 +1,7 @@
 """Two calls share a result only if they have the same code, defaults, captured values, `self` and arguments, and a hit
 has the types of the first result."""
 
+import argparse
 import asyncio
 import collections
 import contextvars
@@ -466,3 +467,111 @@ def test_entries_under_the_weaker_keys_of_earlier_releases_are_not_found(cache):
     assert cache.memoize(name="kind")(lambda items: type(items).__name__)({1, 2}) == "set"
     cache.memoize()(brighter).cache_clear()
     assert not any("brighter" in key for key in cache)
+
+
+class Table(numpy.ndarray):
+    pass
+
+
+def set_item(holder):
+    holder["tenant"] = "b"
+
+
+def set_attribute(holder):
+    holder.tenant = "b"
+
+
+@pytest.mark.parametrize(
+    ("make", "read", "change"),
+    [
+        (lambda db: SimpleNamespace(db=db, tenant="a"), lambda holder: holder.tenant, set_attribute),
+        (lambda db: argparse.Namespace(run=lambda: db, tenant="a"), lambda holder: holder.tenant, set_attribute),
+        (lambda db: threading.local(), lambda holder: getattr(holder, "tenant", "a"), set_attribute),
+        (lambda db: collections.ChainMap({"db": db, "tenant": "a"}), lambda holder: holder["tenant"], set_item),
+        (lambda db: collections.UserDict(db=db, tenant="a"), lambda holder: holder["tenant"], set_item),
+        (lambda db: collections.UserList([db]), len, lambda holder: holder.append(1)),
+        (lambda db: numpy.zeros(2).view(Table), lambda table: float(table[0]), lambda table: table.fill(1)),
+    ],
+)
+def test_a_captured_container_counts_whole_although_it_holds_a_connection(memoize, make, read, change):
+    with closing(sqlite3.connect(":memory:")) as db:
+        holder, calls = make(db), []
+
+        @memoize
+        def current():
+            calls.append(1)
+            return read(holder)
+
+        before = current()
+        change(holder)
+        assert current() == current() == read(holder) != before
+        assert len(calls) == 2
+
+
+@pytest.mark.parametrize(
+    ("library", "make"),
+    [("requests", lambda module: module.Session()), ("httpx", lambda module: module.Client(trust_env=False))],
+)
+def test_a_captured_client_that_acts_for_another_user_has_other_results(memoize, library, make):
+    with make(pytest.importorskip(library)) as client:
+        calls = []
+
+        def send(session):
+            return session.headers["Authorization"]
+
+        @memoize
+        def invoices():
+            calls.append(1)
+            return send(client)
+
+        for user in ("ann", "bob", "ann"):
+            client.headers["Authorization"] = user
+            assert invoices() == user
+        assert len(calls) == 2
+
+
+def test_the_named_state_of_a_web_application_is_a_captured_value(memoize):
+    app = pytest.importorskip("fastapi").FastAPI()
+    app.state.stop, app.state.requests, calls = threading.Event(), 0, []
+
+    @memoize
+    def tenant():
+        calls.append(1)
+        return app.state.tenant
+
+    for app.state.tenant in "aab":
+        app.state.requests += 1
+        assert tenant() == app.state.tenant
+    assert len(calls) == 2
+
+
+def test_a_closure_may_count_in_a_namespace_and_by_several_arguments(memoize):
+    total, calls = SimpleNamespace(calls=0), collections.Counter()
+
+    @memoize
+    def add(left, right):
+        total.calls += 1
+        calls[left, right] += 1
+        return left + right
+
+    assert [add(1, 2), add(1, 2)] == [3, 3]
+    assert (total.calls, calls) == (1, {(1, 2): 1})
+
+
+def test_threads_share_results_although_each_has_its_own_connection(memoize):
+    local, calls = threading.local(), []
+
+    def query(holder):
+        with closing(sqlite3.connect(":memory:")) as holder.connection:
+            return holder.connection.execute("select 1").fetchone()[0]
+
+    @memoize
+    def answer():
+        calls.append(1)
+        return query(local)
+
+    for _ in range(2):
+        thread = threading.Thread(target=answer)
+        thread.start()
+        thread.join()
+    assert len(calls) == 1
