@@ -99,6 +99,8 @@ class Fingerprint:
         self._role = role
         self._package = package
         self._cache = cache
+        # A library's decorator keeps its statistics in the attributes of its wrapper, or in a thread's variables.
+        self._reads_decorator = False
         # The text of each object by its id, so that a shared object is read once and a cycle ends. The object is kept,
         # so that no other one gets its id.
         self._texts: dict[int, tuple[object, str]] = {}
@@ -313,7 +315,7 @@ class Fingerprint:
         if not kind.has_dict or kind.package in _NEVER_DATA:
             return self._identity(value)
         named = _named_attributes(value, kind, usage)
-        is_local = issubclass(cls, threading.local)
+        is_local = issubclass(cls, threading.local) and not self._reads_decorator
         if is_local:  # A thread's user counts. Its own connection does not, or no two threads would share a result.
             named |= {name: item for name, item in vars(value).items() if self._as_data(item) is not None}
         if not named and not usage.parts:
@@ -405,7 +407,7 @@ class Fingerprint:
         """Return `read` of a fingerprint for what a library's decorator holds. Its settings count. The objects that it
         works with, such as the statistics of retries, do not keep the results within this process."""
         apart = Fingerprint(Role.VOUCHED, self._package, self._cache)
-        apart._texts = self._texts.copy()
+        apart._texts, apart._reads_decorator = self._texts.copy(), True
         text = read(apart)
         self.identities += apart.identities
         self.watches += apart.watches
@@ -451,7 +453,8 @@ class Fingerprint:
             text = self._identity(cell if isinstance(value, int | float | str) and cell is not None else value)
         else:
             text = self.text(value, usage)
-        if type(value) is FunctionType and (names := [name for name in usage.parts if name not in _OUR_ATTRIBUTES]):
+        has_attributes = type(value) is FunctionType and not self._reads_decorator
+        if has_attributes and (names := [name for name in usage.parts if name not in _OUR_ATTRIBUTES]):
             text += self._members(value, {name: vars(value).get(name) for name in names}, usage)
         return "" if text in (_VOUCHED, _VOUCHED + "{}") else f"{name}={text};"
 
@@ -462,9 +465,11 @@ class Fingerprint:
 
 
 def _named_attributes(service: object, kind: Kind, usage: Usage) -> dict[str, Any]:
-    """Return the attributes of a library's object that a function names, and those that say for whom a client acts."""
+    """Return the attributes of a library's object that a function names, and those that hold its settings."""
     attributes = kind.attributes(service)
     named = {name: item for name, item in attributes.items() if name in usage.parts or name in _CLIENT_SETTINGS}
+    if kind.package == "contextlib":  # The result of a `contextmanager` stands for the call that has made it.
+        named |= {name: attributes[name] for name in ("func", "args", "kwds") if name in attributes}
     for name in ("headers", "_headers"):  # The class of httpx fills a cache when its items are first read.
         if isinstance(named.get(name), Mapping):
             named[name] = dict(named[name])

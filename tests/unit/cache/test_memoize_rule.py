@@ -17,7 +17,7 @@ import sqlite3
 import subprocess
 import sys
 import threading
-from contextlib import closing
+from contextlib import closing, contextmanager
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from fractions import Fraction
@@ -575,3 +575,33 @@ def test_threads_share_results_although_each_has_its_own_connection(memoize):
         thread.start()
         thread.join()
     assert len(calls) == 1
+
+
+def test_the_statistics_of_a_retrying_decorator_do_not_count(memoize):
+    tenacity, calls = pytest.importorskip("tenacity"), []
+
+    @memoize
+    @tenacity.retry(stop=tenacity.stop_after_attempt(3))
+    def fetch(page):
+        calls.append(page)
+        return page
+
+    assert [fetch(1), fetch(2), fetch(1)] == [1, 2, 1]
+    assert calls == [1, 2]
+
+
+def test_the_arguments_of_a_context_manager_that_decorates_a_function_count(memoize):
+    current, calls = contextvars.ContextVar("current"), []
+
+    @contextmanager
+    def acting_for(tenant):
+        token = current.set(tenant)
+        yield
+        current.reset(token)
+
+    def view():
+        calls.append(1)
+        return current.get()
+
+    assert [memoize(acting_for(tenant)(view))() for tenant in "aba"] == ["a", "b", "a"]
+    assert len(calls) == 2
