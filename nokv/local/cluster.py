@@ -589,6 +589,7 @@ class LocalCluster:
         arguments = [*record.arguments, *self._learned_arguments(record)]
         with contextlib.suppress(FileExistsError):  # the server reports a file of this name
             make_private_directory(record.workdir)
+        _forget_certificate(record.address)
         log_mode = 0o600 if self.is_private else 0o660  # A log may name the keys at which regions begin.
         with processes.uninterrupted(), open(record.log, "ab", opener=partial(os.open, mode=log_mode)) as log:
             child = subprocess.Popen(
@@ -737,8 +738,15 @@ def _terminate(record: ProcessRecord) -> bool:
     """End the process if it runs, and remove its entry from the keyring. Return False if it had to be killed."""
     orderly = _end_process(record.pid, record.identity)
     if record.pid:
-        keyring.remove_entry(*split_address(record.address))
+        _forget_certificate(record.address)
     return orderly
+
+
+def _forget_certificate(address: str) -> None:
+    """Remove the keyring's entry for an address, unless another cluster's server has taken the port."""
+    host, port = split_address(address)
+    if keyring.find_certificate(host, port) is None or not _listens(address):
+        keyring.remove_entry(host, port)
 
 
 def _end_process(pid: int, identity: str) -> bool:

@@ -6,11 +6,13 @@ starts a server leaves the file $XDG_STATE_HOME/nokv/keyring/HOST:PORT. Its firs
 is the path of the certificate's folder.
 
 An entry holds no secret and grants nothing, because only the owner can read the certificate. It counts only while its
-process exists, so a crash leaves no entry that would mislead the clients of the next server on the port.
+process exists. After a crash, the pid may belong to a zombie or to another process, so the command that starts a server
+without such a certificate removes the entry of its address.
 """
 
 from __future__ import annotations
 
+import functools
 import logging
 import os
 from pathlib import Path
@@ -28,7 +30,7 @@ def add_entry(host: str, port: int, pid: int, tls_dir: str) -> None:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         path.write_bytes(b"%d\n%b" % (pid, os.fsencode(tls_dir)))
     except OSError as error:
-        logger.warning("programs must name the cluster at %s:%d by its folder: %s", host, port, error)
+        _warn_once(f"programs must name this cluster by its folder, because its addresses cannot be recorded: {error}")
 
 
 def remove_entry(host: str, port: int) -> None:
@@ -47,6 +49,11 @@ def find_certificate(host: str, port: int) -> str | None:
     except (OSError, ValueError, OverflowError):
         return None
     return os.fsdecode(tls_dir)
+
+
+@functools.cache
+def _warn_once(text: str) -> None:
+    logger.warning("%s", text)
 
 
 def _entry_path(host: str, port: int) -> Path | None:

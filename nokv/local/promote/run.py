@@ -76,7 +76,7 @@ from nokv.local.promote.verify import Verification
 from nokv.local.readiness import check_joined
 from nokv.local.supervisor import Supervisor
 from nokv.rpc.region import Region
-from nokv.rpc.tls import load_tls
+from nokv.rpc.tls import load_tls, tls_for
 
 __all__ = ["MigrationRun"]
 
@@ -446,9 +446,10 @@ class MigrationRun:
         tls = ", tls_dir=..." if cluster.client_tls_dir and not cluster.is_private else ""
         has_folders = self.goal.destination is not None and self.goal.destination.machine is not None
         folder = ', or nokv.connect("app")' if has_folders else ""
-        self.summary.announce(
-            f'programs may connect now: nokv.connect("{",".join(cluster.coordinator_addresses)}"{tls}){folder}'
-        )
+        addresses = cluster.coordinator_addresses
+        needs_folder = cluster.is_private and tls_for(addresses[0], None) is None  # The user has no keyring.
+        target = cluster.directory if needs_folder else ",".join(addresses)
+        self.summary.announce(f'programs may connect now: nokv.connect("{target}"{tls}){folder}')
         return {"address": source.address, "leader_peer": leader.leader_peer_id}
 
     def _start_processes(self, records: list[ProcessRecord], *, await_joining: bool = False) -> None:

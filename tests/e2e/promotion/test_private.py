@@ -13,6 +13,8 @@ import pytest
 
 import nokv
 from nokv.local.cluster import LocalCluster
+from nokv.rpc import keyring
+from nokv.rpc.tls import split_address
 from tests.e2e.helpers.commands import call, ok
 from tests.support.umask import umask_of
 
@@ -120,3 +122,23 @@ def test_which_directories_are_private(path: str, mode: int, is_private: bool) -
     assert LocalCluster.create("c", seed="data").is_private == is_private
     assert not LocalCluster.create("empty").tls_dir
     assert not LocalCluster.create("open", seed="data", no_tls=True).tls_dir
+
+
+@pytest.mark.long(ci=True)
+def test_a_user_without_a_keyring_is_told_a_target_that_works(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", os.devnull)
+    said = call(*RUN, "--keep").stderr
+    target = said.partition('may connect now: nokv.connect("')[2].partition('"')[0]
+    with nokv.connect(target, timeout_s=30) as db:
+        assert db.get(b"salary:ada") == b"90000"
+
+
+@pytest.mark.long(ci=True)
+def test_an_open_cluster_works_on_the_ports_of_a_private_one_that_has_crashed() -> None:
+    LocalCluster.create("earlier", seed="data")
+    cluster = LocalCluster.create("c", meta_roots=1, stores=0)
+    (address,) = cluster.coordinator_addresses
+    for record in cluster.records:  # After a restart of the machine, other processes have the recorded pids.
+        keyring.add_entry(*split_address(record.address), os.getpid(), os.path.abspath("earlier/certificates/admin"))
+    cluster.start_all()
+    ok("coordinator", "status", "--db", address)
