@@ -18,8 +18,10 @@ from typing import Any, TextIO, TypeVar
 
 import click
 
+from nokv.api.hints import Hint
 from nokv.api.literal import json_bytes, printable, printable_json
 from nokv.cli.host import current_host
+from nokv.errors import Unavailable
 
 __all__ = [
     "SCHEMA_VERSION",
@@ -39,6 +41,7 @@ __all__ = [
     "output_option",
     "quoted",
     "raw_key_text",
+    "require_complete",
     "size_text",
     "table",
     "terminal_limit",
@@ -183,6 +186,17 @@ def note_more(shown: int) -> None:
     """Say that a list has ended early. This goes to standard error, because a pipe or a file would hide it."""
     sys.stdout.flush()
     note(f"({shown:,} shown, more follow: --limit 0 shows all)")
+
+
+def require_complete(missing: Sequence[str]) -> None:
+    """Raise Unavailable if the report that was just printed lacks answers. `missing` describes each of them.
+
+    A person needs such a report most while a part of the cluster is down, but a script must not take it for the whole.
+    """
+    if missing:
+        sys.stdout.flush()
+        more = f", and {len(missing) - 1:,} more" if len(missing) > 1 else ""
+        raise Unavailable(f"this report is incomplete: {missing[0]}{more}", hint=Hint("status"))
 
 
 def left_out(text: str) -> str:

@@ -66,6 +66,8 @@ class Survey:
         # The coordinator with the newest view names the stores and meta-roots. If it knows none, the given ones stay.
         newest = max(self.statuses, key=lambda address: self.statuses[address].view.served.revision)
         status, listed = answers[newest]
+        if status.view.catch_up == "bootstrapping":
+            self._errors[newest] = Unavailable("this coordinator has not heard from a meta-root, and knows no store")
         members = [view.store for view in listed.stores if view.liveness != "tombstone"]
         self.stores = {f"store-{store.store_id}": store.address for store in members} or self.stores
         self.roots = {f"meta-root-{root.node_id}": root.address for root in status.meta_roots} or self.roots

@@ -48,6 +48,9 @@ class Operator:
     def text(self, *words: object) -> str:
         return ok(*words, "--db", self.address, "--tls-dir", self.root / "ca" / "looker")
 
+    def call(self, *words: object) -> subprocess.CompletedProcess[str]:
+        return call(*words, "--db", self.address, "--tls-dir", self.root / "ca" / "looker")
+
     def json(self, *words: object) -> Any:
         return json.loads(self.text(*words, "--json"))
 
@@ -216,10 +219,13 @@ def test_the_stores_are_diagnosed_without_a_coordinator(operator: Operator) -> N
     operator.change("cluster", "kill", "coordinator-1")
     try:
         for words in (["hot", "--seconds", 0.1], ["slow"], ["blockers"], ["elections"]):
-            assert f"warning  {operator.address}" in ok(*words, *at)
+            done = call(*words, *at)
+            assert done.returncode == 5 and f"warning  {operator.address}" in done.stdout
         for name in ("stores", "execution"):
             assert len(json.loads(ok(name, "--json", *at))["stores"]) == 3
         assert len(json.loads(ok("regions", "--json", *at))["regions"]) == 2
+        unfiltered = call("regions", "--family", "orders", "--json", *at)
+        assert unfiltered.returncode == 5 and len(json.loads(unfiltered.stdout)["regions"]) == 2
     finally:
         operator.change("cluster", "start", "coordinator-1")
     operator.wait_until_healthy()
@@ -275,7 +281,8 @@ def test_a_released_snapshot_reads_correctly_until_it_is_too_old(
 
 
 def test_stats_by_address_has_every_process(operator: Operator) -> None:
-    by_address = until(lambda: not (found := operator.json("stats"))["missing"] and found["stats"])
+    complete = until(lambda: (done := operator.call("stats", "--json")).returncode == 0 and done.stdout)
+    by_address = json.loads(complete)["stats"]
     by_folder = json.loads(ok("stats", "--db", operator.root / "c", "--json"))["stats"]
     for name, figures in by_folder.items():
         assert by_address[name].keys() == figures.keys() - {"scrape_failures", "partitioned"}
@@ -292,7 +299,8 @@ def test_a_region_that_is_served_cannot_be_removed(operator: Operator, db: Any) 
 
 def test_a_dead_store_is_the_cause_in_elections_status_and_the_log(operator: Operator, tmp_path: Path) -> None:
     def reasons() -> list[str]:
-        return [row["reason"] for row in operator.json("elections", "--region", 1)["elections"]]
+        report = json.loads(operator.call("elections", "--region", 1, "--json").stdout)
+        return [row["reason"] for row in report["elections"]]
 
     operator.wait_until_healthy()
     for peer in (201, 301):
@@ -304,7 +312,10 @@ def test_a_dead_store_is_the_cause_in_elections_status_and_the_log(operator: Ope
         row = operator.json("stores")["stores"][dead - 1]
         assert (row["state"], row["regions"]) == ("silent", 2)
         until(lambda: f"store {dead} was not heard for an election timeout" in reasons())
-        assert f"warning  store-{dead}: " in operator.text("elections")
+        assert f"warning  store-{dead}: " in operator.call("elections").stdout
+        for words in (["hot", "--seconds", 0.1], ["slow"], ["blockers"], ["elections"], ["stats"], ["execution"]):
+            done = operator.call(*words, "--json")
+            assert done.returncode == 5 and json.loads(done.stdout) and "incomplete" in done.stderr, words
         effect = f"2 regions work without store {dead}: one more loss stops their writes"
         until(lambda: operator.json("status")["problems"][1:] == [effect])
         until(lambda: f"store {dead} at {row['address']} has sent no heartbeat" in operator.logs())

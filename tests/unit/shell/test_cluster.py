@@ -25,6 +25,7 @@ from nokv.pb import (
     admin_pb2_grpc,
     coordinator_pb2,
     coordinator_pb2_grpc,
+    diagnostics_pb2,
     kv_pb2,
     kv_pb2_grpc,
     meta_pb2,
@@ -75,6 +76,9 @@ class FakePlanes(
 
     def Status(self, request: Any, context: Any) -> Any:  # of the coordinator; the meta-root's has the same name
         return coordinator_pb2.CoordinatorStatusResponse(coordinator_id="c1", lease_holder=True, region_count=1)
+
+    def Stats(self, request: Any, context: Any) -> diagnostics_pb2.StatsResponse:
+        return diagnostics_pb2.StatsResponse(json="{}")
 
     def Read(self, request: Any, context: Any) -> root_pb2.RootReadResponse:
         token = meta_pb2.RootToken(term=1, index=7, revision=max(1, request.from_revision))

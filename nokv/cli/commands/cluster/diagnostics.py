@@ -4,8 +4,8 @@
 
 Each server keeps these records in memory. `nokv.admin.maintenance.diagnostics` asks all of them and merges the answers
 into a report, which is printed as JSON or by the `_..._text` function below its command. A server that does not answer
-is named in a warning, because these commands are needed most when a part of the cluster is down. A directory has no
-servers, so it gets an empty report that says why.
+is named in a warning, and the command fails only after it has printed the other answers. A directory has no servers, so
+it gets an empty report that says why.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ from nokv.cli.output import (
     output_option,
     quoted,
     raw_key_text,
+    require_complete,
     table,
     terminal_limit,
     time_text,
@@ -174,6 +175,8 @@ def blockers(target: Target, limit: int, output: str) -> None:
 
     report = _survey(target, diagnostics.blockers)
     _emit("blockers", report, output, functools.partial(_blockers_text, limit=limit or sys.maxsize))
+    if report["safe_point"] is None:
+        require_complete(["no coordinator holds the lease"])
 
 
 def _writer_of(workdir: str) -> tuple[str, int | None]:
@@ -313,13 +316,17 @@ def _elections_text(report: Elections, limit: int) -> str:
 
 # -- output -----------------------------------------------------------------------------------------------------------
 def _emit(kind: str, report: _Report, output: str, human: Callable[[_Report], str]) -> None:
-    """Print a report after the processes that it lacks. In JSON, each raw key becomes a family and a key."""
+    """Print a report after the processes that it lacks, and raise Unavailable if there are any.
+
+    In JSON, each raw key becomes a family and a key."""
+    missing = cast("Sequence[str]", report["missing"])
     if output == "table":
-        missing = "".join(f"warning  {text}\n" for text in cast("Sequence[str]", report["missing"]))
-        emit(kind, report, output, lambda _: missing + human(report))
-        return
-    lists = {name: list(map(_with_family, rows)) for name, rows in report.items() if isinstance(rows, list)}
-    emit(kind, {**report, **lists}, output, str)
+        warnings = "".join(f"warning  {text}\n" for text in missing)
+        emit(kind, report, output, lambda _: warnings + human(report))
+    else:
+        lists = {name: list(map(_with_family, rows)) for name, rows in report.items() if isinstance(rows, list)}
+        emit(kind, {**report, **lists}, output, str)
+    require_complete(missing)
 
 
 def _with_family(row: object) -> object:

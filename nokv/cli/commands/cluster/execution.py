@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from nokv.cli.output import bound, counted, emit, output_option, table, time_text
+from nokv.cli.output import bound, counted, emit, output_option, require_complete, table, time_text
 from nokv.cli.target import coordinators_of, current_processes, current_tls, db_option, tls_option
 from nokv.errors import NotFound, Unavailable, UsageError
 
@@ -67,16 +67,19 @@ def execution(
         raise UsageError("no store to ask", hint="--addr HOST:PORT for one store, or --db for all stores of a cluster")
     found: list[Mapping[str, object]] = []
     texts = []
+    missing = []
     for address in _store_addresses(coordinators).values():
         try:
             answer = views.execution(address, current_tls(), **filters)
         except Unavailable as error:
             found.append({"address": address, "error": str(error)})
             texts.append(f"PROBLEM  {error}")
+            missing.append(str(error))
         else:
             found.append(answer)
             texts.append(_text(answer))
     emit("execution", {"stores": found}, output, lambda _: "\n\n".join(texts))
+    require_complete(missing)
 
 
 def _store_addresses(coordinators: list[str]) -> dict[int, str]:

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from nokv.cli.output import bound, emit, note, output_option, table
+from nokv.cli.output import bound, emit, note, output_option, require_complete, table
 from nokv.cli.selection import locate
 from nokv.cli.target import Target, current_processes, current_tls, target_options
 from nokv.cluster.keyspace import intersection, own_ranges
@@ -27,6 +27,7 @@ def regions(target: Target, output: str) -> None:
     Given the directory of a store, list the regions recorded there, without a server. `nokv region show` prints the
     peer ids of a region. On a cluster, --family lists only the regions that cover that family.
     """
+    missing = []
     if target.workdir is not None:
         from nokv.admin.maintenance.views import hosted_regions
         from nokv.backup.transfer.directory import open_directory
@@ -40,17 +41,17 @@ def regions(target: Target, output: str) -> None:
 
         payload = views.regions(target.coordinators, current_tls(), current_processes("store"))
         if target.family is not None:
-            payload["regions"] = _covering(target, payload["regions"])
+            try:
+                payload["regions"] = _covering(target, payload["regions"])
+            except (Unavailable, RetryError) as error:
+                missing.append(f"all regions are listed, because the families cannot be read: {error}")
     emit("regions", payload, output, _text)
+    require_complete(missing)
 
 
 def _covering(target: Target, rows: list[RegionRow]) -> list[RegionRow]:
-    """Return the regions of the target's family, or all of them if an outage hides where the family is."""
-    try:
-        space, _ = locate(target, "", timeout_s=2.0)
-    except (Unavailable, RetryError) as error:
-        note(f"warning  all regions are listed, because the families cannot be read: {error}")
-        return rows
+    """Return the regions of the target's family."""
+    space, _ = locate(target, "", timeout_s=2.0)
     low, high = space.bounds(b"", b"")  # the raw keys of the whole family
     spans = own_ranges(low, high)
     return [row for row in rows if any(intersection(row["start_key"], row["end_key"], *span) for span in spans)]
