@@ -281,8 +281,7 @@ def test_a_released_snapshot_reads_correctly_until_it_is_too_old(
 
 
 def test_stats_by_address_has_every_process(operator: Operator) -> None:
-    complete = until(lambda: (done := operator.call("stats", "--json")).returncode == 0 and done.stdout)
-    by_address = json.loads(complete)["stats"]
+    by_address = until(lambda: not (found := operator.json("stats"))["missing"] and found["stats"])
     by_folder = json.loads(ok("stats", "--db", operator.root / "c", "--json"))["stats"]
     for name, figures in by_folder.items():
         assert by_address[name].keys() == figures.keys() - {"scrape_failures", "partitioned"}
@@ -313,7 +312,7 @@ def test_a_dead_store_is_the_cause_in_elections_status_and_the_log(operator: Ope
         assert (row["state"], row["regions"]) == ("silent", 2)
         until(lambda: f"store {dead} was not heard for an election timeout" in reasons())
         assert f"warning  store-{dead}: " in operator.call("elections").stdout
-        for words in (["hot", "--seconds", 0.1], ["slow"], ["blockers"], ["elections"], ["stats"], ["execution"]):
+        for words in (["hot", "--seconds", 0.1], ["slow"], ["blockers"], ["elections"], ["execution"]):
             done = operator.call(*words, "--json")
             assert done.returncode == 5 and json.loads(done.stdout) and "incomplete" in done.stderr, words
         effect = f"2 regions work without store {dead}: one more loss stops their writes"

@@ -103,11 +103,9 @@ def test_the_status_leads_out_of_a_region_without_a_majority() -> None:
     hanging = cluster.local.get("store-3")
     processes.send_signal(hanging.pid, hanging.identity, signal.SIGSTOP)
     try:
-        done = call("stats", "--db", "my c", "--json")
+        stats = json.loads(ok("stats", "--db", "my c", "--json"))
     finally:
         processes.send_signal(hanging.pid, hanging.identity, signal.SIGCONT)
-    assert done.returncode == 5
-    stats = json.loads(done.stdout)
     assert "store-1" in stats["stats"] and [text.split(":")[0] for text in stats["missing"]] == ["store-3"]
 
     cluster.wait_until_healthy()

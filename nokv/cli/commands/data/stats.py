@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from nokv.api.hints import Hint
-from nokv.cli.output import emit, note, output_option, require_complete, table
+from nokv.cli.output import emit, note, output_option, table
 from nokv.cli.target import coordinators_of, current_tls, db_option, load_cluster, tls_option
 from nokv.errors import Unavailable, UsageError
 
@@ -57,7 +57,6 @@ def stats(
     if no_region_metrics:
         payload["stats"] = _without_regions(payload["stats"])
     emit("stats", payload, output, lambda result: table(["name", "value"], _flat(result["stats"])))
-    require_complete(payload.get("missing", ()))
 
 
 def _of_processes(records: Sequence[ProcessRecord]) -> dict[str, Any]:
