@@ -20,7 +20,7 @@ from operator import methodcaller
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast, overload
 
 from nokv._ext.db import db as compiled
-from nokv._ext.db.transaction import TransactionCore, run
+from nokv._ext.db.transaction import increment, run
 from nokv.api.arguments import as_bytes, missing_key
 from nokv.api.derived import MISSING, count_rows, update_batches
 from nokv.api.merging import copies, drop_copy, pair_for_copy
@@ -217,7 +217,7 @@ class DirectoryMapping(StoredMapping):
 
         `ttl` or `ttl_ms` applies only to a new counter. One that exists keeps its expiry."""
         db, family = self._place()
-        return run(db, TransactionCore._increment, (key, by, ttl, ttl_ms, family), None, sync)
+        return increment(db, family, key, by, ttl, ttl_ms, sync)
 
     def touch(self, key: Buffer, *, ttl: Ttl = None, ttl_ms: int | None = None, sync: bool | None = None) -> bool:
         """Give `key` a new time to live, or none if neither is given. Return False if it is missing."""

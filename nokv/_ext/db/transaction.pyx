@@ -7,7 +7,8 @@ for room or to find out what has changed. Most commits need neither, and end in 
 
 cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
-from libc.stdint cimport int64_t, uint8_t
+from cpython.long cimport PyLong_AsLongLongAndOverflow
+from libc.stdint cimport int64_t, uint8_t, uint64_t
 from libc.string cimport memcpy
 
 from nokv._ext.base.batch cimport FIRST_FREE_FAMILY, FamilyRef, WriteBatch, as_bytes, check_sizes, expiry_of, with_expiry
@@ -17,7 +18,9 @@ from nokv._ext.base.pending cimport Node, PendingWrites, Walk
 from nokv._ext.db.apply cimport WritableStore
 from nokv._ext.db.handles cimport Snapshot
 from nokv._ext.read.scan cimport new_scan
+from nokv._ext.read.view cimport Store
 
+from functools import partial
 from operator import index, itemgetter
 
 from nokv._ext.base import pending
@@ -36,10 +39,11 @@ cdef enum:
     DIGITS_MAX = 18                 # the sum of two numbers of this length fits into 64 bits
 
 cdef int64_t SMALL_MAX = 999_999_999_999_999_999
-cdef Py_ssize_t HIDDEN_ROWS_MIN = 8 # a scan that has passed this many stored rows in a row lets later scans jump over them
+cdef Py_ssize_t HIDDEN_ROWS_MIN = 8 # a scan that has passed this many stored rows in succession lets later scans jump over them
 _KNOBS = {"HIDDEN_ROWS_MIN": <size_t>&HIDDEN_ROWS_MIN}
 
 cdef object ABSENT = pending.ABSENT
+cdef list NO_RANGES = []
 cdef object LOWER_BOUND = itemgetter(0)
 
 
@@ -282,17 +286,13 @@ cdef class TransactionCore:
         """Add `by` to the number at `key`, and return the sum. A missing key counts as 0.
 
         `ttl` or `ttl_ms` applies only to a new counter. One that exists keeps its expiry."""
-        return self._increment(key, by, ttl, ttl_ms, family)
-
-    cpdef _increment(self, key, by, ttl, ttl_ms, family):
         cdef UsedFamily used = self.use(family)
         cdef bytes name = as_bytes(key, "key"), stored, data
         cdef int64_t number = 0
         if ttl is not None:
             ttl_ms = milliseconds(ttl, ttl_ms)
         stored = self.read(used, name, None)
-        if type(by) is int and -SMALL_MAX <= by <= SMALL_MAX and (stored is None or parse_small(stored, &number)):
-            number += <int64_t>by
+        if small_sum(stored, by, &number):
             data, total = decimal(number), number
         else:
             data, total = addition(by).apply(name, stored)
@@ -402,10 +402,10 @@ cdef class TransactionCore:
 
     cpdef list _scanned(self):
         """Return the ranges of family || user key that scans have read, in order. Those that overlap are merged."""
+        if self.scans is None:
+            return NO_RANGES
         cdef list ranges = [], merged
         cdef Scanned scanned
-        if self.scans is None:
-            return ranges
         for scanned in self.scans:
             if scanned.first is None or (scanned.first == scanned.end and not scanned.includes_end):
                 continue                    # no part of this range was read
@@ -489,13 +489,40 @@ def run(WritableStore db not None, function, tuple arguments not None, attempts_
             transaction.end()
 
 
+def increment(WritableStore db not None, FamilyRef family, key, by, ttl, ttl_ms, sync):
+    """Add `by` to a counter atomically, and return the sum.
+
+    A small integer is read and committed without a snapshot, which a single read does not need. If that commit fails, or for
+    any other number, a transaction does the work."""
+    cdef bytes name = as_bytes(key, "key"), stored, prefix
+    cdef WriteBatch batch = WriteBatch.__new__(WriteBatch)
+    cdef Store store = db if db._ready else db._fresh()
+    cdef uint8_t number = batch.family_id(family)
+    cdef uint64_t sequence = store.sequence
+    cdef int64_t total = 0
+    if ttl is not None:
+        ttl_ms = milliseconds(ttl, ttl_ms)
+    prefix = stored_key(number, name)
+    # The expiry is read first, because a compaction may drop the value as soon as it has expired.
+    expires_at_ms = stored_expiry(store, prefix, sequence) if store._expiring else None
+    stored = store.read(number, name, sequence, None, 0)
+    if small_sum(stored, by, &total):
+        if stored is None:
+            expires_at_ms = None if ttl_ms is None else expiry_of(ttl_ms, db._now_ms())
+        add_write(batch, number, name, decimal(total), expires_at_ms)
+        # Only a shared directory compares keys. A plain one accepts no write at all in between.
+        if db._write_after(batch, sequence, None if store is db else {prefix}, NO_RANGES, sync):
+            return total
+    return run(db, partial(TransactionCore.increment, ttl_ms=ttl_ms, family=family), (name, by), None, sync)
+
+
 def overlaid(Snapshot snapshot not None, uint8_t number, Walk own not None, bint values):
     """Yield the pairs, or only the keys, of the range of `own`: its puts, merged with the stored rows that it does not hide."""
     cdef bytes first = own.first, last = own.last, key
     cdef bytes shown = None             # the last stored key that was yielded
     cdef bint reverse = own.reverse
     cdef Node put = own.advance(puts_only=True)
-    cdef Py_ssize_t passed = 0          # the hidden rows and ranges in a row that later scans would have to pass again
+    cdef Py_ssize_t passed = 0          # the hidden rows and ranges since `shown` that later scans would have to pass again
     cdef tuple hidden
     while last is None or first < last:
         hidden = None
@@ -544,12 +571,14 @@ cdef int add_writes(WriteBatch batch, UsedFamily used) except -1:
         for first, last in used.erased:     # range deletes go first, so that later puts in them stay
             batch.add_range(number, first, last)
     for key, value in used.values.items():
-        expires_at_ms = used.expiries.get(key) if used.expiries else None
-        if expires_at_ms is not None:
-            batch.add(KIND_EXPIRING_PUT, number, key, with_expiry(expires_at_ms, value))
-        else:
-            batch.add(KIND_DELETE if value is None else KIND_PUT, number, key, value)
+        add_write(batch, number, key, value, used.expiries.get(key) if used.expiries else None)
     return 0
+
+
+cdef inline int add_write(WriteBatch batch, int family, bytes key, bytes value, expires_at_ms) except -1:
+    if expires_at_ms is not None:
+        return batch.add(KIND_EXPIRING_PUT, family, key, with_expiry(expires_at_ms, value))
+    return batch.add(KIND_DELETE if value is None else KIND_PUT, family, key, value)
 
 
 cdef bytes stored_key(uint8_t family, bytes key):
@@ -561,8 +590,21 @@ cdef bytes stored_key(uint8_t family, bytes key):
     return stored
 
 
+cdef bint small_sum(bytes stored, by, int64_t* total) except -1:
+    """Add `by` to a counter, which may be missing. Return False unless both are small integers. api/numeric.py adds any others."""
+    cdef int overflow = 0
+    total[0] = 0
+    if type(by) is not int or (stored is not None and not parse_small(stored, total)):
+        return False
+    cdef int64_t step = PyLong_AsLongLongAndOverflow(by, &overflow)
+    if overflow or not -SMALL_MAX <= step <= SMALL_MAX:
+        return False
+    total[0] += step
+    return True
+
+
 cdef bint parse_small(bytes text, int64_t* number) noexcept:
-    """Parse an integer of at most DIGITS_MAX digits. Return False for anything else, which is left to api/numeric.py."""
+    """Parse an integer of at most DIGITS_MAX digits. Return False for anything else."""
     cdef const char* data = PyBytes_AS_STRING(text)
     cdef Py_ssize_t size = PyBytes_GET_SIZE(text), at
     cdef bint is_negative = size > 0 and data[0] == c"-"

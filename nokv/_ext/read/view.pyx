@@ -344,7 +344,7 @@ def fetch_value(Store core not None, uint8_t family, bytes key not None):
 
 
 def stored_expiry(Store core not None, bytes prefix not None, uint64_t sequence):
-    """Return the time at which a value expires, or None. The caller holds `sequence`, and has read the value at it."""
+    """Return the time at which the newest entry of a key up to `sequence` expires, or None. It may have expired already."""
     core.check_open()
     cdef View view = core._view
     cdef uint64_t hash = filter_hash(prefix, len(prefix)), expiry
