@@ -375,7 +375,7 @@ cdef class TransactionCore:
         cdef dict written = batch.families
         cdef UsedFamily used = self.used
         if not self._keys and self.scans is None:
-            return self._db._write_after(batch, None, None, None, self._sync)
+            return self.write_after(batch, None, None)
         # The write must also be refused if a family that was only read is dropped, so the batch gets those handles too.
         while used is not None:
             if used.handle is not None and used.in_snapshot != NOT_READ and not used.has_writes():
@@ -384,13 +384,31 @@ cdef class TransactionCore:
                 batch.families[used.handle] = used.handle
             used = used.following
         try:
-            return self._db._write_after(batch, self.read_at, self._keys, self._scanned(), self._sync)
+            return self.write_after(batch, self.read_at, self._scanned())
         except NotFound:
             if not self._has_read_dropped():
                 raise
             return None
         finally:
             batch.families = written
+
+    @cython.final
+    cdef object write_after(self, WriteBatch batch, sequence, list ranges):
+        """Call the database's `_write_after`, so that the transaction's own snapshot does not keep the values that it overwrites.
+
+        A plain directory either writes the batch or declines before any other thread can run. The snapshot is therefore either
+        not needed any more, or still intact when it is held again."""
+        cdef Snapshot snapshot = self._snapshot
+        if snapshot.core is not self._db or not snapshot.open:
+            return self._db._write_after(batch, sequence, self._keys, ranges, self._sync)
+        write_after = self._db._write_after
+        snapshot.open = False
+        snapshot.core.let_go(snapshot.sequence)
+        try:
+            return write_after(batch, sequence, self._keys, ranges, self._sync)
+        finally:
+            snapshot.core.hold(snapshot.sequence)
+            snapshot.open = True
 
     def _has_read_dropped(self):
         """Return True if a family that was read is gone."""
@@ -434,9 +452,10 @@ cdef class TransactionCore:
 
     @cython.final
     cdef int end(self) except -1:
+        if self._snapshot is not None:
+            self._snapshot._release()
         if self.open:
             self.open = False
-            self._snapshot._release()
             self._keys.clear()
             self.scans = self.used = None
         return 0

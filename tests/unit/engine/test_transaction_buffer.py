@@ -184,3 +184,18 @@ def test_a_commit_without_other_writes_needs_no_general_check(db: nokv.DB, monke
     with db.transaction() as txn:
         txn.put(b"b", txn.popitem()[1], family=other, ttl_ms=10**9)
     assert (other.increment(b"b"), other.pop(b"b"), db.count(), other.count()) == (2, b"2", 0, 0)
+
+
+def test_a_commit_keeps_old_values_only_for_other_readers(tmp_path: Path) -> None:
+    with nokv.open(tmp_path) as db:
+        db.put(b"a", b"00")
+        used = db._view.mem.used_bytes
+        for number in range(1, 50):
+            with db.transaction() as txn:
+                txn[b"a"] = b"%02d" % (int(txn[b"a"]) + 1)
+            assert db[b"a"] == b"%02d" % number
+        assert db._view.mem.used_bytes == used
+        with db.snapshot() as snapshot, db.transaction() as txn:
+            txn[b"a"] = b"50"
+            txn.commit()
+            assert (snapshot[b"a"], db._snapshot_sequences()) == (b"49", [snapshot.sequence])
