@@ -19,7 +19,6 @@ ENGINE: Table = {
     "_ext.memtable.memtable.FORGET_STEPS": (0, 1),
     "_ext.memtable.memtable.SETTLE_HELD_MAX": (0, 2),
     "_ext.memtable.memtable.SLOTS_FIRST": (4, 16),  # a power of two
-    "_ext.memtable.skiplist.JUMPS_BEFORE_SCOUTS": (0,),
     "_ext.memtable.skiplist.ORDER_MIN": (1, 16),
     "_ext.memtable.skiplist.ORDER_STEPS_MAX": (0, 1),
     "_ext.memtable.skiplist.RADIX_MIN": (1, 4),
