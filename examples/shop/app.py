@@ -33,7 +33,7 @@ def create_app(address: str = "") -> FastAPI:
     def orders_of(customer: str) -> dict[UUID, Order | None]:
         return shop.orders_of(customer)
 
-    @cache.memoize(expire=5, name="takings")
+    @cache.memoize(expire=5, name="takings", ignore=["shop"])
     def render_takings() -> str:
         rows = (f"<tr><td>{html.escape(item)}<td>{cents / 100:.2f}" for item, cents in shop.takings.items())
         return f"<!doctype html><title>Takings</title><table>{''.join(rows)}</table>"

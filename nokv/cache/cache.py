@@ -364,9 +364,9 @@ class Cache(CacheCore, MutableMapping[Any, Any]):
         process computes a result, the others wait for it for up to `wait` seconds. None means no limit.
 
         Two calls share a result only if they run the same code, with the same defaults, captured values and `self`, on
-        arguments of the same exact types and values. `name` stands for the code, and for captured objects that have no
-        value, such as connections. `key` returns what stands for the arguments. `ignore` leaves out the arguments with
-        these names or positions, and the captured variables with these names.
+        arguments of the same exact types and values. `name` stands for the code. `key` returns what stands for the
+        arguments. `ignore` leaves out the arguments with these names or positions, and the captured variables with
+        these names.
 
         `function.__cache_key__(*args)` returns the key, and `function.cache_clear()` removes all results. If the cache
         fails, the function runs."""

@@ -1,8 +1,9 @@
 """Turns the arguments of a call, and a function with all that it carries, into texts.
 
 Two objects get the same text only if they have the same exact class and the same state, at every depth. Neither `==`
-nor a serializer is asked, because both call things equal that a function can tell apart. Equal objects normally get the
-same text in every process. Where they do not, the price is a miss.
+nor a serializer is asked, because both call things equal that a function can tell apart. A second reference to a
+mutable object differs from a copy of it. Equal objects normally get the same text in every process. Where they do not,
+the price is a miss.
 
 Some objects have no value that could be read: a connection, a generator, a web application. As an argument, such an
 object leaves its call without a key. If a function has captured it, its identity stands for it, as it would with
@@ -25,16 +26,25 @@ import threading
 from collections import deque
 from collections.abc import Callable, Collection, Mapping
 from contextvars import ContextVar
-from itertools import chain
+from itertools import chain, count
 from operator import attrgetter
 from types import BuiltinFunctionType, CodeType, FunctionType, MappingProxyType, MethodType, ModuleType
 from typing import Any
 
 from nokv.cache.classes import argument_name, class_name
 from nokv.cache.codec import SCALARS
-from nokv.cache.memoize.bytecode import TALLY_TYPES, Usage, code_digest, usage_of
+from nokv.cache.memoize.bytecode import Usage, code_digest, usage_of
 from nokv.cache.memoize.identities import Identity, find_identity, identity_of
-from nokv.cache.memoize.kinds import Kind, is_library, is_published, kind_of, package_of, self_usage, with_methods
+from nokv.cache.memoize.kinds import (
+    Kind,
+    is_library,
+    is_published,
+    kind_of,
+    package_of,
+    read_whole,
+    self_usage,
+    with_methods,
+)
 from nokv.cache.objects import standard_parts
 from nokv.errors import UsageError
 
@@ -48,11 +58,14 @@ COLUMN_ITEMS_MIN = 16  # a collection of this size is taken apart class by class
 
 _MARSHAL_VERSION = 2  # Later versions of that format depend on which objects are shared or interned.
 _PICKLE_PROTOCOL = 4
-_UNUSED = Usage()
-_VOUCHED = "?"  # stands for an object without a value if the function has a name of its own
+_ANY_USE = Usage(is_read=True)
+_CALLED = Usage(is_called=True)
+_VOUCHED = "?"  # stands for an object without a value that a library's decorator holds
 _BUILT_IN = (str, bytes, int, float, tuple, list, dict, set, frozenset, deque)
 _MUTABLE_STANDARD = ("bytearray", "OrderedDict", "Counter", "deque")
 _SHOWN_BY_REPR = ("datetime:date", "datetime:timedelta", "decimal:Decimal", "uuid:UUID")
+# These come with Python and do not compare by value, but pickle gets their whole state.
+_REDUCIBLE = {"_io:StringIO", "_io:BytesIO", "decimal:Context", "operator:itemgetter", "operator:attrgetter"}
 _LOCKS = ("_thread:lock", "_thread:RLock")  # They hold no data.
 _OUR_ATTRIBUTES = ("__cache_key__", "__wrapped__", "cache_clear")  # of a memoized function
 _NEVER_DATA = ("nokv", "unittest", "mock")  # Handles and mocks can be taken apart, but their parts say nothing.
@@ -80,7 +93,7 @@ class Role(enum.Enum):
     CAPTURED = enum.auto()
     """Its identity stands for it."""
     VOUCHED = enum.auto()
-    """It is left out, because the program has given the function a name, or because a library's decorator holds it."""
+    """It is left out, because a library's decorator holds it."""
 
 
 def shortened(text: str) -> str:
@@ -99,13 +112,13 @@ class Fingerprint:
         self._role = role
         self._package = package
         self._cache = cache
-        # A library's decorator keeps its statistics in the attributes of its wrapper, or in a thread's variables.
-        self._reads_decorator = False
-        # The text of each object by its id, so that a shared object is read once and a cycle ends. The object is kept,
-        # so that no other one gets its id.
-        self._texts: dict[int, tuple[object, str]] = {}
-        self._in_columns: set[int] = set()  # the ids of the objects that `_columns` has taken apart
-        self._kept: list[object] = []  # those objects
+        # The text of each object by its id and its usage, so that a shared object is read once and a cycle ends. The
+        # object is kept, so that no other one gets its id.
+        self._texts: dict[tuple[int, str], tuple[object, str]] = {}
+        self._numbers: dict[int, int] = {}  # of the mutable objects by their ids, in the order in which they were met
+        self._holder: Fingerprint | None = None  # reads the program's objects in an array or in a decorator
+        self._in_columns: set[int] = set()  # the ids of the other objects that `_columns` has taken apart
+        self._kept: list[object] = []  # the objects that are not in `_texts`, but whose ids are in use
         self._class_names: dict[type, str] = {}
         self.identities: list[Identity] = []
         """The texts can be made again only while the caller holds these."""
@@ -114,7 +127,7 @@ class Fingerprint:
         """False once an object was read that can change without `watches` showing it."""
 
     # -- values -------------------------------------------------------------------------------------------------------
-    def text(self, value: Any, usage: Usage = _UNUSED) -> str:
+    def text(self, value: Any, usage: Usage = _ANY_USE) -> str:
         """Return the text of any object. `usage` is what the function that has captured it does with it."""
         cls = type(value)
         if cls in SCALARS:
@@ -123,10 +136,33 @@ class Fingerprint:
             if (cls is str or cls is bytes) and len(value) > TEXT_CHARACTERS_MAX:
                 return _hashed(marshal.dumps(value, _MARSHAL_VERSION))
             return repr(value)
-        if (known := self._texts.get(id(value))) is None:
-            self._texts[id(value)] = value, f"@{len(self._texts)}"  # for the references to it from within itself
-            known = self._texts[id(value)] = value, shortened(self._compound(value, usage))
-        return known[1]
+        key, number = (id(value), _signature(usage)), self._numbers.get(id(value))
+        if (known := self._texts.get(key)) is not None:
+            return known[1] if number is None else f"@{number}:{known[1]}"
+
+        self._texts[key] = value, f"@{len(self._texts)}"  # for the references to it from within itself
+        if number is None and self._is_mutable(cls):
+            self._numbers[id(value)] = len(self._numbers)
+        numbered = len(self._numbers)
+        try:
+            text = shortened(self._compound(value, usage))
+        except UsageError:
+            if self._holder is None or hasattr(cls, "__array__"):
+                raise
+            text = self._holder.text(value)
+        self._texts[key] = value, text
+        if len(self._numbers) > numbered and issubclass(cls, tuple):  # Its next text must show what it shares.
+            self._kept.append(self._texts.pop(key))
+        return text if number is None else f"@{number}:{text}"
+
+    def _is_mutable(self, cls: Any) -> bool:
+        if cls.__hash__ is not object.__hash__:
+            return cls.__hash__ is None
+        return self._is_own(cls)
+
+    def _is_own(self, definition: Any) -> bool:
+        """Return True for a class or a function of the program."""
+        return definition is not None and not is_library(definition.__module__, self._package)
 
     def _compound(self, value: Any, usage: Usage) -> str:
         """Return the text of an object that is no scalar."""
@@ -154,7 +190,7 @@ class Fingerprint:
         if cls is FunctionType or cls is MethodType or cls is BuiltinFunctionType:
             return self.function(value)
         if issubclass(cls, type):
-            return f"class({self._class_name(value)})"
+            return f"class({self._class_name(value)}{self._class_attributes(value, usage)})"
         if issubclass(cls, ModuleType):
             return f"module({value.__name__})"
         if issubclass(cls, enum.Enum):
@@ -182,19 +218,48 @@ class Fingerprint:
         return "".join([f"{self.text(item)}," for item in items])
 
     def _members(self, owner: object, members: dict[Any, Any], usage: Usage) -> str:
-        """Return the text of the items or attributes of `owner`, in their order.
-
-        A tally among them changes with each call. Other code may read it, so the owner's identity stands for it."""
+        """Return the text of the items or attributes of `owner`, in their order, without the values of its tallies."""
         self.is_watchable = False
         if len(members) >= COLUMN_ITEMS_MIN and not any(name in members for name in usage.parts):
             members = members.copy()  # Another thread may change it.
             return f"{{{self._column(list(members))}:{self._column(list(members.values()))}}}"
+        if usage.parts:
+            cls: Any = type(owner)
+            usage = with_methods(usage, cls)
+            if hasattr(cls, "__getattr__") and not members.keys() >= usage.parts.keys():
+                usage = read_whole(usage)
         pairs = []
         for key, item in list(members.items()):
-            part = usage.parts.get(key, _UNUSED)
-            is_tally = part.is_tally and isinstance(item, TALLY_TYPES)
-            pairs.append(f"{self.text(key)}:{self._identity(owner) if is_tally else self.text(item, part)}")
+            part = usage.parts.get(key, _ANY_USE)
+            if usage.is_read and not part.is_read:
+                part = read_whole(part)
+            pairs.append(f"{self.text(key)}:{'tally' if part.only_counts_in(item) else self.text(item, part)}")
         return f"{{{','.join(pairs)}}}"
+
+    def _class_attributes(self, cls: type, usage: Usage) -> str:
+        """Return the text of the data in a class of the program: the attributes that the function names, and all plain
+        values if it can reach others. The latter leaves out what a library's base class has put there."""
+        own = [base for base in cls.__mro__ if not is_library(base.__module__, self._package)]
+        if not own or issubclass(cls, enum.Enum):
+            return ""
+        attributes = {name: item for base in reversed(own) for name, item in vars(base).items()}
+        data = {name: item for name, item in attributes.items() if not hasattr(type(item), "__get__")}
+        if usage.is_called or any(name in attributes and name not in data for name in usage.parts):
+            usage = read_whole(usage)
+        inherited = [vars(base) for base in cls.__mro__ if base not in own]
+
+        def is_plain(name: str, item: object) -> bool:
+            item_class: Any = type(item)
+            is_value = item is None or kind_of(item_class).has_equality
+            return is_value and not any(name in names for names in inherited)
+
+        counted = {
+            name: item
+            for name, item in data.items()
+            if name in usage.parts or (usage.is_read and not name.endswith("__") and is_plain(name, item))
+        }
+        self.is_watchable = False
+        return self._members(cls, counted, usage) if counted else ""
 
     def _attributes(self, value: object, kind: Kind, usage: Usage) -> str:
         attributes = kind.attributes(value)
@@ -235,7 +300,7 @@ class Fingerprint:
 
         # Columns would repeat a shared object for each reference to it, and a cycle forever.
         ids = set(map(id, items))
-        if len(ids) < len(items) or not ids.isdisjoint(self._in_columns):
+        if len(ids) < len(items) or not ids.isdisjoint(self._in_columns) or not self._numbers.keys().isdisjoint(ids):
             return None
         if cls is tuple or cls is list or cls is dict:
             columns = [list(map(len, items)), list(chain.from_iterable(items))]
@@ -250,7 +315,10 @@ class Fingerprint:
             columns.append(list(map(vars, items)) if kind.has_dict else [len(items)])
         else:
             return None
-        self._in_columns |= ids
+        if self._is_mutable(cls):
+            self._numbers.update(zip(map(id, items), count(len(self._numbers))))
+        else:
+            self._in_columns |= ids
         self._kept.append(items)
         self.is_watchable &= cls is tuple or cls is frozenset
         return columns
@@ -265,8 +333,8 @@ class Fingerprint:
         # `__getstate__` is not asked, because it often leaves out the connection that tells two objects apart.
         knows_state = kind.has_equality and kind.has_pickle_hook and is_library(cls.__module__, self._package)
         if kind.is_compiled or (knows_state and not kind.is_record):
-            return self._reduced(value, kind, _UNUSED)
-        return f"{self._class_name(cls)}({self._attributes(value, kind, _UNUSED)})"
+            return self._reduced(value, kind, _ANY_USE)
+        return f"{self._class_name(cls)}({self._attributes(value, kind, _ANY_USE)})"
 
     def _reduced(self, value: Any, kind: Kind, usage: Usage) -> str:
         """Return the text of the parts that pickle would store for an object. Nothing is pickled."""
@@ -289,16 +357,21 @@ class Fingerprint:
     def _captured(self, value: Any, kind: Kind, usage: Usage) -> str:
         """Return the text of an object that a function has captured: its state if it has one, or else its identity."""
         cls: Any = type(value)
-        if issubclass(cls, _BUILT_IN):
+        if issubclass(cls, _BUILT_IN) or class_name(cls) in _REDUCIBLE:
             return self._reduced(value, kind, usage)
-        if kind.is_holder:
+        is_array = hasattr(cls, "__array__") and kind.has_pickle_hook
+        if is_array and (data := self._as_data(value, holder=self)) is not None:
+            self.is_watchable = False
+            return data
+        if kind.is_holder or (usage.is_read and _is_bag(value)):
             return f"{self._class_name(cls)}({self._attributes(value, kind, usage)})"
         if not is_library(cls.__module__, self._package):
             if kind.is_compiled and kind.has_equality and (data := self._as_data(value)) is not None:
                 self.is_watchable = False
-                return data  # It is a subclass of a value such as an array.
+                return data  # It is a subclass of a value such as a date.
             needs_identity = kind.is_compiled or _is_sentinel(value, kind)
-            attributes = self._attributes(value, kind, with_methods(usage, cls))
+            usage = with_methods(usage, cls)
+            attributes = self._attributes(value, kind, usage) + self.text(cls, _of_class(usage, cls))
             return f"{self._class_name(cls)}({self._identity(value) if needs_identity else ''}{attributes})"
         if callable(value) and kind.package not in _NEVER_DATA and hasattr(value, "__wrapped__"):
             return self.function(value)
@@ -315,7 +388,10 @@ class Fingerprint:
         if not kind.has_dict or kind.package in _NEVER_DATA:
             return self._identity(value)
         named = _named_attributes(value, kind, usage)
-        is_local = issubclass(cls, threading.local) and not self._reads_decorator
+        if self._holder is not None and kind.package == "contextlib" and self._is_own(named.get("func")):
+            return self._holder._members(value, named, usage)  # The program has written this decorator.
+        # A library's decorator keeps its statistics in a thread's variables.
+        is_local = issubclass(cls, threading.local) and self._role is not Role.VOUCHED
         if is_local:  # A thread's user counts. Its own connection does not, or no two threads would share a result.
             named |= {name: item for name, item in vars(value).items() if self._as_data(item) is not None}
         if not named and not usage.parts:
@@ -323,10 +399,12 @@ class Fingerprint:
             return self._identity(value)
         return self._identity(value) + self._members(value, named, usage)
 
-    def _as_data(self, value: object) -> str | None:
-        """Return the text of an object that consists of data only, or None."""
+    def _as_data(self, value: object, holder: Fingerprint | None = None) -> str | None:
+        """Return the text of an object that consists of data only, or None. `holder` reads the parts that are none."""
+        reader = Fingerprint(Role.DATA, self._package, self._cache)
+        reader._holder = holder
         try:
-            return Fingerprint(Role.DATA, self._package, self._cache).text(value)
+            return reader.text(value)
         except Exception:  # a class may raise anything when it is asked for its state
             return None
 
@@ -355,7 +433,7 @@ class Fingerprint:
             return owner + self.function(function.__func__, with_code=with_code, ignored=ignored)
         if cls is BuiltinFunctionType:
             has_owner = function.__self__ is not None and not isinstance(function.__self__, ModuleType)
-            owner = self._variable("self", function.__self__, _UNUSED) if has_owner else ""
+            owner = self._variable("self", function.__self__, _ANY_USE) if has_owner else ""
             return f"{function.__module__}.{function.__qualname__}({owner})" if with_code else owner
         if cls is not FunctionType:
             return self._callable_object(function, with_code, ignored)
@@ -367,7 +445,7 @@ class Fingerprint:
             return f"{module}.{function.__qualname__}" if with_code else ""
         if self._role is Role.DATA:
             raise self._refusal(function)
-        self._texts.setdefault(id(function), (function, f"@{len(self._texts)}"))
+        self._texts.setdefault((id(function), ""), (function, f"@{len(self._texts)}"))
         inner = "" if wrapped is None else self.function(wrapped, with_code=with_code, ignored=ignored)
         if wrapped is not None and package_of(module) == "nokv":  # Our own decorators do not change a result.
             return inner
@@ -388,7 +466,7 @@ class Fingerprint:
             return self.text(function) if with_code else ""
         kind = kind_of(cls)
         if not is_library(cls.__module__, self._package):
-            return (self.function(cls.__call__) if with_code else "") + self.text(function)
+            return (self.function(cls.__call__) if with_code else "") + self.text(function, _CALLED)
         if cls in _VIEWS or kind.package in _NEVER_DATA or not hasattr(function, "__wrapped__"):
             return self.text(function)
 
@@ -398,7 +476,7 @@ class Fingerprint:
         attributes = {name: item for name, item in kind.attributes(function).items() if not name.startswith("__")}
         state = self._decorator_state(
             lambda apart: "".join(
-                apart._variable(name, item, _UNUSED) for name, item in attributes.items() if item is not wrapped
+                apart._variable(name, item, _ANY_USE) for name, item in attributes.items() if item is not wrapped
             )
         )
         return f"{class_name(cls)}({state}{inner})" if with_code else state + inner
@@ -407,7 +485,7 @@ class Fingerprint:
         """Return `read` of a fingerprint for what a library's decorator holds. Its settings count. The objects that it
         works with, such as the statistics of retries, do not keep the results within this process."""
         apart = Fingerprint(Role.VOUCHED, self._package, self._cache)
-        apart._texts, apart._reads_decorator = self._texts.copy(), True
+        apart._texts, apart._holder = self._texts.copy(), self
         text = read(apart)
         self.identities += apart.identities
         self.watches += apart.watches
@@ -429,7 +507,7 @@ class Fingerprint:
             if type(value) is object and (known := _global_name(function, value)):  # a sentinel such as MISSING
                 texts.append(f"{name}={known};")
             elif value is not None:  # The keys that a function with a name had in release 0.9.0 stay valid.
-                texts.append(self._variable(name, value, usages.get(name, _UNUSED)))
+                texts.append(self._variable(name, value, usages.get(name, _ANY_USE)))
 
         for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
             if name in ignored:
@@ -441,19 +519,16 @@ class Fingerprint:
                 continue
             self.watches.append((getattr, cell, "cell_contents", value))
             if value is not wrapped or wrapped is None:
-                texts.append(self._variable(name, value, usages.get(name, _UNUSED), cell))
+                texts.append(self._variable(name, value, usages.get(name, _ANY_USE)))
         return "".join(texts)
 
-    def _variable(self, name: str, value: object, usage: Usage, cell: object = None) -> str:
+    def _variable(self, name: str, value: object, usage: Usage) -> str:
         """Return the text of a default, a captured variable or `self`. It is empty if the value cannot matter."""
-        is_plain = value is None or type(value) in TALLY_TYPES or _is_counter(value)
-        if is_plain and usage.is_written and not usage.is_read:
+        if usage.only_counts_in(value):
             return ""
-        if is_plain and usage.is_tally:  # The result may depend on it, so two tallies never stand for each other.
-            text = self._identity(cell if isinstance(value, int | float | str) and cell is not None else value)
-        else:
-            text = self.text(value, usage)
-        has_attributes = type(value) is FunctionType and not self._reads_decorator
+        text = self.text(value, _ANY_USE if type(value) is FunctionType else usage)
+        # A library's decorator keeps its statistics in the attributes of its wrapper.
+        has_attributes = type(value) is FunctionType and self._role is not Role.VOUCHED
         if has_attributes and (names := [name for name in usage.parts if name not in _OUR_ATTRIBUTES]):
             text += self._members(value, {name: vars(value).get(name) for name in names}, usage)
         return "" if text in (_VOUCHED, _VOUCHED + "{}") else f"{name}={text};"
@@ -468,6 +543,8 @@ def _named_attributes(service: object, kind: Kind, usage: Usage) -> dict[str, An
     """Return the attributes of a library's object that a function names, and those that hold its settings."""
     attributes = kind.attributes(service)
     named = {name: item for name, item in attributes.items() if name in usage.parts or name in _CLIENT_SETTINGS}
+    if usage.is_read:
+        named |= {name: item for name, item in attributes.items() if _is_bag(item)}
     if kind.package == "contextlib":  # The result of a `contextmanager` stands for the call that has made it.
         named |= {name: attributes[name] for name in ("func", "args", "kwds") if name in attributes}
     for name in ("headers", "_headers"):  # The class of httpx fills a cache when its items are first read.
@@ -480,9 +557,26 @@ def _named_attributes(service: object, kind: Kind, usage: Usage) -> dict[str, An
     return named
 
 
-def _is_counter(value: object) -> bool:
-    """Return True for the collections of the module `collections` that programs count with."""
-    return class_name(type(value)) in ("collections:Counter", "collections:defaultdict", "collections:OrderedDict")
+def _is_bag(value: object) -> bool:
+    """Return True for an object that only presents one dict as its attributes, as `app.state` of Starlette does."""
+    cls: Any = type(value)
+    return hasattr(cls, "__getattr__") and list(map(type, kind_of(cls).attributes(value).values())) == [dict]
+
+
+@functools.lru_cache(maxsize=1024)
+def _of_class(usage: Usage, cls: type) -> Usage:
+    """Return what `usage` of an object, which includes that of its methods, does with the data of its class."""
+    of_class = Usage(is_read=usage.is_read)
+    for name, part in usage.parts.items():
+        if not any(isinstance(vars(base).get(name), FunctionType | property) for base in cls.__mro__):
+            of_class.part(name).include(part)
+    return of_class
+
+
+@functools.lru_cache(maxsize=1024)
+def _signature(usage: Usage) -> str:
+    """Return a text that is the same for equal usages."""
+    return "" if usage.is_read and not usage.parts else repr(usage)
 
 
 def _is_sentinel(value: object, kind: Kind) -> bool:

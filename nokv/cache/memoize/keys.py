@@ -8,11 +8,11 @@ import os
 import re
 import sys
 from collections.abc import Callable, Collection
-from types import FunctionType, MethodType
+from types import MethodType
 from typing import Any, NamedTuple
 
 from nokv.cache.codec import SCALARS
-from nokv.cache.memoize.bytecode import code_digest, usage_of
+from nokv.cache.memoize.bytecode import usage_of
 from nokv.cache.memoize.fingerprint import Fingerprint, Role, Watch, shortened
 from nokv.cache.memoize.identities import Identity
 from nokv.cache.memoize.kinds import package_of
@@ -74,12 +74,13 @@ class Keys:
             except ValueError:  # A captured variable has been deleted, so the text is made again.
                 pass
 
-        role = Role.VOUCHED if self.is_named else Role.CAPTURED
-        fingerprint = Fingerprint(role, self._package, cache)
+        fingerprint = Fingerprint(Role.CAPTURED, self._package, cache)
         text = fingerprint.function(self.function, with_code=not self.is_named, ignored=self.ignored)
         if not self.is_named:  # One function may be memoized twice, with other arguments left out.
             text += repr(sorted(map(repr, self.ignored)))
-            text += code_digest(self.key.__code__) if isinstance(self.key, FunctionType) else ""
+        if self.key is not None:
+            key_text = fingerprint.function(self.key, with_code=not self.is_named, ignored=self.ignored)
+            text += f"key({key_text})" if key_text else ""
         digest = hashlib.sha256(text.encode(errors="surrogatepass")).hexdigest()[:DIGEST_CHARACTERS]
         prefix = f"{self.name}#{digest}" if text else self.name
         self._prefix = _Prefix(
@@ -98,19 +99,18 @@ class Keys:
 
         Raise UsageError, or any error of an argument's class, if the arguments cannot be told from others."""
         if self.key is not None:
-            return shortened(f"={self._text(args, cache)}")
+            return shortened(f"={self._text(cache, args)}")
         if self.ignored:
             args = tuple(value for position, value in enumerate(args) if position not in self.ignored)
             kwargs = {name: value for name, value in kwargs.items() if name not in self.ignored}
+        keywords = [kwargs if self.sees_order else dict(sorted(kwargs.items()))] if kwargs else []
         if not _all_scalars(map(type, args)) or ("nan" in (text := repr(args)) and float in map(type, args)):
-            text = self._text(args, cache)
-        if kwargs:
-            text += self._text(kwargs if self.sees_order else dict(sorted(kwargs.items())), cache)
-        return shortened(text)
+            return shortened(self._text(cache, args, *keywords))
+        return shortened(text + self._text(cache, *keywords) if keywords else text)
 
-    def _text(self, value: object, cache: object) -> str:
+    def _text(self, cache: object, *values: object) -> str:
         try:
-            return Fingerprint(Role.ARGUMENT, self._package, cache).text(value)
+            return "".join(map(Fingerprint(Role.ARGUMENT, self._package, cache).text, values))
         except RecursionError:
             message = "an argument is nested too deeply to be part of a cache key"
             raise UsageError(message, hint="leave it out with memoize's ignore= or key=") from None
@@ -124,7 +124,7 @@ def ignored_names(function: Callable[..., Any], wanted: set[str | int], key: obj
 
     Raise UsageError for an item that is neither a parameter, nor a captured variable, nor the `self` of a method. If
     there is a function `key`, which stands for all arguments, a parameter is refused too."""
-    unknown, found = wanted - _carried_names(function), set(wanted)
+    unknown, found = wanted - _carried_names(function) - _carried_names(key), set(wanted)
     if unknown and key is not None:
         raise UsageError("key and ignore both say which arguments identify a call", hint="give one of them")
     for position, parameter in enumerate(inspect.signature(function).parameters.values()):

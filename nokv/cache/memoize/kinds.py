@@ -11,7 +11,7 @@ from typing import Any
 
 from nokv.cache.memoize.bytecode import Usage, usage_of
 
-__all__ = ["Kind", "is_library", "is_published", "kind_of", "package_of", "self_usage", "with_methods"]
+__all__ = ["Kind", "is_library", "is_published", "kind_of", "package_of", "read_whole", "self_usage", "with_methods"]
 
 _IMMUTABLE_TYPE = 1 << 8  # Py_TPFLAGS_IMMUTABLETYPE
 _RECORD_MARKS = ("__dataclass_fields__", "__struct_fields__", "__attrs_attrs__", "__pydantic_fields_set__")
@@ -114,11 +114,21 @@ def self_usage(method: object) -> Usage:
     """Return what a method, and the functions that it wraps, do with their first argument."""
     usage = Usage()
     while isinstance(method, FunctionType):
-        code = method.__code__
+        code, method = method.__code__, vars(method).get("__wrapped__")
         if code.co_argcount:
             usage.include(usage_of(code).parts.get(code.co_varnames[0], Usage()))
-        method = vars(method).get("__wrapped__")
+        elif method is None:  # It gets the object in `*args`.
+            usage.is_read = True
+    usage.is_read |= method is not None  # What it does cannot be seen.
     return usage
+
+
+@functools.lru_cache(maxsize=_CLASSES_MAX)
+def read_whole(usage: Usage) -> Usage:
+    """Return `usage` of an object that other code may read in any way."""
+    whole = Usage(is_read=True)
+    whole.include(usage)
+    return whole
 
 
 @functools.lru_cache(maxsize=_CLASSES_MAX)
@@ -126,9 +136,13 @@ def with_methods(usage: Usage, cls: Any) -> Usage:
     """Return `usage` of an object of this class, together with what the methods that it names do with the object."""
     whole, followed = Usage(), set[str]()
     whole.include(usage)
-    while names := {"__call__", *whole.parts} - followed:
+    while names := {*whole.parts, *(["__call__"] if whole.is_called else [])} - followed:
         followed |= names
         for base in cls.__mro__:
             for member in map(vars(base).get, names):
-                whole.include(self_usage(member.fget if isinstance(member, property) else member))
+                is_passive = isinstance(member, MemberDescriptorType | staticmethod | classmethod)
+                if hasattr(type(member), "__get__") and not is_passive:
+                    whole.include(self_usage(member.fget if isinstance(member, property) else member))
+    # `table[key](x)` looks like a call of `table`, and `table[key] += 1` like a tally.
+    whole.is_read |= (whole.is_called or whole.is_tally) and hasattr(cls, "__getitem__")
     return whole

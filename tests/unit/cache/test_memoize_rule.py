@@ -8,6 +8,7 @@ import contextvars
 import dataclasses
 import enum
 import functools
+import io
 import itertools
 import json
 import math
@@ -19,7 +20,7 @@ import sys
 import threading
 from contextlib import closing, contextmanager
 from datetime import UTC, date, datetime, timedelta
-from decimal import Decimal
+from decimal import Context, Decimal
 from fractions import Fraction
 from types import SimpleNamespace
 from unittest import mock
@@ -323,7 +324,7 @@ def test_a_closure_may_count_its_calls(memoize):
     def double(key):
         nonlocal count, total
         count += 1
-        total += len(listed)
+        total += abs(key)
         listed.append(key)
         cell[0] += 1
         named["calls"] += 1
@@ -440,7 +441,7 @@ def create_app(cache, customer, connection):
     def page(depth):
         calls.append(print("closure"))
         return [customer, "key" in cache, depth and page(depth - 1)]
-    @cache.memoize(name="rows")
+    @cache.memoize(name="rows", ignore=["connection"])
     def rows():
         return print("named") or connection.total_changes
     return page(1), rows()
@@ -473,6 +474,12 @@ class Table(numpy.ndarray):
     pass
 
 
+def application(db):
+    app = pytest.importorskip("starlette.applications").Starlette()
+    app.state.db, app.state.tenant = db, "a"
+    return app
+
+
 def set_item(holder):
     holder["tenant"] = "b"
 
@@ -490,6 +497,13 @@ def set_attribute(holder):
         (lambda db: collections.ChainMap({"db": db, "tenant": "a"}), lambda holder: holder["tenant"], set_item),
         (lambda db: collections.UserDict(db=db, tenant="a"), lambda holder: holder["tenant"], set_item),
         (lambda db: collections.UserList([db]), len, lambda holder: holder.append(1)),
+        (lambda db: numpy.array([db, 1]), lambda array: array[1], lambda array: array.fill(2)),
+        (lambda db: io.StringIO("a"), lambda text: text.getvalue(), lambda text: text.write("b")),
+        (lambda db: io.BytesIO(b"a"), lambda data: data.tell(), lambda data: data.read()),
+        (lambda db: Context(prec=3), lambda context: context.prec, lambda context: setattr(context, "prec", 9)),
+        (lambda db: type("Settings", (), {"db": db, "tenant": "a"}), lambda holder: holder.tenant, set_attribute),
+        (lambda db: application(db).state, lambda state: state.tenant, set_attribute),
+        (lambda db: application(db), lambda app: app.state.tenant, lambda app: set_attribute(app.state)),
         (lambda db: numpy.zeros(2).view(Table), lambda table: float(table[0]), lambda table: table.fill(1)),
     ],
 )
@@ -605,3 +619,155 @@ def test_the_arguments_of_a_context_manager_that_decorates_a_function_count(memo
 
     assert [memoize(acting_for(tenant)(view))() for tenant in "aba"] == ["a", "b", "a"]
     assert len(calls) == 2
+
+
+class Ledger:
+    def __init__(self, balance):
+        self.balance = balance
+
+    def direct(self, amount):
+        self.balance += amount
+        return self.balance
+
+    def through_method(self, amount):
+        self.balance += amount
+        return self.direct(0)
+
+    def through_function(self, amount):
+        self.balance = self.balance + amount
+        return vars(self)["balance"]
+
+    def through_dict(self, amount):
+        self.balance += amount
+        return self.__dict__.get("balance")
+
+
+class Savings(Ledger):
+    def through_base(self, amount):
+        self.balance += amount
+        return super().direct(0)
+
+
+@pytest.mark.parametrize("method", ["direct", "through_method", "through_function", "through_dict", "through_base"])
+def test_an_attribute_that_is_added_to_and_read_is_a_value(cache, method):
+    ledger = Savings(10)
+    deposit, other = (cache.memoize(name="deposit")(getattr(each, method)) for each in (ledger, Savings(20)))
+    assert [deposit(0), deposit(0), other(0), cache.stats()["hits"]] == [10, 10, 20, 1]
+    ledger.balance = 99
+    assert [deposit(0), deposit(1), deposit(1)] == [99, 100, 101]
+
+
+def test_a_captured_value_that_is_added_to_and_read_is_a_value(cache):
+    total, stats = 0, {"total": 0}
+
+    def report():
+        return stats["total"]
+
+    def variable():
+        nonlocal total
+        total += 0
+        return total
+
+    def through_get():
+        stats["total"] += 0
+        return stats.get("total")
+
+    def through_helper():
+        stats["total"] += 0
+        return summary()
+
+    summary = report
+    functions = [cache.memoize()(function) for function in (variable, through_get, through_helper)]
+    for total in (1, 2):
+        stats["total"] = total
+        assert [function() for function in functions] == 3 * [total]
+
+
+def test_an_object_may_count_its_own_calls(cache):
+    class Spy:
+        def __init__(self):
+            self.calls = 0
+
+        def __call__(self):
+            self.calls += 1
+
+    class Totals:
+        calls = 0
+
+    spy, named = Spy(), {"calls": 0}
+
+    @cache.memoize()
+    def function():
+        spy()
+        Totals.calls += 1
+        named["calls"] = named.get("calls", 0) + 1
+
+    assert [function(), function(), spy.calls, Totals.calls, named["calls"]] == [None, None, 1, 1, 1]
+
+
+def test_a_name_does_not_join_connections_or_local_classes(cache):
+    def tenant(number, connection):
+        class Tariff:
+            def rate(self):
+                return number
+
+        connection.execute(f"PRAGMA user_version = {number}")
+        tariff = Tariff()
+        version = cache.memoize(name="version")(lambda: connection.execute("PRAGMA user_version").fetchone()[0])
+        rate = cache.memoize(name="rate")(lambda: tariff.rate())
+        return [version(), rate(), version(), rate()]
+
+    with closing(sqlite3.connect(":memory:")) as first, closing(sqlite3.connect(":memory:")) as second:
+        assert [tenant(1, first), tenant(2, second), cache.stats()["hits"]] == [4 * [1], 4 * [2], 4]
+
+
+def test_an_attribute_of_a_captured_class_is_a_captured_value(cache):
+    class Tariff:
+        rate = 1
+
+        @classmethod
+        def current(cls):
+            return cls.rate
+
+    tariff = Tariff()
+    readers = [lambda: Tariff.rate, lambda: Tariff.current(), lambda: Tariff().rate]
+    readers += [lambda: tariff.rate, lambda: tariff.current()]
+    readers = list(map(cache.memoize(), readers))
+    for Tariff.rate in (1, 2, 1):
+        assert [read() for read in readers] == 5 * [Tariff.rate]
+    assert cache.stats()["hits"] == 5
+
+
+@pytest.mark.parametrize("name", [None, "pair"])
+def test_the_captured_values_of_a_key_function_count(cache, name):
+    def keyed_by(place):
+        return cache.memoize(name=name, key=lambda *args: args[place])(lambda *args: args)
+
+    assert [keyed_by(0)(1, 2), keyed_by(1)(2, 1), keyed_by(0)(1, 3)] == [(1, 2), (2, 1), (1, 2)]
+
+
+@pytest.mark.parametrize("make", [lambda: [1], lambda: Plain(1), lambda: ([1],), lambda: numpy.zeros(1)])
+@pytest.mark.parametrize("size", [2, 20])
+def test_an_object_that_is_passed_twice_differs_from_its_copy(cache, make, size):
+    place = cache.memoize()(lambda items, item: [each is item for each in items])
+    for _ in range(2):
+        items = [make() for _ in range(size)]
+        for item in (items[0], items[1], make()):
+            assert place(items, item) == place(items, item=item) == [each is item for each in items]
+    assert cache.stats()["hits"] == 6
+
+
+def test_a_connection_that_a_decorating_context_manager_holds_counts(cache):
+    current = contextvars.ContextVar("current")
+
+    @contextmanager
+    def using(connection):
+        token = current.set(connection)
+        yield
+        current.reset(token)
+
+    def view():
+        return id(current.get())
+
+    with closing(sqlite3.connect(":memory:")) as first, closing(sqlite3.connect(":memory:")) as second:
+        assert [cache.memoize()(using(each)(view))() for each in (first, second)] == [id(first), id(second)]
