@@ -12,6 +12,6 @@ hiddenimports = [
     *("nokv.cluster.raft.errors", "nokv.cluster.raft.storage", "nokv.cluster.raft.types"),
     *("_blake2", "_signal", "bisect", "collections", "copy", "datetime", "enum", "hashlib", "importlib"),
     *("itertools", "logging", "mmap", "os", "re", "struct", "sys", "threading", "time", "types", "weakref", "zlib"),
-    *("operator", "uuid", "hpack", "hpack.table", "msgspec.msgpack", "zstandard", "zstandard.backend_c"),
+    *("functools", "operator", "uuid", "hpack", "hpack.table", "msgspec.msgpack", "zstandard", "zstandard.backend_c"),
 ]
 warn_on_missing_hiddenimports = False  # hpack and msgspec belong to extras

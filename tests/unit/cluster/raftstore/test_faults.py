@@ -139,12 +139,14 @@ def operation(sim: Sim, rng: random.Random, leader: SimStore, history: History, 
 
 
 def look(sim: Sim, store: SimStore, history: History) -> None:
-    """Read all keys on this store, whether it is the leader or not."""
-    get = command.pack_gets(KEYS)
-    read = sim.submit(store, write=False, commands=get, deadline_ms=1500, follower=True)
-    if wait(sim, read, store, store.host) is None:
-        for name, found in zip(KEYS, command.unpack_results(read[0][1]), strict=True):
-            history.seen(name, found)  # type: ignore[arg-type]
+    """Read all keys on this store, whether it is the leader or not. An answer may be partial."""
+    left = list(KEYS)
+    while left and store.alive and store.hosts():
+        read = sim.submit(store, write=False, commands=command.pack_gets(left), deadline_ms=1500, follower=True)
+        if wait(sim, read, store, store.host) is not None:
+            return
+        for found in command.unpack_results(read[0][1]):
+            history.seen(left.pop(0), found)  # type: ignore[arg-type]
 
 
 def wait(sim: Sim, answer: list[Any], leader: SimStore, life: object) -> NoKVError | None:

@@ -57,7 +57,9 @@ class Bank:
     def read(self, ts: int) -> Generator[Any, Any, list[int]]:
         """Read all accounts at one timestamp, after resolving any locks that block the read."""
         while True:
-            found = command.unpack_results((yield False, command.pack_gets(ACCOUNTS), ts))
+            found = []
+            while len(found) < len(ACCOUNTS):  # An answer may be partial.
+                found += command.unpack_results((yield False, command.pack_gets(ACCOUNTS[len(found) :]), ts))
             locked = next((result for result in found if isinstance(result, KeyLocked)), None)
             if locked is None:
                 return [int(value) for value in found]  # type: ignore[arg-type]
