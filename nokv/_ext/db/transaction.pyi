@@ -1,6 +1,6 @@
 from collections.abc import Callable, Iterable
 from types import TracebackType
-from typing import Any, Self, TypeVar, overload
+from typing import Any, Self, TypeVar, final, overload
 
 from nokv._ext.base.batch import FamilyRef
 from nokv._ext.base.pending import PendingWrites
@@ -11,6 +11,7 @@ from nokv.env.ports import Buffer
 
 D = TypeVar("D")
 
+@final
 class UsedFamily(PendingWrites[int]):
     number: int
     handle: FamilyRef | None
