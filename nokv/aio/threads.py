@@ -7,7 +7,7 @@
 - One closing thread finally waits for the pool, and then closes the database.
 
 A call that is cancelled before a thread has begun it is not made. One that has begun runs to its end, and its result is
-lost. Until then no call is made inline, because it would overtake the cancelled one.
+lost. Until then no call is made inline, because it would always overtake the cancelled one. Another thread still may.
 
 `close` waits for the calls that have begun, and later calls raise Closed. A host belongs to no event loop, so a
 database that one loop opened (`asyncio.run`, a test's fixture) may be used and closed by the next.

@@ -56,7 +56,6 @@ class AsyncTransaction:
             self._mutex.release()
 
     def _scanning(self, scan: WrappedScan[T]) -> AsyncScan[T]:
-        # A scan sorts the pending writes, which another scan may be reading.
         return AsyncScan(self._host, lambda count: self._locked(scan.fetch, count), scan.close)
 
     async def contains(self, key: Buffer, *, family: FamilyLike = None) -> bool:
