@@ -44,7 +44,9 @@ def shop_cluster(folder: Path) -> Iterator[str]:
             media.put(b"photo:%d" % number, rng.randbytes(200_000))
             media.put(b"thumb:%d" % number, rng.randbytes(30_000))
     ok("migrate", "init", "--db", folder / "data")
-    ok("cluster", "up", "--db", folder / "c", "--seed", folder / "data", "--meta-roots", 1, "--stores", 1, "--detach")
+    # The recorded terminals have a home folder of their own, so they would not find the certificate for the address.
+    options = ("--meta-roots", 1, "--stores", 1, "--no-tls", "--detach")
+    ok("cluster", "up", "--db", folder / "c", "--seed", folder / "data", *options)
     cluster = LocalCluster.load(folder / "c")
     try:
         yield cluster.coordinator_addresses[0]

@@ -159,7 +159,7 @@ async def test_a_forked_child_uses_the_client_and_leaves_its_parent_alone(cluste
 
 @pytest.mark.long(ci=True)
 async def test_an_asyncio_handle_survives_a_fork_and_pickling(cluster: Any, tmp_path: Path) -> None:
-    for address in (cluster.coordinator_address, str(tmp_path / "data")):
+    for address in (cluster.coordinator_address, f"file:{tmp_path}/data"):
         await run(FORKED_ASYNC, address)
 
 
