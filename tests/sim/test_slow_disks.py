@@ -42,7 +42,13 @@ def test_a_store_with_a_slow_disk_is_named_and_leads_nothing_until_it_recovers(s
     async def script(sim: LivenessSim, db: Any) -> None:
         slow = leader_of(sim, b"0-b")
         slow.files.sync_s = sync_ms / 1000
-        await keep_writing(db, 25)
+        try:
+            await keep_writing(db, 25)
+        except Indeterminate:
+            # Syncs of almost an election timeout can cost the store its leadership before it hands it over. The one
+            # write that is under way then has an unknown outcome.
+            assert sync_ms == 900
+            await keep_writing(db, 25)
         assert slow not in leaders(sim)
         assert await seconds_for(db.put(b"0-b", b"3")) < 0.05
         (problem,) = (await status(sim, sim.coordinator_addresses))["problems"]
