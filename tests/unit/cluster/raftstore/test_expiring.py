@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Iterator
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -135,10 +136,12 @@ def test_two_phases_keep_the_time(sim: Sim) -> None:
 
 @pytest.mark.parametrize("seed", sampled(range(4), 4))
 @drawn_from(CLUSTER)
-def test_expired_values_are_removed_and_replicas_stay_equal(sim: Sim, seed: int, monkeypatch) -> None:
-    """Each store sweeps on its own schedule, and what readers see depends only on the log."""
-    # All keys are read in one answer. No coordinator tells the time during the pauses between several requests.
-    monkeypatch.setattr("nokv.cluster.raftstore.replica.reads.ANSWER_BYTES_MAX", 1 << 20)
+@mock.patch("nokv.cluster.raftstore.replica.reads.ANSWER_BYTES_MAX", 1 << 20)
+def test_expired_values_are_removed_and_replicas_stay_equal(sim: Sim, seed: int) -> None:
+    """Each store sweeps on its own schedule, and what readers see depends only on the log.
+
+    All keys are read in one answer, because no coordinator tells the time during the pauses between several requests.
+    """
     print(f"seed {seed}")
     rng = random.Random(seed)
     now_ms, ends = START_MS, dict[bytes, int]()
