@@ -66,6 +66,7 @@ _MUTABLE_STANDARD = ("bytearray", "OrderedDict", "Counter", "deque")
 _SHOWN_BY_REPR = ("datetime:date", "datetime:timedelta", "decimal:Decimal", "uuid:UUID")
 # These come with Python and do not compare by value, but pickle gets their whole state.
 _REDUCIBLE = {"_io:StringIO", "_io:BytesIO", "decimal:Context", "operator:itemgetter", "operator:attrgetter"}
+_RETRYING = ("tenacity", "stamina")  # The objects of these decorators only decide how often a function runs.
 _LOCKS = ("_thread:lock", "_thread:RLock")  # They hold no data.
 _OUR_ATTRIBUTES = ("__cache_key__", "__wrapped__", "cache_clear")  # of a memoized function
 _NEVER_DATA = ("nokv", "unittest", "mock")  # Handles and mocks can be taken apart, but their parts say nothing.
@@ -93,7 +94,7 @@ class Role(enum.Enum):
     CAPTURED = enum.auto()
     """Its identity stands for it."""
     VOUCHED = enum.auto()
-    """It is left out, because a library's decorator holds it."""
+    """A library's decorator holds it. It is left out if it is bookkeeping, or as good as a global variable."""
 
 
 def shortened(text: str) -> str:
@@ -120,11 +121,17 @@ class Fingerprint:
         self._in_columns: set[int] = set()  # the ids of the other objects that `_columns` has taken apart
         self._kept: list[object] = []  # the objects that are not in `_texts`, but whose ids are in use
         self._class_names: dict[type, str] = {}
+        self._is_global = False  # True for the decorator of a function that a module defines, and so has only once
         self.identities: list[Identity] = []
         """The texts can be made again only while the caller holds these."""
         self.watches: list[Watch] = []
         self.is_watchable = True
         """False once an object was read that can change without `watches` showing it."""
+
+    @property
+    def numbers(self) -> Mapping[int, int]:
+        """The place of each mutable object in the texts so far, by its id."""
+        return self._numbers
 
     # -- values -------------------------------------------------------------------------------------------------------
     def text(self, value: Any, usage: Usage = _ANY_USE) -> str:
@@ -192,7 +199,7 @@ class Fingerprint:
         if issubclass(cls, type):
             return f"class({self._class_name(value)}{self._class_attributes(value, usage)})"
         if issubclass(cls, ModuleType):
-            return f"module({value.__name__})"
+            return self._module(value, usage)
         if issubclass(cls, enum.Enum):
             return f"{self._class_name(cls)}({value._name_!r},{self.text(value._value_)})"
         if issubclass(cls, logging.Logger):
@@ -260,6 +267,23 @@ class Fingerprint:
         }
         self.is_watchable = False
         return self._members(cls, counted, usage) if counted else ""
+
+    def _module(self, module: ModuleType, usage: Usage) -> str:
+        """Return the text of a module. Like those of a class, the program's data attributes count if they are named.
+
+        Only `sys.modules` makes a name unique. A program may load each tenant's settings under the same name."""
+        attributes = vars(module)
+        name = attributes.get("__name__")
+        is_imported = sys.modules.get(str(name)) is module
+        text = f"module({name})" if is_imported else self._identity(module)
+        if is_imported and is_library(name, self._package):
+            return text
+        named = {
+            part: attributes[part]
+            for part in usage.parts
+            if part in attributes and not isinstance(attributes[part], FunctionType | type)
+        }
+        return text + self._members(module, named, usage) if usage.parts else text
 
     def _attributes(self, value: object, kind: Kind, usage: Usage) -> str:
         attributes = kind.attributes(value)
@@ -412,7 +436,9 @@ class Fingerprint:
         if self._role is Role.ARGUMENT or self._role is Role.DATA:
             raise self._refusal(value)
         self.identities.append(identity := identity_of(value))
-        return _VOUCHED if self._role is Role.VOUCHED else f"<{identity.name}>"
+        if self._role is Role.VOUCHED and (self._is_global or _is_bookkeeping(value)):
+            return _VOUCHED
+        return f"<{identity.name}>"
 
     def _refusal(self, value: object) -> UsageError:
         return UsageError(
@@ -452,7 +478,7 @@ class Fingerprint:
 
         code = self._watched(function, "__code__")
         if from_library and wrapped is not None:
-            state = self._decorator_state(lambda apart: apart._variables(function, code, wrapped, ignored))
+            state = self._decorator_state(function, lambda apart: apart._variables(function, code, wrapped, ignored))
         else:
             state = self._variables(function, code, wrapped, ignored)
         if not with_code:
@@ -475,17 +501,21 @@ class Fingerprint:
         inner = self.function(wrapped, with_code=with_code, ignored=ignored)
         attributes = {name: item for name, item in kind.attributes(function).items() if not name.startswith("__")}
         state = self._decorator_state(
+            function,
             lambda apart: "".join(
                 apart._variable(name, item, _ANY_USE) for name, item in attributes.items() if item is not wrapped
-            )
+            ),
         )
         return f"{class_name(cls)}({state}{inner})" if with_code else state + inner
 
-    def _decorator_state(self, read: Callable[[Fingerprint], str]) -> str:
-        """Return `read` of a fingerprint for what a library's decorator holds. Its settings count. The objects that it
-        works with, such as the statistics of retries, do not keep the results within this process."""
+    def _decorator_state(self, wrapper: object, read: Callable[[Fingerprint], str]) -> str:
+        """Return `read` of a fingerprint for what a library's decorator holds. Its settings count.
+
+        The objects that it works with, such as a connection, count only if `wrapper` is not the function that its
+        module defines. A factory may then have given each of its closures another one."""
         apart = Fingerprint(Role.VOUCHED, self._package, self._cache)
         apart._texts, apart._holder = self._texts.copy(), self
+        apart._is_global = is_published(wrapper, wrapped=True)
         text = read(apart)
         self.identities += apart.identities
         self.watches += apart.watches
@@ -555,6 +585,11 @@ def _named_attributes(service: object, kind: Kind, usage: Usage) -> dict[str, An
             if type(table) is dict:
                 named = {name: table[name] for name in usage.parts if name in table} | named
     return named
+
+
+def _is_bookkeeping(value: object) -> bool:
+    """Return True for an object in which a library's decorator keeps its statistics or its policy of retries."""
+    return type(value) is threading.local or package_of(type(value).__module__) in _RETRYING
 
 
 def _is_bag(value: object) -> bool:

@@ -7,7 +7,7 @@ import inspect
 import os
 import re
 import sys
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from types import MethodType
 from typing import Any, NamedTuple
 
@@ -33,9 +33,11 @@ class _Prefix(NamedTuple):
     watches: list[Watch] | None
     """The text is right as long as these hold. With None, it must be made again for each call."""
     identities: list[Identity]
+    numbers: Mapping[int, int]
+    """The place of each captured mutable object in the text, by its id."""
 
 
-_UNKNOWN = _Prefix("", None, [])
+_UNKNOWN = _Prefix("", None, [], {})
 
 
 class Keys:
@@ -61,8 +63,18 @@ class Keys:
         self.sees_order = _sees_order_of_keywords(function)
         self._prefix = _UNKNOWN
 
+    def of_call(self, args: Any, kwargs: dict[str, Any], cache: object) -> str:
+        """Return the key of a call that uses `cache`. If there is a function `key`, `args` is its result.
+
+        Raise UsageError, or any error of an argument's class, if the arguments cannot be told from others."""
+        prefix = self._current_prefix(cache)
+        return prefix.text + shortened(self._arguments(args, kwargs, cache, prefix))
+
     def prefix(self, cache: object) -> str:
         """Return the beginning of the keys for the values that the function has now. It uses `cache`."""
+        return self._current_prefix(cache).text
+
+    def _current_prefix(self, cache: object) -> _Prefix:
         known = self._prefix
         if known.watches is not None:
             try:
@@ -70,7 +82,7 @@ class Keys:
                     if read(owner, name) is not value:
                         break
                 else:
-                    return known.text
+                    return known
             except ValueError:  # A captured variable has been deleted, so the text is made again.
                 pass
 
@@ -82,9 +94,11 @@ class Keys:
             key_text = fingerprint.function(self.key, with_code=not self.is_named, ignored=self.ignored)
             text += f"key({key_text})" if key_text else ""
         digest = hashlib.sha256(text.encode(errors="surrogatepass")).hexdigest()[:DIGEST_CHARACTERS]
-        prefix = f"{self.name}#{digest}" if text else self.name
-        self._prefix = _Prefix(
-            prefix, fingerprint.watches if fingerprint.is_watchable else None, fingerprint.identities
+        prefix = self._prefix = _Prefix(
+            f"{self.name}#{digest}" if text else self.name,
+            fingerprint.watches if fingerprint.is_watchable else None,
+            fingerprint.identities,
+            fingerprint.numbers,
         )
         return prefix
 
@@ -94,26 +108,29 @@ class Keys:
         rest = key.removeprefix(prefix)
         return key.startswith(prefix) and (rest.startswith(("(", "=")) or _HASH.fullmatch(rest) is not None)
 
-    def arguments(self, args: Any, kwargs: dict[str, Any], cache: object) -> str:
-        """Return the rest of a key. If there is a function `key`, `args` is its result.
-
-        Raise UsageError, or any error of an argument's class, if the arguments cannot be told from others."""
+    def _arguments(self, args: Any, kwargs: dict[str, Any], cache: object, prefix: _Prefix) -> str:
         if self.key is not None:
-            return shortened(f"={self._text(cache, args)}")
+            return f"={self._text(cache, prefix, args)}"
         if self.ignored:
             args = tuple(value for position, value in enumerate(args) if position not in self.ignored)
             kwargs = {name: value for name, value in kwargs.items() if name not in self.ignored}
         keywords = [kwargs if self.sees_order else dict(sorted(kwargs.items()))] if kwargs else []
         if not _all_scalars(map(type, args)) or ("nan" in (text := repr(args)) and float in map(type, args)):
-            return shortened(self._text(cache, args, *keywords))
-        return shortened(text + self._text(cache, *keywords) if keywords else text)
+            return self._text(cache, prefix, args, *keywords)
+        return text + self._text(cache, prefix, *keywords) if keywords else text
 
-    def _text(self, cache: object, *values: object) -> str:
+    def _text(self, cache: object, prefix: _Prefix, *values: object) -> str:
+        """Return the text of arguments. It shows which mutable objects in them the function has also captured."""
+        fingerprint = Fingerprint(Role.ARGUMENT, self._package, cache)
         try:
-            return "".join(map(Fingerprint(Role.ARGUMENT, self._package, cache).text, values))
+            text = "".join(map(fingerprint.text, values))
         except RecursionError:
             message = "an argument is nested too deeply to be part of a cache key"
             raise UsageError(message, hint="leave it out with memoize's ignore= or key=") from None
+        shared = fingerprint.numbers.keys() & prefix.numbers.keys()
+        if not shared:
+            return text
+        return text + repr(sorted((fingerprint.numbers[each], prefix.numbers[each]) for each in shared))
 
     def __getstate__(self) -> dict[str, Any]:
         return vars(self) | {"_prefix": _UNKNOWN}

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import functools
+import inspect
 import sys
 import threading
 from dataclasses import dataclass
 from types import BuiltinFunctionType, FunctionType, MemberDescriptorType
-from typing import Any
+from typing import Any, cast
 
 from nokv.cache.memoize.bytecode import Usage, usage_of
 
@@ -102,11 +103,14 @@ def is_library(module: object, own_package: str) -> bool:
     return "-packages" in str(getattr(sys.modules.get(str(module)), "__dict__", {}).get("__file__"))
 
 
-def is_published(value: Any) -> bool:
-    """Return True if a function is the one that its module has under its name."""
+def is_published(value: Any, *, wrapped: bool = False) -> bool:
+    """Return True if a function is the one that its module has under its name. With `wrapped`, further decorators may
+    stand in between."""
     found: object = sys.modules.get(getattr(value, "__module__", None) or "")
     for part in str(getattr(value, "__qualname__", "")).split("."):
         found = getattr(found, "__dict__", {}).get(part)
+    if wrapped and found is not None:
+        found = inspect.unwrap(cast("Any", found), stop=lambda wrapper: wrapper is value)
     return found is value
 
 

@@ -64,14 +64,14 @@ class Memo:
         """Return the key of a call. Raise UsageError, or any error of an argument's class, if it cannot have one."""
         keys = self.keys
         identity = keys.key(*args, **kwargs) if keys.key is not None else args
-        return keys.prefix(self.cache) + keys.arguments(identity, kwargs, self.cache)
+        return keys.of_call(identity, kwargs, self.cache)
 
     def entry_of(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str | None:
         """Return the key of a call, or None if it must run without the cache. Errors of `key` reach the caller."""
         keys = self.keys
         identity = keys.key(*args, **kwargs) if keys.key is not None else args
         try:
-            return keys.prefix(self.cache) + keys.arguments(identity, kwargs, self.cache)
+            return keys.of_call(identity, kwargs, self.cache)
         except Exception as error:  # a class may raise anything when it is asked for its state
             self._failed(error, time.monotonic())
             return None

@@ -22,7 +22,7 @@ from contextlib import closing, contextmanager
 from datetime import UTC, date, datetime, timedelta
 from decimal import Context, Decimal
 from fractions import Fraction
-from types import SimpleNamespace
+from types import ModuleType, SimpleNamespace
 from unittest import mock
 
 import msgspec
@@ -771,3 +771,88 @@ def test_a_connection_that_a_decorating_context_manager_holds_counts(cache):
 
     with closing(sqlite3.connect(":memory:")) as first, closing(sqlite3.connect(":memory:")) as second:
         assert [cache.memoize()(using(each)(view))() for each in (first, second)] == [id(first), id(second)]
+
+
+def test_modules_of_one_name_are_told_apart(cache):
+    def closure(rate):
+        settings = ModuleType("settings")
+        settings.rate = rate
+        return settings, cache.memoize()(lambda amount: amount * settings.rate)
+
+    (settings, first), (_, second) = closure(2), closure(3)
+    assert (first(10), second(10)) == (20, 30)
+    settings.rate = 4
+    assert first(10) == 40
+
+
+def test_an_attribute_of_a_captured_module_is_a_captured_value(cache, monkeypatch):
+    settings, calls = ModuleType("shop_settings"), []
+    monkeypatch.setitem(sys.modules, "shop_settings", settings)
+
+    @cache.memoize()
+    def price(amount):
+        calls.append(amount)
+        return amount * settings.rate
+
+    results = []
+    for settings.rate in (2, 3, 2):
+        results.append(price(10))
+    assert results == [20, 30, 20]
+    assert len(calls) == 2
+
+
+@pytest.mark.parametrize("by_keyword", [False, True])
+def test_an_argument_that_is_also_captured_differs_from_its_copy(cache, by_keyword):
+    default = ["a"]
+
+    @cache.memoize()
+    def is_default(names):
+        return names is default
+
+    results = [is_default(names=names) if by_keyword else is_default(names) for names in (default, ["a"], default)]
+    assert results == [True, False, True]
+
+
+LIBRARY = """
+import functools
+
+def with_connection(connection):
+    def decorate(function):
+        @functools.wraps(function)
+        def wrapper(*args):
+            return function(connection, *args)
+        return wrapper
+    return decorate
+"""
+
+
+@pytest.fixture
+def injector(monkeypatch):
+    module = ModuleType("injector")
+    module.__file__ = "/usr/lib/site-packages/injector.py"
+    exec(LIBRARY, vars(module))  # noqa: S102
+    monkeypatch.setitem(sys.modules, "injector", module)
+    return module
+
+
+def test_a_connection_that_the_decorator_of_a_library_holds_counts_in_a_closure(cache, injector):
+    def owner(connection):
+        return connection.execute("select name from owner").fetchone()[0]
+
+    with closing(sqlite3.connect(":memory:")) as one, closing(sqlite3.connect(":memory:")) as other:
+        one.execute("create table owner as select 'ada' as name")
+        other.execute("create table owner as select 'bob' as name")
+        owners = [cache.memoize()(injector.with_connection(connection)(owner)) for connection in (one, other)]
+        assert [each() for each in owners] == ["ada", "bob"]
+
+
+def test_the_decorated_function_of_a_module_has_the_same_keys_in_each_process(cache, injector, monkeypatch):
+    keys = set()
+    for _ in range(2):
+        shop = ModuleType("shop")
+        monkeypatch.setitem(sys.modules, "shop", shop)
+        with closing(sqlite3.connect(":memory:")) as connection:
+            vars(shop).update(cache=cache, decorate=injector.with_connection(connection))
+            exec("@cache.memoize()\n@decorate\ndef total(connection, day): ...", vars(shop))  # noqa: S102
+            keys.add(shop.total.__cache_key__(1))
+    assert len(keys) == 1
