@@ -33,7 +33,7 @@ from nokv.cache.sweeper import QUANTA_PER_LIMIT, Sweeper, engine_options
 from nokv.engine import cache_api
 from nokv.engine.copies import forget
 from nokv.engine.directory.checks import typed_os_errors
-from nokv.engine.directory.contents import SHARED_DIRECTORY, SHARED_FILES
+from nokv.engine.directory.contents import SHARED_DIRECTORY, SHARED_FILES, refuse_inside_cluster
 from nokv.engine.directory.lock_owner import has_shared_lock
 from nokv.engine.manifest.log import CURRENT
 from nokv.env.files import OsFiles
@@ -156,6 +156,7 @@ class DirectoryStore(Store):
             self._check_hides_nothing()
             if not self.read_only and options.get("create", True) and not os.path.lexists(path):
                 with typed_os_errors(path):
+                    refuse_inside_cluster(OsFiles(), path)
                     OsFiles().makedirs(path, FOLDER_MODE)
         db: Any = nokv.open(path, shared=not self.read_only, read_only=self.read_only, **options)
         try:

@@ -10,6 +10,7 @@ from nokv.admin.maintenance.leader import Waiter
 from nokv.admin.promotion.expand import expand
 from nokv.admin.promotion.init import init
 from nokv.admin.promotion.rollout import Target
+from nokv.env.files import OsFiles
 from nokv.local.cluster import START_ORDER, LocalCluster
 from nokv.local.readiness import check_joined
 from nokv.rpc.tls import load_tls
@@ -33,6 +34,7 @@ def first_start(
     if members and not seeded:
         store, peer = members[0]
         workdir = cluster.get(f"store-{store}").workdir
+        OsFiles().makedirs(workdir)  # `open` creates no directory in a cluster's folder.
         nokv.open(workdir).close()
         init(workdir, store_id=store, region_id=1, peer_id=peer)
 

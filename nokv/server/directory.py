@@ -7,10 +7,12 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
+from nokv.engine.directory.contents import refuse_inside_cluster
+from nokv.env.files import OsFiles
 from nokv.env.paths import local_path
 from nokv.env.whole import make_private_directory
 
-__all__ = ["private_directory"]
+__all__ = ["gateway_directory", "private_directory"]
 
 
 @contextlib.contextmanager
@@ -31,3 +33,10 @@ def private_directory(path: str | os.PathLike[str] | None) -> Iterator[None]:
         yield
     finally:
         os.umask(mask)
+
+
+def gateway_directory(path: str | None) -> contextlib.AbstractContextManager[None]:
+    """Return `private_directory` for a gateway's standalone database, which is not created in a cluster's folder."""
+    if path is not None:
+        refuse_inside_cluster(OsFiles(), local_path(path))
+    return private_directory(path)

@@ -44,6 +44,8 @@ from nokv.compat.diskcache.disk import (
     JSONDisk,
 )
 from nokv.compat.diskcache.ordering import QUEUE_DIGITS, QUEUE_START, is_queue_key, scan_queue, scan_sorted, sort_key
+from nokv.engine.directory.contents import refuse_inside_cluster
+from nokv.env.files import OsFiles
 from nokv.env.paths import local_path
 from nokv.errors import Busy as Timeout
 from nokv.errors import NoKVError, NotSupported, ReadOnly, UsageError
@@ -186,6 +188,7 @@ class Cache(FrontCore):
         # 3. Open the cache.
         path = os.path.abspath(local_path(self._directory))
         if not options.get("read_only") and options.get("create", True) and not os.path.lexists(path):
+            refuse_inside_cluster(OsFiles(), path)
             try:
                 os.makedirs(path, FOLDER_MODE, exist_ok=True)
             except OSError as error:

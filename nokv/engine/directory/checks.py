@@ -7,7 +7,7 @@ import errno
 import os
 from collections.abc import Iterator
 
-from nokv.engine.directory.contents import WAL_DIRECTORY
+from nokv.engine.directory.contents import WAL_DIRECTORY, refuse_inside_cluster
 from nokv.env.files import OsFiles, hold
 from nokv.env.mounts import mount_with_local_locks
 from nokv.env.ownership import PARTIAL
@@ -40,6 +40,7 @@ def held_files(path: str, create: bool, read_only: bool, files: Files) -> Files:
             return _hold(files, path)
         if not create:
             raise NotFound(f"{path} does not exist", hint=absent_hint(read_only))
+        refuse_inside_cluster(files, path)
         files.makedirs(path)
         return _hold(files, path)
     except NotADirectoryError:

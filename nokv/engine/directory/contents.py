@@ -5,6 +5,7 @@ first or last bytes of the files decide. Nothing is changed, and no lock file is
 """
 
 import operator
+import os
 import re
 import stat
 import struct
@@ -18,7 +19,7 @@ from nokv.engine.manifest.log import MAGIC as MANIFEST_MAGIC
 from nokv.engine.sst.table import table_number
 from nokv.engine.wal.recovery import MAGIC as SEGMENT_MAGIC
 from nokv.engine.wal.recovery import segment_number
-from nokv.env.files import file_mode
+from nokv.env.files import absolute, file_mode
 from nokv.env.ownership import PARTIAL, begins_with, in_the_way, is_file, is_socket, read_part
 from nokv.env.ports import Files
 from nokv.errors import NotFound, UsageError
@@ -31,6 +32,7 @@ __all__ = [
     "is_own",
     "own_shared_files",
     "refuse_foreign_files",
+    "refuse_inside_cluster",
     "refuse_other_store",
     "remove_copies",
     "require_database",
@@ -260,6 +262,23 @@ def refuse_other_store(files: Files, path: str) -> None:
     other = find_other_store(files, path)
     if other is not None and other.whole:
         raise UsageError(f"{path} is {other.what}, not a database of NoKV: nothing was changed", hint=other.hint)
+
+
+def refuse_inside_cluster(files: Files, path: str) -> None:
+    """Raise UsageError if the directory of a database is missing, and would be created inside a cluster's folder.
+
+    The caller probably means the cluster's data, or a store whose disk is not mounted. A directory that exists is
+    accepted, because a machine may keep the directories of other servers in that folder."""
+    if files.exists(path):
+        return
+    folder = os.path.normpath(absolute(files, path))
+    while (parent := os.path.dirname(folder)) not in (folder, ""):
+        folder = parent
+        if _describes_cluster(files, folder):
+            raise UsageError(
+                f"{path} does not exist, and {folder} is the folder of a cluster: nothing was changed",
+                hint="nokv.connect opens a cluster by its folder; for a separate database, create the directory first",
+            )
 
 
 def _describes_cluster(files: Files, path: str) -> bool:

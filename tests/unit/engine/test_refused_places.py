@@ -75,6 +75,21 @@ def test_no_database_is_made_in_the_folder_of_a_cluster(tmp_path, way, files):
     assert sorted(os.listdir(tmp_path)) == list(files)
 
 
+@pytest.mark.parametrize("way", EVERY_WAY)
+@pytest.mark.parametrize("name", ["store-2", "data/orders"])
+def test_no_directory_is_made_inside_the_folder_of_a_cluster(tmp_path, way, name):
+    (tmp_path / "cluster.json").write_text(json.dumps({"format": 1, "processes": []}))
+    with pytest.raises(REFUSALS, match="folder of a cluster"):
+        EVERY_WAY[way](str(tmp_path / name))
+    assert os.listdir(tmp_path) == ["cluster.json"]
+
+
+def test_a_directory_that_was_prepared_inside_the_folder_of_a_cluster_is_used(tmp_path):
+    (tmp_path / "cluster.json").write_text(json.dumps({"format": 1, "processes": []}))
+    (tmp_path / "redis").mkdir()
+    nokv.open(tmp_path / "redis").close()
+
+
 def test_a_users_own_cluster_json_is_no_obstacle(tmp_path):
     (tmp_path / "cluster.json").write_text('{"centres": [1, 2]}')
     nokv.open(tmp_path).close()

@@ -13,7 +13,7 @@ from nokv.errors import UsageError
 from nokv.rpc.tls import Tls, load_tls
 from nokv.server.config import configurable
 from nokv.server.daemon import run_daemon, run_loop
-from nokv.server.directory import private_directory
+from nokv.server.directory import gateway_directory
 from nokv.server.options import DaemonOptions, tls_of
 
 if TYPE_CHECKING:
@@ -106,6 +106,6 @@ def open_store(workdir: str | None, coordinators: list[str], tls_dir: str | Tls 
     from nokv.engine.opening import open_db
 
     require_readable(workdir, write=True)
-    with private_directory(workdir):
+    with gateway_directory(workdir):
         db = open_db(workdir, shared=True, durability="sync")
     return cast("AsyncStore", AsyncDB(Host(DIRECTORY_THREADS, scan_bytes_max=SCAN_BYTES_MAX), db))

@@ -18,7 +18,7 @@ from nokv.errors import UsageError
 from nokv.rpc.tls import Tls, load_tls, split_address
 from nokv.server.config import configurable
 from nokv.server.daemon import run_daemon, run_loop
-from nokv.server.directory import private_directory
+from nokv.server.directory import gateway_directory
 from nokv.server.options import DaemonOptions, tls_of
 
 if TYPE_CHECKING:
@@ -191,7 +191,7 @@ def redis(
     settings.announced_address = split_address(announce_addr, "--announce-addr") if announce_addr else None
 
     async def serve() -> None:
-        with private_directory(target.workdir):
+        with gateway_directory(target.workdir):
             database = open_database(target, tls_dir=cluster_tls, cache_mib=cache_mib)
         server = RedisServer(database, addr, settings, tls)
         await run_daemon(

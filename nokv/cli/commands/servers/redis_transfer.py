@@ -47,7 +47,7 @@ from nokv.gateways.redis.server.quota import read_usage
 from nokv.gateways.redis.storage.layout import STREAM, TYPE_NAMES
 from nokv.gateways.redis.storage.sizes import Quota
 from nokv.gateways.redis.storage.stream import show
-from nokv.server.directory import private_directory
+from nokv.server.directory import gateway_directory
 
 __all__ = ["export", "import_"]
 
@@ -238,7 +238,7 @@ def _load(target: Target, units: Iterator[list[loading.Part]], confirm: str) -> 
 
     async def connect() -> Database:
         try:
-            with private_directory(target.workdir):  # as a gateway would create it
+            with gateway_directory(target.workdir):  # as a gateway would create it
                 return open_database(target)
         except Locked as error:
             raise Locked(str(error), hint="stop the gateway for the import, and start it again afterwards") from None
