@@ -34,7 +34,7 @@ ROWS: tuple[frozenset[str], ...] = (
     frozenset({"cluster.metaroot"}),
     frozenset({"cluster.coordinator"}),
     frozenset({"cluster.clients"}),
-    frozenset({"cluster.raftstore"}),
+    frozenset({"cluster.raftstore", "admin.core"}),
     frozenset({"client", "admin.maintenance", "testing"}),
     frozenset({"cache", "admin.promotion"}),
     frozenset({"compat", "gateways.grpc", "gateways.redis", "gateways.etcd"}),
@@ -54,6 +54,9 @@ PUBLIC = "engine"
 NETWORK = frozenset({"grpc", "asyncio"})
 NETWORK_FILES = frozenset(
     {
+        "nokv/admin/core/admin.py",
+        "nokv/admin/core/loop.py",
+        "nokv/admin/core/system.py",
         "nokv/aio/opening.py",
         "nokv/aio/scan.py",
         "nokv/aio/threads.py",

@@ -12,9 +12,9 @@ from __future__ import annotations
 
 import functools
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, Unpack, cast
 
 import click
 
@@ -24,6 +24,7 @@ from nokv.cli.paths import TargetPath, complete_connections
 from nokv.errors import UsageError
 
 if TYPE_CHECKING:
+    from nokv.admin.core.admin import Admin, Settings
     from nokv.backup.transfer.bulk import BulkRows
     from nokv.local.cluster import LocalCluster
     from nokv.rpc.tls import Tls
@@ -36,6 +37,7 @@ __all__ = [
     "cluster_tls_option",
     "coordinators_at",
     "coordinators_of",
+    "current_admin",
     "current_coordinators",
     "current_folder",
     "current_processes",
@@ -130,6 +132,13 @@ def current_tls() -> Tls | None:
     from nokv.rpc.tls import load_tls
 
     return load_tls(current_tls_dir())
+
+
+def current_admin(coordinators: Sequence[str] = (), **settings: Unpack[Settings]) -> Admin:
+    """Return an `Admin` of these coordinators, with the running command's certificate."""
+    from nokv.admin.core.system import connect_admin
+
+    return connect_admin(coordinators, current_tls(), **settings)
 
 
 def current_coordinators() -> list[str]:

@@ -349,17 +349,19 @@ class CoordinatorCalls:
         response: pb.ScanRegionsResponse = await self._coordinators.call(unary("ScanRegions", request))
         return [route_from_pb(route) for route in response.routes], _view_from_pb(response.view)
 
-    async def routes_message(self, start_key: bytes = b"", limit: int = 0) -> pb.ScanRegionsResponse:
-        """Like `scan_regions` with best-effort freshness, but return the undecoded response."""
-        request = pb.ScanRegionsRequest(start_key=start_key, limit=limit)
+    async def routes_message(
+        self, start_key: bytes = b"", limit: int = 0, freshness: Freshness = Freshness.BEST_EFFORT
+    ) -> pb.ScanRegionsResponse:
+        """Like `scan_regions`, but return the undecoded response."""
+        request = pb.ScanRegionsRequest(start_key=start_key, limit=limit, freshness=_FRESHNESS[freshness])
         return await self._coordinators.call(unary("ScanRegions", request))
 
-    async def all_routes(self) -> list[pb.Route]:
-        """Return the undecoded routes of all regions in key order, with best-effort freshness."""
+    async def all_routes(self, freshness: Freshness = Freshness.BEST_EFFORT) -> list[pb.Route]:
+        """Return the undecoded routes of all regions in key order."""
         routes: list[pb.Route] = []
         while True:
             start = routes[-1].region.end_key if routes else b""
-            page = (await self.routes_message(start, ROUTES_PER_PAGE)).routes
+            page = (await self.routes_message(start, ROUTES_PER_PAGE, freshness)).routes
             while page and routes and routes[-1].region.start_key >= page[0].region.start_key:
                 routes.pop()  # It has been merged with the first region of this page meanwhile.
             routes += page

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Iterable
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any
+from typing import Any, Unpack
 
+from nokv.admin.core.admin import Admin, Settings
 from nokv.admin.maintenance.connections import TIMEOUT_S
 from nokv.admin.maintenance.facts import collect
 from nokv.admin.maintenance.health import judge
@@ -21,7 +22,7 @@ from tests.sim.cluster.streams import StoreChannel
 from tests.sim.cluster.world import ClusterSim
 from tests.sim.control.host import Life
 
-__all__ = ["SimConnections", "status"]
+__all__ = ["SimConnections", "sim_admin", "status"]
 
 
 async def status(sim: ClusterSim, coordinators: list[str]) -> Health | None:
@@ -31,6 +32,53 @@ async def status(sim: ClusterSim, coordinators: list[str]) -> Health | None:
         return judge(await collect(SimConnections(sim, sim.judge), now_ms, coordinators, probe=True))
     except Unavailable:
         return None
+
+
+def sim_admin(sim: ClusterSim, life: Life, **settings: Unpack[Settings]) -> Admin:
+    """Return the `Admin` of a command that runs in the process `life`."""
+    admin = Admin(SimNetwork(sim, life), SimAdminClock(sim), sim.coordinator_addresses, poll_s=0.5, timeout_s=TIMEOUT_S)
+    return admin.using(**settings)
+
+
+class SimNetwork:
+    def __init__(self, sim: ClusterSim, life: Life) -> None:
+        self._life = life
+        self._sim = sim
+
+    def _endpoint(self, address: str, make_stub: Any, timeout_s: float) -> Endpoint:
+        return Endpoint(address, make_stub(StoreChannel(self._sim.rpc, self._life, address)), timeout_s)
+
+    def root(self, address: str, timeout_s: float) -> RootCalls:
+        return RootCalls(self._endpoint(address, root_pb2_grpc.RootStub, timeout_s))
+
+    def coordinator(self, address: str, timeout_s: float) -> CoordinatorCalls:
+        return CoordinatorCalls(self._endpoint(address, coordinator_pb2_grpc.CoordinatorStub, timeout_s), timeout_s)
+
+    def store(self, address: str, timeout_s: float) -> StoreCalls:
+        return StoreCalls(self._endpoint(address, admin_pb2_grpc.AdminStub, timeout_s))
+
+    async def certificate_expiry_s(self, address: str, timeout_s: float) -> float | None:
+        return None
+
+    def close(self) -> None:
+        pass
+
+
+class SimAdminClock:
+    def __init__(self, sim: ClusterSim) -> None:
+        self._sim = sim
+
+    def now_s(self) -> float:
+        return self._sim.loop.time()
+
+    def time_ms(self) -> int:
+        return self._sim.coordinators[0].clock.time_ms()
+
+    async def sleep(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    async def offload(self, work: Callable[[], Any]) -> Any:
+        return work()
 
 
 class SimConnections:
