@@ -84,7 +84,6 @@ nav:
       - docs/reference/guarantees.md
       - docs/reference/platforms.md
       - docs/reference/performance.md
-      - docs/reference/benchmarks.md
       - docs/reference/glossary.md
   - Internals:
       - docs/internals/architecture.md
@@ -99,4 +98,7 @@ nav:
           - docs/internals/formats/*.md
       - CONTRIBUTING.md
       - docs/internals/testing.md
+      - docs/internals/guarantee_tests.md
+      - docs/internals/benchmarks.md
       - docs/internals/releases.md
+      - docs/internals/earlier_releases.md

@@ -74,7 +74,7 @@ def table(cases: list[Case], costs: dict[str, list[float]]) -> str:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--publish", action="store_true", help="write the table into docs/reference/benchmarks.md")
+    parser.add_argument("--publish", action="store_true", help="write the table into docs/internals/benchmarks.md")
     arguments, for_pytest = parser.parse_known_args()
     with tempfile.TemporaryDirectory() as folder:
         report = Path(folder, "report.json")

@@ -3,7 +3,7 @@
     python -m bench.engine.shared | python -m bench.harness.manual shared    # replace one part of the appendix
     python -m bench.harness.manual                                           # only derive the excerpts and charts again
 
-Every figure is stored once, in the appendix docs/reference/benchmarks.md, between `<!-- bench: NAME -->` and `<!--
+Every figure is stored once, in the appendix docs/internals/benchmarks.md, between `<!-- bench: NAME -->` and `<!--
 /bench -->`. The tables and charts of README.md and the other PAGES are derived from it, between `<!-- excerpt: NAME
 -->` and `<!-- /excerpt -->`. `tests/project/test_docs.py` checks that they are up to date.
 
@@ -28,7 +28,7 @@ import nokv
 from bench.harness.stolen import read_ticks, stolen_percent
 
 ROOT = Path(__file__).resolve().parents[2]
-APPENDIX = "docs/reference/benchmarks.md"
+APPENDIX = "docs/internals/benchmarks.md"
 PAGES = ("README.md", "docs/reference/performance.md", "docs/guide/sizing.md")
 RULE = re.compile(r"(\|\s*:?-+:?\s*)+\|")
 CAPTION = re.compile(r"(?m)^Measured .*")

@@ -151,7 +151,7 @@ def test_the_mean_of_single_callers_leaves_out_loads_and_concurrent_callers() ->
 
 
 def _copy_manual(root: Path) -> None:
-    for folder in ("images", "guide", "reference"):
+    for folder in ("images", "guide", "reference", "internals"):
         (root / "docs" / folder).mkdir(parents=True)
     for name in (*manual.PAGES, manual.APPENDIX):
         shutil.copy(ROOT / name, root / name)

@@ -58,7 +58,7 @@ def test_the_marks_choose_the_tests_of_the_gate(pytester):
 @pytest.mark.long(ci=True)
 def test_the_gate_runs_each_test_that_a_guarantee_cites():
     """The page must say "(nightly)" after a test of which the gate runs no case, and only after such a test."""
-    citations = CITATION.findall((ROOT / "docs/reference/guarantees.md").read_text())
+    citations = CITATION.findall((ROOT / "docs/internals/guarantee_tests.md").read_text())
     files = sorted({test.partition("::")[0] for test, _ in citations})
     command = [sys.executable, "-m", "pytest", "--gate", "--collect-only", "--verbosity=-1", "--assert=plain", *files]
     cases = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, text=True, check=True).stdout.splitlines()
