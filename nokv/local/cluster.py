@@ -4,6 +4,7 @@
     DIR/started.json   a copy of it, in a machine's folder from `nokv cluster init`, which may be copied there again
     DIR/members.json   what such a folder knows about its cluster (nokv/rpc/folder.py)
     DIR/cluster.lock   locked with flock while a command changes the cluster
+    DIR/supervisor.json  the process that starts and restarts the servers of a machine (supervision.py)
     DIR/certificates/  the authority of a private cluster (authority.py)
     DIR/NAME/          the data directory of a process
     DIR/NAME.log       its stdout and stderr
@@ -41,6 +42,8 @@ from nokv.env.paths import local_path
 from nokv.env.whole import make_private_directory, replace_file
 from nokv.errors import NoKVError, NotFound, PreconditionFailed, Unavailable, UsageError
 from nokv.local import processes
+from nokv.local.supervision import Supervision
+from nokv.local.systemd import check_no_unit
 from nokv.rpc import keyring
 from nokv.rpc.folder import OWN_FOLDER, SITE_FILE, SiteFolder, Standing, read_members
 from nokv.rpc.tls import split_address
@@ -244,6 +247,10 @@ class LocalCluster:
         self.monotonic: Callable[[], float] = time.monotonic
         """The clock for the timeout of `wait_ready`."""
         self._probe = probe
+
+    @property
+    def supervision(self) -> Supervision:
+        return Supervision(self.directory)
 
     @property
     def _is_site_machine(self) -> bool:
@@ -518,14 +525,18 @@ class LocalCluster:
     def locked(self, *, wait: bool = False) -> Iterator[None]:
         """Take the lock for changing the cluster, and reload its description, which another command may change."""
         with self.exclusive("cluster.lock", "another command is changing", wait=wait):
-            stored = LocalCluster.load(self.directory)
-            self.records = stored.records
-            self.options = stored.options
-            self.tls_dir = stored.tls_dir
-            self.outside = stored.outside
-            self.machine = stored.machine
-            self.promotion = stored.promotion
+            self.reload()
             yield
+
+    def reload(self) -> None:
+        """Read the description again."""
+        stored = LocalCluster.load(self.directory)
+        self.records = stored.records
+        self.options = stored.options
+        self.tls_dir = stored.tls_dir
+        self.outside = stored.outside
+        self.machine = stored.machine
+        self.promotion = stored.promotion
 
     @contextlib.contextmanager
     def exclusive(self, lock_file: str, otherwise: str, *, wait: bool = False) -> Iterator[None]:
@@ -582,22 +593,46 @@ class LocalCluster:
 
     # -- processes ---------------------------------------------------------------------------------------------------
     def start(self, name: str, *, wait: bool = True, environment: dict[str, str] | None = None) -> ProcessRecord:
-        """Start one process on its recorded ports; with `wait`, return when it is ready for work."""
+        """Start one process on its recorded ports; with `wait`, return when it is ready for work.
+
+        If the folder has a supervisor, that starts the process, so that it runs in the supervisor's unit.
+        """
         record = self.get(name)
         if record.is_running:
             raise PreconditionFailed(f"{name} already runs with pid {record.pid}")
+        supervisor = self.supervision.supervisor()
+        if supervisor is not None and supervisor.pid != os.getpid():
+            self._start_through_supervisor(record)
+        else:
+            if supervisor is None and self._is_site_machine:
+                check_no_unit(self.directory)
+            self._spawn(record, environment or {})
+        if wait:
+            self.wait_ready([name])
+        return record
+
+    def _start_through_supervisor(self, record: ProcessRecord) -> None:
+        self.supervision.ask_to_start(record.name)
+        started = LocalCluster.load(self.directory).get(record.name)
+        if started.pid == record.pid:
+            message = f"the supervisor of {self.directory} could not start {record.name}"
+            raise Unavailable(message, hint="read its output, which a unit writes to the journal")
+        record.pid, record.identity = started.pid, started.identity
+
+    def _spawn(self, record: ProcessRecord, environment: dict[str, str]) -> None:
         arguments = [*record.arguments, *self._learned_arguments(record)]
         with contextlib.suppress(FileExistsError):  # the server reports a file of this name
             make_private_directory(record.workdir)
         _forget_certificate(record.address)
         log_mode = 0o600 if self.is_private else 0o660  # A log may name the keys at which regions begin.
-        with processes.uninterrupted(), open(record.log, "ab", opener=partial(os.open, mode=log_mode)) as log:
+        opener = partial(os.open, mode=log_mode)
+        with processes.uninterrupted(), processes.hangup_blocked(), open(record.log, "ab", opener=opener) as log:
             child = subprocess.Popen(
                 [sys.executable, "-P", "-m", "nokv.cli", *arguments],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
-                env={**_child_environment(is_local=self.outside is None), **(environment or {})},
+                env={**_child_environment(is_local=self.outside is None), **environment},
                 start_new_session=True,  # Ctrl-C must reach only the parent, which stops them in order
             )
             record.pid = child.pid
@@ -606,9 +641,6 @@ class LocalCluster:
             self.save()
             if self.is_private:
                 keyring.add_entry(*split_address(record.address), record.pid, os.path.join(self.tls_dir, CLIENT))
-        if wait:
-            self.wait_ready([name])
-        return record
 
     def _learned_arguments(self, record: ProcessRecord) -> list[str]:
         """Return the options that follow from what a site's machine knows about its cluster.
@@ -701,7 +733,10 @@ class LocalCluster:
         return orderly
 
     def stop_all(self) -> list[str]:
-        """Stop stores, then coordinators, then meta-roots. Return the names of those that had to be killed."""
+        """Stop stores, then coordinators, then meta-roots. Return the names of those that had to be killed.
+
+        The supervisor of a machine ends, too.
+        """
         killed = []
         for role in (DASHBOARD, *STOP_ORDER):
             for record in self.role(role):
@@ -710,6 +745,7 @@ class LocalCluster:
                 orderly = self.stop(record.name)
                 if not orderly:
                     killed.append(record.name)
+        self.supervision.dismiss()
         return killed
 
     def describe(self) -> list[ProcessRow]:

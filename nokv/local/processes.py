@@ -17,7 +17,16 @@ from collections.abc import Iterator
 
 from nokv.env.platform import LINUX
 
-__all__ = ["identify", "is_alive", "page_faults", "send_signal", "sigterm_is_interrupt", "uninterrupted", "wait_gone"]
+__all__ = [
+    "hangup_blocked",
+    "identify",
+    "is_alive",
+    "page_faults",
+    "send_signal",
+    "sigterm_is_interrupt",
+    "uninterrupted",
+    "wait_gone",
+]
 
 POLL_S = 0.02
 # Indexes into the result of `_stat_fields`. They are the numbers in proc_pid_stat(5) minus 3.
@@ -126,6 +135,16 @@ def sigterm_is_interrupt() -> None:
 
     if threading.current_thread() is threading.main_thread():  # only the main thread can set handlers
         signal.signal(signal.SIGTERM, interrupt)
+
+
+@contextlib.contextmanager
+def hangup_blocked() -> Iterator[None]:
+    """Block SIGHUP in this thread. A server that is started meanwhile inherits that, until it handles the signal."""
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP})
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
 @contextlib.contextmanager

@@ -17,7 +17,7 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import NamedTuple, TypeVar
 
 from nokv.errors import NoKVError, PreconditionFailed, Unavailable
@@ -175,11 +175,15 @@ class MachineSupervisor:
         self._last_starts: dict[str, _Start] = {}  # by the name of the process
 
     def run(self) -> None:
-        """Supervise until another command has stopped all processes, or the machine has left its cluster."""
+        """Supervise until another command stops the machine or takes it over, or the machine leaves its cluster.
+
+        The caller has made this process the folder's supervisor.
+        """
         follow_at = self._monotonic() + FOLLOW_S
-        while any(record.pid for record in self._cluster.records):
+        while self._is_needed():
             time.sleep(POLL_S)
             try:
+                self.serve_requests()
                 self.check()
                 if self._monotonic() >= follow_at:
                     follow_at = self._monotonic() + FOLLOW_S
@@ -188,14 +192,47 @@ class MachineSupervisor:
                 self._say(f"cannot restart a process: {error}")
                 time.sleep(PAUSE_S_MAX)
 
+    def _is_needed(self) -> bool:
+        # A recovery may stop all servers of a machine for a moment. The store of a moved directory stops for good.
+        expects_starts = self._cluster.machine is not None or any(record.pid for record in self._cluster.records)
+        return expects_starts and self._cluster.supervision.is_mine
+
+    def serve_requests(self) -> None:
+        """Start the processes that a command asks for. That command holds the cluster's lock."""
+        cluster = self._cluster
+        for name in cluster.supervision.requested():
+            try:
+                self._reap()
+                cluster.reload()
+                if not cluster.get(name).is_running:
+                    self._say(f"starting {name}")
+                    cluster.start(name, wait=False)
+            finally:
+                cluster.supervision.answer(name)
+
+    def _reap(self) -> None:
+        for record in self._cluster.records:
+            processes.wait_gone(record.pid, record.identity, 0.0)
+
+    @contextmanager
+    def _in_charge(self) -> Iterator[bool]:
+        """Take the cluster's lock if it is free, and yield whether this process may now change the cluster."""
+        with ExitStack() as stack:
+            try:
+                stack.enter_context(self._cluster.locked())
+            except PreconditionFailed:  # Its holder may be waiting for `serve_requests`.
+                yield False
+            else:
+                yield self._cluster.supervision.is_mine
+
     def _follow_folder(self) -> None:
         """Take over the processes that another command has started, and stop all once the machine has left."""
         has_left = read_members(self._cluster.directory).standing is Standing.LEFT
         # The lock is taken only if necessary, because commands do not wait for it.
         stored = LocalCluster.load(self._cluster.directory).records
         if has_left or any(record not in self._cluster.records and record.pid for record in stored):
-            with self._cluster.locked(wait=True):
-                if has_left:
+            with self._in_charge() as may_change:
+                if may_change and has_left:
                     self._say("this machine has left the cluster: stopping")
                     self._cluster.stop_all()
 
@@ -207,8 +244,8 @@ class MachineSupervisor:
     def check(self) -> None:
         """Restart the dead processes whose pause is over."""
         if any(map(self._is_due, self._cluster.records)):
-            with self._cluster.locked(wait=True):  # Another command may have stopped or restarted them.
-                for record in filter(self._is_due, self._cluster.records):
+            with self._in_charge() as may_change:  # Another command may have stopped or restarted them.
+                for record in filter(self._is_due, self._cluster.records) if may_change else ():
                     self._restart(record)
 
     def _is_due(self, record: ProcessRecord) -> bool:

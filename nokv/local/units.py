@@ -1,7 +1,8 @@
 """Writes and installs the systemd unit that runs a machine's folder.
 
-A unit needs absolute paths and a user, which are known only on the machine itself. `nokv cluster init` writes those of
-its own run, and `nokv cluster up` corrects them. A *folder* is the directory `node-N` that `init` makes for machine N.
+A unit needs absolute paths and a user, which are known only on the machine itself. The folder has a copy of its unit to
+read, which `nokv cluster up` keeps current. The folder's user can edit that copy, so `install_unit` never uses it. A
+*folder* is the directory `node-N` that `nokv cluster init` makes for machine N.
 """
 
 from __future__ import annotations
@@ -9,23 +10,25 @@ from __future__ import annotations
 import os
 import pwd
 import re
+import shlex
 import shutil
+import stat
 import subprocess
 import sys
 from collections.abc import Callable
-from contextlib import suppress
 from pathlib import Path
 
 import nokv
 from nokv.api.hints import Hint, Needs
 from nokv.env.files import OsFiles
-from nokv.env.whole import replace_file
+from nokv.env.whole import replace_file, replacing
 from nokv.errors import NotSupported, PreconditionFailed, Unavailable, UsageError
 from nokv.local.cluster import LocalCluster
+from nokv.local.systemd import argument, listed_path, unit_path
+from nokv.rpc.folder import MEMBERS_FILE, Standing, read_members
 
-__all__ = ["PROTECTION", "install_unit", "is_run_by_unit", "refresh_unit"]
+__all__ = ["PROTECTION", "install_unit", "refresh_unit"]
 
-UNITS_FOLDER = Path("/etc/systemd/system")
 HOMES = ("/home", "/root", "/run/user")
 TEMPORARY = ("/tmp", "/var/tmp")
 
@@ -56,7 +59,10 @@ SystemCallFilter=@system-service
 """
 """The protection of every NoKV server. A test checks that the units in examples/deploy contain this text."""
 
-HEADER = "# `nokv cluster up` keeps the paths and the user in this file current. Remove this line before you edit it.\n"
+COPY_HEADER = (
+    b"# `nokv cluster up` keeps the paths and the user in this file current. Remove this line before you edit it.\n"
+)
+INSTALLED_HEADER = b"# `nokv cluster install` replaces this file. Use `systemctl edit` to change the unit.\n"
 UNIT = """\
 [Unit]
 Description=NoKV machine {number}
@@ -65,11 +71,14 @@ After=network-online.target
 RequiresMountsFor={mounts}
 
 [Service]
-Type=exec
+# The unit has started once each server is ready or has failed. A store may first have a long log to read.
+Type=notify
+TimeoutStartSec=infinity
 User={user}
 ExecStart={command}
 ExecReload=/bin/kill -HUP $MAINPID
 Restart=on-failure
+RestartForceExitStatus=SIGHUP
 RestartSec=5
 # The command restarts a server that is killed, and stops the servers in order.
 OOMPolicy=continue
@@ -82,66 +91,94 @@ WantedBy=multi-user.target
 
 
 def refresh_unit(cluster: LocalCluster) -> Path | None:
-    """Write the unit, unless the user has taken it over, and return its path. Only a folder of `init` has one."""
+    """Write the copy of the unit, unless it was edited, and return its path. Only a folder of `init` has one."""
     if cluster.machine is None or not cluster.machine.number:
         return None
-    path = cluster.directory / f"nokv-node-{cluster.machine.number}.service"
-    wanted = _unit(cluster, path, os.geteuid())
-    if not path.exists() or path.read_bytes() != wanted:
+    path = cluster.directory / unit_path(cluster.machine.number).name
+    wanted = COPY_HEADER + _unit(cluster, os.geteuid())
+    if not path.exists() or (not _is_edited(path) and path.read_bytes() != wanted):
         replace_file(str(path), wanted, OsFiles())
     return path
 
 
 def install_unit(cluster: LocalCluster, say: Callable[[str], None]) -> Path:
-    """Make systemd run the folder as its owner, now and at boot. Return the path of the unit.
+    """Make systemd run the folder as its owner, now and at boot. Return the path of the unit once all servers run.
 
-    The caller is usually root, and so writes nothing into the folder.
+    The caller is usually root, and so writes nothing into the folder but MEMBERS_FILE, which any user may replace.
     """
     if cluster.machine is None or not cluster.machine.number:
         raise UsageError(f"{cluster.directory} is no machine's folder", hint="name a node-N of `nokv cluster init`")
     if shutil.which("systemctl") is None:
         hint = Hint("cluster up --db {} --machine", cluster.directory, needs=Needs.NOTHING, note="run this at boot")
         raise NotSupported("this machine has no systemd", hint=hint)
-    if not os.access(UNITS_FOLDER, os.W_OK):
+    path = unit_path(cluster.machine.number)
+    if not os.access(path.parent, os.W_OK):
         again = Hint("cluster install --db {}", cluster.directory, needs=Needs.NOTHING, note="as root")
-        raise PreconditionFailed(f"this user may not write to {UNITS_FOLDER}", hint=again)
+        raise PreconditionFailed(f"this user may not write to {path.parent}", hint=again)
+    if read_members(cluster.directory).standing is Standing.LEFT:
+        raise PreconditionFailed("this machine has left its cluster", hint="`nokv cluster add` gives it a new folder")
+    if _is_edited(copy := cluster.directory / path.name):
+        say(f"warning  the changes in {copy} are not installed. Make them with: systemctl edit {path.stem}")
 
-    # Install and restart the unit, unless it runs already as wanted. Servers that were started by hand are stopped
-    # first, by a command that runs as the folder's owner.
-    owner = cluster.directory.stat()
-    path = UNITS_FOLDER / f"nokv-node-{cluster.machine.number}.service"
-    wanted = _unit(cluster, cluster.directory / path.name, owner.st_uid)
-    is_current = path.exists() and path.read_bytes() == wanted
-    if not is_current or not _is_active(path.name):
-        replace_file(str(path), wanted, OsFiles())
+    # 1. Install and restart the unit, unless it runs as wanted. It takes over servers that were started by hand.
+    owner = cluster.directory.stat().st_uid
+    wanted = INSTALLED_HEADER + _unit(cluster, owner)
+    was_link = path.is_symlink()
+    is_current = _is_protected(path) and path.read_bytes() == wanted
+    is_running = all(record.is_running for record in cluster.records) and not _run("is-active", path.name).returncode
+    if not (is_current and is_running):
+        with replacing(str(path), 0o644) as file:
+            os.fchmod(file.fileno(), 0o644)  # The folder's user must be able to find its unit, whatever the umask is.
+            file.write(wanted)
         _systemctl("daemon-reload")
-        if any(record.is_running for record in cluster.records):
-            say("stopping the servers, so that systemd takes them over")
-            user, group = (None, None) if owner.st_uid == os.geteuid() else (owner.st_uid, owner.st_gid)
-            _run(_command("down", cluster), user=user, group=group)
-        _systemctl("restart", path.name)
+        if _run("restart", path.name).returncode:
+            raise Unavailable(f"{path.stem} does not start: {_failure(path)}", hint=_remedy(cluster, path))
+    _systemctl("reenable" if was_link else "enable", path.name)
 
-    _systemctl("enable", path.name)
-    say(f"{path.stem} runs as the user {_user(owner.st_uid)}, and starts at boot")
+    # 2. The unit runs as long as one server does, so each of them is checked.
+    started = LocalCluster.load(cluster.directory)
+    try:
+        started.wait_ready([record.name for record in started.records if record.pid])
+    except Unavailable as error:
+        raise Unavailable(f"{path.stem} is installed, but {error}", hint=_remedy(cluster, path)) from None
+    say(f"{path.stem} runs as the user {_user(owner)}, and starts at boot")
     return path
 
 
-def is_run_by_unit(directory: str) -> bool:
-    """Return True if an installed unit of any release names this path as a machine's folder."""
-    # This matches " --db DIRECTORY" at the end of a line or before the next option, so not a longer path.
-    ending = re.compile(rf" --db {re.escape(_argument(os.path.abspath(directory)))}( |$)", re.MULTILINE)
-    for path in UNITS_FOLDER.glob("nokv-node-*.service"):
-        with suppress(OSError):  # Only root may be able to read it.
-            if ending.search(path.read_text(errors="replace")):
-                return True
-    return False
+def _is_edited(copy: Path) -> bool:
+    return copy.is_file() and not copy.read_bytes().startswith(COPY_HEADER)
 
 
-def _unit(cluster: LocalCluster, own_copy: Path, uid: int) -> bytes:
-    """Return the unit for the user `uid`. If the folder's `own_copy` lacks HEADER, it was edited, and is returned."""
+def _is_protected(path: Path) -> bool:
+    """Return True for a regular file that only this user can change."""
+    try:
+        status = path.lstat()
+    except FileNotFoundError:
+        return False
+    return stat.S_ISREG(status.st_mode) and status.st_uid == os.geteuid() and not status.st_mode & 0o022
+
+
+def _failure(unit: Path) -> str:
+    """Return the error that the unit's command has reported, or else what systemd knows about its end."""
+    shown = _run("show", "--property=StatusText,Result,ExecMainStatus", unit.name).stdout
+    values = dict(re.findall(r"^(\w+)=(.*)$", shown, re.MULTILINE))
+    ending = f"its result is {values.get('Result')}, and the status of {sys.executable} {values.get('ExecMainStatus')}"
+    return str(values.get("StatusText") or ending)
+
+
+def _remedy(cluster: LocalCluster, unit: Path) -> str:
+    """Return the hint for a unit that fails. The usual cause is a folder whose files still belong to root."""
+    owner = cluster.directory.stat()
+    paths = (path for path in cluster.directory.iterdir() if path.name != MEMBERS_FILE)
+    if owner.st_uid and any(path.lstat().st_uid != owner.st_uid for path in paths):
+        give_away = shlex.join(["chown", "-R", f"{_user(owner.st_uid)}:{owner.st_gid}", str(cluster.directory)])
+        return f"some of its files belong to another user: {give_away}, and run this command again"
+    return f"read `journalctl -u {unit.stem}` and the logs in {cluster.directory}, and run this command again"
+
+
+def _unit(cluster: LocalCluster, uid: int) -> bytes:
+    """Return the unit for the user `uid`, without a header."""
     assert cluster.machine is not None
-    if own_copy.exists() and not (present := own_copy.read_bytes()).startswith(HEADER.encode()):
-        return present
 
     # Find the paths that the servers write, and all that they need to reach.
     folder = Path(os.path.abspath(cluster.directory))
@@ -161,38 +198,27 @@ def _unit(cluster: LocalCluster, own_copy: Path, uid: int) -> bytes:
     if uid == 0 and any(part.exists() and part.stat().st_uid != 0 for part in on_the_way):
         protection = protection.replace("CapabilityBoundingSet=", "CapabilityBoundingSet=CAP_DAC_OVERRIDE")
 
+    command = [sys.executable, "-P", "-m", "nokv.cli", "cluster", "up", "--db", str(folder), "--machine"]
     text = UNIT.format(
         number=cluster.machine.number,
         user=_user(uid),
-        command=" ".join(map(_argument, [*_command("up", cluster), "--machine"])),
-        mounts=" ".join(_path(path) for path in dict.fromkeys([folder, *writable])),
-        writable=" ".join(map(_path, writable)),
+        command=" ".join(map(argument, command)),
+        mounts=" ".join(map(listed_path, dict.fromkeys([folder, *writable]))),
+        writable=" ".join(map(listed_path, writable)),
         protection=protection,
     )
-    return os.fsencode(HEADER + text)
+    return os.fsencode(text)
 
 
-def _command(name: str, cluster: LocalCluster) -> list[str]:
-    return [sys.executable, "-P", "-m", "nokv.cli", "cluster", name, "--db", os.path.abspath(cluster.directory)]
+def _run(*words: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(["systemctl", *words], capture_output=True, text=True, errors="replace", check=False)
 
 
-def _is_active(unit: str) -> bool:
-    return _systemctl("is-active", unit, check=False) == 0
-
-
-def _systemctl(*words: str, check: bool = True) -> int:
-    return _run(["systemctl", *words], check=check)
-
-
-def _run(words: list[str], *, check: bool = True, user: int | None = None, group: int | None = None) -> int:
-    """Run a command, as `user` and `group` if given, and return its exit status. With `check`, raise if it fails."""
-    groups: list[int] | None = None if user is None else []  # Another user must not keep the caller's groups.
-    done = subprocess.run(
-        words, user=user, group=group, extra_groups=groups, capture_output=True, text=True, check=False
-    )
-    if check and done.returncode:
-        raise Unavailable(f"{' '.join(words)} failed: {done.stderr.strip()}", hint="then run this command again")
-    return done.returncode
+def _systemctl(*words: str) -> None:
+    """Run `systemctl`, and raise Unavailable if it fails."""
+    if (done := _run(*words)).returncode:
+        message = f"systemctl {' '.join(words)} failed: {done.stderr.strip()}"
+        raise Unavailable(message, hint="then run this command again")
 
 
 def _user(uid: int) -> str:
@@ -202,21 +228,3 @@ def _user(uid: int) -> str:
     except KeyError:
         name = ""
     return name if re.fullmatch(r"[A-Za-z_][\w.-]*", name, re.ASCII) else str(uid)
-
-
-def _argument(word: str) -> str:
-    """Return a word of a command line as systemd.service(5) reads it."""
-    data = os.fsencode(word).replace(b"%", b"%%").replace(b"$", b"$$")
-    # Quotes, backslashes and all bytes but printable ASCII are written in hexadecimal.
-    text = re.sub(rb'[^ -~]|["\\]', lambda match: b"\\x%02x" % ord(match.group()), data).decode()
-    return text if re.fullmatch(r"[\w./-]+", text) else f'"{text}"'  # Only a simple word needs no quotes.
-
-
-def _path(path: Path) -> str:
-    """Format a path for one of systemd's lists of paths, which allow quotes but no escapes.
-
-    If the path would need an escape, its nearest ancestor that needs none takes its place.
-    """
-    text = next(str(one) for one in (path, *path.parents) if str(one).isprintable() and not set(str(one)) & set('"\\'))
-    text = text.replace("%", "%%")
-    return text if re.fullmatch(r"[\w./-]+", text) else f'"{text}"'

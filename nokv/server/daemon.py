@@ -88,6 +88,7 @@ async def run_daemon(
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop.set)
     loop.add_signal_handler(signal.SIGHUP, _reload, options.identities)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGHUP})  # A supervisor starts its servers with it blocked.
 
     def unhandled(_loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         error = context.get("exception")

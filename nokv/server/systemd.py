@@ -5,8 +5,10 @@ from __future__ import annotations
 import logging
 import os
 import socket
+from collections.abc import Iterator
+from contextlib import contextmanager
 
-__all__ = ["notify", "watchdog_interval_s"]
+__all__ = ["notify", "reporting_failure", "watchdog_interval_s"]
 
 logger = logging.getLogger("nokv.server")
 
@@ -24,6 +26,16 @@ def notify(*lines: str) -> None:
             sender.sendto(message, "\0" + path[1:] if path.startswith("@") else path)
     except OSError as error:
         logger.warning("NOTIFY_SOCKET %s cannot be reached: %s", path, error)
+
+
+@contextmanager
+def reporting_failure() -> Iterator[None]:
+    """Make an exception of the block the unit's status, which `systemctl status` shows."""
+    try:
+        yield
+    except Exception as error:
+        notify(f"STATUS={error}")
+        raise
 
 
 def watchdog_interval_s() -> float | None:

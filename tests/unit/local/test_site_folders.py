@@ -17,7 +17,7 @@ from nokv.admin.maintenance.facts import CoordinatorFacts, Facts, expiring_clien
 from nokv.admin.maintenance.health import RECOVER_REGIONS, RECOVER_ROOT, RECREATE_REGIONS
 from nokv.api.hints import Target, aimed
 from nokv.errors import UsageError, WrongCluster
-from nokv.local import status, units
+from nokv.local import status, systemd, units
 from nokv.local.cluster import LocalCluster, ProcessRecord
 from nokv.local.machine import plan_machine
 from nokv.rpc import expiries
@@ -34,7 +34,7 @@ DAY_S = 86400
 @pytest.fixture(autouse=True)
 def _in_a_new_site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(units, "UNITS_FOLDER", tmp_path)
+    monkeypatch.setattr(systemd, "UNITS_FOLDER", tmp_path)
     ok(*INIT)
 
 

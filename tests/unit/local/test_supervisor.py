@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import shutil
 import tracemalloc
+from concurrent.futures import ThreadPoolExecutor
 from itertools import pairwise
 from pathlib import Path
 
@@ -12,6 +14,7 @@ from nokv.errors import PreconditionFailed, Unavailable
 from nokv.local import processes
 from nokv.local.cluster import LocalCluster, last_error
 from nokv.local.supervisor import PAUSE_S_MAX, RESTARTS_MAX, STEADY_S, Disturbed, MachineSupervisor, Supervisor
+from tests.support.waiting import until
 
 
 class FakeCluster(LocalCluster):
@@ -90,6 +93,7 @@ def test_a_process_that_always_dies_is_given_up(tmp_path: Path) -> None:
 def test_a_machine_pauses_only_for_the_process_that_keeps_dying(tmp_path: Path) -> None:
     cluster, now, starts = FakeCluster(tmp_path / "c"), 0.0, []
     supervisor = MachineSupervisor(cluster, lambda _line: starts.append(now), lambda: now)
+    cluster.supervision.take_over(is_unit=False)
     cluster.die("store-1")
     while len(starts) < RESTARTS_MAX + 2:
         supervisor.check()
@@ -109,6 +113,32 @@ def test_a_machine_pauses_only_for_the_process_that_keeps_dying(tmp_path: Path) 
         supervisor.check()
         now += 0.5
     assert cluster.started == ["coordinator-1", "store-1", "store-1"]
+
+
+def test_a_supervisor_serves_the_command_that_holds_the_lock(tmp_path: Path) -> None:
+    cluster = FakeCluster(tmp_path / "c")
+    supervisor = MachineSupervisor(cluster, lambda _line: None)
+    cluster.supervision.take_over(is_unit=True)
+    cluster.die("coordinator-1")
+    with LocalCluster.load(cluster.directory).locked(), ThreadPoolExecutor(1) as command:
+        asking = command.submit(cluster.supervision.ask_to_start, "store-1")
+        until(cluster.supervision.requested)
+        supervisor.check()  # It must not wait for the lock.
+        supervisor.serve_requests()
+        asking.result()
+    assert cluster.started == ["store-1"]
+
+
+def test_a_copy_of_a_folder_has_no_supervisor_and_a_dismissed_one_restarts_nothing(tmp_path: Path) -> None:
+    cluster = FakeCluster(tmp_path / "c")
+    cluster.supervision.take_over(is_unit=False)
+    assert LocalCluster.load(shutil.copytree(cluster.directory, tmp_path / "copy")).supervision.supervisor() is None
+    cluster.die("store-1")
+    cluster.supervision.dismiss()
+    supervisor = MachineSupervisor(cluster, lambda _line: None)
+    supervisor.check()
+    supervisor.run()
+    assert cluster.started == []
 
 
 def test_the_reason_of_a_death_is_found_without_reading_the_whole_log(tmp_path: Path) -> None:

@@ -36,6 +36,8 @@ from nokv.cli.target import coordinators_of, current_tls, current_tls_dir, db_op
 from nokv.errors import NotFound, Unavailable, UsageError
 from nokv.local.cluster import DASHBOARD, READY_TIMEOUT_S, LocalCluster
 from nokv.local.processes import sigterm_is_interrupt, uninterrupted
+from nokv.local.systemd import installed_unit, is_main_process
+from nokv.server.systemd import notify, reporting_failure
 
 if TYPE_CHECKING:
     from nokv.local.reports import ClusterStatus, EtcdStatus, ProcessRow
@@ -188,11 +190,12 @@ def up(
         raise UsageError("--no-tls excludes --tls-dir", hint="give one of them")
 
     # 1. The folder of a machine takes a path of its own.
-    _check_not_missing(directory, given, only_machine=only_machine)
-    machine = _prepare_machine(directory, given, dashboard=dashboard)
-    if machine is not None:
-        _run_machine(machine, output, detach=detach)
-        return
+    with reporting_failure():
+        _check_not_missing(directory, given, only_machine=only_machine)
+        machine = _prepare_machine(directory, given, dashboard=dashboard)
+        if machine is not None:
+            _run_machine(machine, output, detach=detach)
+            return
     from nokv.local.plan import check_unchanged, plan_cluster
     from nokv.local.status import settled_status
 
@@ -246,8 +249,6 @@ def _check_not_missing(directory: str, given: dict[str, Any], *, only_machine: b
     nor does an operator in the wrong directory, so a name such as node-1, or a unit that runs the directory, counts
     too.
     """
-    from nokv.local.units import is_run_by_unit
-
     if _is_described(directory):
         is_missing = only_machine and LocalCluster.load(directory).outside is None
     elif only_machine:
@@ -255,7 +256,7 @@ def _check_not_missing(directory: str, given: dict[str, Any], *, only_machine: b
     else:
         asks_for_new_cluster = bool(given.keys() & {*LOCAL_ONLY, "topology", "host"})
         has_machine_name = bool(re.fullmatch(r"node-\d+", os.path.basename(os.path.abspath(directory))))
-        is_missing = not asks_for_new_cluster and (has_machine_name or is_run_by_unit(directory))
+        is_missing = not asks_for_new_cluster and (has_machine_name or installed_unit(directory) is not None)
     if not is_missing:
         return
     hint = "mount its disk, or copy it from the site again"
@@ -321,8 +322,14 @@ def _run_machine(local: LocalCluster, output: str, *, detach: bool) -> None:
 
     if read_members(local.directory).standing is Standing.LEFT:  # This is no failure, or systemd would try forever.
         note("this machine has left its cluster, so nothing is started. `nokv cluster add` gives it a new folder")
+        notify("READY=1")
         return
     check_own_address(local)
+    is_unit = is_main_process()
+    present = local.supervision.supervisor()
+    if not detach and not is_unit and present is not None and present.is_unit:
+        note("a systemd unit runs this machine's processes, so this command ends once they are ready")
+        detach = True
     supervisor = MachineSupervisor(local, note)
     has_terminal = os.isatty(0) or os.isatty(2)  # standard input, or standard error
     may_handle_signals = threading.current_thread() is threading.main_thread()
@@ -331,6 +338,11 @@ def _run_machine(local: LocalCluster, output: str, *, detach: bool) -> None:
     try:
         # 1. Start the processes.
         with local.locked(wait=True):  # A supervisor may be restarting the processes that got new options.
+            if not detach:
+                if is_unit and any(record.is_running for record in local.records):
+                    note("restarting the servers that run outside the unit")
+                    local.stop_all()
+                local.supervision.take_over(is_unit=is_unit)
             failures = _start_each(local)
         # The supervisor retries a process that has failed, so in the foreground one running process is enough.
         if failures and (detach or not any(record.is_running for record in local.records)):
@@ -344,19 +356,22 @@ def _run_machine(local: LocalCluster, output: str, *, detach: bool) -> None:
         if isolation := isolation_warning(local):
             note(f"waiting  {isolation}")
         unit = refresh_unit(local)
-        runs_under_systemd = "INVOCATION_ID" in os.environ
-        if unit is not None and not runs_under_systemd:
+        if unit is not None and not is_unit and installed_unit(local.directory) is None:
             install = Hint("cluster install --db {}", local.directory, needs=Needs.NOTHING, note="as root")
             note(f"\nto run it at boot:  {install}\n")
 
         # 3. Restart those that die, until a signal comes.
         if not detach:
             note("Ctrl-C stops this machine's processes")
+            notify("READY=1")
             supervisor.run()
     except KeyboardInterrupt:
         if detach:
             raise
         _stop(local)
+    finally:
+        if local.supervision.is_mine:
+            local.supervision.dismiss()
 
 
 def _start_each(local: LocalCluster) -> list[Unavailable]:
