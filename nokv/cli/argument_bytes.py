@@ -16,6 +16,7 @@ import stat
 import sys
 
 from nokv.api.literal import parse_literal
+from nokv.cli.streams import is_input_a_script
 from nokv.errors import UsageError
 
 __all__ = ["parse_bytes"]
@@ -62,7 +63,8 @@ def _refuse_ambiguous(text: str, what: str, *, stdin: bool) -> None:
 def _standard_input() -> bytes:
     """Read a value from standard input. Raise UsageError if the input was evidently not meant for this command.
 
-    A script whose variable holds "-" passes on its own input. That is usually empty, or a file that a loop is reading.
+    A script whose variable holds "-" passes on its own input. That is usually empty, a file that a loop is reading,
+    or the script itself.
     """
     hint = "write text:- for the text, '' for an empty value, or - < FILE for the contents of a file"
     if sys.stdin is None:
@@ -70,6 +72,8 @@ def _standard_input() -> bytes:
     stream = sys.stdin.buffer
     if stream.seekable() and stream.tell():
         raise UsageError("the value - stands for standard input, which another command has begun to read", hint=hint)
+    if is_input_a_script():
+        raise UsageError("the value - stands for standard input, which holds the rest of the script", hint=hint)
     value = stream.read()
     if not value and not stat.S_ISREG(os.fstat(stream.fileno()).st_mode):
         raise UsageError("the value - stands for standard input, which is empty", hint=hint)

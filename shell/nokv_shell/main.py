@@ -6,7 +6,7 @@ import importlib.util
 import os
 import sys
 
-from nokv.cli.streams import protect_standard_error
+from nokv.cli.streams import protect_standard_error, replace_closed_output
 from nokv.env.descriptors import fill_standard_descriptors
 
 __all__ = ["main"]
@@ -16,6 +16,7 @@ def main() -> int:
     """Run the shell and return its exit code, which has the same meaning as that of `nokv`."""
     fill_standard_descriptors()
     protect_standard_error()
+    replace_closed_output()
     os.environ.setdefault("GRPC_VERBOSITY", "ERROR")  # silence gRPC's log of failed handshakes; we report the cause
     missing = [name for name in ("click", "prompt_toolkit", "pygments") if importlib.util.find_spec(name) is None]
     if missing:

@@ -15,6 +15,7 @@ from __future__ import annotations
 import contextlib
 import json
 import re
+import shlex
 import shutil
 import tempfile
 from collections import deque
@@ -26,7 +27,7 @@ from typing import Any, BinaryIO, NamedTuple
 from nokv.api.types import Row
 from nokv.backup.transfer.bad_rows import BadRow, shown
 from nokv.backup.transfer.key_columns import KeyColumns
-from nokv.backup.transfer.partitions import Folder, partition_values
+from nokv.backup.transfer.partitions import Folder, enclosing_partitions, partition_values
 from nokv.backup.transfer.reading import (
     COLUMNS,
     DROP_HINT,
@@ -79,7 +80,7 @@ class ReadOptions:
     columns: tuple[str, ...] | None  # replaces the names of the columns that each file stores
     partition_types: dict[str, str]
     warn: Callable[[str], None]
-    drop_fields: bool = False  # an index of pandas beside `key` and `value` is left out, instead of refused
+    drop_fields: bool = False  # a column that would not be stored is left out, instead of refused
 
 
 class _Column(NamedTuple):
@@ -346,8 +347,12 @@ def _wanted_columns(
     `recorded` has the types that pandas has recorded."""
     listed = ", ".join(map(shown, present[:NAMES_SHOWN_MAX]))
 
-    # With key columns, any table will do that has them.
+    # With key columns, any table will do that has them, unless it is a partition of a larger one.
     if options.keys is not None:
+        table, in_path = ("", []) if name == "-" or options.drop_fields else enclosing_partitions(name)
+        if lost := [column for column in in_path if column not in present]:
+            hint = f"import the whole table, {shlex.quote(table)}, or leave the column out with --drop-fields"
+            raise UsageError(f"{name}: the column {shown(lost[0])} of its path would not be stored", hint=hint)
         for column in options.keys.names:
             if column not in present:
                 hint = f"--key-column takes one of: {listed}"

@@ -24,11 +24,11 @@ __all__ = [
     "TYPES",
     "Folder",
     "Part",
-    "enclosing_table",
+    "enclosing_partitions",
     "is_parquet",
     "list_folder",
-    "partition_of",
     "partition_values",
+    "refuse_part_of_logged_table",
 ]
 
 PARQUET_MAGIC = b"PAR1"
@@ -63,13 +63,13 @@ class Folder:
 
 def list_folder(path: str, *, ignore_log: bool = False) -> Folder:
     """Find the files of a table. Unless `ignore_log` is set, raise UsageError if a log says which of them are live."""
-    if not ignore_log and (table := enclosing_table(path)):
-        raise _logged_table_error(f"{path} is a part of {table}")
+    if not ignore_log:
+        refuse_part_of_logged_table(path)
     folder = Folder(path, parts=[], skipped=[])
     for file in _files(path, ignore_log=ignore_log):
         # A damaged file, or rows in another format, must stop the import, so they count as parts.
         if is_parquet(file) or (_NAMED_LIKE_ROWS.search(file) and os.path.getsize(file)):
-            folder.parts.append(Part(file, partition_of(os.path.relpath(os.path.dirname(file), path))))
+            folder.parts.append(Part(file, _partition_of(os.path.relpath(os.path.dirname(file), path))))
         else:
             folder.skipped.append(file)
     return folder
@@ -82,15 +82,26 @@ def is_parquet(path: str) -> bool:
         return file.read(len(PARQUET_MAGIC)) == PARQUET_MAGIC
 
 
-def enclosing_table(path: str) -> str | None:
-    """Describe the Delta Lake, Hudi or Iceberg table in a folder above `path`. Return None if there is none."""
+def refuse_part_of_logged_table(path: str) -> None:
+    """Raise UsageError if a folder above `path` is a Delta Lake, Hudi or Iceberg table."""
     for parent in Path(os.path.realpath(path)).parents:
         if kind := _table_kind(str(parent)):
-            return f"{kind} ({parent})"
-    return None
+            raise _logged_table_error(f"{path} is a part of {kind} ({parent})")
 
 
-def partition_of(folder: str) -> dict[str, str | None]:
+def enclosing_partitions(path: str) -> tuple[str, list[str]]:
+    """Return the folder of the table to which a file or a subfolder belongs, and the columns that only its path holds.
+
+    These are the folders NAME=VALUE at the end of the path. If there are none, the list is empty."""
+    folder = os.path.abspath(path) if os.path.isdir(path) else os.path.dirname(os.path.abspath(path))
+    names: list[str] = []
+    while cells := _partition_of(os.path.basename(folder)):
+        names[:0] = cells
+        folder = os.path.dirname(folder)
+    return folder, names
+
+
+def _partition_of(folder: str) -> dict[str, str | None]:
     """Return the columns and values that the parts NAME=VALUE of a path stand for."""
     pairs = [segment.partition("=") for segment in folder.split(os.sep)]
     return {unquote(name): None if text == _NULL else unquote(text) for name, equals, text in pairs if name and equals}

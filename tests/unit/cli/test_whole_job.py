@@ -15,6 +15,7 @@ import nokv
 from nokv.backup.transfer import repeats, spool
 from nokv.backup.transfer.directory import DirectoryRows
 from nokv.cli.main import run
+from nokv.env.platform import LINUX
 from tests.e2e.helpers.commands import call, ok
 
 AT = ("--db", "data")
@@ -123,6 +124,30 @@ def test_a_note_that_cannot_be_printed_fails_nothing(redirection):
     assert stored("new") == ROWS
     assert sh(f"{SHELL} -c 'scan --limit 1' {redirection}").returncode == 0
     assert sh(f"{SHELL} -c 'get absent' {redirection}").returncode == 3
+
+
+@pytest.mark.long(ci=True)
+def test_a_result_that_cannot_be_printed_is_a_failure_and_no_bug():
+    fill(ROWS)
+    for line in (f"{NOKV} scan --db data", f"{NOKV} export - --db data", f"{NOKV} count --db data", f"{SHELL} -c scan"):
+        done = sh(f"{line} >&-")
+        assert done.returncode == 1 and done.stderr.count("standard output is closed") == 1, done.stderr
+        assert "bug" not in done.stderr
+    assert sh(f"{NOKV} put k v --db data >&- && {NOKV} export all.csv --db data >&-").returncode == 0
+
+
+@pytest.mark.long(ci=True)
+@pytest.mark.skipif(not LINUX or not shutil.which("bash"), reason="needs /proc and bash")
+@pytest.mark.parametrize("bash", ["bash", "bash -o pipefail -s argument"])
+def test_the_rest_of_a_piped_script_is_no_value(bash):
+    Path("script").write_text(
+        f'put() {{ {NOKV} put "$1" - --db data; }}\n'
+        f"put rest\n(put subshell; true)\n{NOKV} import - --number-rows --db data\n"
+        "printf 1 | put piped\nput redirected < <(printf 2)\n"
+        f"printf 3 | sh -c {shlex.quote(f'{NOKV} put wrapped - --db data; true')}\n"
+    )
+    assert sh(f"cat script | {bash}").stderr.count("holds the rest of the script") == 3
+    assert stored() == {b"piped": b"1", b"redirected": b"2", b"wrapped": b"3"}
 
 
 # -- import -----------------------------------------------------------------------------------------------------------

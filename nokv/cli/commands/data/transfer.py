@@ -37,10 +37,9 @@ from nokv.backup.transfer.partitions import (
     PARQUET_MAGIC,
     TYPES,
     Folder,
-    enclosing_table,
     is_parquet,
     list_folder,
-    partition_of,
+    refuse_part_of_logged_table,
 )
 from nokv.backup.transfer.repeats import RepeatedKeys
 from nokv.backup.transfer.rows import (
@@ -62,6 +61,7 @@ from nokv.cli.notation import typed_option
 from nokv.cli.output import counted, emit, note, output_option, quoted
 from nokv.cli.progress import ProgressLine
 from nokv.cli.selection import select
+from nokv.cli.streams import is_input_a_script
 from nokv.cli.target import Target, open_data, open_target, target_options, timeout_option
 from nokv.cluster.keyspace import PLAIN_NAME
 from nokv.cluster.keytext import format_key
@@ -177,11 +177,14 @@ def _check_source(file: str | None, foreign: dict[str, str], *, ignore_log: bool
     source_count = len(foreign) + (0 if file is None else 1)
     if source_count != 1:
         raise UsageError("import takes one source", hint="a FILE (- for standard input), or --from-leveldb DIR")
+    if file == "-" and (sys.stdin is None or is_input_a_script()):
+        problem = "is closed" if sys.stdin is None else "holds the rest of the script"
+        raise UsageError(f"the file - stands for standard input, which {problem}", hint="name a file, or add < FILE")
     if file is None or file == "-":
         return None
     if not stat.S_ISDIR(os.stat(file).st_mode):
-        if not ignore_log and (table := enclosing_table(file)) and is_parquet(file):
-            _warn(f"{file} is a part of {table}, and may hold rows that were deleted")
+        if not ignore_log and is_parquet(file):
+            refuse_part_of_logged_table(file)
         return None
 
     # The source is a directory. Only one with Parquet files can be imported as FILE.
@@ -328,7 +331,7 @@ def _noting_progress(loader: _Loader) -> Iterator[None]:
     help="Store the whole row as a JSON object, with its number, from 0, as the key or as the last part of the key.",
 )
 @click.option("--keep-last", is_flag=True, help="Keep the last of several rows with one key, instead of stopping.")
-@click.option("--drop-fields", is_flag=True, help="Leave out the fields beside key and value, instead of stopping.")
+@click.option("--drop-fields", is_flag=True, help="Leave out the fields that would not be stored, instead of stopping.")
 @click.option("--header", is_flag=True, help="Take the first line of a CSV file as its header, even if it has numbers.")
 @click.option("--pad-rows", is_flag=True, help="Take the missing cells of a short CSV row as empty.")
 @click.option(
@@ -502,7 +505,6 @@ def _import_file(
 ) -> tuple[int, str]:
     """Import a file or a directory of Parquet files, and return the number of rows and the detected format."""
     file, layout = source.path, source.layout
-    is_folder = source.folder is not None
     loader = _Loader(db)
     odd_rows = OddRows()
     with _opened(source) as extent:
@@ -528,9 +530,6 @@ def _import_file(
         note(f"the header is {shown(', '.join(names))}; if that is a row, import again with --columns NAMES")
     for warning in odd_rows.warnings():
         _warn(warning)
-    path_columns = ", ".join(map(shown, partition_of(file if is_folder else os.path.dirname(file))))
-    if path_columns and kind == "parquet" and _stores_objects(layout):
-        _warn(f"the path names the column {path_columns}; only an import of the whole table stores that")
     if loader.expired:
         _warn(f"{counted(loader.expired, 'row')} had expired already, so reads do not find them")
     return loader.rows, kind

@@ -156,10 +156,20 @@ def test_no_part_of_a_table_with_a_log_is_imported_in_silence(log):
     Path("t", log).parent.mkdir()
     Path("t", log).write_text("{}")
     Path("link").symlink_to("t/data")
-    for path in (".", "t", "t/data", "t/data/day=a/", "link"):
+    for path in (".", "t", "t/data", "t/data/day=a/", "link", "t/data/day=a/0.parquet"):
         assert "rows that were deleted" in refused(path, "--number-rows")
-    assert "rows that were deleted" in objects("t/data/day=a/0.parquet")[1]
     assert objects("t", "--ignore-table-log")[0] == [{"n": 1, "day": "a"}]
+
+
+def test_one_partition_does_not_lose_the_column_of_its_path(monkeypatch):
+    write_part("t/day=a/0.parquet", n=[1])
+    write_part("whole/day=a/0.parquet", n=[1], day=["a"])
+    for path in ("t/day=a/0.parquet", "t/day=a"):
+        assert "'day' of its path would not be stored" in refused(path, "--number-rows")
+        assert objects(path, "--drop-fields")[0] == [{"n": 1}]
+    assert objects("whole/day=a/0.parquet")[0] == [{"n": 1, "day": "a"}]
+    monkeypatch.chdir("t/day=a")
+    assert "'day' of its path" in refused("0.parquet", "--number-rows")
 
 
 def test_a_description_of_plain_files_is_no_iceberg_table():
