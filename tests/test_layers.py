@@ -26,7 +26,7 @@ ROWS: tuple[frozenset[str], ...] = (
     frozenset({"_ext.read"}),
     frozenset({"_ext.db"}),
     frozenset({"_ext.shared"}),
-    frozenset({"env", "_ext.rpc", "_ext.redis"}),  # the real files are compiled classes
+    frozenset({"env", "_ext.rpc", "_ext.redis", "_ext.text"}),  # the real files are compiled classes
     frozenset({"engine", "rpc"}),
     frozenset({"aio", "server", "cluster.raft", "cluster.control", "cluster.keyspace", "cluster.timestamps"}),
     frozenset({"_ext.cluster", "cluster.keytext", "cluster.release"}),

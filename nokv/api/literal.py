@@ -14,6 +14,7 @@ from __future__ import annotations
 import base64
 import json
 import re
+from functools import cache
 
 from nokv.errors import UsageError
 
@@ -30,6 +31,7 @@ __all__ = [
 
 _BARE = re.compile(r"[^\s\"'\\|>;$@\-][^\s\"'\\|>;]*")
 """A word without blanks, quotes, backslashes or the shell's | > and ; that does not begin with $, @ or a hyphen."""
+_ASCII_CONTROL = r"[\x00-\x1f\x7f]"
 _SIMPLE_ESCAPES = {"n": 0x0A, "t": 0x09, "r": 0x0D, "\\": 0x5C, '"': 0x22, "0": 0x00}
 _PRINTED_ESCAPES = {0x0A: "\\n", 0x09: "\\t", 0x0D: "\\r", 0x5C: "\\\\", 0x22: '\\"'}
 _FORM = (
@@ -63,6 +65,8 @@ def _unescape(whole: str, body: str, *, as_bytes: bool) -> bytes:
     """Return the bytes of `body`, which is the literal `whole` after its opening quote."""
     if not body.endswith('"'):
         raise UsageError(f"{whole!r} has no closing quote")
+    if not as_bytes and "\\" not in body and body.count('"') == 1:  # There is nothing to replace.
+        return body[:-1].encode("utf-8", "surrogateescape")
     out = bytearray()
     position, end = 0, len(body) - 1
     while position < end:
@@ -107,20 +111,24 @@ def format_literal(value: bytes, *, limit: int = 0) -> str:
         return quote_bytes(shown) + mark
     if _is_bare(text):
         return text + mark
-    if all(char.isprintable() or ord(char) < 0x80 for char in text):
+    if text.isascii() or text.isprintable() or re.sub(_ASCII_CONTROL, "", text).isprintable():
         return quote_text(text) + mark
     return quote_bytes(shown) + mark
 
 
 def quote_text(text: str) -> str:
     """Return the literal "..." for `text`. A character that cannot be printed is written as its bytes in UTF-8."""
-    escaped = (c if c.isprintable() and c not in '\\"' else "".join(map(_escape_byte, c.encode())) for c in text)
-    return '"' + "".join(escaped) + '"'
+    text = text.replace("\\", "\\\\").replace('"', '\\"')
+    if not text.isprintable():
+        text = re.sub(_ASCII_CONTROL, _escape_match, text)
+    if not text.isprintable():
+        text = "".join(c if c.isprintable() else "".join(map(_escape_byte, c.encode())) for c in text)
+    return f'"{text}"'
 
 
 def quote_bytes(data: bytes) -> str:
     """Return the literal b"..." for `data`."""
-    return 'b"' + "".join(map(_escape_byte, data)) + '"'
+    return 'b"' + data.decode("latin-1").translate(_escapes()) + '"'
 
 
 def _is_bare(text: str) -> bool:
@@ -146,6 +154,16 @@ def _decode_prefix(data: bytes) -> str:
 
 def _escape_byte(byte: int) -> str:
     return _PRINTED_ESCAPES.get(byte) or (chr(byte) if 0x20 <= byte <= 0x7E else f"\\x{byte:02x}")
+
+
+def _escape_match(character: re.Match[str]) -> str:
+    return _escape_byte(ord(character[0]))
+
+
+@cache
+def _escapes() -> list[str]:
+    """Return the text of each byte inside b"..."."""
+    return [_escape_byte(byte) for byte in range(256)]
 
 
 def printable(text: str) -> str:

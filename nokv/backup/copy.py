@@ -2,6 +2,7 @@
 
 Both stores are read in key order, family by family, and only the differences are written. An interrupted copy therefore
 needs no record of its progress. A first pass finds out whether anything in the target would be lost.
+An empty directory first takes those tables of another one that it can take as files, which leaves fewer differences.
 
 Throughout, `row` is a row of the source, and `present` the row that the target has for the same key.
 """
@@ -9,14 +10,17 @@ Throughout, `row` is a row of the source, and `present` the row that the target 
 from __future__ import annotations
 
 import time
+from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
+from operator import itemgetter
 from typing import TYPE_CHECKING, Final
 
+from nokv._ext.text.pages import lasting_pairs, page_bytes
 from nokv.api.literal import format_literal
-from nokv.backup.transfer.bulk import BulkRows, Pair, StageProgress, is_full
+from nokv.backup.transfer.bulk import BulkRows, Pair, StageProgress, pages_of
 from nokv.backup.transfer.digest import ContentDigest
 from nokv.cluster.keyspace import PLAIN_NAME
 from nokv.errors import NotFound, NotSupported, PreconditionFailed, UsageError
@@ -48,6 +52,18 @@ class Changes:
     overwritten: int = 0
     deleted: int = 0
     first_loss: bytes | None = None
+
+    def count_page(self, rows: list[Row], present: list[Row]) -> tuple[list[Row], list[bytes]]:
+        """Count the rows of both sides in one range. Return the rows to write, and the keys to delete."""
+        if not present:
+            self.added += len(rows)
+            return rows, []
+        if rows == present:
+            self.unchanged += len(rows)
+            return [], []
+        todo = [(row, there) for row, there in _matches(rows, present) if self.count(row, there)]
+        deleted = [there[_KEY] for row, there in todo if row is None and there is not None]
+        return [row for row, _ in todo if row is not None], deleted
 
     def count(self, source: Row | None, target: Row | None) -> bool:
         """Count one key, and return True if the target has to change."""
@@ -86,6 +102,9 @@ class Copy:
         stores = {PLAIN_NAME: source, **{name: source.family(name) for name in families}}
         total = 0 if progress is None else sum(store.estimate_bytes(prefix=prefix) for store in stores.values())
         meter = _Meter(say, progress, total)
+        self._source = source
+        self._meter = meter
+        self._is_whole = prefix is None and not drop_ttl
         self._families = {name: _FamilyCopy(store, prefix, drop_ttl, meter) for name, store in stores.items()}
 
     def losses(self, target: BulkRows) -> Changes:
@@ -109,8 +128,11 @@ class Copy:
         Without `replace`, raise PreconditionFailed instead of overwriting or deleting a key."""
         changes, digest = Changes(), ContentDigest()
         targets = [target if name == PLAIN_NAME else target.family(name, create=True) for name in self._families]
+        took_tables = self._is_whole and target.take_tables(self._source, self._meter.show_tables)
         for (name, family), there in zip(self._families.items(), targets, strict=True):
-            family.run(there, changes, partial(digest.add, family=name), replace=replace)
+            family.run(there, changes, partial(digest.add, family=name), replace=replace, is_new=took_tables)
+        if took_tables:  # Their rows were equal when they were compared.
+            changes.added, changes.unchanged = changes.added + changes.unchanged, 0
         return changes, digest
 
 
@@ -134,55 +156,62 @@ class _FamilyCopy:
         self._with_progress = meter.watch
 
     def losses(self, target: BulkRows, changes: Changes) -> None:
-        there = self._with_progress("compared", target.rows(prefix=self._prefix))
-        for row, present in _matches(self._rows(), there, whole_source=False):
-            changes.count(row, present)
+        there = self._with_progress("compared", self._pages_of(target))
+        for rows, present in _aligned(self._pages(), there, whole_source=False):
+            changes.count_page(rows, present)
 
     def plan(self, target: BulkRows | None, check: Callable[[list[Row]], None], changes: Changes) -> None:
-        there = () if target is None else target.rows(prefix=self._prefix)
-        for row, present in _matches(self._with_progress("compared", self._rows()), there):
-            must_change = changes.count(row, present)
-            if must_change and row is not None:
+        there = () if target is None else self._pages_of(target)
+        for rows, present in _aligned(self._with_progress("compared", self._pages()), there):
+            to_write, _to_delete = changes.count_page(rows, present)
+            for row in to_write:
                 check([row])
 
-    def run(self, target: BulkRows, changes: Changes, seen: Callable[[list[Pair]], None], *, replace: bool) -> None:
-        """Write the differences page by page, and read the target back. `seen` gets all pairs of the source."""
-        lasting = ContentDigest()  # of the source's rows that do not expire
+    def run(
+        self, target: BulkRows, changes: Changes, seen: Callable[[list[Pair]], None], *, replace: bool, is_new: bool
+    ) -> None:
+        """Write the differences page by page, and read the target back. `seen` gets all pairs of the source.
+
+        `is_new` says that nobody else can write to the target, and that this copy has brought all rows that it has.
+        """
+        lasting = ContentDigest()  # of the source's rows that do not expire, and that must be read back
         expiring = False  # the source also has rows that do
-        for page in _pages(_matches(self._with_progress("copied", self._rows()), target.rows(prefix=self._prefix))):
-            # 1. Count the page, and keep the keys that have to change.
-            todo = []
-            for row, present in page:
-                must_change = changes.count(row, present)
-                if must_change:
-                    todo.append((row, present))
+        unchecked = None  # the first key that must be read back
+        for rows, present in _aligned(self._with_progress("copied", self._pages()), self._pages_of(target)):
+            # 1. Count the page, and write the differences.
+            to_write, to_delete = changes.count_page(rows, present)
             if changes.first_loss is not None and not replace:
                 raise _disturbed(
                     f"another client has written {format_literal(changes.first_loss, limit=80)} in the target"
                 )
+            if to_write:
+                target.put_many(to_write)
+            if to_delete:
+                target.delete_many(to_delete)
 
-            # 2. Write them.
-            target.put_many([row for row, _ in todo if row is not None])
-            target.delete_many([present[_KEY] for row, present in todo if row is None and present is not None])
-
-            # 3. Add the source's rows to the digests.
-            rows = [row for row, _ in page if row is not None]
-            seen([(key, value) for key, value, _ in rows])
-            lasting.add([(key, value) for key, value, expiry in rows if expiry is None])
-            expiring = expiring or any(row[_EXPIRY] is not None for row in rows)
+            # 2. Add the source's rows to the digests.
+            pairs = lasting_pairs(rows)
+            seen(pairs if len(pairs) == len(rows) else [(key, value) for key, value, _ in rows])
+            expiring = expiring or len(pairs) < len(rows)
+            if unchecked is None and not (is_new and rows == present):
+                unchecked = min(side[0][_KEY] for side in (rows, present) if side)
+            if unchecked is not None:
+                lasting.add(pairs)
         target.sync()
-        self._read_back(target, lasting, expiring=expiring)
+        if unchecked is not None or not is_new:
+            self._read_back(target, lasting, unchecked if is_new else None, expiring=expiring)
 
-    def _read_back(self, target: BulkRows, expected: ContentDigest, *, expiring: bool) -> None:
-        """Raise PreconditionFailed unless the target equals the source. `expiring` is True if any value expires.
+    def _read_back(self, target: BulkRows, expected: ContentDigest, start: bytes | None, *, expiring: bool) -> None:
+        """Raise PreconditionFailed unless the target equals the source from `start` on.
 
-        Values that expire would change a digest, so they are compared one by one.
+        `expiring` is True if any value expires. Such values would change a digest, so they are compared one by one.
         """
         found = ContentDigest()
-        wanted = (row for row in self._rows() if row[_EXPIRY] is not None) if expiring else ()
-        for page in _pages(_matches(wanted, self._with_progress("read back", target.rows(prefix=self._prefix)))):
-            found.add([present[:_EXPIRY] for _, present in page if present is not None and present[_EXPIRY] is None])
-            for row, present in page:
+        wanted = filter(None, map(_expiring_rows, self._pages(start))) if expiring else ()
+        for rows, page in _aligned(wanted, self._with_progress("read back", self._pages_of(target, start))):
+            pairs = lasting_pairs(page)
+            found.add(pairs)
+            for row, present in _matches(rows, page) if rows or len(pairs) < len(page) else ():
                 either = row or present
                 # The digest covers a row without an expiry, and one that is about to expire may be gone on either side.
                 if either is None or either[_EXPIRY] is None or _about_to_expire(either):
@@ -195,9 +224,12 @@ class _FamilyCopy:
                 f"not {expected.keys:,} with {expected.digest}"
             )
 
-    def _rows(self) -> Iterator[Row]:
-        rows = self._source.rows(prefix=self._prefix)
-        return ((key, value, None) for key, value, _ in rows) if self._drop_ttl else rows
+    def _pages(self, start: bytes | None = None) -> Iterator[list[Row]]:
+        pages = self._pages_of(self._source, start)
+        return ([(key, value, None) for key, value, _ in page] for page in pages) if self._drop_ttl else pages
+
+    def _pages_of(self, store: BulkRows, start: bytes | None = None) -> Iterator[list[Row]]:
+        return pages_of(store.rows(start, prefix=self._prefix))
 
 
 class _Meter:
@@ -209,24 +241,42 @@ class _Meter:
         self._total = total
         self._earlier: Counter[str] = Counter()  # the bytes of the finished families, by action
 
-    def watch(self, action: str, rows: Iterable[Row]) -> Iterator[Row]:
-        """Yield the same rows, and report progress from time to time."""
+    def show_tables(self, done_bytes: int, total_bytes: int) -> None:
+        if self._progress is not None:
+            self._progress("copied tables", done_bytes, total_bytes)
+
+    def watch(self, action: str, pages: Iterable[list[Row]]) -> Iterator[list[Row]]:
+        """Yield the same pages, and report progress from time to time."""
         began = said = time.monotonic()
-        size = 0
-        for count, row in enumerate(rows, 1):
-            yield row
-            size += len(row[_KEY]) + len(row[_VALUE])
+        size = count = 0
+        for page in pages:
+            yield page
+            size += page_bytes(page)
+            count += len(page)
             if self._progress is not None:
                 self._progress(action, self._earlier[action] + size, self._total)
             elif (now := time.monotonic()) - said > SAY_EVERY_S:
                 said = now
-                rate, where = count / (now - began), format_literal(row[_KEY], limit=40)
+                rate, where = count / (now - began), format_literal(page[-1][_KEY], limit=40)
                 self._say(f"{action} {count:,} keys, {size / 2**20:,.1f} MiB, {rate:,.0f} keys a second, at {where}")
         self._earlier[action] += size
 
 
-def _matches(source: Iterable[Row], target: Iterable[Row], *, whole_source: bool = True) -> Iterator[Match]:
-    """Join two sorted sequences of rows by their keys. Without `whole_source`, stop at the target's last key."""
+def _aligned(
+    source: Iterable[list[Row]], target: Iterable[list[Row]], *, whole_source: bool = True
+) -> Iterator[tuple[list[Row], list[Row]]]:
+    """Cut the pages of both sides at the same keys. Without `whole_source`, stop at the target's last key."""
+    source, target = iter(source), iter(target)
+    rows, present = next(source, []), next(target, [])
+    while present or (rows and whole_source):
+        last = min(side[-1][_KEY] for side in (rows, present) if side)
+        rows_end, present_end = (bisect_right(side, last, key=itemgetter(_KEY)) for side in (rows, present))
+        yield rows[:rows_end], present[:present_end]
+        rows, present = rows[rows_end:] or next(source, []), present[present_end:] or next(target, [])
+
+
+def _matches(source: list[Row], target: list[Row]) -> Iterator[Match]:
+    """Join two sorted lists of rows by their keys."""
     rows = iter(source)
     row = next(rows, None)
     for present in target:
@@ -238,23 +288,13 @@ def _matches(source: Iterable[Row], target: Iterable[Row], *, whole_source: bool
             row = next(rows, None)
         else:
             yield None, present
-    while row is not None and whole_source:
+    while row is not None:
         yield row, None
         row = next(rows, None)
 
 
-def _pages(matches: Iterable[Match]) -> Iterator[list[Match]]:
-    """Group the matches into lists that are small enough for one write."""
-    page: list[Match] = []
-    size = 0
-    for row, present in matches:
-        page.append((row, present))
-        size += max(len(row[_VALUE]) if row else 0, len(present[_VALUE]) if present else 0)
-        if is_full(len(page), size):
-            yield page
-            page, size = [], 0
-    if page:
-        yield page
+def _expiring_rows(page: list[Row]) -> list[Row]:
+    return [row for row in page if row[_EXPIRY] is not None]
 
 
 def _about_to_expire(row: Row) -> bool:

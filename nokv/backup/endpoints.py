@@ -10,9 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import nokv
 from nokv.backup.transfer.bulk import BulkRows
-from nokv.backup.transfer.cluster import ClusterRows
 from nokv.backup.transfer.directory import DirectoryRows, open_directory, require_readable
-from nokv.client.address import parse_address
 from nokv.engine.directory.checks import directory_name
 from nokv.engine.directory.privacy import is_private
 from nokv.env.whole import make_private_directory
@@ -79,6 +77,10 @@ class ServerEndpoint:
     """A cluster, an etcd or a TiKV, with the interface of `DirectoryEndpoint`. Its names have no password in them."""
 
     def __init__(self, url: str, tls_dir: str | None, timeout_s: float) -> None:
+        # A copy between directories does not need the client, which takes long to import.
+        from nokv.backup.transfer.cluster import ClusterRows
+        from nokv.client.address import parse_address
+
         address = parse_address(url)
         self.name = str(address)
         self.short_name = address.hosts[0]

@@ -14,6 +14,7 @@ import re
 import shlex
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import cache
 from typing import Any, TextIO, TypeVar
 
 import click
@@ -102,7 +103,12 @@ def json_text(kind: str, payload: Mapping[str, object], indent: int | None = Non
 def to_json(value: Mapping[str, object], indent: int | None = None) -> str:
     """Serialize `value`. Non-ASCII characters are escaped unless standard output uses a Unicode encoding."""
     is_unicode = (sys.stdout.encoding or "utf-8").lower().startswith("utf")
-    return printable_json(json.dumps(value, indent=indent, default=_default, ensure_ascii=not is_unicode))
+    return printable_json(_encoder(indent, ensure_ascii=not is_unicode).encode(value))
+
+
+@cache
+def _encoder(indent: int | None, *, ensure_ascii: bool) -> json.JSONEncoder:
+    return json.JSONEncoder(indent=indent, default=_default, ensure_ascii=ensure_ascii)
 
 
 def emit(kind: str, payload: _Row, output: str, human: Callable[[_Row], str]) -> None:

@@ -88,12 +88,15 @@ class ProgressLine:
 
     def follow(self, label: str, rows: Iterable[Row], total: int) -> Iterator[Row]:
         """Yield the rows as one stage. `total` estimates the bytes of their keys and values."""
-        done = 0
-        for count, row in enumerate(rows, 1):
-            key, value, _ = row
-            done += len(key) + len(value)
+        from nokv._ext.text.pages import page_bytes
+        from nokv.backup.transfer.bulk import pages_of
+
+        done = count = 0
+        for page in pages_of(rows):
+            done += page_bytes(page)
+            count += len(page)
             self.update(label, done, total, rows=count)
-            yield row
+            yield from page
 
     def say(self, text: str) -> None:
         """Print an ordinary line to stderr, above the progress."""

@@ -58,7 +58,7 @@ class _Closed(io.RawIOBase):
 def replace_closed_output() -> None:
     """Make printing raise OSError if standard output is closed. A command that prints nothing still succeeds."""
     if sys.stdout is None:
-        sys.stdout = io.TextIOWrapper(_Closed(), "utf-8", write_through=True)  # type: ignore[type-var]
+        sys.stdout = io.TextIOWrapper(_Closed(), "utf-8", write_through=True)
 
 
 def discard_output() -> None:

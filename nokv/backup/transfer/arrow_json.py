@@ -24,12 +24,13 @@ from uuid import UUID
 import pyarrow
 from pyarrow import types
 
+from nokv._ext.text.pages import split_cells
 from nokv.backup.transfer.bad_rows import BadRow, shown
 
-__all__ = ["NULL", "json_cells", "json_object", "quote"]
+__all__ = ["NULL", "json_cells", "plain_cells", "quote"]
 
 NULL = "null"
-quote: Callable[[str], str] = json.JSONEncoder(ensure_ascii=False).encode
+quote: Callable[[str], str] = json.encoder.encode_basestring
 
 _EPOCH = datetime(1970, 1, 1)
 _NS_PER_UNIT = {"s": 10**9, "ms": 10**6, "us": 10**3, "ns": 1}
@@ -72,7 +73,28 @@ def json_cells(column: Any, field: Any, leaves: Iterator[Any]) -> list[str]:
     return [cell if valid else NULL for cell, valid in zip(cells, column.is_valid().to_pylist(), strict=True)]
 
 
-def json_object(names: list[str], cells: tuple[str, ...] | list[str]) -> str:
+def plain_cells(column: Any, field: Any, leaf: Any, *, binary: bool) -> list[bytes] | None:
+    """Return the UTF-8 of each cell of a column of valid text without nulls, or None for any other column.
+
+    With `binary`, a column of bytes is taken too."""
+    kind = column.type
+    is_plain = types.is_string(kind) or types.is_large_string(kind) or (binary and types.is_binary(kind))
+    if not is_plain or column.null_count or leaf.logical_type.type not in ("STRING", "NONE") or not len(column):
+        return None
+    if b"ARROW:extension:name" in (field.metadata or {}):
+        return None
+    if types.is_large_string(kind):
+        column = column.cast(pyarrow.string())
+    try:
+        column.validate(full=True)
+    except pyarrow.ArrowInvalid:
+        return None
+    _validity, offsets, data = column.buffers()
+    bounds = memoryview(offsets).cast("B")[4 * column.offset : 4 * (column.offset + len(column) + 1)].cast("i")
+    return split_cells(bounds, memoryview(data or b"").cast("B"))
+
+
+def _json_object(names: list[str], cells: tuple[str, ...] | list[str]) -> str:
     """Join names and cells, which both are JSON text already."""
     return "{" + ", ".join([f"{name}: {cell}" for name, cell in zip(names, cells, strict=True)]) + "}"
 
@@ -85,7 +107,7 @@ def _json_array(cells: list[str]) -> str:
 def _structs(column: Any, leaves: Iterator[Any]) -> list[str]:
     names = _distinct([quote(field.name) for field in column.type])
     fields = [json_cells(child, field, leaves) for child, field in zip(column.flatten(), column.type, strict=True)]
-    return [json_object(names, cells) for cells in zip(*fields, strict=True)]
+    return [_json_object(names, cells) for cells in zip(*fields, strict=True)]
 
 
 def _maps(column: Any, leaves: Iterator[Any]) -> list[str]:
@@ -99,7 +121,7 @@ def _maps(column: Any, leaves: Iterator[Any]) -> list[str]:
         pairs = [_json_array([key, item]) for key, item in zip(keys, items, strict=True)]
         return [_json_array(pairs[span]) for span in spans]
     names = [key if key.startswith('"') else quote(key) for key in keys]
-    return [json_object(_distinct(names[span]), items[span]) for span in spans]
+    return [_json_object(_distinct(names[span]), items[span]) for span in spans]
 
 
 def _distinct(names: list[str]) -> list[str]:

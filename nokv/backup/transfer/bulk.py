@@ -8,13 +8,16 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING, Any, Self, TypeVar
+
+from nokv._ext.text.pages import paged
 
 if TYPE_CHECKING:
     from nokv.api.types import Row
 
 __all__ = ["BulkRows", "Pair", "StageProgress", "is_full", "pages_of"]
 
+_Row = TypeVar("_Row", bound=tuple[Any, ...])
 Pair = tuple[bytes, bytes]
 StageProgress = Callable[[str, int, int], None]
 """Receives the name of a stage, the bytes that are done, and their estimated total, which is 0 if it is unknown."""
@@ -28,19 +31,9 @@ def is_full(rows: int, value_bytes: int) -> bool:
     return rows >= PAGE_ROWS or value_bytes >= PAGE_BYTES
 
 
-def pages_of(pairs: Iterable[Pair]) -> Iterator[list[Pair]]:
-    """Group pairs into pages, none of which is empty."""
-    page: list[Pair] = []
-    size = 0
-    for pair in pairs:
-        page.append(pair)
-        _key, value = pair
-        size += len(value)
-        if is_full(len(page), size):
-            yield page
-            page, size = [], 0
-    if page:
-        yield page
+def pages_of(rows: Iterable[_Row]) -> Iterator[list[_Row]]:
+    """Group pairs or rows into pages, none of which is empty."""
+    return paged(rows, PAGE_ROWS, PAGE_BYTES)
 
 
 class BulkRows(ABC):
@@ -89,6 +82,13 @@ class BulkRows(ABC):
     @abstractmethod
     def family(self, name: str, *, create: bool = False) -> BulkRows:
         """Return the rows of one family. They share the connection and the snapshot, so close only one of the two."""
+
+    def take_tables(self, source: BulkRows, progress: Callable[[int, int], None]) -> bool:
+        """Copy some rows of all families of `source` as whole files, if both are directories and this one is empty.
+
+        Return True if any were copied. The families of `source` must exist here. `progress` gets the bytes that
+        are done, and their total."""
+        return False
 
     @abstractmethod
     def close(self) -> None: ...

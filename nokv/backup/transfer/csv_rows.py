@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import csv
 import json
+import re
 from collections.abc import Iterator
 from enum import Enum, auto
 from itertools import chain
-from operator import itemgetter
 from typing import TextIO
 
+from nokv._ext.text.parsing import marked_cells, split_csv
+from nokv._ext.text.printing import json_objects
 from nokv.api.types import Row
 from nokv.backup.transfer.bad_rows import BadRow, shown
 from nokv.backup.transfer.cells import ODD_KEY, ODD_VALUE, from_cell
@@ -33,14 +35,17 @@ from nokv.backup.transfer.reading import (
     check_sizes,
     expiry_of,
     is_cut,
+    lines_of,
     located_error,
-    next_lines,
+    next_part,
+    rows_of,
+    utf8_of,
 )
 
 __all__ = ["csv_batches"]
 
 FIELD_CHARACTERS_MAX = 2**31 - 1
-BULK_LINE_CHARACTERS_MAX = KEY_BYTES_MAX // 4  # a line of this length cannot hold a key that is too long
+EXTRA_CELLS_MAX = 1 << 14  # A very long line with more cells than this beyond the columns is no row.
 _MIB = 1 << 20
 _QUOTES_HINT = "--verbatim takes quotes as text, as awk and cut write them; --quoted reads them as a spreadsheet does"
 
@@ -56,9 +61,9 @@ def csv_batches(stream: TextIO, kind: str, name: str, layout: Layout) -> Iterato
         lines_before = table.lines_before
         if not table.columns:
             return
-        lines = table.lines
-        if lines and is_cut(lines[0]):
-            lines = finish_line(lines[0], stream)
+        part = "".join(table.lines)
+        if is_cut(part):
+            part = "".join(finish_line(part, stream))
 
         def check_long(beginning: str, index: int) -> None:
             """Refuse a very long line that has far too many cells, as a file without line breaks does."""
@@ -67,45 +72,79 @@ def csv_batches(stream: TextIO, kind: str, name: str, layout: Layout) -> Iterato
             cells = beginning.rstrip(f"{table.separator} \r").count(table.separator) + 1
             # Separators may be inside a quoted cell, which opens on this line or on an earlier one of the part.
             may_be_quoted = index > 0 or '"' in beginning
-            if cells > BULK_LINE_CHARACTERS_MAX + len(table.columns) and not may_be_quoted:
+            if cells > EXTRA_CELLS_MAX + len(table.columns) and not may_be_quoted:
                 raise BadRow(f"at least {cells} columns instead of {len(table.columns)}", "write one row on each line")
 
         # 2. With key columns, almost any line passes as a header. So the rows below it must confirm that it is one.
         if table.keys is not None and not (layout.separator or layout.columns):
-            lines = next_lines(stream, check_long)
+            part = next_part(stream, check_long)
+            lines = lines_of(part)
             # A line that has the names of the key columns is the header, unless a line below it has them too.
             if not table.keys.names or any(may_be_header(line, table.keys) for line in lines[:TITLE_LINES_MAX]):
                 refuse_title(table, lines, name)
 
         # 3. Convert the rows, beginning with the lines that were read above.
-        while lines := lines or next_lines(stream, check_long):
-            batch = _csv_in_bulk(lines, table, layout)
-            taken = len(lines)
-            if batch is None:
-                batch, taken = _csv_by_row(lines, stream, table, layout, lines_before, name, kind)
+        while part := part or next_part(stream, check_long):
+            batch, taken, rest = _csv_in_bulk(part, table, layout) or ([], 0, part)
             lines_before += taken
-            lines = []
+            part = ""
+            if rest:
+                others, taken = _csv_by_row(lines_of(rest), stream, table, layout, lines_before, name, kind)
+                batch += others
+                lines_before += taken
             yield batch
     except (UnicodeDecodeError, BadRow, MemoryError) as error:
         raise located_error(name, max(lines_before + 1, long_line), kind, error) from None
 
 
-def _csv_in_bulk(lines: list[str], table: TableShape, layout: Layout) -> list[Row] | None:
-    """Convert lines of two unquoted text cells each, all at once. Return None for any other lines."""
-    if table.keys is not None or table.columns != ["key", "value"]:
+def _csv_in_bulk(part: str, table: TableShape, layout: Layout) -> tuple[list[Row], int, str] | None:
+    """Convert the ordinary rows with which `part` begins. Return them, their number of lines and the remaining text.
+
+    Return None if one of these rows has an error, or may be empty and so would have to be skipped."""
+    text = utf8_of(part) if len(part) <= layout.cell_characters_max else None
+    if text is None or not table.separator.isascii() or table.separator == " ":
         return None
-    text = "".join(lines)
-    if '"' in text or max(map(len, lines)) > BULK_LINE_CHARACTERS_MAX:
+    quotes = _meaning_of_quotes(table, layout) is _Quotes.ENCLOSE
+    cells, size, lines = split_csv(text, ord(table.separator), len(table.columns), quotes=quotes, spaced=table.spaced)
+    columns = dict(zip(table.columns, cells, strict=True))
+    keys = table.keys
+    key_names = ["key"] if keys is None else keys.names
+    if not all(columns[key_names[0]] if key_names else cells[0]) and _has_empty_row(cells):
         return None
-    # Apart from an empty key, every cell that needs `from_cell` contains one of these.
-    if not layout.verbatim and any(part in text for part in ("text:", "b64:", "E+", "\ufeff")):
-        return None
-    reader = csv.reader(lines, delimiter=table.separator, skipinitialspace=table.spaced)
     try:
-        batch: list[Row] = [(key.encode(), value.encode(), None) for key, value in reader]
-    except (ValueError, csv.Error):
+        rows = _pairs_in_bulk(columns, layout) if keys is None else _keyed_in_bulk(columns, len(cells[0]), keys, layout)
+    except (BadRow, UnicodeError):
         return None
-    return batch if all(map(itemgetter(0), batch)) else None  # An empty key needs an error.
+    return None if rows is None else (rows, lines, text[size:].decode())
+
+
+def _has_empty_row(columns: list[list[bytes]]) -> bool:
+    return not all(b"".join(cells).decode().strip() for cells in zip(*columns, strict=True))
+
+
+def _pairs_in_bulk(columns: dict[str, list[bytes]], layout: Layout) -> list[Row] | None:
+    expiries = [expiry_of(cell.decode()) if cell else None for cell in columns.get("expires_at_ms", ())]
+    if not all(columns["key"]):
+        return None
+    return rows_of(_decoded(columns["key"], ODD_KEY, layout), _decoded(columns["value"], ODD_VALUE, layout), expiries)
+
+
+def _keyed_in_bulk(columns: dict[str, list[bytes]], count: int, keys: KeyColumns, layout: Layout) -> list[Row] | None:
+    parts = [_decoded(columns[name], ODD_KEY if keys.is_text else ODD_VALUE, layout) for name in keys.names]
+    if layout.columns:
+        columns.pop(SKIPPED, None)
+    names = [json.dumps(name, ensure_ascii=False).encode() for name in columns]
+    values = json_objects(names, list(columns.values()), count)
+    return rows_of(keys.keys(parts, count), values)
+
+
+def _decoded(cells: list[bytes], odd: re.Pattern[str], layout: Layout) -> list[bytes]:
+    """Return the bytes that the cells stand for. Those that match `odd` stand for others than their own text."""
+    decoded = list(cells)
+    for at in () if layout.verbatim else marked_cells(cells):
+        if odd.match(text := cells[at].decode()):
+            decoded[at] = from_cell(text)
+    return decoded
 
 
 def _csv_by_row(

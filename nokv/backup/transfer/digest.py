@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
 from nokv._ext.cluster.mvcc import pack_pairs_for_digest
+from nokv._ext.text.pages import page_bytes
 from nokv.cluster.mvcc.walks import walks
 
 if TYPE_CHECKING:
@@ -41,7 +42,7 @@ class ContentDigest:
         elif entries:
             self._families.setdefault(family, ContentDigest()).add(entries)
         self.keys += len(entries)
-        self.bytes += sum([len(key) + len(value) for key, value in entries])
+        self.bytes += page_bytes(entries)
 
     def add_packed(self, packed: bytes) -> None:
         """Hash entries that `pack_pairs_for_digest` has packed, without counting them."""

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import os
 import shlex
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import chain
 from typing import TYPE_CHECKING
 
 import nokv
+from nokv._ext.text.pages import lasting_pairs, without_expiry
 from nokv.api.arguments import scan_range
-from nokv.backup.transfer.bulk import BulkRows, Pair
+from nokv.backup.transfer.bulk import BulkRows, Pair, pages_of
 from nokv.cluster.keyspace import FIRST_PROMOTED_ID
 from nokv.engine.directory.contents import require_directory
 from nokv.engine.directory.lock_owner import is_shared
@@ -73,8 +75,8 @@ class DirectoryRows(BulkRows):
 
     def put_many(self, rows: Sequence[Row]) -> None:
         """Store all rows or none."""
-        if all(expires_at_ms is None for _, _, expires_at_ms in rows):
-            self._data.put_many([(key, value) for key, value, _ in rows])
+        if len(pairs := lasting_pairs(rows)) == len(rows):
+            self._data.put_many(pairs)
             return
         with self._db.write_batch() as batch:
             for key, value, expires_at_ms in rows:
@@ -91,10 +93,15 @@ class DirectoryRows(BulkRows):
     def rows(
         self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None
     ) -> Iterator[Row]:
-        if not may_expire(self._db):  # A scan is faster than an iterator, but does not report expiry times.
-            for key, value in self._data.scan(start, end, prefix=prefix):
-                yield key, value, None
-            return
+        return chain.from_iterable(self._parts(start, end, prefix))
+
+    def _parts(self, start: bytes | None, end: bytes | None, prefix: bytes | None) -> Iterator[Iterable[Row]]:
+        if may_expire(self._db):
+            yield self._rows_with_expiry(start, end, prefix)
+        else:  # A scan is faster than an iterator, but does not report expiry times.
+            yield from map(without_expiry, pages_of(self._data.scan(start, end, prefix=prefix)))
+
+    def _rows_with_expiry(self, start: bytes | None, end: bytes | None, prefix: bytes | None) -> Iterator[Row]:
         with self._data.iterator(start, end, prefix=prefix) as position:
             valid = position.seek_first()
             while valid:
@@ -133,6 +140,13 @@ class DirectoryRows(BulkRows):
 
     def family(self, name: str, *, create: bool = False) -> DirectoryRows:
         return DirectoryRows(self._db, name, create_family=create)
+
+    def take_tables(self, source: BulkRows, progress: Callable[[int, int], None]) -> bool:
+        if not isinstance(source, DirectoryRows) or source._family is not None or self._family is not None:
+            return False
+        from nokv.engine.tools.table_copy import copy_tables
+
+        return copy_tables(source._db, self._db, progress) > 0
 
     def close(self) -> None:
         self._db.close()

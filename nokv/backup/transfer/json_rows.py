@@ -9,11 +9,11 @@ from __future__ import annotations
 import json
 import math
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
-from operator import itemgetter
 from typing import Any, TextIO
 
+from nokv._ext.text.parsing import split_json
 from nokv.api.types import Row
 from nokv.backup.transfer import reading
 from nokv.backup.transfer.bad_rows import BadRow, shown
@@ -23,7 +23,6 @@ from nokv.backup.transfer.reading import (
     COLUMNS,
     DROP_HINT,
     INVALID_BYTE,
-    KEY_BYTES_MAX,
     KEY_COLUMN_HINT,
     NAMES_SHOWN_MAX,
     TITLE_LINES_MAX,
@@ -31,8 +30,11 @@ from nokv.backup.transfer.reading import (
     check_sizes,
     expiry_of,
     from_base64,
+    lines_of,
     located_error,
-    next_lines,
+    next_part,
+    rows_of,
+    utf8_of,
 )
 from nokv.errors import UsageError
 
@@ -185,12 +187,13 @@ def json_batches(
             )
 
     try:
-        while lines := next_lines(stream, check_long):
-            batch = _json_in_bulk(",".join(lines), len(lines)) if keys is None else None
-            if batch is None:
-                batch = _json_by_row(lines, lines_before, name, has_rows, keys, drop_fields=drop_fields)
+        while part := next_part(stream, check_long):
+            if (converted := _json_in_bulk(part, keys)) is None:
+                lines = lines_of(part)
+                converted = _json_by_row(lines, lines_before, name, has_rows, keys, drop_fields=drop_fields), len(lines)
+            batch, taken = converted
             has_rows = has_rows or bool(batch)
-            lines_before += len(lines)
+            lines_before += taken
             yield batch
     except (UnicodeDecodeError, BadRow, MemoryError) as error:
         raise located_error(name, max(lines_before + 1, long_line), "jsonl", error) from None
@@ -207,7 +210,7 @@ def array_batches(
     try:
         while array.advance():
             # The bulk path must wait until the rows in `batch` have been yielded, or it would overtake them.
-            if keys is None and not batch and (bulk := array.take_many(_json_in_bulk)):
+            if keys is None and not batch and (bulk := array.take_many(_elements_in_bulk)):
                 yield bulk
             else:
                 row, text = array.take()
@@ -228,26 +231,65 @@ def array_batches(
     yield batch
 
 
-def _json_in_bulk(text: str, lines: int | None = None) -> list[Row] | None:
-    """Convert objects with commas between them, all at once, if they have only a text `key` and a text `value`.
-
-    Return None for any other text, or if there is not one object for each of the `lines`."""
-    count = text.count('"key"')
-    if (lines is not None and lines != count) or text.count('"value"') != count or '"expires_at_ms"' in text:
+def _json_in_bulk(part: str, keys: KeyColumns | None, *, in_array: bool = False) -> tuple[list[Row], int] | None:
+    """Convert JSON Lines, or objects with commas between them. Return the rows and the number of lines, or None."""
+    if (text := utf8_of(part)) is None:
         return None
-    if (
-        len(text) > reading.BATCH_CHARACTERS + reading.LONG_LINE_CHARACTERS
-    ):  # A very long row should not be copied once more.
+    names = [name.encode(errors="surrogatepass") for name in (COLUMNS if keys is None else keys.names)]
+    if (split := split_json(text, names, whole=keys is not None, in_array=in_array)) is None:
         return None
+    columns, lines = split
     try:
-        objects = json.loads(f"[{text}]")
-        batch: list[Row] = [(row["key"].encode(), row["value"].encode(), None) for row in objects]
-    except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
+        if keys is None:
+            key, value, expiry = columns
+            if in_array and b"\n" in text and str in map(type, value):  # Such a value may have to lose its indentation.
+                return None
+            expiries = [] if expiry.count(None) == len(expiry) else list(map(_expiry_cell, expiry))
+            rows = rows_of(_converted(key, _key_cell), _converted(value, _value_cell), expiries)
+        else:
+            *parts, objects = columns
+            rows = rows_of(keys.keys([_converted(part, _part_cell) for part in parts], len(objects)), objects)
+    except BadRow:
         return None
-    # Each object has both fields. These counts show that none has a field twice, or any other field.
-    if len(batch) != count or sum(map(len, objects)) != 2 * count:
+    return None if rows is None else (rows, lines)
+
+
+def _elements_in_bulk(text: str) -> list[Row] | None:
+    converted = _json_in_bulk(text, keys=None, in_array=True)
+    return None if converted is None else converted[0]
+
+
+def _converted(cells: list[Any], convert: Callable[[str], bytes | None]) -> list[bytes]:
+    """Return a column of `split_json` as bytes. `convert` gets the source of each value that is not a string.
+
+    Raise BadRow if a field is missing, or if `convert` returns None."""
+    if set(map(type, cells)) <= {bytes}:
+        return cells
+    converted: list[Any] = [convert(cell) if type(cell) is str else cell for cell in cells]
+    if None in converted:
+        raise BadRow("a field is missing, or has an unusual value")
+    return converted
+
+
+def _key_cell(source: str) -> bytes | None:
+    return _as_bytes(json.loads(source)) if source[0] == "{" and '"b64"' in source else None
+
+
+def _value_cell(source: str) -> bytes | None:
+    if (binary := _key_cell(source)) is not None:
+        return binary
+    return source.encode()
+
+
+def _part_cell(source: str) -> bytes | None:
+    """Return the text of a number or a boolean in a key. The parser's integer for -0 would lose its sign."""
+    return None if source[0] in "{[n" or source == "-0" else source.encode()
+
+
+def _expiry_cell(cell: bytes | str | None) -> int | None:
+    if cell is None:
         return None
-    return batch if max(map(len, map(itemgetter(0), batch)), default=0) <= KEY_BYTES_MAX else None
+    return expiry_of(cell.decode() if isinstance(cell, bytes) else json.loads(cell))
 
 
 def _json_by_row(

@@ -8,7 +8,7 @@ value=json)`.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from datetime import date, datetime
 from typing import Any
 from uuid import UUID
@@ -42,6 +42,16 @@ def _name_and_type(column: str) -> tuple[str, str]:
     """Split "year:int". If no known type follows the last colon, that colon is part of the name."""
     name, colon, kind = column.rpartition(":")
     return (name, kind) if colon and kind in _TYPES else (column, "str")
+
+
+def _parsed(kind: str, cells: list[bytes]) -> Iterable[Any]:
+    """Convert the cells of a column to the type `kind`. The iteration raises ValueError for one that is not of it."""
+    if kind == "str":
+        return map(bytes.decode, cells)
+    if kind == "int" and all(map(bytes.isdigit, cells)):
+        return map(int, cells)
+    _python_type, parse = _TYPES[kind]
+    return map(parse, map(str.strip, map(bytes.decode, cells)))
 
 
 class KeyColumns:
@@ -81,6 +91,22 @@ class KeyColumns:
         if not key:
             raise BadRow(f"the key {shown(self.names[0])} is empty", "fill it in, or add --number-rows")
         return key
+
+    def keys(self, columns: list[list[bytes]], count: int) -> list[bytes] | None:
+        """Return the keys of the next `count` rows, given the UTF-8 of their cells in the order of `names`.
+
+        Return None, and count no row, if `key` would raise an error for one of them."""
+        if self.is_text:
+            return columns[0] if all(columns[0]) else None
+        try:
+            parts: list[Iterable[Any]] = list(map(_parsed, self._types, columns))
+            if self._numbered:
+                parts.append(range(self._rows, self._rows + count))
+            keys = list(map(self._encode, zip(*parts, strict=True) if len(parts) > 1 else parts[0]))
+        except (ValueError, OverflowError):
+            return None
+        self._rows += count
+        return keys
 
     @staticmethod
     def _part(name: str, kind: str, cell: object) -> Any:

@@ -8,13 +8,13 @@ from typing import TextIO
 
 from nokv.backup.transfer.bad_rows import BadRow
 
-__all__ = ["RowSize", "finish_line"]
+__all__ = ["LINE", "RowSize", "finish_line"]
 
 ROW_BYTES_MAX = (1 << 30) + (1 << 19)  # the longest value, and room for a key and the names of the fields
 PIECE_CHARACTERS = 1 << 20
 IN_MEMORY_BYTES_MAX = 64 << 20
 _ESCAPE_CHARACTERS = len(r"\u0000")
-_LINE = re.compile(r"[^\r\n]*(?:\r\n?|\n)|[^\r\n]+")
+LINE = re.compile(r"[^\r\n]*(?:\r\n?|\n)|[^\r\n]+")
 
 
 class RowSize:
@@ -51,4 +51,4 @@ def finish_line(beginning: str, stream: TextIO) -> list[str]:
                 break
         held.seek(0)
         text = held.read().decode(errors="surrogatepass")
-    return _LINE.findall(text) if "\r" in text else [text]
+    return LINE.findall(text) if "\r" in text else [text]

@@ -1,10 +1,10 @@
-"""Reads and writes rows as Parquet, a batch at a time, with pyarrow.
+"""Reads rows from Parquet, a batch at a time, with pyarrow.
 
 A file has the columns `key` and `value`, as text or bytes, and may have `expires_at_ms`. With key columns, any table
 can be read, and each of its rows becomes a JSON object (arrow_json.py). A folder is read as one table (partitions.py).
 
 Each column of a batch is first turned into the JSON text of its cells, whatever its type. The rows are then built from
-these texts. Only text and bytes that become a key or a value are taken from Arrow as they are.
+these texts. Only plain text, and bytes that become a key or a value, are taken from Arrow as they are.
 
 Parquet stores a nested column as several *leaves*, one for each scalar in it. Arrow's types lose some of what the
 leaves say, such as the old timestamp type INT96, so a file keeps both descriptions of each column.
@@ -19,11 +19,12 @@ import shlex
 import shutil
 import tempfile
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from itertools import islice
 from typing import Any, BinaryIO, NamedTuple
 
+from nokv._ext.text.printing import json_objects
 from nokv.api.types import Row
 from nokv.backup.transfer.bad_rows import BadRow, shown
 from nokv.backup.transfer.key_columns import KeyColumns
@@ -37,9 +38,9 @@ from nokv.backup.transfer.reading import (
     check_sizes,
     columns_option,
     expiry_of,
+    rows_of,
 )
-from nokv.backup.transfer.writing import unexpected_expiry
-from nokv.errors import PreconditionFailed, UsageError
+from nokv.errors import UsageError
 
 try:
     import pyarrow
@@ -47,16 +48,13 @@ try:
 except ModuleNotFoundError:
     raise UsageError("Parquet needs pyarrow", hint="pip install pyarrow") from None
 
-from nokv.backup.transfer.arrow_json import NULL, json_cells, json_object, quote
+from nokv.backup.transfer.arrow_json import NULL, json_cells, plain_cells, quote
 from nokv.backup.transfer.parquet_sizes import rows_per_read, small_slices
 
-__all__ = ["ReadOptions", "read_parquet", "read_parquet_folder", "text_columns", "write_parquet"]
+__all__ = ["ReadOptions", "read_parquet", "read_parquet_folder"]
 
 READ_ROWS_MAX = 2000
 READ_BYTES = 1 << 20
-GROUP_ROWS_MAX = 1 << 17
-GROUP_BYTES = 32 << 20
-"""A row group is written when it has this many rows or bytes."""
 _TEXT_OR_BYTES = ("NONE", "STRING", "ENUM", "JSON", "BSON")  # the logical types of byte arrays that need no conversion
 _SECONDS_END = len("2026-01-02T03:04:05")
 _VARIANT = re.compile(r"group field_id=\S+ (.*) \(Variant")  # a VARIANT column in the printed schema
@@ -213,41 +211,56 @@ class _File:
 
     def rows(self, names: list[str], constants: dict[str, str], keys: KeyColumns | None) -> Iterator[list[Row]]:
         """Yield rows with the columns `names`. Those that the file lacks have the JSON text in `constants`, or null."""
-        quoted_names = list(map(quote, names))
+        quoted_names = [quote(name).encode() for name in names]
         number = 0  # the rows so far
         for batch, batch_in_ns in self._batches():
-            # 1. Find the JSON text of every cell.
+            # 1. Find the JSON text of every cell, or for plain text its UTF-8.
             count = batch.num_rows
-            texts = {name: [constants.get(name, NULL)] * count for name in names}
+            texts: dict[str, list[Any]] = {name: [constants.get(name, NULL)] * count for name in names}
             texts |= {name: list(map(str, index[number : number + count])) for name, index in self._indexes.items()}
+            plain: dict[str, list[bytes]] = {}
             for name, column in self._columns.items():
                 if name not in texts:
                     continue
-                texts[name] = self._cells(batch.column(column.position), name, number)
+                array = batch.column(column.position)
+                if (cells := plain_cells(array, column.field, column.leaves[0], binary=keys is None)) is not None:
+                    texts[name] = plain[name] = cells
+                    continue
+                texts[name] = self._cells(array, name, number)
                 if batch_in_ns is not None and column.has_int96():
                     texts_in_ns = self._cells(batch_in_ns.column(column.position), name, number)
                     texts[name] = list(map(_with_nanoseconds, texts[name], texts_in_ns))
+            objects = [] if keys is None else json_objects(quoted_names, list(texts.values()), count)
 
-            # 2. Get Python values for the columns that become the key, the value or the expiry.
+            # 2. Build all rows at once if the key is plain text, and the value too unless it is the whole row.
             wanted = [name for name in COLUMNS if name in texts] if keys is None else keys.names
-            values = {
-                name: self._values(batch, name, texts[name], parse=keys is not None or name != "value")
-                for name in wanted
-            }
+            rows = None
+            if all(name in plain for name in wanted) and keys is not None:
+                rows = rows_of(keys.keys([plain[name] for name in wanted], count), objects)
+            elif all(name in plain for name in wanted) and "expires_at_ms" not in wanted:
+                rows = rows_of(plain["key"], plain["value"])
 
-            # 3. Build the rows.
-            rows = []
-            for at, cells in enumerate(zip(*texts.values(), strict=True)):
-                number += 1
-                try:
-                    own = {name: of_column[at] for name, of_column in values.items()}
-                    row = _pair(own) if keys is None else _keyed(own, json_object(quoted_names, cells), keys)
-                    key, value, _ = row
-                    check_sizes(key, value)
-                    rows.append(row)
-                except BadRow as error:
-                    raise UsageError(f"{self._name}: row {number}: {error}", hint=error.hint) from None
+            # 3. Otherwise build them one by one, from the Python values of the key, the value and the expiry.
+            if rows is None:
+                values = {
+                    name: self._values(batch, name, texts[name], parse=keys is not None or name != "value")
+                    for name in wanted
+                }
+                rows = [self._row(values, at, objects, keys, number + at + 1) for at in range(count)]
+            number += count
             yield rows
+
+    def _row(
+        self, values: dict[str, list[Any]], at: int, objects: list[bytes], keys: KeyColumns | None, number: int
+    ) -> Row:
+        """Return the row `at` of a batch, whose `number` in the file locates an error."""
+        own = {name: of_column[at] for name, of_column in values.items()}
+        try:
+            key, value, expiry = _pair(own) if keys is None else _keyed(own, objects[at], keys)
+            check_sizes(key, value)
+        except BadRow as error:
+            raise UsageError(f"{self._name}: row {number}: {error}", hint=error.hint) from None
+        return key, value, expiry
 
     def _open(self, int96_unit: str) -> Any:
         return pyarrow.parquet.ParquetFile(
@@ -372,12 +385,12 @@ def _wanted_columns(
     return [column for column in present if column in COLUMNS]
 
 
-def _keyed(key_cells: dict[str, Any], row: str, keys: KeyColumns) -> Row:
+def _keyed(key_cells: dict[str, Any], row: bytes, keys: KeyColumns) -> Row:
     """Convert a row whose key is made of some of its columns. The value is the whole `row`, as JSON."""
     parts = list(key_cells.values())
     # A single column of bytes is the key as it is.
     key = parts[0] if keys.is_text and isinstance(parts[0], bytes) else keys.key(parts)
-    return key, row.encode(), None
+    return key, row, None
 
 
 def _pair(cells: dict[str, Any]) -> Row:
@@ -389,56 +402,3 @@ def _pair(cells: dict[str, Any]) -> Row:
         raise BadRow("the value is null", "fill it in, or leave the row out")
     key, value = (cell if isinstance(cell, bytes) else str(cell).encode() for cell in (key, value))
     return key, value, expiry_of(cells.get("expires_at_ms"))
-
-
-def text_columns(rows: Iterable[Row]) -> tuple[bool, bool]:
-    """Return whether all keys are UTF-8, and whether all values are."""
-    keys_are_text = values_are_text = True
-    for key, value, _ in rows:
-        keys_are_text = keys_are_text and (key.isascii() or _is_utf8(key))
-        values_are_text = values_are_text and (value.isascii() or _is_utf8(value))
-        if not keys_are_text and not values_are_text:
-            break
-    return keys_are_text, values_are_text
-
-
-def _is_utf8(data: bytes) -> bool:
-    try:
-        data.decode()
-    except UnicodeDecodeError:
-        return False
-    return True
-
-
-def write_parquet(rows: Iterable[Row], stream: BinaryIO, text: tuple[bool, bool], *, expiring: bool) -> Iterator[Row]:
-    """Write the rows to `stream`, and yield each. `text` is the result of `text_columns` for them."""
-    kinds = [pyarrow.string() if is_text else pyarrow.binary() for is_text in text]
-    if expiring:
-        kinds.append(pyarrow.int64())
-    schema = pyarrow.schema(zip(COLUMNS, kinds, strict=False))
-    group: list[Row] = []
-
-    def write_group() -> None:
-        try:
-            columns = [pyarrow.array([row[at] for row in group], kind) for at, kind in enumerate(kinds)]
-        except pyarrow.ArrowInvalid:  # The data has changed since `text_columns` has read it.
-            raise PreconditionFailed(
-                "a row that is not text was written during the export", hint="run it again"
-            ) from None
-        writer.write_table(pyarrow.table(columns, schema=schema))
-        group.clear()
-
-    with pyarrow.parquet.ParquetWriter(stream, schema, compression="zstd", write_page_checksum=True) as writer:
-        size = 0
-        for row in rows:
-            group.append(row)
-            key, value, expiry = row
-            if expiry is not None and not expiring:
-                raise unexpected_expiry()
-            size += len(key) + len(value)
-            if len(group) >= GROUP_ROWS_MAX or size >= GROUP_BYTES:
-                write_group()
-                size = 0
-            yield row
-        if group:
-            write_group()

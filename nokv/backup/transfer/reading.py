@@ -1,9 +1,9 @@
 """The options, limits and errors that the readers of all formats share, and the reading of a file in parts.
 
 Python's cost per row determines how long an import takes. So a reader first tries each part of about BATCH_CHARACTERS
-*in bulk*: one call of the parser and one comprehension, after cheap checks that the text has nothing unusual. If that
-declines, the part is read *by row*. That path knows every rule and produces every error, so the bulk path only has to
-be right about what it accepts.
+*in bulk*: compiled code splits it into columns (nokv/_ext/text), which are then converted as a whole. What that
+declines is read *by row*. That path knows every rule and produces every error, so the bulk path only has to be right
+about what it accepts.
 """
 
 from __future__ import annotations
@@ -12,13 +12,16 @@ import base64
 import io
 import re
 import shlex
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from itertools import repeat
 from typing import Any, TextIO
 
+from nokv._ext.text.parsing import longest_cell
+from nokv.api.types import Row
 from nokv.backup.transfer.bad_rows import MEMORY_HINT, BadRow, shown
 from nokv.backup.transfer.key_columns import KeyColumns
-from nokv.backup.transfer.long_lines import finish_line
+from nokv.backup.transfer.long_lines import LINE, finish_line
 from nokv.errors import UsageError
 
 __all__ = [
@@ -41,8 +44,11 @@ __all__ = [
     "expiry_of",
     "from_base64",
     "is_cut",
+    "lines_of",
     "located_error",
-    "next_lines",
+    "next_part",
+    "rows_of",
+    "utf8_of",
 ]
 
 COLUMNS = ("key", "value", "expires_at_ms")
@@ -91,18 +97,42 @@ class Layout:
         return KeyColumns(columns, numbered=self.number_rows) if columns or self.number_rows else None
 
 
-def next_lines(stream: TextIO, check_long: Callable[[str, int], None]) -> list[str]:
+def next_part(stream: TextIO, check_long: Callable[[str, int], None]) -> str:
     """Read about BATCH_CHARACTERS of whole lines.
 
     `check_long(beginning, index)` may refuse a very long line before the rest of it is read.
     """
     text = stream.read(BATCH_CHARACTERS)
     tail = "" if text.endswith("\n") else stream.readline(LONG_LINE_CHARACTERS)
-    lines = io.StringIO(text + tail, newline="").readlines()
-    if is_cut(tail):
-        check_long(lines[-1], len(lines) - 1)
-        lines[-1:] = finish_line(lines[-1], stream)
-    return lines
+    if not is_cut(tail):
+        return text + tail
+    *lines, beginning = lines_of(text + tail)
+    check_long(beginning, len(lines))
+    return "".join([*lines, *finish_line(beginning, stream)])
+
+
+def lines_of(text: str) -> list[str]:
+    """Split text into lines, which keep their endings."""
+    if len(text) > BATCH_CHARACTERS + LONG_LINE_CHARACTERS:  # A StringIO would take four bytes for each character.
+        return LINE.findall(text)
+    return io.StringIO(text, newline="").readlines()
+
+
+def utf8_of(part: str) -> bytes | None:
+    """Return a part for the bulk path, or None if it has an invalid byte, or a row that is too long to be copied."""
+    if len(part) > BATCH_CHARACTERS + LONG_LINE_CHARACTERS:
+        return None
+    try:
+        return part.encode()
+    except UnicodeEncodeError:
+        return None
+
+
+def rows_of(keys: list[bytes] | None, values: list[bytes], expiries: Iterable[int | None] = ()) -> list[Row] | None:
+    """Return the rows with these columns, or None if there are no `keys`, or if a key or a value is too long."""
+    if keys is None or longest_cell(keys) > KEY_BYTES_MAX or longest_cell(values) > VALUE_BYTES_MAX:
+        return None
+    return list(zip(keys, values, expiries or repeat(None), strict=False))
 
 
 def is_cut(text: str) -> bool:

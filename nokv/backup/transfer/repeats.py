@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
-import heapq
 import marshal
 import tempfile
+from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from itertools import chain, pairwise
+from itertools import chain, compress, islice, pairwise
+from operator import eq
 from typing import IO
+
+from nokv._ext.text.parsing import longest_cell
 
 __all__ = ["RepeatedKeys"]
 
 KEY_OVERHEAD_BYTES = 80  # a bytes object and its place in a set
 MEMORY_BYTES_MAX = 24 << 20  # at this bound the keys are sorted and moved to a temporary file
 BLOCK_BYTES = 64 << 10
+_WITHOUT_REFERENCES = 2  # the last version of marshal that does not look for repeated objects
 RUNS_MAX = 64  # this many temporary files of one level are merged into one
 
 
@@ -30,10 +34,10 @@ class _Run:
     first: bytes
     last: bytes
 
-    def keys(self) -> Iterator[bytes]:
+    def blocks(self) -> Iterator[list[bytes]]:
         self.file.seek(0)
         while size := int.from_bytes(self.file.read(4)):
-            yield from marshal.loads(self.file.read(size))
+            yield marshal.loads(self.file.read(size))
 
 
 class RepeatedKeys:
@@ -49,25 +53,33 @@ class RepeatedKeys:
         self.count = 0
         self.example: bytes | None = None
         self._recent: set[bytes] = set()
+        self._in_order: list[bytes] = []  # the same keys as they came, which sorts much faster if they were sorted
         self._recent_bytes = 0
         self._runs: list[_Run] = []
 
     def add(self, keys: list[bytes]) -> None:
         """Take the keys of the next rows, and count those that are among the recent ones."""
         recent, before = self._recent, len(self._recent)
-        if self.example is None and not recent.isdisjoint(keys):
-            self.example = next(key for key in keys if key in recent)
         recent.update(keys)
         new_keys = len(recent) - before
         self.count += len(keys) - new_keys
-        if self.count and self.example is None:  # The repeat is within these keys.
-            self.example = next(key for key, following in pairwise(sorted(keys)) if key == following)
+        if new_keys == len(keys):
+            self._in_order += keys
+        else:
+            self._add_repeated(keys)
 
         if keys:
             average_bytes = sum(map(len, keys)) // len(keys)
             self._recent_bytes += (average_bytes + KEY_OVERHEAD_BYTES) * new_keys
         if self._recent_bytes > MEMORY_BYTES_MAX:
             self._spill()
+
+    def _add_repeated(self, keys: list[bytes]) -> None:
+        if self.example is None:
+            earlier = set(self._in_order)
+            repeated = chain(filter(earlier.__contains__, keys), _repeated(sorted(keys)))
+            self.example = next(repeated)
+        self._in_order = []  # From now on, only the set has all recent keys.
 
     def finish(self) -> None:
         """Find the repeats that are far apart in the input."""
@@ -84,8 +96,8 @@ class RepeatedKeys:
 
     def _spill(self) -> None:
         """Write the recent keys as a run, and merge runs while the last RUNS_MAX are of one level."""
-        self._write(sorted(self._recent), level=0)
-        self._recent, self._recent_bytes = set(), 0
+        self._write([sorted(self._in_order if len(self._in_order) == len(self._recent) else self._recent)], level=0)
+        self._recent, self._in_order, self._recent_bytes = set(), [], 0
         while len(self._runs) >= RUNS_MAX and self._runs[-RUNS_MAX].level == self._runs[-1].level:
             merged = self._runs[-RUNS_MAX:]
             self._write(self._distinct(merged), level=merged[0].level + 1)
@@ -93,38 +105,48 @@ class RepeatedKeys:
             for run in merged:
                 run.file.close()
 
-    def _write(self, keys: Iterable[bytes], level: int) -> None:
-        """Append a run of these keys, which must be sorted, distinct, and at least one."""
-        left = iter(keys)
+    def _write(self, parts: Iterable[list[bytes]], level: int) -> None:
+        """Append a run of the keys of all `parts`, which must be sorted, distinct, and at least one."""
+        left = iter(parts)
         first = next(left)
-        run = _Run(tempfile.TemporaryFile(prefix="nokv-import-"), level, first, first)  # noqa: SIM115
+        run = _Run(tempfile.TemporaryFile(prefix="nokv-import-"), level, first[0], first[0])  # noqa: SIM115
         self._runs.append(run)
-        for block in _blocks(chain([first], left)):
-            data = marshal.dumps(block)
-            run.file.write(len(data).to_bytes(4) + data)
-            run.last = block[-1]
+        for keys in chain([first], left):
+            for block in _blocks(keys):
+                data = marshal.dumps(block, _WITHOUT_REFERENCES)
+                run.file.write(len(data).to_bytes(4) + data)
+            run.last = keys[-1]
 
-    def _distinct(self, runs: list[_Run]) -> Iterator[bytes]:
-        """Yield the keys of these runs in order, each one once, and count the repeats."""
-        previous = None
-        for key in heapq.merge(*(run.keys() for run in runs)):
-            if key != previous:
-                previous = key
-                yield key
-                continue
-            self.count += 1
-            if self.example is None:
-                self.example = key
+    def _distinct(self, runs: list[_Run]) -> Iterator[list[bytes]]:
+        """Yield the keys of these runs in order, each one once, in parts that are not empty. Count the repeats."""
+        sources = [run.blocks() for run in runs]
+        blocks: list[list[bytes]] = [[] for _ in runs]  # the keys of each run that are read, and not merged yet
+        while any(blocks := [block or next(source, []) for block, source in zip(blocks, sources, strict=True)]):
+            # No run has a further key up to the least of the last ones that were read.
+            bound = min(block[-1] for block in blocks if block)
+            keys: list[bytes] = []
+            for block in blocks:
+                end = bisect_right(block, bound)
+                keys += block[:end]
+                del block[:end]
+            keys.sort()
+            if repeated := list(_repeated(keys)):
+                self.count += len(repeated)
+                self.example = repeated[0] if self.example is None else self.example
+                keys = list(dict.fromkeys(keys))
+            yield keys
 
 
-def _blocks(keys: Iterable[bytes]) -> Iterator[list[bytes]]:
-    block: list[bytes] = []
-    size = 0
-    for key in keys:
-        block.append(key)
-        size += len(key) + KEY_OVERHEAD_BYTES
-        if size >= BLOCK_BYTES:
-            yield block
-            block, size = [], 0
-    if block:
+def _repeated(keys: list[bytes]) -> Iterator[bytes]:
+    """Yield each of the sorted keys that equals the next one."""
+    return compress(keys, map(eq, keys, islice(keys, 1, None)))
+
+
+def _blocks(keys: list[bytes]) -> Iterator[list[bytes]]:
+    """Cut keys into blocks that take at most BLOCK_BYTES in memory, or have one key."""
+    start = 0
+    while start < len(keys):
+        block = keys[start : start + BLOCK_BYTES // KEY_OVERHEAD_BYTES + 1]
+        del block[max(BLOCK_BYTES // (longest_cell(block) + KEY_OVERHEAD_BYTES), 1) :]
+        start += len(block)
         yield block

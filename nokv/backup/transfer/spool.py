@@ -33,7 +33,9 @@ class Spool:
         if not self.is_complete:
             return
         try:
-            pickle.dump(batch, self._file, pickle.HIGHEST_PROTOCOL)  # Unlike marshal, this copies no large value.
+            pickler = pickle.Pickler(self._file, pickle.HIGHEST_PROTOCOL)  # Unlike marshal, it copies no large value.
+            pickler.fast = True  # Rows have no cycles, so it need not remember each object.
+            pickler.dump(batch)
             self._file.flush()
         except OSError:
             if not self._optional:

@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 import base64
-import csv
-import json
-from collections.abc import Iterable, Iterator
-from typing import Any, Protocol
+from collections.abc import Iterable
+from functools import partial
+from operator import itemgetter
+from typing import Protocol
 
+from nokv._ext.text.printing import csv_rows, json_rows
 from nokv.api.literal import printable_json
 from nokv.api.types import Row
+from nokv.backup.transfer.bulk import pages_of
 from nokv.backup.transfer.cells import CellEncoder
-from nokv.backup.transfer.reading import (
-    COLUMNS,
-)
+from nokv.backup.transfer.reading import COLUMNS
 from nokv.errors import PreconditionFailed
 
-__all__ = ["unexpected_expiry", "write_rows"]
+__all__ = ["refuse_expiries", "write_rows"]
 
 
 class Writable(Protocol):
@@ -31,8 +31,8 @@ def write_rows(
     expiring: bool = False,
     terminal: bool = False,
     encoder: CellEncoder | None = None,
-) -> Iterator[Row]:
-    """Write each row to `stream`, and then yield it. `expiring` says that some rows may have an expiry.
+) -> int:
+    """Write the rows to `stream`, and return their number. `expiring` says that some rows may have an expiry.
 
     With `terminal`, control characters are written as JSON escapes or in base64, which read back to the same bytes.
     """
@@ -41,54 +41,47 @@ def write_rows(
     return _write_csv(rows, stream, kind, encoder or CellEncoder(), expiring=expiring, terminal=terminal)
 
 
-def unexpected_expiry() -> PreconditionFailed:
-    """Return the error for a row that expires, in a table whose header has no column for that."""
-    return PreconditionFailed("the first value that expires was written during the export", hint="run it again")
+def refuse_expiries(page: list[Row]) -> None:
+    """Raise PreconditionFailed if a row expires. This is for a table whose header has no column for that."""
+    if any(map(itemgetter(2), page)):
+        raise PreconditionFailed("the first value that expires was written during the export", hint="run it again")
 
 
-def _write_json(rows: Iterable[Row], stream: Writable, *, as_array: bool, terminal: bool) -> Iterator[Row]:
-    before, after = ("[\n", "") if as_array else ("", "\n")  # the text around the next row
-    encode = json.JSONEncoder(ensure_ascii=False).encode
-    has_rows = False
-    for row in rows:
-        key, value, expiry = row
-        fields = {"key": _to_json(key), "value": _to_json(value)}
-        if expiry is not None:
-            fields["expires_at_ms"] = expiry
-        stream.write(before + (printable_json(encode(fields)) if terminal else encode(fields)) + after)
-        has_rows = True
+def _write_json(rows: Iterable[Row], stream: Writable, *, as_array: bool, terminal: bool) -> int:
+    count = 0
+    for page in pages_of(rows):
         if as_array:
-            before = ",\n"
-        yield row
+            stream.write(",\n" if count else "[\n")
+        text = json_rows(page, b",\n" if as_array else b"\n", _binary_json)
+        stream.write(printable_json(text) if terminal else text)
+        if not as_array:
+            stream.write("\n")
+        count += len(page)
     if as_array:
-        stream.write("\n]\n" if has_rows else "[]\n")
+        stream.write("\n]\n" if count else "[]\n")
+    return count
 
 
-def _to_json(value: bytes) -> Any:
-    try:
-        return value.decode("utf-8")
-    except UnicodeDecodeError:
-        return {"b64": base64.b64encode(value).decode("ascii")}
+def _binary_json(value: bytes) -> str:
+    return f'{{"b64": "{base64.b64encode(value).decode("ascii")}"}}'
 
 
 def _write_csv(
     rows: Iterable[Row], stream: Writable, kind: str, encoder: CellEncoder, *, expiring: bool, terminal: bool
-) -> Iterator[Row]:
-    separator = "\t" if kind == "tsv" else ","
-    writer = csv.writer(stream, lineterminator="\n", delimiter=separator)
-    quoting_writer = csv.writer(stream, lineterminator="\n", delimiter=separator, quoting=csv.QUOTE_ALL)
+) -> int:
+    tabs = kind == "tsv"
     # Without quotes in the header, a verbatim import would take the quotes around tab-separated cells for text.
-    header_writer = quoting_writer if encoder.verbatim and kind == "tsv" else writer
-    header_writer.writerow(COLUMNS if expiring else ("key", "value"))
-    for row in rows:
-        key, value, expiry = row
-        cells = [encoder.cell(key, kind, terminal) or encoder.empty_key(), encoder.cell(value, kind, terminal)]
-        if expiring:
-            cells.append("" if expiry is None else str(expiry))
-        elif expiry is not None:
-            raise unexpected_expiry()
-        if "\r" in cells[0] or "\r" in cells[1]:  # not every version of Python quotes a carriage return
-            quoting_writer.writerow(cells)
-        else:
-            writer.writerow(cells)
-        yield row
+    names = [f'"{name}"' if encoder.verbatim and tabs else name for name in (COLUMNS if expiring else COLUMNS[:2])]
+    stream.write(("\t" if tabs else ",").join(names) + "\n")
+    value_cell = partial(encoder.cell, kind=kind, terminal=terminal)
+
+    def key_cell(key: bytes) -> str:
+        return value_cell(key) or encoder.empty_key()
+
+    count = 0
+    for page in pages_of(rows):
+        if not expiring:
+            refuse_expiries(page)
+        stream.write(csv_rows(page, key_cell, value_cell, tabs=tabs, expiring=expiring, ask_always=terminal))
+        count += len(page)
+    return count

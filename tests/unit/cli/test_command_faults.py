@@ -105,7 +105,7 @@ def test_a_hint_gets_the_target_of_the_failed_command(hint, line, wanted):
 @pytest.mark.parametrize("kind", KINDS)
 def test_an_export_to_a_terminal_is_harmless_and_reads_back(kind):
     stream, row = io.StringIO(newline=""), (HOSTILE.encode(), HOSTILE.encode(), None)
-    list(write_rows([row], stream, kind, terminal=True))
+    write_rows([row], stream, kind, terminal=True)
     assert is_harmless(stream.getvalue()) and rows(stream.getvalue(), kind) == [row[:2]]
     screen, terminal = os.openpty()
     try:
@@ -138,7 +138,7 @@ def test_a_tsv_whose_quotes_may_be_text_needs_an_option(values):
 def test_a_tsv_with_quoted_cells():
     assert rows('key\tvalue\nk\t"a"\n', "tsv", quoted=True) == rows('"key"\t"value"\nk\t"a"\n', "tsv") == [(b"k", b"a")]
     stream, written = io.StringIO(newline=""), [(b"k", value, None) for value in (b"a\nb\tc", b'"a"', b"a\nb", b"a\tb")]
-    list(write_rows(written, stream, "tsv"))
+    write_rows(written, stream, "tsv")
     assert rows(stream.getvalue(), "tsv") == [row[:2] for row in written]
 
 
@@ -186,5 +186,5 @@ def test_a_long_line_that_is_no_row_is_refused_before_its_end(kind, start, piece
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_long_row_is_read_whole(kind):
     stream, written = io.StringIO(newline=""), [(b"k", b"v," * LONG_LINE_CHARACTERS, None), (b"l", b"w", None)]
-    list(write_rows(written, stream, kind))
+    write_rows(written, stream, kind)
     assert rows(stream.getvalue(), kind) == [row[:2] for row in written]

@@ -33,7 +33,7 @@ EXPIRIES = st.none() | st.integers(10**11, 1 << 53)
 @given(rows=st.lists(st.tuples(AWKWARD, AWKWARD, EXPIRIES)), kind=st.sampled_from(FORMATS))
 def test_any_bytes_there_and_back(rows: list[tuple[bytes, bytes, int | None]], kind: str) -> None:
     stream = io.StringIO(newline="")
-    assert list(write_rows(rows, stream, kind, expiring=any(row[2] for row in rows))) == rows
+    assert write_rows(rows, stream, kind, expiring=any(row[2] for row in rows)) == len(rows)
     stream.seek(0)
     assert list(read_rows(stream, kind, "x")) == rows
 

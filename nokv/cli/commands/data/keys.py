@@ -16,11 +16,13 @@ import sys
 import time
 from collections.abc import Iterable, Iterator
 from datetime import datetime
+from itertools import islice
 from typing import Any, NamedTuple
 
 import click
 
 from nokv.api.durations import parse_duration_ms
+from nokv.api.literal import format_literal
 from nokv.cli.confirm import ask_yes, at_terminal, dry_run_option
 from nokv.cli.host import Data, at_prompt, current_host
 from nokv.cli.notation import (
@@ -29,6 +31,7 @@ from nokv.cli.notation import (
     key_formatter,
     key_text,
     key_word,
+    typed_choice,
     typed_option,
     value_text,
     value_word,
@@ -52,6 +55,9 @@ from nokv.cluster.keytext import is_text, owner_of
 from nokv.errors import Corruption, NotFound, UsageError
 
 __all__ = ["compact", "count", "delete", "exists", "expire", "get", "keys", "put", "scan", "ttl"]
+
+PRINTED_ROWS, PRINTED_BYTES = 1000, 64 << 10
+"""A listing is written to a pipe or a file in pages, each of which ends at one of these limits."""
 
 
 def _no_pasted_option(ctx: click.Context, _param: click.Parameter, words: tuple[str, ...]) -> tuple[str, ...]:
@@ -443,6 +449,8 @@ def keys(pattern: str, target: Target, limit: int, timeout_s: float, output: str
 
 def _print_entries(pairs: Iterable[tuple[bytes, bytes]], limit: int, output: str, *, keys_only: bool) -> bool:
     """Print up to `limit` pairs (all of them if it is 0), and whether more follow. Return False if there are none."""
+    if output == "table" and current_host() is None and not sys.stdout.isatty() and not typed_choice():
+        return _print_literals(iter(pairs), limit, keys_only=keys_only)
     tail = {"more": False}  # `emit_rows` reads this after the last row.
     fields = key_fields()
     formatted = key_formatter()
@@ -466,6 +474,20 @@ def _print_entries(pairs: Iterable[tuple[bytes, bytes]], limit: int, output: str
     # If the shell has printed the rows as a table on a terminal, its last line says already that more follow.
     shell_has_told = not printed and output == "table" and sys.stdout.isatty()
     if tail["more"] and not shell_has_told:
+        note_more(limit)
+    return found
+
+
+def _print_literals(pairs: Iterator[tuple[bytes, bytes]], limit: int, *, keys_only: bool) -> bool:
+    """Do the work of `_print_entries` for a pipe or a file, which may take millions of rows, a page at a time."""
+    from nokv._ext.text.pages import paged
+    from nokv._ext.text.printing import literal_lines
+
+    found = False
+    for page in paged(islice(pairs, min(limit, sys.maxsize)) if limit else pairs, PRINTED_ROWS, PRINTED_BYTES):
+        sys.stdout.write(literal_lines(page, format_literal, keys_only=keys_only))
+        found = True
+    if limit and next(pairs, None) is not None:
         note_more(limit)
     return found
 

@@ -22,12 +22,15 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager, nullcontext
 from dataclasses import dataclass
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple, cast
 
 import click
 
+from nokv._ext.text.pages import without_expiry
 from nokv.api.literal import format_literal
 from nokv.backup.transfer.bad_rows import MEMORY_HINT, shown
+from nokv.backup.transfer.bulk import BulkRows, pages_of
 from nokv.backup.transfer.destination import check_format, promised_format, writing
 from nokv.backup.transfer.directory import require_readable
 from nokv.backup.transfer.foreign import KINDS as FOREIGN
@@ -71,13 +74,8 @@ from nokv.errors import NotFound, PreconditionFailed, UsageError
 
 if TYPE_CHECKING:
     from nokv.api import Reader
-    from nokv.backup.transfer.bulk import BulkRows
 
 __all__ = ["FORMATS", "export", "import_", "read_rows", "reading", "write_rows"]
-
-# A batch from LevelDB or RocksDB ends at either limit. The readers of files make their own batches.
-BATCH_ROWS = 1000
-BATCH_BYTES = 1 << 20
 
 KIND_NAMES = {"jsonl": "JSON Lines", "csv": "CSV", "tsv": "TSV", "json": "JSON", "parquet": "Parquet"}
 SKIPPED_FILES_SHOWN = 5
@@ -258,7 +256,7 @@ class _Loader:
                 self._db.put_many(batch)
                 self.rows += len(batch)
                 now_ms = time.time_ns() // 1_000_000
-                self.expired += sum(1 for _, _, expiry_ms in batch if expiry_ms and expiry_ms <= now_ms)
+                self.expired += sum(expiry_ms <= now_ms for expiry_ms in filter(None, map(itemgetter(2), batch)))
                 extent.show(line, "checked" if self.is_dry_run else "imported", self.rows)
 
     def so_far(self) -> str:
@@ -640,24 +638,11 @@ def _file_batches(
     return kind, read_batches(stream, kind, file, layout)
 
 
-def _batches(pairs: Iterable[tuple[bytes, bytes]]) -> Iterator[list[Row]]:
-    """Divide the pairs into batches of rows without an expiry time. The last batch may be empty."""
-    batch: list[Row] = []
-    size = 0
-    for key, value in pairs:
-        batch.append((key, value, None))
-        size += len(key) + len(value)
-        if len(batch) >= BATCH_ROWS or size >= BATCH_BYTES:
-            yield batch
-            batch, size = [], 0
-    yield batch
-
-
 def _import_pairs(db: BulkRows | _DryRun, pairs: Iterable[tuple[bytes, bytes]]) -> int:
     """Import the pairs, and return their number."""
     loader = _Loader(db)
     with _noting_progress(loader):
-        loader.store(_batches(pairs), _Extent())
+        loader.store(map(without_expiry, pages_of(pairs)), _Extent())
     return loader.rows
 
 
@@ -722,7 +707,7 @@ def export(
     if promised_format(name) not in (None, KIND_NAMES[kind]):
         _warn(f"{file} gets {KIND_NAMES[kind]} despite its name; import it with --format {kind}")
     if kind == "parquet":  # A missing extra is reported before the file is created.
-        from nokv.backup.transfer.parquet import text_columns, write_parquet
+        from nokv.backup.transfer.parquet_writing import text_columns, write_parquet
 
     # 3. Write the rows.
     encoder = CellEncoder(verbatim=verbatim)
@@ -743,14 +728,13 @@ def export(
                 # The schema comes before the rows, so a first pass finds out which columns hold only text.
                 text = text_columns(read("examined"))
                 expiring = db.expiring(**bounds)
-                written = write_parquet(read("exported"), cast(BinaryIO, stream.stream), text, expiring=expiring)
+                rows = write_parquet(read("exported"), cast(BinaryIO, stream.stream), text, expiring=expiring)
             else:
                 stream.write("\ufeff" if bom else "")
                 expiring = kind in ("csv", "tsv") and db.expiring(**bounds)  # The header needs a column for that.
-                written = write_rows(
+                rows = write_rows(
                     read("exported"), stream, kind, expiring=expiring, terminal=stream.isatty(), encoder=encoder
                 )
-            rows = sum(1 for _ in written)  # The writers are generators, so this does the writing.
 
     # 4. Report the result, and the cells that were not written as they are stored.
     note(f"{rows} rows exported")

@@ -309,7 +309,7 @@ def test_a_row_beyond_the_limit_is_refused_before_its_end(small_limits, kind, st
 def test_escapes_do_not_count_towards_the_limit(small_limits, kind):
     written = [(b"k", byte * 1000, None) for byte in (b"\xff", b"\1", b'"', b"\\", b"x")]
     stream = io.StringIO(newline="")
-    list(write_rows(written, stream, kind))
+    write_rows(written, stream, kind)
     stream.seek(0)
     assert list(read_rows(stream, kind, "f")) == written
 

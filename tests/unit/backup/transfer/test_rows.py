@@ -155,7 +155,7 @@ EXPIRIES = st.none() | st.integers(10**11, 1 << 53)
 @given(written=st.lists(st.tuples(AWKWARD, AWKWARD, EXPIRIES)), kind=st.sampled_from(KINDS))
 def test_any_rows_there_and_back(written: list[Row], kind: str) -> None:
     stream = io.StringIO(newline="")
-    assert list(write_rows(written, stream, kind, expiring=any(row[2] for row in written))) == written
+    assert write_rows(written, stream, kind, expiring=any(row[2] for row in written)) == len(written)
     assert rows(stream.getvalue().encode(), f"x.{kind}") == written
 
 
@@ -194,7 +194,7 @@ def test_how_a_file_is_cut_into_batches_changes_nothing(lines: list[str], kind: 
 @given(written=st.lists(st.tuples(AWKWARD, AWKWARD, st.none())))
 def test_a_spreadsheet_calculates_no_cell(written: list[Row]) -> None:
     stream = io.StringIO(newline="")
-    list(write_rows(written, stream, "tsv"))
+    write_rows(written, stream, "tsv")
     for cell in stream.getvalue().replace("\n", "\t").replace('"', "").split("\t"):
         # A cell that contains a separator or a line break is split into pieces here. Only its first piece matters.
         if cell.startswith(("=", "+", "-", "@")) and not re.fullmatch(r"[+-][0-9.,]+([eE][+-]?[0-9]+)?", cell):

@@ -19,7 +19,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import nokv
-from nokv.backup.transfer import json_array, parquet
+from nokv.backup.transfer import json_array, parquet_writing
 from nokv.backup.transfer.rows import Layout, read_rows, write_rows
 from tests.e2e.helpers.commands import call, ok
 
@@ -113,7 +113,7 @@ def test_a_short_row_is_refused_with_that_cause_or_is_padded():
 @pytest.mark.parametrize("name", ["f.parquet", "f.json", "f.json.gz"])
 @pytest.mark.parametrize("pairs", [{}, {b"": b"", "é".encode(): b"text"}, {b"a": b"1", b"b": b"2", b"\xff": b"\0\xfe"}])
 def test_an_export_reads_back(name, pairs, monkeypatch):
-    monkeypatch.setattr(parquet, "GROUP_ROWS_MAX", 2)
+    monkeypatch.setattr(parquet_writing, "GROUP_ROWS_MAX", 2)
     with nokv.open("db") as db:
         db.put_many(pairs, ttl=timedelta(hours=1) if len(pairs) == 3 else None)
     ok("export", name, "--db", "db")
@@ -212,7 +212,7 @@ def test_a_table_of_one_column():
 @given(st.lists(st.sampled_from([*',;\t" a', "=a", "+a", "-a", "@a", "\n=a", "-1"]), max_size=5).map("".join))
 def test_no_choice_of_separators_gives_a_formula(kind, text):
     stream, row = io.StringIO(), (text.encode(), text.encode(), None)
-    list(write_rows([row], stream, kind))
+    write_rows([row], stream, kind)
     assert list(read_rows(io.StringIO(stream.getvalue()), kind, "f", Layout(quoted=True))) == [row]
     for separator in ",;\t":
         cells = [cell for line in csv.reader(io.StringIO(stream.getvalue()), delimiter=separator) for cell in line]
@@ -232,7 +232,7 @@ def test_a_damaged_parquet_file_is_refused():
 
 def test_parquet_without_pyarrow_says_what_to_install(monkeypatch):
     monkeypatch.setitem(sys.modules, "pyarrow", None)
-    monkeypatch.delitem(sys.modules, "nokv.backup.transfer.parquet")
+    monkeypatch.delitem(sys.modules, "nokv.backup.transfer.parquet_writing", raising=False)
     nokv.open("db").close()
     assert "install pyarrow" in call("export", "f.parquet", "--db", "db").stderr and not Path("f.parquet").exists()
 
