@@ -21,6 +21,10 @@ Pending keys are sorted by their heads too, and are then linked in one of two wa
 continues from the place of the key before it, which is known as a finger search. If they are scattered, INTERLEAVED searches
 take turns. Each prefetches its next node, and then lets the others run while that node arrives.
 
+A long scan of keys that were written in another order would wait for one node after the other. Its cursor therefore sends out
+*scouts*, which walk the stretches between the next nodes of level 1 side by side, and so bring them into the cache. A memtable
+that fits into the processor's cache has no scouts, because they would only slow its scans.
+
 There are two cursors. The ordinary one follows the links. The flush cursor walks a sorted array of all nodes, so a memtable
 that was never scanned is flushed without being linked at all.
 """
@@ -55,12 +59,23 @@ cdef enum:
     LINK_BYTES = 8                  # the size of one of the next pointers that precede a node
     KEY_PREFETCH_BYTES = 16         # a search prefetches this much of a node's key
     ENTRY_PREFETCH_LINES = 4        # a cursor prefetches this many cache lines of the next node
+    SCOUTS = 8                      # the number of stretches that are prefetched side by side
+    SCOUTS_LEAD = 48                # the scouts stay this many nodes ahead of their cursor
+    NEAR_BYTES = 1024               # the processor prefetches a node by itself if it follows within this distance
     INSERTION_RUN = 8               # the merge sort begins with runs of this length
 
 cdef uint64_t RADIX_MIN = 512           # minimum number of keys for a radix sort of their heads
 cdef Py_ssize_t ORDER_STEPS_MAX = 8     # a search gives up on the Order after passing this many nodes that are newer than it
 cdef uint64_t ORDER_MIN = 256           # minimum number of keys for an Order; a search among fewer is short
-_KNOBS = {"RADIX_MIN": <size_t>&RADIX_MIN, "ORDER_STEPS_MAX": <size_t>&ORDER_STEPS_MAX, "ORDER_MIN": <size_t>&ORDER_MIN}
+cdef uint64_t JUMPS_BEFORE_SCOUTS = 24  # a cursor sends out scouts after this many moves to a distant node since its seek
+cdef uint64_t SCOUTED_BYTES_MIN = 4 << 20   # minimum size of a memtable whose cursors have scouts
+_KNOBS = {
+    "RADIX_MIN": <size_t>&RADIX_MIN,
+    "ORDER_STEPS_MAX": <size_t>&ORDER_STEPS_MAX,
+    "ORDER_MIN": <size_t>&ORDER_MIN,
+    "JUMPS_BEFORE_SCOUTS": <size_t>&JUMPS_BEFORE_SCOUTS,
+    "SCOUTED_BYTES_MIN": <size_t>&SCOUTED_BYTES_MIN,
+}
 
 
 # -- search -----------------------------------------------------------------------------------------------------------
@@ -516,6 +531,12 @@ cdef void settle_nodes(Table* t, Node* latest, uint64_t count, SortItem* items) 
 
 
 # -- cursors ----------------------------------------------------------------------------------------------------------
+cdef struct Scouts:
+    uint64_t jumps                  # the cursor's moves to a distant node since its seek
+    uint64_t steps                  # the nodes that the scouts have passed, or 0 until they are sent out
+    Node* frontier                  # the next node of level 1 whose stretch has no scout yet, or NULL at the end
+    Node* nodes[SCOUTS]             # the node that each scout has prefetched, or NULL
+
 cdef struct CursorState:            # the state of a cursor; it follows the Cursor in one allocation
     Table* table
     Node* node
@@ -526,6 +547,8 @@ cdef struct CursorState:            # the state of a cursor; it follows the Curs
     size_t capacity
     Search search                   # the prefetching search for the next seek
     int prefetched_level            # the level that this search has reached, or NOT_PREFETCHED
+    bint has_scouts
+    Scouts scouts
     Node** nodes                    # flush cursors only: all nodes, in order
     uint64_t count
     uint64_t index                  # of the current node in `nodes`
@@ -539,6 +562,7 @@ cdef Cursor* new_cursor(Table* t) noexcept nogil:
     w = <CursorState*>(<uint8_t*>c + sizeof(Cursor))
     w.table = t
     w.newest = t.largest_sequence
+    w.has_scouts = t.used >= SCOUTED_BYTES_MIN
     w.prefetched_level = NOT_PREFETCHED
     c.impl = w
     c.ops = &_ops
@@ -612,7 +636,42 @@ cdef void _go_to_oldest(Cursor* c, Node* node) noexcept nogil:
     else:
         _set_position(c, node, _oldest(node))
 
+cdef inline void _recall_scouts(CursorState* w) noexcept nogil:
+    w.scouts.jumps = w.scouts.steps = 0
+
+cdef inline void _step_scout(Scouts* s) noexcept nogil:
+    """Let the next scout pass one node. At the end of its stretch, it takes the first one that has no scout."""
+    cdef Node** place = &s.nodes[s.steps % SCOUTS]
+    cdef Node* node = place[0]
+    s.steps += 1
+    if node == NULL or node_height(node) > 1:
+        node = s.frontier
+        if node == NULL:
+            return
+        s.frontier = node_next(node, 1)
+        _prefetch_scouted(s.frontier)
+    place[0] = node_next(node, 0)
+    _prefetch_scouted(place[0])
+
+cdef inline void _prefetch_scouted(Node* node) noexcept nogil:
+    """Prefetch the two lowest links of a node, and the start of its key."""
+    nokv_prefetch(<void*>(<size_t>node - 2 * LINK_BYTES))
+    nokv_prefetch(<void*>(<size_t>node - 2 * LINK_BYTES + CACHE_LINE))
+
+cdef inline void _scout_ahead(Scouts* s, Node* node, Node* following) noexcept nogil:
+    """Account for a move from `node` to `following`. The scouts take two steps for each move until they have their lead."""
+    if s.steps == 0:
+        s.jumps += <size_t>following - <size_t>node > NEAR_BYTES
+        if s.jumps < JUMPS_BEFORE_SCOUTS or node_height(node) == 1:
+            return
+        s.frontier = node_next(node, 1)
+        memset(s.nodes, 0, sizeof(s.nodes))
+    _step_scout(s)
+    if s.steps < 2 * SCOUTS_LEAD:
+        _step_scout(s)
+
 cdef void _seek_first(Cursor* c) noexcept nogil:
+    _recall_scouts(<CursorState*>c.impl)
     _go_to_newest(c, node_next((<CursorState*>c.impl).table.head, 0))
 
 cdef void _seek_last(Cursor* c) noexcept nogil:
@@ -626,6 +685,7 @@ cdef void _seek(Cursor* c, Slice target) noexcept nogil:
     cdef Node* node = w.search.after if w.prefetched_level == 0 else _find(w.table, target.data, size)
     cdef Entry* entry
     w.prefetched_level = NOT_PREFETCHED
+    _recall_scouts(w)
     _prefetch_entry(node)
     if node != NULL and node_key_size(node) == size and memcmp(node_key(node), target.data, size) == 0:
         # This is the target's own key. Pass its newer versions, and go on to the next key if no other version is left.
@@ -677,6 +737,8 @@ cdef void _move_next(Cursor* c) noexcept nogil:
     if older != NULL:
         _set_position(c, w.node, older)
     else:
+        if w.has_scouts:
+            _scout_ahead(&w.scouts, w.node, node_next(w.node, 0))
         _go_to_newest(c, node_next(w.node, 0))
 
 cdef void _move_prev(Cursor* c) noexcept nogil:
@@ -756,8 +818,10 @@ cdef void _flush_prev(Cursor* c) noexcept nogil:
         _go_to_oldest(c, w.nodes[w.index])
 
 cdef void _reset(Cursor* c) noexcept nogil:
+    cdef CursorState* w = <CursorState*>c.impl
     c.valid = False
-    (<CursorState*>c.impl).newest = UINT64_MAX  # the next scan will also see entries that are added meanwhile
+    w.newest = UINT64_MAX           # the next scan will also see entries that are added meanwhile
+    w.has_scouts = w.table.used >= SCOUTED_BYTES_MIN
 
 cdef void _destroy(Cursor* c) noexcept nogil:
     free((<CursorState*>c.impl).nodes)
