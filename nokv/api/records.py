@@ -17,13 +17,13 @@ import math
 from collections.abc import Callable
 from typing import Any
 
-from nokv._ext.typed.shapes import JsonCodec
+from nokv._ext.typed.shapes import JsonCodec, Shape
 from nokv.api.declared import Declared
 from nokv.api.equality import difference
 from nokv.api.shapes import msgspec_shape, pydantic_shape
 from nokv.errors import UsageError
 
-__all__ = ["record_codec", "spell_floats"]
+__all__ = ["plain_json", "record_codec", "spell_floats"]
 
 Functions = tuple[Callable[[Any], bytes], Callable[[bytes], Any]]
 
@@ -90,6 +90,36 @@ def record_codec(kind: Any, *, exact: bool = False) -> Functions | None:
         shape, dump=dump, load=load, checked_dump=encode, lenient_load=decode, refusal=msgspec.DecodeError
     )
     return codec.encode, codec.decode
+
+
+def plain_json(value: Any) -> bytes | None:
+    """Return the JSON of a msgspec struct if that is certain to preserve all of it, and otherwise None."""
+    kind: type = type(value)
+    shape = _whole_shape(kind)
+    if shape is None or not shape.fits(value):
+        return None
+    import msgspec
+
+    return msgspec.json.encode(value)
+
+
+@functools.lru_cache(maxsize=256)
+def _whole_shape(kind: type) -> Shape | None:
+    """Return the shape of a struct, unless a record in it can have attributes that are no fields."""
+    if not hasattr(kind, "__struct_fields__"):
+        return None
+    import msgspec
+
+    def is_whole(shape: Shape) -> bool:
+        if shape.items is not None:
+            return is_whole(shape.items)
+        is_open_struct = issubclass(shape.kind, msgspec.Struct) and shape.kind.__dictoffset__ != 0
+        if is_open_struct or dataclasses.is_dataclass(shape.kind):
+            return False
+        return all(is_whole(field) for _, field in shape.fields)
+
+    shape = msgspec_shape(msgspec.inspect.type_info(kind))
+    return shape if shape is not None and is_whole(shape) else None
 
 
 def _empty_cells_as_null(data: bytes, kind: Any) -> bytes | None:

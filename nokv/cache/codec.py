@@ -11,13 +11,14 @@ from __future__ import annotations
 
 import struct
 from binascii import a2b_base64, b2a_base64
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Iterable
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any
+from itertools import chain
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from nokv.api.numeric import python_scalar
 from nokv.cache.classes import class_name
-from nokv.cache.objects import UnknownClass, Use, describe, numpy_parts, restore
+from nokv.cache.objects import COLUMNS, UnknownClass, Use, column_parts, describe, numpy_parts, restore
 from nokv.errors import Corruption, UsageError
 
 if TYPE_CHECKING:
@@ -53,6 +54,8 @@ NUMBER = struct.Struct("<q")  # the mode of a record, or the length of a long ke
 HEAD_BYTES, DETAILS_BYTES, NUMBER_BYTES = HEAD.size, DETAILS.size, NUMBER.size
 PICKLE_PROTOCOL = 5
 SCALARS = frozenset({str, bytes, int, float, bool, type(None)})
+_JSON_SCALARS = SCALARS - {bytes}
+COLUMN_ROWS_MIN = 16  # this many objects of one dataclass are stored as a column for each field
 METHODS = (("dumps", "loads"), ("encode", "decode"), ("dump_json", "validate_json"))  # of a program's serializer
 _COLLECTIONS: dict[str, Any] = {"tuple": tuple, "set": set, "frozenset": frozenset, "dict": dict}
 _MALFORMED = (LookupError, ValueError, TypeError, ArithmeticError, AttributeError, RecursionError, struct.error)
@@ -231,12 +234,21 @@ def _from_repr(node: ast.expr | None, serializer: Serializer | None) -> Any:
 
 # -- entries ----------------------------------------------------------------------------------------------------------
 def encode_entry(
-    value: Any, access_time: int, expires_ms: int, tag: bytes, serializer: Serializer | None, key: bytes = b""
+    value: Any,
+    access_time: int,
+    expires_ms: int,
+    tag: bytes,
+    serializer: Serializer | None,
+    key: bytes = b"",
+    *,
+    uses_columns: bool = False,
 ) -> bytes:
-    """Return an entry. It includes `key` if that is given, which is for a key that is too long to be the name."""
+    """Return an entry. It includes `key` if that is given, which is for a key that is too long to be the name.
+
+    With `uses_columns`, many objects of one dataclass get a form that is faster, but a miss for release 0.9.0."""
     kind = type(value)
     if key:
-        code, body = KEYED, NUMBER.pack(len(key)) + key + _inner_entry(value, serializer)
+        code, body = KEYED, NUMBER.pack(len(key)) + key + _inner_entry(value, serializer, uses_columns)
     elif kind is bytes:
         code, body = BYTES, value
     elif kind is str:
@@ -244,23 +256,23 @@ def encode_entry(
     elif kind is int:
         code, body = INTEGER, b"%x" % value
     elif kind is Record:
-        code, body = RECORD, NUMBER.pack(value.mode) + _inner_entry(value.value, serializer=None)
+        code, body = RECORD, NUMBER.pack(value.mode) + _inner_entry(value.value, None, uses_columns)
     elif kind is Pickled:
         code, body = PICKLE, value.data
     elif serializer and kind not in SCALARS:
         code, body = serializer.kind, serializer.dumps(value)
     else:
         dumps, _ = _json()
-        tree = _to_json(value.value, exact=True) if kind is Exact else _to_json(value, exact=False)
+        tree = _JsonWriter(exact=kind is Exact, uses_columns=uses_columns).tree(value.value if kind is Exact else value)
         code, body = JSON, dumps(tree).encode(errors="surrogatepass")
     if expires_ms or tag:
         return b"".join((HEAD.pack(code | DETAILED, access_time), DETAILS.pack(expires_ms, len(tag)), tag, body))
     return HEAD.pack(code, access_time) + body
 
 
-def _inner_entry(value: Any, serializer: Serializer | None) -> bytes:
+def _inner_entry(value: Any, serializer: Serializer | None, uses_columns: bool) -> bytes:
     """Return the entry inside a KEYED or RECORD one. Only the outer entry has an access time, an expiry and a tag."""
-    return encode_entry(value, access_time=0, expires_ms=0, tag=b"", serializer=serializer)
+    return encode_entry(value, access_time=0, expires_ms=0, tag=b"", serializer=serializer, uses_columns=uses_columns)
 
 
 def renewed(entry: bytes, access_time: int, expires_ms: int) -> bytes:
@@ -342,32 +354,62 @@ def _load(kind: int, data: bytes, serializer: Serializer | None) -> Any:
     raise Malformed("a cache entry has an unknown format", found=kind, hint="delete it, or clear the cache")
 
 
-def _to_json(value: Any, exact: bool) -> Any:
-    """Return a form of `value` for JSON. Types that JSON lacks become {"": [type name, content]}, so that every value
-    is restored exactly. Only with `exact` does that hold for a scalar of numpy."""
-    kind = type(value)
-    if kind is bytes:
-        return {"": ["bytes", b2a_base64(value, newline=False).decode()]}
-    if kind in SCALARS:
-        return value
-    if kind is list:
-        return [_to_json(item, exact) for item in value]
-    if kind is dict and all(type(key) is str and key for key in value):
-        return {key: _to_json(item, exact) for key, item in value.items()}
-    if kind in _COLLECTIONS.values():
-        items = map(list, value.items()) if kind is dict else value
-        return {"": [kind.__name__, [_to_json(item, exact) for item in items]]}
-    if (described := describe(value)) is not None:
-        type_name, parts = described
-        return {"": [type_name, _to_json(parts, exact)]}
-    if exact and (scalar := numpy_parts(value)) is not None:
-        return {"": ["numpy", _to_json(scalar, exact)]}
-    if (plain := python_scalar(value)) is not value:
-        return _to_json(plain, exact)
-    raise UsageError(
-        f"a {kind.__name__} cannot be stored in this cache",
-        hint='store the standard types, or open the cache with serializer="pickle" or a serializer of your own',
-    )
+class _JsonWriter(NamedTuple):
+    """Gives values a form for JSON. Types that JSON lacks become {"": [type name, content]}, so that every value is
+    restored exactly. Only with `exact` does that hold for a scalar of numpy."""
+
+    exact: bool
+    uses_columns: bool
+
+    def tree(self, value: Any) -> Any:
+        kind = type(value)
+        if kind is bytes:
+            return {"": ["bytes", b2a_base64(value, newline=False).decode()]}
+        if kind in SCALARS:
+            return value
+        if kind is list:
+            return self._list(value)
+        if kind is dict:
+            return self._dict(value)
+        if kind in _COLLECTIONS.values():
+            return {"": [kind.__name__, self._list(list(value))]}
+        if (described := describe(value)) is not None:
+            type_name, parts = described
+            return {"": [type_name, self._list(parts)]}
+        if self.exact and (scalar := numpy_parts(value)) is not None:
+            return {"": ["numpy", self._list(scalar)]}
+        if (plain := python_scalar(value)) is not value:
+            return self.tree(plain)
+        raise UsageError(
+            f"a {kind.__name__} cannot be stored in this cache",
+            hint='store the standard types, or open the cache with serializer="pickle" or a serializer of your own',
+        )
+
+    def _list(self, items: list[Any]) -> Any:
+        """The items of a list are usually alike, and then need no Python call each."""
+        kinds = set(map(type, items))
+        if kinds <= _JSON_SCALARS or (kinds == {list} and _are_plain(chain.from_iterable(items))):
+            return items
+        return self._columns(items) or [self.tree(item) for item in items]
+
+    def _dict(self, pairs: dict[Any, Any]) -> Any:
+        if columns := self._columns(pairs.values()):
+            return {"": ["keyed", [self._list(list(pairs)), columns]]}
+        if "" in pairs or not set(map(type, pairs)) <= {str}:
+            return {"": ["dict", self._list(list(map(list, pairs.items())))]}
+        return pairs if _are_plain(pairs.values()) else {key: self.tree(item) for key, item in pairs.items()}
+
+    def _columns(self, items: Collection[Any]) -> dict[str, Any] | None:
+        """Return the form of many objects of one dataclass, or None for any other items."""
+        if not self.uses_columns or len(items) < COLUMN_ROWS_MIN or len(set(map(type, items))) != 1:
+            return None
+        parts = column_parts(list(items))
+        return None if parts is None else {"": [COLUMNS, self._list(parts)]}
+
+
+def _are_plain(items: Iterable[Any]) -> bool:
+    """Return True if JSON has each of these items as it is."""
+    return _JSON_SCALARS.issuperset(map(type, items))
 
 
 def _from_json(fields: dict[str, Any]) -> Any:
@@ -376,6 +418,9 @@ def _from_json(fields: dict[str, Any]) -> Any:
     name, content = fields[""]
     if name == "bytes":
         return a2b_base64(content)
+    if name == "keyed":
+        keys, items = content
+        return dict(zip(keys, items, strict=True))
     return _COLLECTIONS[name](content) if name in _COLLECTIONS else restore(name, content)
 
 

@@ -6,13 +6,17 @@ or a dataclass is called. A msgspec struct or a pydantic model is decoded by its
 
 An object becomes the name of its *family* and a list of *parts*. The family is a standard type such as "Decimal", or
 "enum", "namedtuple", "dataclass", "struct" or "model". For these five, the first part is the name of the class.
+A long list of objects of one dataclass has the family "dataclasses", with a *column* of values for each field.
 """
 
 import contextlib
 import enum
+import functools
 import sys
 from collections.abc import Callable
 from importlib import import_module
+from itertools import chain, repeat
+from operator import attrgetter
 from types import MemberDescriptorType
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
@@ -22,9 +26,10 @@ from nokv.errors import UsageError
 if TYPE_CHECKING:
     from nokv.api.records import Functions
 
-__all__ = ["UnknownClass", "Use", "describe", "numpy_parts", "restore", "standard_parts"]
+__all__ = ["COLUMNS", "UnknownClass", "Use", "column_parts", "describe", "numpy_parts", "restore", "standard_parts"]
 
 Parts = list[Any]
+COLUMNS = "dataclasses"
 
 
 class UnknownClass(UsageError):
@@ -111,6 +116,37 @@ def standard_parts(value: Any) -> Parts | None:
     return standard.parts(value)
 
 
+def column_parts(values: list[Any]) -> Parts | None:
+    """Return the parts of the family COLUMNS for objects of one class.
+
+    Return None unless that is a dataclass, and each object has its fields and no other attribute."""
+    kind = type(values[0])
+    if _family(kind) != "dataclass" or not (fields := _fields(kind)) or _other_attributes(kind, values):
+        return None
+    try:
+        columns = [list(map(attrgetter(field), values)) for field in fields]
+    except AttributeError:  # `describe` reports it
+        return None
+    return [stored_name(kind), fields, *columns]
+
+
+def _other_attributes(kind: type, values: list[Any]) -> set[str]:
+    """Return the names of the slots of a dataclass, and of the attributes of its objects, that are no fields."""
+    others = set(chain.from_iterable(map(vars, values))) if kind.__dictoffset__ else set()
+    return others.union(_slots(kind)).difference(_fields(kind))
+
+
+def _from_columns(kind: type, fields: list[str], *columns: list[Any]) -> list[Any]:
+    if fields != _fields(kind):
+        raise _changed(kind)
+    values: list[Any] = list(map(object.__new__, repeat(kind, len(columns[0]))))
+    for field, column in zip(fields, columns, strict=True):
+        if len(column) != len(values):
+            raise ValueError("its columns differ in length")
+        list(map(object.__setattr__, values, repeat(field), column))
+    return values
+
+
 def numpy_parts(value: Any) -> Parts | None:
     """Return the parts of the family "numpy" for a scalar of numpy, or None for a record and for any other object."""
     numpy = sys.modules.get("numpy")
@@ -147,11 +183,14 @@ def _parts(value: Any, family: str, use: Use) -> Parts:
 
 def _record_parts(value: Any, use: Use) -> Parts:
     """Return the JSON of a struct or a model, and the state beyond it that matters for `use`."""
+    from nokv.api.records import plain_json
     from nokv.cache.record_state import key_json, supplement
 
     kind = type(value)
     try:
         encode, decode = _record_codec(kind)
+        if (json := plain_json(value)) is not None:  # It has no sets, and no state beyond its JSON.
+            return [json.decode()]
         json = encode(value)
     except (TypeError, ValueError, OverflowError) as error:
         raise UsageError(f"this {kind.__name__} cannot be cached: {error}", hint='use serializer="pickle"') from error
@@ -166,14 +205,16 @@ def _dataclass_parts(value: Any, use: Use) -> Parts:
     """Return the names of the fields, their values, and a dict with the other attributes if there are any.
 
     A key leaves those out if it is equal to an object without them, so that equal keys name one entry."""
-    from nokv.api.equality import attributes
-
     kind = type(value)
     fields = _fields(kind)
     try:
         parts = [fields, [getattr(value, field) for field in fields]]
     except AttributeError as error:
         raise UsageError(f"this {kind.__name__} cannot be cached: {error}", hint="set all its fields") from error
+    if not _other_attributes(kind, [value]):
+        return parts
+    from nokv.api.equality import attributes
+
     others = {name: item for name, item in sorted(attributes(value).items()) if name not in fields}
     if use is Use.KEY and others:
         with contextlib.suppress(AttributeError):  # the class compares one of the other attributes
@@ -190,9 +231,9 @@ def restore(name: str, parts: Parts) -> Any:
         return _numpy_scalar(*parts)
     title, *other_parts = parts
     kind: Any = find_class(title)
-    if not isinstance(kind, type) or _family(kind) != name:
+    if not isinstance(kind, type) or _family(kind) != ("dataclass" if name == COLUMNS else name):
         raise UnknownClass(f"the cache has an object of the class {title}, which is not loaded", hint="import it first")
-    return _instance(name, kind, other_parts)
+    return _from_columns(kind, *other_parts) if name == COLUMNS else _instance(name, kind, other_parts)
 
 
 def _instance(family: str, kind: Any, parts: Parts) -> Any:
@@ -230,7 +271,11 @@ def _instance(family: str, kind: Any, parts: Parts) -> Any:
                 else:
                     vars(value)[name] = item
         return value
-    raise UnknownClass(f"{class_name(kind)} has changed since an object of it was cached", hint="store it again")
+    raise _changed(kind)
+
+
+def _changed(kind: type) -> UnknownClass:
+    return UnknownClass(f"{class_name(kind)} has changed since an object of it was cached", hint="store it again")
 
 
 def _family(kind: type) -> str | None:
@@ -252,10 +297,19 @@ def _family(kind: type) -> str | None:
     return None
 
 
+@functools.lru_cache(maxsize=256)
 def _fields(kind: type) -> list[str]:
+    """Return the names of a dataclass's fields. The caller must not change the list."""
     import dataclasses
 
     return [field.name for field in dataclasses.fields(kind)]
+
+
+@functools.lru_cache(maxsize=256)
+def _slots(kind: type) -> frozenset[str]:
+    members = chain.from_iterable(vars(base).items() for base in kind.__mro__)
+    names = frozenset(name for name, member in members if isinstance(member, MemberDescriptorType))
+    return names - {"__dict__", "__weakref__"}
 
 
 def _record_codec(kind: type) -> "Functions":

@@ -23,7 +23,7 @@ def storable(result: Any, serializer: Serializer | None) -> Any:
 
 def read_back(stored: Any, serializer: Serializer | None) -> Any:
     """Return what a read would give after `stored` was written."""
-    entry = encode_entry(stored, access_time=0, expires_ms=0, tag=b"", serializer=serializer)
+    entry = encode_entry(stored, access_time=0, expires_ms=0, tag=b"", serializer=serializer, uses_columns=True)
     return decode_value(entry, serializer)
 
 

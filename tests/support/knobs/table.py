@@ -19,9 +19,11 @@ ENGINE: Table = {
     "_ext.memtable.memtable.FORGET_STEPS": (0, 1),
     "_ext.memtable.memtable.SETTLE_HELD_MAX": (0, 2),
     "_ext.memtable.memtable.SLOTS_FIRST": (4, 16),  # a power of two
+    "_ext.memtable.skiplist.JUMPS_BEFORE_SCOUTS": (0,),
     "_ext.memtable.skiplist.ORDER_MIN": (1, 16),
     "_ext.memtable.skiplist.ORDER_STEPS_MAX": (0, 1),
     "_ext.memtable.skiplist.RADIX_MIN": (1, 4),
+    "_ext.memtable.skiplist.SCOUTED_BYTES_MIN": (0,),
     "_ext.memtable.snapshotlist.NEAR": (0, 1),
     "_ext.read.rangetombstones.HIDDEN_MAX": (1, 2),
     "_ext.read.scan.CHUNK_BYTES_MAX": (1, 100),
@@ -103,6 +105,7 @@ SHARED: Table = {
 }
 
 CACHE: Table = {
+    "cache.codec.COLUMN_ROWS_MIN": (1, 2),
     "cache.store.NOTE_S": (0.001,),  # it also keeps `attend` from calling itself
     "cache.store.REFRESH_S": (0.0,),
     "cache.sweeper.NOTED_MAX": (1,),

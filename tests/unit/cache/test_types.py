@@ -8,6 +8,7 @@ import enum
 import functools
 import itertools
 import json
+import math
 import pickle
 import sys
 import types
@@ -279,3 +280,64 @@ def test_a_stored_none_is_not_a_missing_key(cache):
         with pytest.raises(TypeError):
             cache.incr("a", default=default)
     assert cache.setdefault("a", 1) is None and not cache.add("a", 1) and cache.pop("a", 1) is None
+
+
+@dataclasses.dataclass
+class Row:
+    number: object
+    note: object = None
+
+
+class Offer(msgspec.Struct):
+    price: float
+    at: dt.datetime | None = None
+
+
+def through_columns(value):
+    return codec.encode_entry(value, 0, 0, b"", None, uses_columns=True)
+
+
+@pytest.mark.parametrize("make", [Row, Query, lambda item: Row([item], Query(item))])
+@pytest.mark.parametrize("collect", [list, tuple, lambda rows: dict(enumerate(rows))])
+def test_many_objects_of_one_dataclass_keep_their_types(make, collect):
+    items = [1, 1.0, True, None, "1", b"1", (1,), [1], {"": 1}, {1}, Colour.RED, Point(1, 2), *OBJECTS[:9]]
+    value = collect(map(make, items))
+    entry = through_columns(value)
+    assert objects.COLUMNS.encode() in entry
+    assert repr(codec.decode_value(entry, None)) == repr(value)
+
+
+def test_one_unusual_object_among_many_keeps_its_class_and_its_attributes():
+    rows = [Row(number) for number in range(40)]
+    rows[30].extra = 5
+    assert vars(codec.decode_value(through_columns(rows), None)[30]) == vars(rows[30])
+    rows[30] = Query(1)
+    assert codec.decode_value(through_columns(rows), None) == rows
+    rows[30] = Row(1)
+    del rows[30].number
+    with pytest.raises(nokv.UsageError, match="set all its fields"):
+        through_columns(rows)
+
+
+@pytest.mark.parametrize("damage", [(b'"note"', b'"text"'), (b"[0,1,", b"[1,"), (b"null,", b""), (b":Row", b":Point")])
+def test_columns_that_do_not_fit_their_class_are_refused(damage):
+    entry = through_columns([Row(number) for number in range(40)]).replace(*damage)
+    with pytest.raises((objects.UnknownClass, codec.Malformed)):
+        codec.decode_value(entry, None)
+
+
+def test_only_a_cache_whose_entries_may_be_missed_writes_columns(tmp_path, monkeypatch):
+    asked = []
+    monkeypatch.setattr(codec, "column_parts", asked.append)
+    for size_limit in (None, 1 << 20):
+        with nokv.Cache(tmp_path / str(size_limit), size_limit=size_limit) as cache:
+            cache["rows"] = [Row(number) for number in range(40)]
+        assert bool(asked) == bool(size_limit)
+
+
+def test_a_struct_that_does_not_fit_its_annotations_is_still_checked():
+    zoned = Offer(math.inf, dt.datetime(2024, 5, 1, tzinfo=zoneinfo.ZoneInfo("Europe/Berlin")))
+    for item in (Offer(1.5), zoned):
+        assert repr(codec.decode_value(through_columns(item), None)) == repr(item)
+    with pytest.raises(nokv.UsageError):
+        through_columns(Offer("1.5"))
