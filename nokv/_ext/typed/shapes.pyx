@@ -5,15 +5,20 @@ annotated class, and lies in the range that every JSON library reads back. A val
 caller checks it by decoding it.
 """
 
+from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
 from cpython.float cimport PyFloat_AS_DOUBLE
 from cpython.long cimport PyLong_AsLongLongAndOverflow
 from libc.math cimport isfinite
+from libc.stdint cimport int64_t
 
 from datetime import UTC, datetime
 
 __all__ = ["JsonCodec", "Shape"]
 
 cdef object DATETIME_CLASS = datetime, UTC_ZONE = UTC, ABSENT = object()
+
+cdef enum:
+    EXACT_DIGITS_MAX = 15       # a double has every integer of this many digits, and every power of ten below it
 
 
 cdef class Shape:
@@ -72,9 +77,11 @@ cdef class JsonCodec:
 
     cdef Shape shape
     cdef object dump, load, checked_dump, lenient_load, refusal
+    cdef bint is_float
 
     def __cinit__(self, Shape shape, *, dump, load, checked_dump, lenient_load, refusal):
         self.shape = shape
+        self.is_float = shape is not None and shape.kind is float
         self.dump, self.load = dump, load
         self.checked_dump, self.lenient_load, self.refusal = checked_dump, lenient_load, refusal
 
@@ -84,8 +91,38 @@ cdef class JsonCodec:
         return self.checked_dump(value)
 
     def decode(self, data):
+        cdef double number = 0
+        if self.is_float and type(data) is bytes and parse_short_float(data, &number):
+            return number
         try:
             return self.load(data)
         except self.refusal:
             pass
         return self.lenient_load(data)
+
+
+cdef bint parse_short_float(bytes data, double* number) noexcept:
+    """Parse a JSON number such as -12.75. Return False if it has no fraction, an exponent or too many digits.
+
+    Both operands of the division are exact, so the result is correctly rounded (Clinger's fast path)."""
+    cdef const char* text = PyBytes_AS_STRING(data)
+    cdef Py_ssize_t at, size = PyBytes_GET_SIZE(data), point = 0
+    cdef bint is_negative = size > 0 and text[0] == c"-"
+    cdef int64_t digits = 0, divisor = 1
+    text += is_negative
+    size -= is_negative
+    if size > EXACT_DIGITS_MAX + 1:
+        return False
+    for at in range(size):
+        if c"0" <= text[at] <= c"9":
+            digits = digits * 10 + (text[at] - c"0")
+            if point:
+                divisor *= 10
+        elif text[at] == c"." and at and not point:
+            point = at
+        else:
+            return False
+    if divisor == 1 or (text[0] == c"0" and point > 1):     # JSON has no leading zeros
+        return False
+    number[0] = (-<double>digits if is_negative else <double>digits) / <double>divisor
+    return True

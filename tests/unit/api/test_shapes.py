@@ -204,3 +204,19 @@ def test_an_array_is_stored_as_numpy_stores_it(dtype):
             assert (found.dtype, found.flags.writeable) == (array.dtype, True) and numpy.array_equal(found, array)
             with pytest.raises(ValueError):
                 decode_array(file.getvalue()[:-1])
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_the_compiled_parser_reads_a_float_as_msgspec_does(seed):
+    rng, (_, decode) = random.Random(seed), record_codec(float)
+    texts = ["", "-", ".", "1.", ".5", "-.5", "01.5", "-00.5", "1.2.3", "-0.0", "+1.5", " 1.5", "1.5e3", "1.5\0"]
+    texts += ["".join(rng.choices("0123456789.-", k=rng.randrange(20))) for _ in range(2000)]
+    texts += [f"{rng.uniform(-1, 1) * 10 ** rng.randrange(17):.{rng.randrange(17)}f}" for _ in range(2000)]
+    for text in texts:
+        try:
+            expected = msgspec.json.decode(text, type=float)
+        except msgspec.DecodeError:
+            with pytest.raises(ValueError):
+                decode(text.encode())
+        else:
+            assert decode(text.encode()).hex() == expected.hex(), text
