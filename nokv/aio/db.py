@@ -42,7 +42,7 @@ class AsyncDB(Reads, Writes):
     refresh = threaded(DB.refresh)
     sync = threaded(DB.sync)
     checkpoint = threaded(DB.checkpoint)
-    ingest_sst = threaded(DB.ingest_sst)
+    ingest_sst = threaded(DB.ingest_sst, writes=True)
     verify = threaded(DB.verify)
     check = threaded(DB.check)
     stats = threaded(DB.stats)
@@ -61,7 +61,7 @@ class AsyncDB(Reads, Writes):
 
         With `log=False` no WAL record is written, so the batch is durable only after a `flush`, `sync` or `close`."""
         if not log or self._host.try_write_batch(self._target.write, batch, sync) is DEFERRED:
-            await self._host.call(self._target.write, batch, sync=sync, log=log)
+            await self._host.write(None, self._target.write, batch, sync=sync, log=log)
         elif self._host.must_pause:
             await self._host.pause()
 
@@ -108,7 +108,8 @@ class AsyncDB(Reads, Writes):
 
     async def family(self, name: str, *, create: bool = False) -> AsyncFamily:
         """Return the family with this name. Raise NotFound if it does not exist, unless `create` is true."""
-        return AsyncFamily(self._host, self._target, await self._host.call(self._target.family, name, create=create))
+        inner = await self._host.read(None, self._target.family, name, create=create)
+        return AsyncFamily(self._host, self._target, inner)
 
     def families(self) -> Families:
         """Return the id of each family by its name. The result may be awaited, as on a cluster."""
@@ -125,7 +126,7 @@ class AsyncDB(Reads, Writes):
         ranges: Sequence[tuple[str, bytes | None, bytes | None]] | None = None,
         **options: Any,
     ) -> list[ExportedFile]:
-        return await self._host.call(self._target.export_sst, directory, ranges, **options)
+        return await self._host.read(None, self._target.export_sst, directory, ranges, **options)
 
     @property
     def closed(self) -> bool:
@@ -160,7 +161,7 @@ class AsyncDB(Reads, Writes):
 
         Raises NotFound if there is no such family, UsageError for the plain family, and NotSupported if the directory
         is part of a cluster. Also raises ReadOnly and Closed."""
-        await self._host.call(self._target.drop_family, name)
+        await self._host.write(None, self._target.drop_family, name)
 
 
 def _unpickled(threads: int, inner: DB) -> AsyncDB:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast, overload
 from nokv._ext.db.db import Family, Snapshot, SnapshotFamily
 from nokv._ext.db.inline import DEFERRED
 from nokv.aio.scan import AsyncIterator, AsyncScan
-from nokv.aio.threads import Host, paced, threaded
+from nokv.aio.threads import Host, threaded
 from nokv.aio.typed import DirectoryTyped
 from nokv.aio.watch import AsyncWatcher
 from nokv.api.arguments import as_bytes, copied, copied_pairs
@@ -25,6 +25,7 @@ from nokv.api.types import UNREAD, BytesLike, Pairs, Ttl
 from nokv.engine.db import DB
 from nokv.engine.server_api import new_batch
 from nokv.engine.write.bulk import BulkWrite
+from nokv.env.pacing import paced
 from nokv.env.ports import Buffer
 
 if TYPE_CHECKING:
@@ -54,7 +55,7 @@ class Reads:
         self, start: Buffer | None = None, end: Buffer | None = None, *, prefix: Buffer | None = None
     ) -> AsyncIterator:
         """Return a cursor over start <= key < end that can seek and step in both directions."""
-        inner = await self._host.call(self._target.iterator, copied(start), copied(end), prefix=copied(prefix))
+        inner = await self._host.read(None, self._target.iterator, copied(start), copied(end), prefix=copied(prefix))
         return AsyncIterator(self._host, inner)
 
     def _view(self, key: Any, value: Any) -> DirectoryTyped[Any, Any]:
@@ -72,7 +73,7 @@ class Reads:
         """Return the value of `key`, or `default` if it is missing."""
         found = self._host.try_get(self._target, key, default)
         if found is DEFERRED:
-            found = await self._host.call(self._target.get, copied(key), default)
+            found = await self._host.read(copied(key), self._target.get, copied(key), default)
         elif self._host.must_pause:
             await self._host.pause()
         return found
@@ -82,7 +83,7 @@ class Reads:
         keys = list(map(copied, keys))
         found: list[bytes | None] = self._host.try_get_many(self._target.get_many, keys)
         if found is DEFERRED:
-            found = await self._host.call(self._target.get_many, keys)
+            found = await self._host.read(None, self._target.get_many, keys)
         elif self._host.must_pause:
             await self._host.pause()
         return found
@@ -146,7 +147,7 @@ class Reads:
         found = self._target.scan(
             start, end, prefix=prefix, after=after, reverse=reverse, limit=limit, keys=keys, values=values
         )
-        return AsyncScan(self._host, found.fetch, found.close, found._next_chunk)
+        return AsyncScan(self._host, found)
 
     async def count(
         self, start: Buffer | None = None, end: Buffer | None = None, *, prefix: Buffer | None = None
@@ -154,7 +155,7 @@ class Reads:
         """Return the number of keys with start <= key < end and this prefix. This scans them."""
         found: int = self._host.try_call(self._target.count, start, end, prefix=prefix)
         if found is DEFERRED:
-            found = await self._host.call(self._target.count, copied(start), copied(end), prefix=copied(prefix))
+            found = await self._host.read(None, self._target.count, copied(start), copied(end), prefix=copied(prefix))
         elif self._host.must_pause:
             await self._host.pause()
         return found
@@ -170,7 +171,7 @@ class Writes:
 
     async def update(self, other: Any = (), /, **more: Any) -> None:
         """Store the items of a mapping or an iterable of pairs, in batches. Only `put_many` is atomic as a whole."""
-        await self._host.call(self._target.update, copied_pairs(other), **more)
+        await self._host.write(None, self._target.update, copied_pairs(other), **more)
 
     async def _put_stream(
         self,
@@ -191,7 +192,10 @@ class Writes:
         batch = new_batch(db)
         async for key, value in paced(pairs):
             batch.put(key, value, family, ttl_ms=ttl_ms)
-        await self._host.call(db.write, batch, sync=sync)
+        if self._host.try_write_batch(db.write, batch, sync) is DEFERRED:
+            await self._host.write(None, db.write, batch, sync=sync)
+        elif self._host.must_pause:
+            await self._host.pause()
 
     def _place(self) -> tuple[DB, Family | None]:
         """Return the blocking database, and the family if this is one."""
@@ -206,12 +210,12 @@ class Writes:
                 part.append(pair)
                 size += sum(map(len, pair))
                 if bulk.is_whole_slice(len(part), size):
-                    await self._host.call(bulk.write, part)
+                    await self._host.write(None, bulk.write, part)
                     part, size = [], 0
             if part:
-                await self._host.call(bulk.write, part)
+                await self._host.write(None, bulk.write, part)
         finally:
-            await self._host.call(bulk.finish)
+            await self._host.write(None, bulk.finish)
 
     def watch(self, *, prefix: Buffer = b"", after: int | None = None) -> AsyncWatcher:
         """Return an iterator of the changes to keys with this prefix, in order.
@@ -259,8 +263,15 @@ class Writes:
         version (0 for a missing key), and return the new version."""
         found = self._host.try_put(self._target, key, value, ttl, ttl_ms, expect, sync)
         if found is DEFERRED:
-            found = await self._host.call(
-                self._target.put, copied(key), copied(value), ttl=ttl, ttl_ms=ttl_ms, expect=expect, sync=sync
+            found = await self._host.write(
+                copied(key),
+                self._target.put,
+                copied(key),
+                copied(value),
+                ttl=ttl,
+                ttl_ms=ttl_ms,
+                expect=expect,
+                sync=sync,
             )
         elif self._host.must_pause:
             await self._host.pause()
@@ -287,8 +298,8 @@ class Writes:
             )
             is DEFERRED
         ):
-            await self._host.call(
-                self._target.put_many, pairs, ttl=ttl, ttl_ms=ttl_ms, atomic=atomic, bulk=bulk, sync=sync
+            await self._host.write(
+                None, self._target.put_many, pairs, ttl=ttl, ttl_ms=ttl_ms, atomic=atomic, bulk=bulk, sync=sync
             )
         elif self._host.must_pause:
             await self._host.pause()
@@ -296,7 +307,7 @@ class Writes:
     async def delete(self, key: Buffer, *, expect: int | None = None, sync: bool | None = None) -> None:
         """Delete `key`, which need not exist. With `expect`, raise Conflict unless it has that version."""
         if self._host.try_write(self._target.delete, (key,), key, expect=expect, sync=sync) is DEFERRED:
-            await self._host.call(self._target.delete, copied(key), expect=expect, sync=sync)
+            await self._host.write(copied(key), self._target.delete, copied(key), expect=expect, sync=sync)
         elif self._host.must_pause:
             await self._host.pause()
 
@@ -310,18 +321,24 @@ class Writes:
     ) -> None:
         """Delete every key with start <= key < end, or with this prefix. None means no bound. This writes a single
         record."""
-        await self._host.call(self._target.delete_range, copied(start), copied(end), prefix=copied(prefix), sync=sync)
+        await self._host.write(
+            None, self._target.delete_range, copied(start), copied(end), prefix=copied(prefix), sync=sync
+        )
 
     async def get_versioned(self, key: Buffer) -> tuple[bytes | None, int]:
         """Return the value of `key` and its version, which `expect` takes. A missing key gives (None, 0).
 
         Every write gives the key a higher version, which it has never had before."""
-        found: tuple[bytes | None, int] = await self._host.call(self._target.get_versioned, copied(key))
+        found: tuple[bytes | None, int] = self._host.try_call(self._target.get_versioned, key)
+        if found is DEFERRED:
+            found = await self._host.read(copied(key), self._target.get_versioned, copied(key))
+        elif self._host.must_pause:
+            await self._host.pause()
         return found
 
     async def ttl(self, key: Buffer) -> int | None:
         """Return the milliseconds until `key` expires, or None if it does not. Raise NotFound if it is missing."""
-        found: int | None = await self._host.call(self._target.ttl, copied(key))
+        found: int | None = await self._host.read(copied(key), self._target.ttl, copied(key))
         return found
 
     @overload
@@ -332,14 +349,18 @@ class Writes:
         """Delete `key` and return its value. If it is missing, return `default` or raise NotFound (a KeyError)."""
         found = self._host.try_write(self._target.pop, (key,), key, default, sync=sync)
         if found is DEFERRED:
-            found = await self._host.call(self._target.pop, copied(key), default, sync=sync)
+            found = await self._host.write(copied(key), self._target.pop, copied(key), default, sync=sync)
         elif self._host.must_pause:
             await self._host.pause()
         return found
 
     async def popitem(self, *, sync: bool | None = None) -> tuple[bytes, bytes]:
         """Delete the first key and return it with its value. Raise NotFound if there is none."""
-        found: tuple[bytes, bytes] = await self._host.call(self._target.popitem, sync=sync)
+        found: tuple[bytes, bytes] = self._host.try_write(self._target.popitem, (), sync=sync)
+        if found is DEFERRED:
+            found = await self._host.write(None, self._target.popitem, sync=sync)
+        elif self._host.must_pause:
+            await self._host.pause()
         return found
 
     async def setdefault(
@@ -356,8 +377,8 @@ class Writes:
             self._target.setdefault, (key, default), key, default, ttl=ttl, ttl_ms=ttl_ms, sync=sync
         )
         if found is DEFERRED:
-            found = await self._host.call(
-                self._target.setdefault, copied(key), copied(default), ttl=ttl, ttl_ms=ttl_ms, sync=sync
+            found = await self._host.write(
+                copied(key), self._target.setdefault, copied(key), copied(default), ttl=ttl, ttl_ms=ttl_ms, sync=sync
             )
         elif self._host.must_pause:
             await self._host.pause()
@@ -371,7 +392,9 @@ class Writes:
         `ttl` or `ttl_ms` applies only to a new counter. One that exists keeps its expiry."""
         found = self._host.try_write(self._target.increment, (key,), key, by, ttl=ttl, ttl_ms=ttl_ms, sync=sync)
         if found is DEFERRED:
-            found = await self._host.call(self._target.increment, copied(key), by, ttl=ttl, ttl_ms=ttl_ms, sync=sync)
+            found = await self._host.write(
+                copied(key), self._target.increment, copied(key), by, ttl=ttl, ttl_ms=ttl_ms, sync=sync
+            )
         elif self._host.must_pause:
             await self._host.pause()
         return found
@@ -380,7 +403,9 @@ class Writes:
         """Give `key` a new time to live, or none if neither is given. Return False if it is missing."""
         found: bool = self._host.try_write(self._target.touch, (key,), key, ttl=ttl, ttl_ms=ttl_ms, sync=sync)
         if found is DEFERRED:
-            found = await self._host.call(self._target.touch, copied(key), ttl=ttl, ttl_ms=ttl_ms, sync=sync)
+            found = await self._host.write(
+                copied(key), self._target.touch, copied(key), ttl=ttl, ttl_ms=ttl_ms, sync=sync
+            )
         elif self._host.must_pause:
             await self._host.pause()
         return found
@@ -389,13 +414,13 @@ class Writes:
         """Delete these keys atomically. They need not exist."""
         keys = list(map(copied, keys))
         if self._host.try_write_many(self._target.delete_many, keys, sync=sync) is DEFERRED:
-            await self._host.call(self._target.delete_many, keys, sync=sync)
+            await self._host.write(None, self._target.delete_many, keys, sync=sync)
         elif self._host.must_pause:
             await self._host.pause()
 
     async def clear(self, *, sync: bool | None = None) -> None:
         """Delete every key atomically. The cost does not depend on their number."""
-        await self._host.call(self._target.clear, sync=sync)
+        await self._host.write(None, self._target.clear, sync=sync)
 
 
 class AsyncFamily(Reads, Writes):
@@ -458,4 +483,4 @@ class AsyncSnapshot(Reads):
 
 async def on_thread(handle: Writes, function: Callable[[Any], T]) -> T:
     """Call `function` with the blocking form of `handle`, so that several calls cost one thread switch."""
-    return await handle._host.call(function, handle._target)
+    return await handle._host.write(None, function, handle._target)

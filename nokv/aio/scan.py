@@ -44,21 +44,7 @@ class AsyncScan(ChunkedScan, Generic[T]):
     _host: Host
     # The fetch that has been started, until its items are taken. It outlives a cancelled wait.
     _pending: concurrent.futures.Future[tuple[list[T], bool]] | None = None
-
-    def __init__(
-        self,
-        host: Host,
-        fetch: Callable[[int], list[T]],
-        close: Callable[[], None] | None = None,
-        fetch_inline: Callable[[], tuple[list[T], bool]] | None = None,
-    ) -> None:
-        """`fetch(count)` returns the next items, and `close` releases their source. Both run on threads of `host`.
-
-        `fetch_inline` returns some items, and whether the source has ended and released itself."""
-        ChunkedScan.__init__(self, host, fetch_inline)
-        self._fetch = fetch
-        self._close = close
-        self._size = CHUNK_FIRST  # the number of items that a thread fetches next
+    _size = 0  # the number of items that a thread has fetched last
 
     if TYPE_CHECKING:
 
@@ -70,9 +56,11 @@ class AsyncScan(ChunkedScan, Generic[T]):
         if self._failed:
             raise UsageError(f"the scan ended with an error before ({self._failed})", hint="begin a new scan")
         if self._pending is None:
-            self._pending = self._host.submit(_fetch_chunk, self._fetch, self._size, self._host.scan_bytes_max)
+            size = min(self._size * 4, CHUNK_MAX) or CHUNK_FIRST
+            self._pending = self._host.submit(_fetch_chunk, self._source.fetch, size, self._host.scan_bytes_max)
+            self._size = size
 
-        pending, size = self._pending, self._size
+        pending = self._pending
         try:
             items, ended = await outcome(pending)
         except asyncio.CancelledError:
@@ -85,7 +73,6 @@ class AsyncScan(ChunkedScan, Generic[T]):
         if self._pending is pending and not self._ended:  # The scan may have been closed meanwhile.
             self._pending = None
             self._ended = ended
-            self._size = min(size * 4, CHUNK_MAX)
             self._add(items)
 
     async def fetch(self, count: int) -> list[T]:
@@ -104,8 +91,8 @@ class AsyncScan(ChunkedScan, Generic[T]):
         if self._pending is not None:
             await asyncio.wait([asyncio.wrap_future(self._pending)])
             self._pending = None
-        if self._close is not None and not self._is_released:
-            await self._host.call(self._close)
+        if not self._is_released:
+            await self._host.call(self._source.close)
 
     async def __aenter__(self) -> AsyncScan[T]:
         return self

@@ -7,7 +7,9 @@
 - One closing thread finally waits for the pool, and then closes the database.
 
 A call that is cancelled before a thread has begun it is not made. One that has begun runs to its end, and its result is
-lost. Until then no call is made inline, because it would always overtake the cancelled one. Another thread still may.
+lost. If it is a write, the later calls of its task must not overtake it. Those cannot be told from the calls of other
+tasks, because `wait_for` may run each call in a task of its own. So all later writes wait for it, and so do all reads,
+except those that are known to concern another key. No call is made inline meanwhile.
 
 `close` waits for the calls that have begun, and later calls raise Closed. A host belongs to no event loop, so a
 database that one loop opened (`asyncio.run`, a test's fixture) may be used and closed by the next.
@@ -19,9 +21,8 @@ import asyncio
 import concurrent.futures
 import inspect
 import os
-import time
 import weakref
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from types import CoroutineType
 from typing import Any, Concatenate, ParamSpec, TypeVar, cast
@@ -31,12 +32,12 @@ from nokv.engine.watch_hub import WatchHub
 from nokv.env.contention import KeyQueues
 from nokv.errors import Closed, UsageError
 
-__all__ = ["Host", "outcome", "paced", "threaded"]
+__all__ = ["Host", "outcome", "threaded"]
 
 T = TypeVar("T")
 P = ParamSpec("P")
-
-STEP_S = 0.005  # `paced` holds the event loop for about this long at a time
+Key = object
+"""The only key that a call concerns, in any family, or None if it may concern several."""
 
 _hosts: weakref.WeakSet[Host] = weakref.WeakSet()
 
@@ -54,6 +55,8 @@ class Host(InlineCalls):
         self.watches = WatchHub()
         self.closing: concurrent.futures.Future[None] | None = None
         self._queues: weakref.WeakKeyDictionary[object, KeyQueues] = weakref.WeakKeyDictionary()
+        self.cancelled_writes: dict[concurrent.futures.Future[Any], Key] = {}
+        """The cancelled writes that are still running, and their keys."""
         _hosts.add(self)
 
     def queues(self) -> KeyQueues:
@@ -76,13 +79,36 @@ class Host(InlineCalls):
         future.add_done_callback(self.preceding.discard)
 
     async def call(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-        """Run a call on a thread of the pool, and return its result."""
+        """Run a call that neither changes nor reads the current data on a thread, and return its result."""
+        return await asyncio.wrap_future(self.submit(function, *args, **kwargs))
+
+    async def read(self, key: Key, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Like `call`, but after the cancelled writes that may change `key`."""
+        if self.cancelled_writes:
+            await self._after_cancelled_writes(key)
+        return await self.call(function, *args, **kwargs)
+
+    async def write(self, key: Key, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Like `call`, but after all cancelled writes. If this one is cancelled too, later calls wait for it."""
+        if self.cancelled_writes:
+            await self._after_cancelled_writes(None)
         future = self.submit(function, *args, **kwargs)
         try:
             return await asyncio.wrap_future(future)
         except asyncio.CancelledError:
-            self._keep_ahead(future)
+            if not future.cancel() and self.threads > 1:
+                self._keep_ahead(future)
+                self.cancelled_writes[future] = key
+                future.add_done_callback(lambda ended: self.cancelled_writes.pop(ended, None))
             raise
+
+    async def _after_cancelled_writes(self, key: Key) -> None:
+        """Wait here and not on a thread, so that the pool stays free for the reads of other keys."""
+        for future, written in self.cancelled_writes.copy().items():
+            if key is None or written is None or key == written:
+                waited = asyncio.wrap_future(future)
+                waited.add_done_callback(_take_exception)
+                await asyncio.wait([waited])
 
     async def pause(self) -> None:
         """Let other tasks run. The caller of an inline call has to await this if `must_pause` is true."""
@@ -110,13 +136,16 @@ class Host(InlineCalls):
         await outcome(self.closing)
 
 
-def threaded(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], CoroutineType[Any, Any, T]]:
+def threaded(
+    method: Callable[Concatenate[Any, P], T], *, writes: bool = False
+) -> Callable[Concatenate[Any, P], CoroutineType[Any, Any, T]]:
     """Derive a coroutine method from a blocking one, with its signature and docstring.
 
     It calls the method of that name of the handle `_target`, on a thread of `_host`."""
 
     async def call(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        result: T = await self._host.call(getattr(self._target, method.__name__), *args, **kwargs)
+        run = self._host.write if writes else self._host.read
+        result: T = await run(None, getattr(self._target, method.__name__), *args, **kwargs)
         return result
 
     # Let `help` and `inspect.signature` show the blocking method's parameters.
@@ -127,16 +156,6 @@ def threaded(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[A
     call.__name__, call.__doc__ = method.__name__, method.__doc__
     vars(call)["__signature__"] = signature
     return cast("Callable[Concatenate[Any, P], CoroutineType[Any, Any, T]]", call)
-
-
-async def paced(items: Iterable[T]) -> AsyncIterator[T]:
-    """Yield the items on the event loop's thread, and let other tasks run in between."""
-    due = time.monotonic() + STEP_S
-    for item in items:
-        yield item
-        if time.monotonic() > due:
-            await asyncio.sleep(0)
-            due = time.monotonic() + STEP_S
 
 
 async def outcome(future: concurrent.futures.Future[T]) -> T:
@@ -158,6 +177,7 @@ def _after_fork_in_child() -> None:
         host.pool = ThreadPoolExecutor(host.threads, "nokv-aio")
         host.watches = WatchHub()
         host.preceding.clear()
+        host.cancelled_writes.clear()
 
 
 os.register_at_fork(after_in_child=_after_fork_in_child)

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
+from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar, cast, overload
 
-from nokv._ext.base.batch import FamilyRef
 from nokv._ext.db.inline import DEFERRED
-from nokv._ext.typed.scans import WrappedScan
 from nokv.aio.scan import AsyncScan
 from nokv.aio.threads import Host
+from nokv.aio.transaction_calls import TransactionCalls
 from nokv.aio.typed import DirectoryTransactionTyped, blocking_family
 from nokv.api.arguments import copied
 from nokv.api.derived import DONE, MISSING, Done
@@ -37,26 +36,7 @@ class AsyncTransaction:
     def __init__(self, host: Host, inner: Transaction) -> None:
         self._host = host
         self._inner = inner
-        self._mutex = threading.Lock()
-
-    def _locked(self, function: Callable[..., T], *args: Any, **kwargs: Any) -> T:
-        with self._mutex:  # a cancelled call may still be running
-            return function(*args, **kwargs)
-
-    def _try(self, attempt: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        """Make one of the host's inline attempts, unless a thread has the transaction.
-
-        A family's name or id is left to a thread too, because looking it up may take a lock."""
-        family = kwargs.get("family")
-        if (family is not None and not isinstance(family, FamilyRef)) or not self._mutex.acquire(blocking=False):
-            return DEFERRED
-        try:
-            return attempt(*args, **kwargs)
-        finally:
-            self._mutex.release()
-
-    def _scanning(self, scan: WrappedScan[T]) -> AsyncScan[T]:
-        return AsyncScan(self._host, lambda count: self._locked(scan.fetch, count), scan.close)
+        self._calls = TransactionCalls(host)
 
     async def contains(self, key: Buffer, *, family: FamilyLike = None) -> bool:
         """Return True if there is a value under `key`."""
@@ -64,7 +44,7 @@ class AsyncTransaction:
 
     def _view(self, key: Any, value: Any) -> DirectoryTransactionTyped[Any, Any]:
         blocking = self._inner.typed(key=key, value=value)
-        return DirectoryTransactionTyped(self, key, value, host=self._host, blocking=blocking, locked=self._locked)
+        return DirectoryTransactionTyped(self, key, value, blocking=blocking, calls=self._calls)
 
     typed = cast("TransactionTypedMethod", typed_method(_view))
 
@@ -82,7 +62,7 @@ class AsyncTransaction:
         prefix: Buffer | None = None,
     ) -> Done:
         """Delete a range at the commit. The result may be awaited, but need not be."""
-        self._locked(self._inner.delete_range, start, end, prefix=prefix, family=blocking_family(family))
+        self._calls.locked(self._inner.delete_range, start, end, prefix=prefix, family=blocking_family(family))
         return DONE
 
     def clear(self, family: FamilyLike = None) -> Done:
@@ -112,10 +92,12 @@ class AsyncTransaction:
         """Return the value of `key` as this transaction sees it, or `default`.
 
         The commit checks that it is unchanged."""
-        found = self._try(self._host.try_call, self._inner.get, key, default, family=blocking_family(family))
+        found = self._calls.attempt(
+            blocking_family(family), self._host.try_call, self._inner.get, key, default, family=blocking_family(family)
+        )
         if found is DEFERRED:
             found = await self._host.call(
-                self._locked, self._inner.get, copied(key), default, family=blocking_family(family)
+                self._calls.locked, self._inner.get, copied(key), default, family=blocking_family(family)
             )
         elif self._host.must_pause:
             await self._host.pause()
@@ -124,11 +106,13 @@ class AsyncTransaction:
     async def get_many(self, keys: Iterable[Buffer], *, family: FamilyLike = None) -> list[bytes | None]:
         """Return the values of `keys` in their order, with None for a missing key."""
         keys = list(map(copied, keys))
-        found: list[bytes | None] = self._try(
-            self._host.try_get_many, self._inner.get_many, keys, family=blocking_family(family)
+        found: list[bytes | None] = self._calls.attempt(
+            blocking_family(family), self._host.try_get_many, self._inner.get_many, keys, family=blocking_family(family)
         )
         if found is DEFERRED:
-            found = await self._host.call(self._locked, self._inner.get_many, keys, family=blocking_family(family))
+            found = await self._host.call(
+                self._calls.locked, self._inner.get_many, keys, family=blocking_family(family)
+            )
         elif self._host.must_pause:
             await self._host.pause()
         return found
@@ -149,7 +133,7 @@ class AsyncTransaction:
         """Iterate over pairs in key order, including this transaction's writes so far.
 
         The commit checks the part of the range that was read, including the gaps between its keys."""
-        found = self._locked(
+        begin = partial(
             self._inner.scan,
             start,
             end,
@@ -161,7 +145,7 @@ class AsyncTransaction:
             values=values,
             family=blocking_family(family),
         )
-        return self._scanning(found)
+        return AsyncScan(self._host, self._calls.scan(blocking_family(family), begin))
 
     async def count(
         self,
@@ -173,7 +157,7 @@ class AsyncTransaction:
     ) -> int:
         """Return the number of keys with start <= key < end and this prefix. This scans them."""
         found: int = await self._host.call(
-            self._locked,
+            self._calls.locked,
             self._inner.count,
             copied(start),
             copied(end),
@@ -184,9 +168,13 @@ class AsyncTransaction:
 
     async def ttl(self, key: Buffer, *, family: FamilyLike = None) -> int | None:
         """Return the milliseconds until `key` expires, or None if it does not. Raise NotFound if it is missing."""
-        found: int | None = self._try(self._host.try_call, self._inner.ttl, key, family=blocking_family(family))
+        found: int | None = self._calls.attempt(
+            blocking_family(family), self._host.try_call, self._inner.ttl, key, family=blocking_family(family)
+        )
         if found is DEFERRED:
-            found = await self._host.call(self._locked, self._inner.ttl, copied(key), family=blocking_family(family))
+            found = await self._host.call(
+                self._calls.locked, self._inner.ttl, copied(key), family=blocking_family(family)
+            )
         elif self._host.must_pause:
             await self._host.pause()
         return found
@@ -204,6 +192,7 @@ class AsyncTransaction:
         """Store `value` under `key` at the commit. The transaction itself sees it at once.
 
         `ttl` (a `timedelta`) or `ttl_ms` counts from this call. `expires_at_ms` gives a Unix time instead."""
+        self._calls.settle()
         self._inner.put(key, value, ttl=ttl, ttl_ms=ttl_ms, expires_at_ms=expires_at_ms, family=blocking_family(family))
 
     def put_many(
@@ -215,10 +204,12 @@ class AsyncTransaction:
         ttl_ms: int | None = None,
     ) -> None:
         """Store all pairs at the commit. If one is malformed, raise UsageError and store none."""
+        self._calls.settle()
         self._inner.put_many(pairs, ttl=ttl, ttl_ms=ttl_ms, family=blocking_family(family))
 
     def delete(self, key: Buffer, family: FamilyLike = None) -> None:
         """Delete `key` at the commit. It need not exist."""
+        self._calls.settle()
         self._inner.delete(key, family=blocking_family(family))
 
     @overload
@@ -227,19 +218,14 @@ class AsyncTransaction:
     async def pop(self, key: Buffer, default: D, *, family: FamilyLike = None) -> bytes | D: ...
     async def pop(self, key: Buffer, default: Any = MISSING, *, family: FamilyLike = None) -> Any:
         """Delete `key` and return its value. If it is missing, return `default` or raise NotFound (a KeyError)."""
-        found = self._try(self._host.try_call, self._inner.pop, key, default, family=blocking_family(family))
-        if found is DEFERRED:
-            found = await self._host.call(
-                self._locked, self._inner.pop, copied(key), default, family=blocking_family(family)
-            )
-        elif self._host.must_pause:
-            await self._host.pause()
-        return found
+        return await self._calls.change(
+            blocking_family(family), self._inner.pop, copied(key), default, family=blocking_family(family)
+        )
 
     async def popitem(self, *, family: FamilyLike = None) -> tuple[bytes, bytes]:
         """Delete the first key and return it with its value. Raise NotFound if there is none."""
-        found: tuple[bytes, bytes] = await self._host.call(
-            self._locked, self._inner.popitem, family=blocking_family(family)
+        found: tuple[bytes, bytes] = await self._calls.change(
+            blocking_family(family), self._inner.popitem, family=blocking_family(family)
         )
         return found
 
@@ -253,27 +239,15 @@ class AsyncTransaction:
         family: FamilyLike = None,
     ) -> bytes:
         """Return the value of `key`. If it is missing, store `default` with this time to live and return that."""
-        found: bytes = self._try(
-            self._host.try_call,
+        found: bytes = await self._calls.change(
+            blocking_family(family),
             self._inner.setdefault,
-            key,
-            default,
+            copied(key),
+            copied(default),
             ttl=ttl,
             ttl_ms=ttl_ms,
             family=blocking_family(family),
         )
-        if found is DEFERRED:
-            found = await self._host.call(
-                self._locked,
-                self._inner.setdefault,
-                copied(key),
-                copied(default),
-                ttl=ttl,
-                ttl_ms=ttl_ms,
-                family=blocking_family(family),
-            )
-        elif self._host.must_pause:
-            await self._host.pause()
         return found
 
     async def increment(
@@ -282,51 +256,47 @@ class AsyncTransaction:
         """Add `by` to the number at `key`, and return the sum. A missing key counts as 0.
 
         `ttl` or `ttl_ms` applies only to a new counter. One that exists keeps its expiry."""
-        found = self._try(
-            self._host.try_call, self._inner.increment, key, by, ttl=ttl, ttl_ms=ttl_ms, family=blocking_family(family)
+        return await self._calls.change(
+            blocking_family(family),
+            self._inner.increment,
+            copied(key),
+            by,
+            ttl=ttl,
+            ttl_ms=ttl_ms,
+            family=blocking_family(family),
         )
-        if found is DEFERRED:
-            found = await self._host.call(
-                self._locked,
-                self._inner.increment,
-                copied(key),
-                by,
-                ttl=ttl,
-                ttl_ms=ttl_ms,
-                family=blocking_family(family),
-            )
-        elif self._host.must_pause:
-            await self._host.pause()
-        return found
 
     async def touch(
         self, key: Buffer, *, ttl: Ttl = None, ttl_ms: int | None = None, family: FamilyLike = None
     ) -> bool:
         """Give `key` a new time to live, or none if neither is given. Return False if it is missing."""
-        found: bool = self._try(
-            self._host.try_call, self._inner.touch, key, ttl=ttl, ttl_ms=ttl_ms, family=blocking_family(family)
+        found: bool = await self._calls.change(
+            blocking_family(family),
+            self._inner.touch,
+            copied(key),
+            ttl=ttl,
+            ttl_ms=ttl_ms,
+            family=blocking_family(family),
         )
-        if found is DEFERRED:
-            found = await self._host.call(
-                self._locked, self._inner.touch, copied(key), ttl=ttl, ttl_ms=ttl_ms, family=blocking_family(family)
-            )
-        elif self._host.must_pause:
-            await self._host.pause()
         return found
 
     def delete_many(self, keys: Iterable[Buffer], family: FamilyLike = None) -> None:
         """Delete these keys at the commit. If one is malformed, raise UsageError and delete none."""
+        self._calls.settle()
         self._inner.delete_many(list(map(copied, keys)), family=blocking_family(family))
 
     async def commit(self) -> None:
         """Apply the writes atomically. Raise Conflict, and write nothing, if anything that was read has changed.
 
         Also raises ReadOnly, Closed, and NotFound if it writes to a dropped family. Any error ends the transaction."""
-        if self._try(self._host.try_commit, self._inner) is DEFERRED:
-            await self._host.call(self._locked, self._inner.commit)
+        if self._calls.attempt(None, self._host.try_commit, self._inner) is DEFERRED:
+            await self._host.write(None, self._calls.locked, self._inner.commit)
         elif self._host.must_pause:
             await self._host.pause()
 
     async def rollback(self) -> None:
         """Discard the writes and end the transaction. This does nothing if it has ended already."""
-        await self._host.call(self._locked, self._inner.rollback)
+        if self._calls.attempt(None, self._host.try_call, self._inner.rollback) is DEFERRED:
+            await self._host.call(self._calls.locked, self._inner.rollback)
+        elif self._host.must_pause:
+            await self._host.pause()

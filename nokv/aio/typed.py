@@ -1,20 +1,26 @@
 """The typed views of a directory for asyncio.
 
 Each has a blocking view of the same data beside its asyncio handle. A method that reads and then writes runs that of
-the blocking view on one thread, so that no other task can come in between, and it costs one thread switch.
+the blocking view, inline or on one thread, so that no other task can come in between.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from typing import Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
+from nokv._ext.db.inline import DEFERRED
 from nokv.aio.scan import AsyncScan
 from nokv.aio.threads import Host
+from nokv.aio.transaction_calls import TransactionCalls
 from nokv.api.async_typed import AsyncTyped, TransactionTyped
 from nokv.api.derived import DONE, MISSING, Done
 from nokv.api.typed import FamilyWithin, Range, Typed
 from nokv.api.types import FamilyLike
+
+if TYPE_CHECKING:
+    from nokv._ext.read.scan import Scan
+    from nokv.api.zones import ZoneCheck
 
 __all__ = ["DirectoryTransactionTyped", "DirectoryTyped", "blocking_family"]
 
@@ -51,11 +57,22 @@ class DirectoryTyped(AsyncTyped[K, V]):
 
     async def pop(self, key: K, default: Any = MISSING) -> Any:
         """Atomically delete `key` and return its value, or `default`. A value that cannot be decoded is not deleted."""
-        return await self._host.call(self._blocking.pop, key, default)
+        stored = self._codec.key_bytes(key)
+        found = self._host.try_write(self._blocking.pop, (stored,), key, default)
+        if found is DEFERRED:
+            found = await self._host.write(stored, self._blocking.pop, key, default)
+        elif self._host.must_pause:
+            await self._host.pause()
+        return found
 
     async def popitem(self) -> tuple[K, V]:
         """Atomically delete the first key and return it with its value. Raise NotFound if there is none."""
-        return await self._host.call(self._blocking.popitem)
+        found: tuple[K, V] = self._host.try_write(self._blocking.popitem, ())
+        if found is DEFERRED:
+            found = await self._host.write(None, self._blocking.popitem)
+        elif self._host.must_pause:
+            await self._host.pause()
+        return found
 
     async def _put_encoded(self, pairs: Iterable[tuple[bytes, bytes]], options: Mapping[str, Any]) -> None:
         # The handle's own `put_many` would read an iterator on another thread.
@@ -67,48 +84,56 @@ class DirectoryTyped(AsyncTyped[K, V]):
         check = self._zone_check(self._blocking.raw, wanted, options)
         if check is None:
             return wanted.scan(self.raw, options), None
-        found = wanted.scan(self._blocking.raw, options)
-
-        def fetch(count: int) -> list[Any]:
-            check.run()
-            return cast("list[Any]", found.fetch(count))
-
-        def fetch_inline() -> tuple[list[Any], bool]:
-            check.run()
-            return cast("tuple[list[Any], bool]", found._next_chunk())
-
-        return AsyncScan(self._host, fetch, found.close, fetch_inline), None
+        return AsyncScan(self._host, _CheckedScan(wanted.scan(self._blocking.raw, options), check)), None
 
     def _within_batch(self, batch: Any) -> TransactionTyped[K, V]:
         blocking = self._blocking.within(batch)
         raw = self._counterpart(batch)
-        return DirectoryTransactionTyped(raw, *self._kinds, host=self._host, blocking=blocking, locked=_call)
+        return DirectoryTransactionTyped(raw, *self._kinds, blocking=blocking, calls=TransactionCalls(self._host))
+
+
+class _CheckedScan:
+    """A blocking scan that gives no item before the check of its time zones has passed."""
+
+    def __init__(self, scan: Scan[Any], check: ZoneCheck) -> None:
+        self._scan = scan
+        self._check = check
+        self.close = scan.close
+
+    def fetch(self, count: int) -> list[Any]:
+        self._check.run()
+        return self._scan.fetch(count)
+
+    def _next_chunk(self) -> tuple[list[Any], bool]:
+        self._check.run()
+        return self._scan._next_chunk()
 
 
 class DirectoryTransactionTyped(TransactionTyped[K, V]):
-    """A view of a transaction or a batch. `locked(function, ...)` calls a function while no other call of it runs."""
+    """A view of a transaction or a batch."""
 
-    def __init__(
-        self, raw: Any, key: Any, value: Any, *, host: Host, blocking: Typed[K, V], locked: Callable[..., Any]
-    ) -> None:
+    def __init__(self, raw: Any, key: Any, value: Any, *, blocking: Typed[K, V], calls: TransactionCalls) -> None:
         super().__init__(raw, key, value)
-        self._host = host
         self._blocking = blocking
-        self._locked = locked
+        self._calls = calls
 
     def family(self, name: FamilyLike) -> TransactionTyped[K, V]:
         """Return a view of another family in the same transaction, with the same types."""
         blocking = self._blocking.family(cast(str, blocking_family(name)))
         raw = FamilyWithin.of(self.raw, name)
-        return DirectoryTransactionTyped(raw, *self._kinds, host=self._host, blocking=blocking, locked=self._locked)
+        return DirectoryTransactionTyped(raw, *self._kinds, blocking=blocking, calls=self._calls)
 
     async def pop(self, key: K, default: Any = MISSING) -> Any:
         """Delete `key` and return its value, or `default`. A value that cannot be decoded is not deleted."""
-        return await self._host.call(self._locked, self._blocking.pop, key, default)
+        return await self._calls.change(self._family(), self._blocking.pop, key, default)
 
     async def popitem(self) -> tuple[K, V]:
         """Delete the first key and return it with its value. Raise NotFound if there is none."""
-        return cast("tuple[K, V]", await self._host.call(self._locked, self._blocking.popitem))
+        return await self._calls.change(self._family(), self._blocking.popitem)
+
+    def _family(self) -> FamilyLike:
+        raw = self._blocking.raw
+        return cast(FamilyLike, raw.family) if isinstance(raw, FamilyWithin) else None
 
     def delete_range(self, start: Any = None, end: Any = None, *, prefix: Any = None, **options: Any) -> Done:
         """Delete the keys that are in the range at the commit, except those that are put after this call.
@@ -116,9 +141,5 @@ class DirectoryTransactionTyped(TransactionTyped[K, V]):
         The call need not be awaited, so the seek that checks a datetime in a bound is made on the event loop."""
         if "family" in options:
             options["family"] = blocking_family(options["family"])
-        self._locked(self._blocking.delete_range, start, end, prefix=prefix, **options)
+        self._calls.locked(self._blocking.delete_range, start, end, prefix=prefix, **options)
         return DONE
-
-
-def _call(function: Callable[..., Any], *args: Any, **options: Any) -> Any:
-    return function(*args, **options)

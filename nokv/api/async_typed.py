@@ -291,8 +291,8 @@ class AsyncTyped(_AsyncView[K, V]):
         await self.raw.delete_range(None, None, **options)
 
     async def put_many(self, pairs: Iterable[tuple[K, V]] | Mapping[K, V], **options: Unpack[PutManyOptions]) -> None:
-        """Store all pairs, or none. With `atomic=False`, other tasks run while an iterator is being read."""
-        await self._put_encoded(self._pairs(pairs, options), options)
+        """Store all pairs, or none. Other tasks run while an iterator is being read."""
+        await self._put_encoded(self._pair_stream(pairs), options)
 
     async def _put_encoded(self, pairs: Iterable[tuple[bytes, bytes]], options: Mapping[str, Any]) -> None:
         await self.raw.put_many(pairs, **options)

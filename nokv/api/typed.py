@@ -17,7 +17,7 @@ import importlib
 import itertools
 from collections.abc import Callable, ItemsView, Iterable, Iterator, KeysView, Mapping, MutableMapping, ValuesView
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, Generic, Literal, NamedTuple, Self, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, Generic, Literal, Self, TypeVar, Unpack, cast, overload
 
 from nokv._ext.typed.rows import RowCodec
 from nokv._ext.typed.scans import WrappedScan
@@ -53,13 +53,16 @@ Leading = tuple[object, ...]
 """The first parts of a composite key, as a prefix or a bound of a range."""
 
 
-class Range(NamedTuple):
+class Range:
     """The encoded arguments that select a range of keys."""
 
-    start: bytes | None
-    end: bytes | None
-    prefix: bytes | None
-    after: bytes | None
+    __slots__ = ("after", "end", "prefix", "start")
+
+    def __init__(self, start: bytes | None, end: bytes | None, prefix: bytes | None, after: bytes | None) -> None:
+        self.start = start
+        self.end = end
+        self.prefix = prefix
+        self.after = after
 
     def scan(self, handle: Any, options: Mapping[str, Any]) -> Any:
         """Begin a scan of this range of a handle."""
@@ -118,13 +121,19 @@ class View(Generic[K, V]):
         self, pairs: Iterable[tuple[K, V]] | Mapping[K, V], options: Mapping[str, object]
     ) -> Iterable[tuple[bytes, bytes]]:
         """Encode the pairs: all at once, or as they are needed if `options` says that they are a non-atomic stream."""
+        encoded = self._pair_stream(pairs)
+        return list(encoded) if options.get("atomic", True) and type(encoded) is not list else encoded
+
+    def _pair_stream(self, pairs: Iterable[tuple[K, V]] | Mapping[K, V]) -> Iterable[tuple[bytes, bytes]]:
+        """Encode the pairs of a list or a dict at once, and those of any other iterable as they are needed."""
         items: Any = pairs.items() if isinstance(pairs, Mapping) else pairs
         encoded = map(self._codec.pair_bytes, items)
-        return list(encoded) if options.get("atomic", True) or isinstance(items, IN_MEMORY) else encoded
+        return list(encoded) if isinstance(items, IN_MEMORY) else encoded
 
     def _range(self, start: object, end: object, prefix: object, after: K | None = None) -> Range:
-        encode, after_key = self._codec.bound_bytes, None if after is None else self._codec.key_bytes(after)
-        return Range(encode(start), encode(end), encode(prefix), after_key)
+        codec = self._codec
+        after_key = None if after is None else codec.key_bytes(after)
+        return Range(codec.bound_bytes(start), codec.bound_bytes(end), codec.bound_bytes(prefix), after_key)
 
     def _zone_check(self, reader: Any, wanted: Range, options: Mapping[str, Any]) -> ZoneCheck | None:
         """Return the check that a range must pass against the keys of `reader`, or None if it has no datetime."""
@@ -166,9 +175,10 @@ class View(Generic[K, V]):
         return f"<typed {self.raw!r}>"
 
 
-def updated_pairs(other: Any, more: Mapping[str, Any]) -> Iterator[Any]:
+def updated_pairs(other: Any, more: Mapping[str, Any]) -> Iterable[Any]:
     """Return the pairs that the arguments of a view's `update` stand for."""
-    return itertools.chain(other.items() if hasattr(other, "items") else other, more.items())
+    items = other.items() if hasattr(other, "items") else other
+    return [*items, *more.items()] if isinstance(items, IN_MEMORY) else itertools.chain(items, more.items())
 
 
 def is_batch(handle: object) -> bool:

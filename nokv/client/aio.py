@@ -20,8 +20,9 @@ from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Self, TypeVar, cast, overload
 
-from nokv._ext.base.batch import KEY_BYTES_LIMIT, WriteBatch, checked_pairs, decode_batch, expiry_after
+from nokv._ext.base.batch import KEY_BYTES_LIMIT, WriteBatch, checked_pairs, checked_slices, decode_batch, expiry_after
 from nokv.api.arguments import (
+    IN_MEMORY,
     as_bytes,
     check_bulk,
     check_version,
@@ -53,6 +54,7 @@ from nokv.client.txn.attempts import Attempts
 from nokv.client.txn.readpoint import ReadPoint, fix_read_points
 from nokv.client.txn.snapshot import AsyncClusterSnapshot, AsyncReads
 from nokv.cluster.keyspace import PLAIN_NAME, Keyspace, check_family_name
+from nokv.env.pacing import paced
 from nokv.errors import Conflict, UsageError
 from nokv.rpc.tls import Tls
 
@@ -234,7 +236,10 @@ class AsyncWrites(AsyncReads):
             await BulkLoad(self.backend, self._space, ttl_ms, timeout_s).run(pairs)
             return
 
-        items = self._space.wrap_pairs(checked_pairs(pairs.items() if isinstance(pairs, Mapping) else pairs))
+        given: Any = pairs.items() if isinstance(pairs, Mapping) else pairs
+        if not isinstance(given, IN_MEMORY):  # It may be slow, so it is read one pair at a time.
+            given = [pair async for (pair,) in paced(checked_slices(given, 1, 1))]
+        items = self._space.wrap_pairs(checked_pairs(given))
         backend, deadline = self.backend, self.backend.deadlines.deadline(timeout_s)
         if backend.unfixed:
             await fix_read_points(backend)

@@ -16,6 +16,7 @@ import contextlib
 import re
 from typing import Any
 
+from nokv._ext.base.budget import refuse_inline
 from nokv.api.arguments import check_version, wrong_version
 from nokv.env.ports import Files
 from nokv.errors import Conflict
@@ -30,10 +31,10 @@ _ORIGIN_FILE = r"ORIGIN-([0-9]{1,18})"  # the origin in decimal; 18 digits alway
 def get_versioned(db: Any, keyspace: Any, key: bytes) -> tuple[bytes | None, int]:
     """Return the value and version of `key` in `keyspace`, which is `db` or one of its families."""
     base, origin = _marker(db)
-    with keyspace.iterator(key, key + b"\0") as entry:
-        if not entry.seek_first():
-            return None, 0  # a missing key has the version 0
-        return entry.value, origin + max(entry._written_at() - base, 1)  # entries before the marker count as 1
+    scan = keyspace.scan(key, key + b"\0", limit=1, keys=False)
+    for value in scan:
+        return value, origin + max(scan._written_at - base, 1)  # entries before the marker count as 1
+    return None, 0  # a missing key has the version 0
 
 
 def write_expecting(
@@ -51,18 +52,23 @@ def write_expecting(
         batch.put(key, value, family, ttl_ms=ttl_ms)
 
     base, origin = _marker(db)
-    sequence = 0  # the sequence of the write, which `check` learns while other writers are held back
+    previous = db.sequence  # the batch's one operation is the next to be written
+
+    def current_version() -> int:
+        found = _written_at(db if family is None else family, key)
+        return 0 if found is None else origin + max(found - base, 1)
 
     def check() -> None:
-        nonlocal sequence
-        found = _written_at(db if family is None else family, key)
-        version = 0 if found is None else origin + max(found - base, 1)
-        if version != expected:
+        nonlocal previous
+        if (version := current_version()) != expected:
             raise wrong_version(key, version, expected)
-        sequence = db.sequence + 1  # the batch's one operation is the next to be written
+        previous = db.sequence
 
-    db.write_if(batch, check, sync=sync)
-    return 0 if value is None else origin + sequence - base
+    # Other writers need to be held back only if one of them has come in between.
+    if current_version() != expected or not db._write_after(batch, previous, None, None, sync):
+        refuse_inline()
+        db.write_if(batch, check, sync=sync)
+    return 0 if value is None else origin + previous + 1 - base
 
 
 def write_origin(files: Files, directory: str, now_us: int) -> None:
@@ -82,14 +88,15 @@ def origin_number(name: str) -> int | None:
 
 def _written_at(keyspace: Any, key: bytes) -> int | None:
     """Return the sequence number of the value of `key`, or None if it is missing."""
-    with keyspace.iterator(key, key + b"\0") as entry:
-        return entry._written_at() if entry.seek_first() else None
+    scan = keyspace.scan(key, key + b"\0", limit=1, values=False)
+    return scan._written_at if scan.fetch(1) else None
 
 
 def _marker(db: Any) -> tuple[int, int]:
     """Return the number to subtract from a sequence number, and the origin. Write the marker if there is none yet."""
     marker: tuple[int, int] | None = db._version_marker
     if marker is None:
+        refuse_inline()
         family = db.family(VERSIONS_FAMILY, create=True)
         while (marked := _written_at(family, MARKER)) is None:
             with contextlib.suppress(Conflict), db.transaction(sync=True) as txn:  # another process may be first

@@ -304,6 +304,8 @@ INLINE = {
     "get": "try_get(self._target, key, default)",
     "get_many": "try_get_many({function}, {arguments})",
     "count": "try_call({function}, {arguments})",
+    "get_versioned": "try_call({function}, {arguments})",
+    "popitem": "try_write({function}, (), {arguments})",
     "put": "try_put(self._target, key, value, ttl, ttl_ms, expect, sync)",
     "put_many": "try_write_many({function}, {arguments})",
     "delete_many": "try_write_many({function}, {arguments})",
@@ -313,7 +315,9 @@ INLINE = {
 INLINE_IN_TRANSACTIONS = {
     "get_many": "try_get_many, {function}, {arguments}",
     "commit": "try_commit, self._inner",
-} | dict.fromkeys(["get", "ttl", "pop", "setdefault", "increment", "touch"], "try_call, {function}, {arguments}")
+} | dict.fromkeys(["get", "ttl", "rollback"], "try_call, {function}, {arguments}")
+READS = {"get", "get_many", "count", "ttl", "get_versioned"}
+"""The awaited methods that write nothing."""
 
 
 def _inline_first(method: Method, attempt: str, on_thread: str) -> list[str]:
@@ -336,9 +340,11 @@ def threaded(declared: Method) -> list[str]:
     function = f"self._target.{method.name}"
     if declared.is_scan:
         body = [f"found = {function}({_arguments(method.whole)})"]
-        body.append("return AsyncScan(self._host, found.fetch, found.close, found._next_chunk)")
+        body.append("return AsyncScan(self._host, found)")
     else:
-        call = _call("await self._host.call", function, _arguments(method.whole, _copied))
+        run = "read" if method.name in READS else "write"
+        key = "copied(key)" if any(each.arg == "key" for each in _parameters(method.whole)) else "None"
+        call = _call(f"await self._host.{run}", key, function, _arguments(method.whole, _copied))
         body = _returning(call, method)
         if method.name in INLINE:
             attempt = INLINE[method.name].format(function=function, arguments=_arguments(method.whole, _unchanged))
@@ -353,21 +359,26 @@ def threaded_transaction(declared: Method) -> list[str]:
         method.whole, lambda name, kind: "blocking_family(family)" if name == "family" else convert(name, kind)
     )
     function = f"self._inner.{method.name}"
+    family = "blocking_family(family)" if "family" in passed else "None"
     if declared.is_scan:
         method.whole.returns = ast.Name("Scan[Any]")
-        body = [f"found = {_call('self._locked', function, passed)}", "return self._scanning(found)"]
+        body = [f"begin = {_call('partial', function, passed)}"]
+        body.append(f"return AsyncScan(self._host, self._calls.scan({family}, begin))")
     elif declared.is_collected:
-        body, arguments = [f"{function}({passed})"], method.whole.args
+        body, arguments = ["self._calls.settle()", f"{function}({passed})"], method.whole.args
         at = [each.arg for each in arguments.kwonlyargs].index("family")  # also positional, as in a batch
         arguments.args.append(arguments.kwonlyargs.pop(at))
         arguments.defaults.append(arguments.kw_defaults.pop(at) or ast.Constant(None))
+    elif method.name not in (*READS, "commit", "rollback"):
+        body = _returning(_call("await self._calls.change", family, function, passed), method)
     else:
-        call = _call("await self._host.call", "self._locked", function, passed)
+        run = "write(None, " if method.name == "commit" else "call("
+        call = f"await self._host.{run}self._calls.locked, {', '.join(filter(None, (function, passed)))})"
         body = _returning(call, method)
         if method.name in INLINE_IN_TRANSACTIONS:
             plain = _arguments(method.whole, _unchanged).replace("=family", "=blocking_family(family)")
-            attempt = INLINE_IN_TRANSACTIONS[method.name].format(function=function, arguments=plain)
-            body = _inline_first(method, f"self._try(self._host.{attempt})", call)
+            attempt = INLINE_IN_TRANSACTIONS[method.name].format(function=function, arguments=plain).rstrip(", ")
+            body = _inline_first(method, f"self._calls.attempt({family}, self._host.{attempt})", call)
     return _define(method, body, awaited=any("await" in line for line in body), retype=_asyncio_types)
 
 

@@ -85,20 +85,20 @@ cdef class InlineCalls:
 
     # -- writes -------------------------------------------------------------------------------------------------------
     def try_put(self, target, key, value, ttl, ttl_ms, expect, sync):
-        if expect is not None or size_of(key) + size_of(value) > WRITE_BYTES_MAX:
+        if size_of(key) + size_of(value) > WRITE_BYTES_MAX:
             return deferred
-        if ttl is None and ttl_ms is None and sync is None:
+        if ttl is None and ttl_ms is None and expect is None and sync is None:
             return attempt_write(self, target.put, (key, value), None, sync)
-        return attempt_write(self, target.put, (key, value), {"ttl": ttl, "ttl_ms": ttl_ms, "sync": sync}, sync)
+        return attempt_write(self, target.put, (key, value), {"ttl": ttl, "ttl_ms": ttl_ms, "expect": expect, "sync": sync}, sync)
 
     def try_write(self, function, tuple operands not None, /, *arguments, **options):
-        """Return the result of a function that writes `operands`, which are keys and values, with the option `sync`."""
+        """Return the result of a function that writes `operands`, which are keys and values, and may have the option `sync`."""
         cdef Py_ssize_t size = 0
         for operand in operands:
             size += size_of(operand)
-        if size > WRITE_BYTES_MAX or options.get("expect") is not None:
+        if size > WRITE_BYTES_MAX:
             return deferred
-        return attempt_write(self, function, arguments, options, options["sync"])
+        return attempt_write(self, function, arguments, options, options.get("sync"))
 
     def try_write_many(self, function, items, /, **options):
         """Return the result of a function that writes `items`. Only a list of keys or of pairs can be measured first."""
@@ -128,21 +128,22 @@ cdef class InlineCalls:
 
 
 cdef class ChunkedScan:
-    """The frequent steps of an asyncio scan. The subclass has `_next_chunk`, which gets the chunks that `_take_inline` cannot."""
+    """The frequent steps of an asyncio scan. The subclass has `_next_chunk`, which gets the chunks that `take_inline` cannot.
+
+    The `source` has the methods of a directory's scan. `_next_chunk()` returns some items, and whether the source has ended and
+    released itself. It is called inline, and `fetch(count)` and `close()` on threads of `host`."""
 
     cdef readonly InlineCalls _host
-    cdef public object _fetch_inline    # None once a chunk has needed a thread, because the next may need one too
+    cdef readonly object _source
+    cdef bint needs_thread              # a chunk has needed a thread, so the next may need one too
     cdef public bint _ended             # no more items are fetched, because the last has come or the scan is closed
     cdef readonly bint _is_released     # the source has ended inline, so it need not be closed
     cdef public str _failed             # describes the error that has ended the scan, or is None
     cdef list items                     # those from `position` on have been fetched, and not returned yet
     cdef Py_ssize_t position
 
-    def __cinit__(self, *args, **kwargs):
-        self.items = []
-
-    def __init__(self, InlineCalls host not None, fetch_inline):
-        self._host, self._fetch_inline = host, fetch_inline
+    def __cinit__(self, InlineCalls host not None, source):
+        self._host, self._source, self.items = host, source, []
 
     def __aiter__(self):
         return self
@@ -151,7 +152,7 @@ cdef class ChunkedScan:
         while self.position == len(self.items):
             if self._ended:
                 raise StopAsyncIteration
-            if not self._take_inline():
+            if not self.take_inline():
                 await self._next_chunk()
             elif self._host.must_pause:
                 await self._host.pause()
@@ -160,25 +161,31 @@ cdef class ChunkedScan:
         self.position += 1
         return item
 
-    cpdef bint _take_inline(self) except -1:
+    def _take_inline(self):
+        return self.take_inline()
+
+    cdef bint take_inline(self) except -1:
         """Add one more chunk without a thread. Return False if that is not possible."""
-        if self._fetch_inline is None:
+        if self.needs_thread:
             return False
-        fetch, self._fetch_inline = self._fetch_inline, None
+        self.needs_thread = True
         try:
-            found = attempt(self._host, fetch, (), None)
+            found = attempt(self._host, self._source._next_chunk, (), None)
         except BaseException as error:
             self._failed = f"{type(error).__name__}: {error}"
             raise
         if found is deferred:
             return False
-        self._fetch_inline = fetch
+        self.needs_thread = False
         items, self._ended = found
         self._is_released = self._ended
-        self._add(items)
+        self.add(items)
         return True
 
-    cpdef _add(self, list items):
+    def _add(self, list items not None):
+        self.add(items)
+
+    cdef add(self, list items):
         """Append a list of fetched items, which belongs to the scan afterwards."""
         if self.position == len(self.items):
             self.items, self.position = items, 0

@@ -334,11 +334,11 @@ cdef class TransactionCore:
         return used is not None
 
     def _commit_inline(self):
-        """Commit a small transaction of single keys. Raise WouldWait, and stay open, if `commit` has to do or to refuse that."""
+        """Commit a small transaction without range deletes. Raise WouldWait, and stay open, if `commit` has to do or to refuse that."""
         cdef UsedFamily used = self.used
         cdef WriteBatch batch
         self.check()
-        spend(len(self._keys) * ENTRY_COST)
+        spend((len(self._keys) + len(self.scans or ())) * ENTRY_COST)
         while used is not None:
             if used.erased_ranges is not None or (used.handle is not None and used.handle._dropped):
                 raise WouldWait
@@ -347,7 +347,7 @@ cdef class TransactionCore:
             used = used.following
         try:
             batch = self.batch()
-            if batch is not None and (self.scans is not None or self.write_at_once(batch) is not True):
+            if batch is not None and self.write_at_once(batch) is not True:
                 raise WouldWait
         except WouldWait:
             raise

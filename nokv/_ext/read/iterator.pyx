@@ -15,6 +15,7 @@ from libc.stdlib cimport free, realloc
 from libc.string cimport memcmp, memcpy
 
 from nokv._ext.base.batch cimport as_bytes, successor
+from nokv._ext.base.budget cimport refuse_inline
 from nokv._ext.base.cursor cimport (
     CURSOR_OK,
     EXPIRY_SIZE,
@@ -136,7 +137,6 @@ cdef class Iterator:
     cdef readonly uint64_t sequence
     cdef uint64_t now_ms            # expiry is judged at this time for the iterator's whole life
     cdef int kind                   # of the current entry
-    cdef uint64_t written_at        # the sequence of the entry that the last forward move found
     cdef bint holds_sequence        # the store holds `sequence` and `now_ms` for this iterator
     cdef bint busy                  # a move is running, which may release the GIL
     cdef bint on_entry
@@ -287,7 +287,6 @@ cdef class Iterator:
                     return 0
                 copy_into(&self.current, key, size)
                 if self.take_if_live(kind_of(trailer), c.value):
-                    self.written_at = sequence_of(trailer)
                     self.on_entry = True
                     return 0
                 skip_current = True             # deleted: its older versions are hidden
@@ -439,11 +438,6 @@ cdef class Iterator:
         finally:
             self.end_move()
 
-    def _written_at(self):
-        """Return the sequence of the entry that the last forward move found. A compaction may have set it to 0."""
-        self.check_on_entry()
-        return self.written_at
-
     @property
     def valid(self):
         """True if the iterator is on an entry."""
@@ -554,6 +548,7 @@ def changed(Store core not None, uint64_t sequence, list ranges not None, bint t
         return None
 
     # Otherwise walk every range, and look at the sequences of its entries.
+    refuse_inline()
     if not tables:
         view = View(view.mem, view.immutables, Version([]))
     c = core.open_raw_cursor(view)

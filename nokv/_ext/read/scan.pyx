@@ -196,6 +196,7 @@ cdef class Scan:
     cdef size_t trim_bytes          # a scan without values leaves out this many bytes at the start of each key
     cdef bint reverse, keys, values     # the user's arguments
     cdef bint only_counts           # each item is True, because only their number is wanted
+    cdef readonly uint64_t _written_at  # the sequence of the last key of a forward scan without pairs, or 0 after a compaction
     cdef bint holds_sequence, time_pinned  # the store holds `sequence`, and `now_ms`, for this scan
     cdef bint busy                  # a chunk is being produced, which may release the GIL
     cdef bint is_inline             # this chunk is being produced in an inline call
@@ -669,8 +670,10 @@ cdef class Scan:
         cdef const uint8_t* last = self.last
         cdef size_t size, upper_size = self.upper_size, last_size = self.last_size
         cdef uint64_t trailer, sequence = self.sequence
-        cdef bint pairs = self.keys and self.values
+        cdef bint is_repeated, pairs = self.keys and self.values
         cdef object item
+        # The scan ends at the first key that is not below this family. An empty end key makes that the scan's own family.
+        cdef int family_end = upper[0] if upper_size == 1 else self.lower[0] + 1
         if self.must_advance:
             c.ops.next(c)
             self.must_advance = False
@@ -679,13 +682,13 @@ cdef class Scan:
             key = c.key.data
             size = c.key.size - TRAILER_SIZE
             trailer = read_trailer(key + size)
-            if upper_size == 1:         # the bound is the next family, so one byte decides
-                if key[0] >= upper[0]:
-                    break
-            elif upper_size and compare_bytes(key, size, upper, upper_size) >= 0:
+            if key[0] >= family_end:
+                break
+            is_repeated = size == last_size and keys_equal(key + 1, last, size - 1)
+            if upper_size > 1 and not is_repeated and compare_bytes(key, size, upper, upper_size) >= 0:
                 break
             # Pass versions that are too new, and those of the key that was handled last.
-            if sequence_of(trailer) <= sequence and not (size == last_size and keys_equal(key + 1, last, size - 1)):
+            if sequence_of(trailer) <= sequence and not is_repeated:
                 last_size = size
                 if kind_of(trailer) == KIND_PUT and pairs:
                     # The common case. The pair's own key serves as `last`, which saves a copy.
@@ -697,11 +700,15 @@ cdef class Scan:
                 else:
                     self._copy_last_key(key + 1, size)
                     last = self.last
-                    item = None if kind_of(trailer) == KIND_DELETE else self._item(c, size, kind_of(trailer))
+                    if kind_of(trailer) == KIND_PUT and self.only_counts:
+                        item = True
+                    else:
+                        item = None if kind_of(trailer) == KIND_DELETE else self._item(c, size, kind_of(trailer))
                     if item is None:
                         if not self._note_skipped(c, backward=False):
                             c.ops.next(c)
                         continue
+                    self._written_at = sequence_of(trailer)
                     self._append(item)
                 if self.count == want or self.chunk_bytes >= self.chunk_bytes_max:
                     self.must_advance = True

@@ -306,7 +306,7 @@ async def test_tasks_that_conflict_on_one_key_take_turns(opener, rounds):
 
 
 async def test_a_view_lets_other_tasks_run_while_it_reads_a_stream(memory_path, monkeypatch):
-    monkeypatch.setattr("nokv.aio.threads.STEP_S", -1)
+    monkeypatch.setattr("nokv.env.pacing.STEP_S", -1)
     loop, seen = asyncio.get_running_loop(), []
 
     def rows(fails):
@@ -327,9 +327,9 @@ async def test_a_view_lets_other_tasks_run_while_it_reads_a_stream(memory_path, 
         assert await view.count() == 3 and await view.ttl(2) > 0.9 * HOUR_MS and await db.count() == 0
 
 
-@pytest.mark.parametrize("bulk", [False, True])
-async def test_every_asyncio_view_lets_other_tasks_run_beside_a_slow_generator(opener, monkeypatch, bulk):
-    monkeypatch.setattr("nokv.aio.threads.STEP_S", -1)  # Every pair has taken too long.
+@pytest.mark.parametrize("options", [{}, {"atomic": False}, {"atomic": False, "bulk": True}], ids=str)
+async def test_every_asyncio_view_lets_other_tasks_run_beside_a_slow_generator(opener, monkeypatch, options):
+    monkeypatch.setattr("nokv.env.pacing.STEP_S", -1)  # Every pair has taken too long.
     monkeypatch.setattr("nokv.client.bulk.STEP_S", -1)
 
     def rows():
@@ -343,7 +343,7 @@ async def test_every_asyncio_view_lets_other_tasks_run_beside_a_slow_generator(o
         await db.clear()
         for handle in (db, await db.family(next(NAMES), create=True)):
             view = handle.typed(key=int, value=str)
-            await view.put_many(rows(), atomic=False, bulk=bulk)
+            await view.put_many(rows(), **options)
             assert await view.count() == 3
 
 

@@ -17,7 +17,6 @@ from nokv.aio.threads import Host
 from nokv.engine.write.writer import Writer
 from tests.support.knobs import knobs
 from tests.support.waiting import async_until
-from tests.unit.aio.test_db import Gate
 
 ROWS = {b"%03d" % number: b"value %d" % number for number in range(50)}
 LARGE = bytes(1 << 20)
@@ -59,6 +58,8 @@ async def test_small_calls_need_no_thread(db, threaded):
         assert await handle.setdefault(b"new", b"other") == b"3"
         assert await handle.touch(b"new")
         assert await handle.pop(b"new") == b"3"
+        await handle.put(b"", b"first")
+        assert await handle.popitem() == (b"", b"first")
         await handle.delete(b"x")
         await handle.delete_many(iter([b"y", b"z"]))
     async with db.write_batch() as batch:
@@ -76,6 +77,69 @@ async def test_small_calls_need_no_thread(db, threaded):
             async with reader.scan() as scan:
                 assert await rows_of(scan) == list(ROWS.items())
     assert set(threaded) <= {"_finish_writes"}  # A shared directory looks for garbage after its first delete.
+
+
+async def test_versions_and_the_pops_of_a_view_need_no_thread(db, threaded):
+    view = (await db.family("f")).typed(key=str, value=int)
+    await view.put_many((name, 1) for name in "abc")
+    await view.get_versioned("a")  # The first use of versions writes a marker.
+    await view.put("d", 1)
+    await view.get("d")
+    threaded.clear()
+    _, first = await view.get_versioned("d")
+    second = await view.put("d", 2, expect=first)
+    assert await view.get_versioned("d") == (2, second) and second > first
+    await view.delete("d", expect=second)
+    assert await view.pop("b") == 1 and await view.pop("b", None) is None
+    assert await view.popitem() == ("a", 1)
+    assert set(threaded) <= {"_finish_writes"}
+    with pytest.raises(nokv.Conflict):
+        await view.put("c", 2, expect=second)
+    assert await rows_of(view.scan()) == [("c", 1)]
+
+
+async def test_a_transaction_with_short_scans_needs_no_thread(db, threaded):
+    view = (await db.family("f")).typed(key=str, value=int)
+    await view.put_many({"a": 1, "b": 2, "c": 3})
+    threaded.clear()
+    async with db.transaction() as txn:
+        txn.delete(b"001")
+        scan = txn.scan(limit=2, values=False)
+        txn.delete(b"002")  # which the scan must not see
+        assert await rows_of(scan) == [b"000", b"002"]
+        assert await txn.popitem() == (b"000", ROWS[b"000"])
+        assert await view.within(txn).pop("b") == 2 and await view.within(txn).popitem() == ("a", 1)
+        assert await rows_of(view.within(txn).scan()) == [("c", 3)]
+    txn = db.transaction()
+    txn.put(b"000", b"never")
+    await txn.rollback()
+    assert await db.get(b"000") is None and await view.count() == 1
+    assert set(threaded) <= {"_finish_writes"}
+
+
+@pytest.mark.parametrize("large", [None, b"010", b"040"])
+async def test_a_thread_continues_the_scan_of_a_transaction(db, threaded, large):
+    rows = ROWS | ({large: LARGE} if large else {})
+    await db.put_many(rows)
+    txn = db.transaction()
+    txn.put(b"005", b"own")
+    threaded.clear()
+    scan = txn.scan()
+    txn.put(b"006", b"too late")
+    assert await rows_of(scan) == list((rows | {b"005": b"own"}).items())
+    assert "_fetch_chunk" in threaded
+    await db.put(b"003 new", b"")
+    with pytest.raises(nokv.Conflict):
+        await txn.commit()
+
+
+async def test_an_inline_commit_notices_a_write_into_the_range_of_a_scan(db):
+    txn = db.transaction()
+    assert await rows_of(txn.scan(prefix=b"none")) == []
+    txn.put(b"k", b"v")
+    await db.put(b"none the less", b"")
+    with pytest.raises(nokv.Conflict):
+        await txn.commit()
 
 
 async def test_a_range_of_datetimes_needs_no_thread(db, threaded):
@@ -295,25 +359,87 @@ async def test_a_busy_task_lets_others_run_and_can_be_cancelled(db, call):
     assert task.cancelled()
 
 
-async def test_a_call_does_not_overtake_a_cancelled_write(tmp_path, threaded):
-    gate = Gate()
-    async with nokv.aio.open(tmp_path, durability="process", files=gate) as db:
-        await db.put(b"k", b"0")
-        gate.open.clear()
-        try:
-            cancelled = asyncio.create_task(db.put(b"k", b"1", sync=True))
-            await async_until(gate.waiting.is_set)
-            cancelled.cancel()
-            await asyncio.wait([cancelled])
-            threaded.clear()
-            assert await db.get(b"k") == b"1"
-            await db.put(b"k", b"2")
-            assert threaded == ["get", "put"]
-        finally:
-            gate.open.set()
-        await async_until(lambda: not db._host.preceding)
-        assert await db.get(b"k") == b"2"
-        assert threaded == ["get", "put"]
+async def put_in_transaction(db, value, **options):
+    async with db.transaction(**options) as txn:
+        txn.put(b"k", value)
+
+
+async def put_in_batch(db, value, **options):
+    async with db.write_batch(**options) as batch:
+        batch.put(b"k", value)
+
+
+WRITES = {
+    "put": lambda db, value, **options: db.put(b"k", value, **options),
+    "put_many": lambda db, value, **options: db.put_many({b"k": value}, **options),
+    "view": lambda db, value, **options: db.typed(key=str, value=bytes).put_many(iter([("k", value)]), **options),
+    "batch": put_in_batch,
+    "transaction": put_in_transaction,
+}
+
+
+@contextlib.asynccontextmanager
+async def cancelled_on_its_thread(db, monkeypatch, call):
+    """Cancel a call that a thread has begun, but has not brought to any effect yet. It goes on after the block."""
+    entered, released, submit = threading.Event(), threading.Event(), db._host.pool.submit
+
+    def held(function, *args, **kwargs):
+        entered.set()
+        assert released.wait(60)
+        return function(*args, **kwargs)
+
+    def submit_first_held(*args, **kwargs):
+        monkeypatch.setattr(db._host.pool, "submit", submit)
+        return submit(held, *args, **kwargs)
+
+    monkeypatch.setattr(db._host.pool, "submit", submit_first_held)
+    task = asyncio.create_task(call)
+    try:
+        await async_until(entered.is_set)
+        task.cancel()
+        await asyncio.wait([task])
+        yield
+    finally:
+        released.set()
+
+
+@pytest.mark.parametrize(
+    ("first", "second"), [*(("put", name) for name in WRITES), *((name, "put") for name in WRITES)][1:]
+)
+async def test_no_call_overtakes_a_cancelled_write(db, monkeypatch, threaded, first, second):
+    async with cancelled_on_its_thread(db, monkeypatch, WRITES[first](db, b"1", sync=True)):
+        threaded.clear()
+        read, write = asyncio.create_task(db.get(b"k")), asyncio.create_task(WRITES[second](db, b"2"))
+        for _ in range(10):
+            await asyncio.sleep(0)
+        assert not threaded and not read.done() and not write.done()
+    await write
+    assert await read in (b"1", b"2")
+    assert await db.get(b"k") == b"2"
+
+
+async def test_a_cancelled_write_delays_no_read_of_another_key(db, monkeypatch, threaded):
+    async with cancelled_on_its_thread(db, monkeypatch, db.put(b"k", b"1", sync=True)):
+        assert await db.get(b"007") == ROWS[b"007"]
+    assert await db.get(b"k") == b"1"
+    await async_until(lambda: not db._host.preceding)
+    threaded.clear()
+    assert await db.get(b"k") == b"1" and not threaded
+
+
+async def test_a_cancelled_read_delays_no_write(db, monkeypatch):
+    await db.put(b"large", LARGE)
+    async with cancelled_on_its_thread(db, monkeypatch, db.get(b"large")):
+        await db.put(b"large", b"", sync=True)
+
+
+async def test_a_cancelled_pop_does_not_replace_the_next_write_of_its_transaction(db, monkeypatch):
+    await db.put(b"large", LARGE)
+    txn = db.transaction()
+    async with cancelled_on_its_thread(db, monkeypatch, txn.pop(b"large")):
+        txn.put(b"large", b"later")
+    await asyncio.to_thread(db._host.pool.shutdown)  # waits for the pop
+    assert await txn.get(b"large") == b"later"
 
 
 async def test_one_thread_keeps_the_order_of_all_tasks(tmp_path):

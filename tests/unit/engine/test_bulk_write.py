@@ -249,7 +249,7 @@ def test_a_cancelled_call_leaves_no_pair_that_a_close_would_lose(memory_path, mo
 
 
 async def test_other_tasks_run_within_a_slice_of_an_asyncio_view(tmp_path, monkeypatch):
-    monkeypatch.setattr(nokv.aio.threads, "STEP_S", -1)  # every pair has taken too long
+    monkeypatch.setattr("nokv.env.pacing.STEP_S", -1)  # every pair has taken too long
     turns = []
 
     def pairs():

@@ -1,0 +1,109 @@
+"""Runs the calls of one asyncio transaction one at a time and in their order, inline or on the threads of its host."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable
+from typing import Any, TypeVar, cast
+
+from nokv._ext.base.batch import FamilyRef
+from nokv._ext.base.budget import WouldWait
+from nokv._ext.db.inline import DEFERRED
+from nokv._ext.typed.scans import WrappedScan
+from nokv.aio.threads import Host
+from nokv.api.types import FamilyLike
+
+__all__ = ["TransactionCalls", "TransactionScan"]
+
+T = TypeVar("T")
+
+SHORT_SCAN_ROWS = 32  # a scan reads this many rows inline
+
+
+class TransactionCalls:
+    """The calls of a transaction. Each takes the family that it uses first, and then a function and its arguments."""
+
+    def __init__(self, host: Host) -> None:
+        self._host = host
+        self._mutex = threading.Lock()
+        self._has_cancelled_change = False
+
+    def locked(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
+        """Call a function while no other call of the transaction runs."""
+        with self._mutex:
+            return function(*args, **kwargs)
+
+    def attempt(self, family: FamilyLike, try_call: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Make one of the host's inline attempts, unless a thread has the transaction."""
+        if not _is_at_hand(family) or not self._mutex.acquire(blocking=False):
+            return DEFERRED
+        try:
+            return try_call(*args, **kwargs)
+        finally:
+            self._mutex.release()
+
+    async def change(self, family: FamilyLike, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
+        """Make a call that reads and then adds a write to the transaction."""
+        found = self.attempt(family, self._host.try_call, function, *args, **kwargs)
+        if found is not DEFERRED:
+            if self._host.must_pause:
+                await self._host.pause()
+            return cast(T, found)
+        is_cancelled = False
+
+        def unless_cancelled() -> Any:
+            return None if is_cancelled else function(*args, **kwargs)
+
+        try:
+            return cast(T, await self._host.call(self.locked, unless_cancelled))
+        except asyncio.CancelledError:
+            # If the call has not begun, it never will. Otherwise it has the mutex, which later calls wait for.
+            is_cancelled = self._has_cancelled_change = True
+            raise
+
+    def settle(self) -> None:
+        """Wait for a cancelled `change`, so that it cannot replace the write that the caller is about to add."""
+        if self._has_cancelled_change:
+            with self._mutex:
+                self._has_cancelled_change = False
+
+    def scan(self, family: FamilyLike, begin: Callable[[], WrappedScan[Any]]) -> TransactionScan:
+        """Return the source of an `AsyncScan`. `begin` starts the scan of the blocking transaction."""
+        with self._mutex:
+            return TransactionScan(self._mutex, begin(), begin() if _is_at_hand(family) else None)
+
+
+class TransactionScan:
+    """A scan of a transaction, whose first rows are read inline if that is possible.
+
+    A blocking transaction's scan cannot continue after it has been given up. So the inline attempt uses a `twin` that
+    was begun at the same moment, and which replaces the scan if the attempt succeeds."""
+
+    def __init__(self, mutex: threading.Lock, scan: WrappedScan[Any], twin: WrappedScan[Any] | None) -> None:
+        self._mutex = mutex
+        self._scan = scan
+        self._twin = twin
+
+    def _next_chunk(self) -> tuple[list[Any], bool]:
+        twin, self._twin = self._twin, None
+        if twin is None or not self._mutex.acquire(blocking=False):
+            raise WouldWait
+        try:
+            rows = twin.fetch(SHORT_SCAN_ROWS)
+        finally:
+            self._mutex.release()
+        self._scan = twin
+        return rows, len(rows) < SHORT_SCAN_ROWS
+
+    def fetch(self, count: int) -> list[Any]:
+        with self._mutex:
+            return self._scan.fetch(count)
+
+    def close(self) -> None:
+        self._scan.close()
+
+
+def _is_at_hand(family: FamilyLike) -> bool:
+    """Return False for a family's name or id, because looking that up may take a lock."""
+    return family is None or isinstance(family, FamilyRef)
