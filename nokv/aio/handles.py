@@ -215,7 +215,7 @@ class Writes:
             if part:
                 await self._host.write(None, bulk.write, part)
         finally:
-            await self._host.write(None, bulk.finish)
+            await self._host.call(bulk.finish)
 
     def watch(self, *, prefix: Buffer = b"", after: int | None = None) -> AsyncWatcher:
         """Return an iterator of the changes to keys with this prefix, in order.

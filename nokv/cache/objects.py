@@ -120,7 +120,7 @@ def column_parts(values: list[Any]) -> Parts | None:
     """Return the parts of the family COLUMNS for objects of one class.
 
     Return None unless that is a dataclass, and each object has its fields and no other attribute."""
-    kind = type(values[0])
+    kind: type = type(values[0])
     if _family(kind) != "dataclass" or not (fields := _fields(kind)) or _other_attributes(kind, values):
         return None
     try:
@@ -205,7 +205,7 @@ def _dataclass_parts(value: Any, use: Use) -> Parts:
     """Return the names of the fields, their values, and a dict with the other attributes if there are any.
 
     A key leaves those out if it is equal to an object without them, so that equal keys name one entry."""
-    kind = type(value)
+    kind: type = type(value)
     fields = _fields(kind)
     try:
         parts = [fields, [getattr(value, field) for field in fields]]
@@ -298,7 +298,7 @@ def _family(kind: type) -> str | None:
 
 
 @functools.lru_cache(maxsize=256)
-def _fields(kind: type) -> list[str]:
+def _fields(kind: Any) -> list[str]:
     """Return the names of a dataclass's fields. The caller must not change the list."""
     import dataclasses
 
@@ -306,7 +306,7 @@ def _fields(kind: type) -> list[str]:
 
 
 @functools.lru_cache(maxsize=256)
-def _slots(kind: type) -> frozenset[str]:
+def _slots(kind: Any) -> frozenset[str]:
     members = chain.from_iterable(vars(base).items() for base in kind.__mro__)
     names = frozenset(name for name, member in members if isinstance(member, MemberDescriptorType))
     return names - {"__dict__", "__weakref__"}
