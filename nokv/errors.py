@@ -18,6 +18,7 @@ __all__ = [
     "AmbiguousTimestamp",
     "Busy",
     "BytesRequired",
+    "Claimed",
     "Closed",
     "Conflict",
     "Corruption",
@@ -252,6 +253,10 @@ class FellBehind(RetryError):
 
 class Busy(RetryError):
     """A bounded queue is full, or writes are stopped until compaction catches up. Nothing was done."""
+
+
+class Claimed(Busy):
+    """A transaction with priority uses a key of this write. A client repeats the write until its deadline."""
 
 
 # -- no server can answer now ----------------------------------------------------------------------

@@ -5,13 +5,16 @@ A cancelled write has either happened completely or not at all. A cancelled `clo
 
 from __future__ import annotations
 
+import asyncio
 import os
+import time
 from collections.abc import Awaitable, Callable, Generator, Sequence
 from functools import partial
 from types import TracebackType
 from typing import Any, TypeVar
 
 from nokv._ext.base.batch import WriteBatch
+from nokv._ext.base.scopes import Scope
 from nokv._ext.db.inline import DEFERRED
 from nokv._ext.shared.db import SharedCore
 from nokv.aio.handles import AsyncFamily, AsyncSnapshot, Reads, Writes
@@ -19,7 +22,10 @@ from nokv.aio.threads import Host, threaded
 from nokv.aio.transaction import AsyncTransaction
 from nokv.aio.watch import AsyncWatcher
 from nokv.api.derived import run_async_transaction
+from nokv.api.losses import check_attempts
 from nokv.api.types import FamilyLike, Isolation
+from nokv.engine.attempts import Attempts
+from nokv.engine.claims import pauses_s
 from nokv.engine.db import DB
 from nokv.engine.server_api import new_batch
 from nokv.engine.sst.external import ExportedFile
@@ -31,6 +37,8 @@ from nokv.errors import Conflict
 __all__ = ["AsyncDB"]
 
 T = TypeVar("T")
+
+INLINE_RANGES_MAX = 256  # a thread looks into the conflict of a transaction that has read more
 
 
 class AsyncDB(Reads, Writes):
@@ -51,6 +59,7 @@ class AsyncDB(Reads, Writes):
         self._host = host
         self._target = inner
         self.path = inner.path
+        host.database = inner
         host.attach(inner, is_shared=isinstance(inner, SharedCore))
 
     def _place(self) -> tuple[DB, None]:
@@ -90,21 +99,55 @@ class AsyncDB(Reads, Writes):
         isolation: Isolation = None,
     ) -> T:
         """Await `function(transaction)`, commit, and return its result. After a Conflict the function runs again."""
-        turn = Turn(self._host.queues())
+        check_attempts(attempts_max)
+        began_ns = time.monotonic_ns()
         latest: Transaction
+        attempts: Attempts | None = None  # these two are created after the first conflict
+        turn: Turn | None = None
 
         def begin() -> AsyncTransaction:
             nonlocal latest
             latest = self._target.transaction(sync=sync, isolation=isolation)
             return AsyncTransaction(self._host, latest)
 
-        async def wait_for_turn(_conflict: Conflict) -> None:
-            await turn.wait_async(contended_key(latest))
+        async def lost(error: Conflict) -> None:
+            nonlocal attempts, turn
+            attempts = attempts or self._target._attempts(attempts_max, began_ns)
+            turn = turn or Turn(self._host.queues())
+            await self._after_loss(attempts, turn, scope, latest, error)
 
-        try:
-            return await run_async_transaction(begin, function, attempts_max, wait_for_turn)
-        finally:
-            turn.leave()
+        with Scope(self._target) as scope:
+            try:
+                return await run_async_transaction(begin, function, lost)
+            finally:
+                if turn is not None:
+                    turn.leave()
+                if attempts is not None and attempts.wants_priority:
+                    self._end_priority(attempts)
+
+    def _end_priority(self, attempts: Attempts) -> None:
+        """End a claim. In a shared directory that takes a lock, so a thread does it while there is one."""
+        if self.closed:
+            attempts.end()
+        else:
+            self._host.submit(attempts.end)
+
+    async def _after_loss(
+        self, attempts: Attempts, turn: Turn, scope: Scope, txn: Transaction, error: Conflict
+    ) -> None:
+        """Wait until the next attempt may begin: behind the calls that have lost on the same key, or for priority."""
+        if len(txn._lost_reads) + len(scope.writes or ()) <= INLINE_RANGES_MAX and not attempts.wants_priority:
+            attempts.note_loss(txn, error, scope)
+        else:
+            await self._host.call(partial(attempts.note_loss, txn, error, scope))
+        if not attempts.wants_priority:
+            await turn.wait_async(contended_key(txn))
+            attempts.may_begin(scope)
+            return
+        turn.leave()
+        pauses = pauses_s()
+        while not await self._host.call(attempts.may_begin, scope):
+            await asyncio.sleep(next(pauses))
 
     async def family(self, name: str, *, create: bool = False) -> AsyncFamily:
         """Return the family with this name. Raise NotFound if it does not exist, unless `create` is true."""

@@ -18,7 +18,7 @@ from nokv.aio.threads import Host, threaded
 from nokv.aio.typed import DirectoryTyped
 from nokv.aio.watch import AsyncWatcher
 from nokv.api.arguments import as_bytes, copied, copied_pairs
-from nokv.api.derived import MISSING
+from nokv.api.derived import MISSING, update_batches
 from nokv.api.ttl import milliseconds
 from nokv.api.typed_method import typed_method
 from nokv.api.types import UNREAD, BytesLike, Pairs, Ttl
@@ -171,7 +171,16 @@ class Writes:
 
     async def update(self, other: Any = (), /, **more: Any) -> None:
         """Store the items of a mapping or an iterable of pairs, in batches. Only `put_many` is atomic as a whole."""
-        await self._host.write(None, self._target.update, copied_pairs(other), **more)
+        batches = update_batches(copied_pairs(other), more)
+        batch = None
+
+        def write_rest() -> None:  # A repeated call goes on with the batch that was held back.
+            nonlocal batch
+            while batch := batch or next(batches, None):
+                self._target.put_many(batch)
+                batch = None
+
+        await self._host.write(None, write_rest)
 
     async def _put_stream(
         self,
@@ -210,10 +219,10 @@ class Writes:
                 part.append(pair)
                 size += sum(map(len, pair))
                 if bulk.is_whole_slice(len(part), size):
-                    await self._host.write(None, bulk.write, part)
+                    await self._host.write_once(None, bulk.write, part)
                     part, size = [], 0
             if part:
-                await self._host.write(None, bulk.write, part)
+                await self._host.write_once(None, bulk.write, part)
         finally:
             await self._host.call(bulk.finish)
 
@@ -483,4 +492,4 @@ class AsyncSnapshot(Reads):
 
 async def on_thread(handle: Writes, function: Callable[[Any], T]) -> T:
     """Call `function` with the blocking form of `handle`, so that several calls cost one thread switch."""
-    return await handle._host.write(None, function, handle._target)
+    return await handle._host.write_once(None, function, handle._target)

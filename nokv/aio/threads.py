@@ -6,6 +6,10 @@
 - One thread reads the log for all watchers, while there are any.
 - One closing thread finally waits for the pool, and then closes the database.
 
+A write that has to wait for a transaction with priority (engine/claims.py) gives its thread back, and is repeated after
+a pause, because a few such writes would otherwise keep all reads waiting. It keeps its thread if it cannot be repeated,
+or if there is only one, which promises an order. So the calls of that transaction have a pool of their own.
+
 A call that is cancelled before a thread has begun it is not made. One that has begun runs to its end, and its result is
 lost. If it is a write, the later calls of its task must not overtake it. Those cannot be told from the calls of other
 tasks, because `wait_for` may run each call in a task of its own. So all later writes wait for it, and so do all reads,
@@ -21,13 +25,17 @@ import asyncio
 import concurrent.futures
 import inspect
 import os
+import time
 import weakref
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
 from types import CoroutineType
 from typing import Any, Concatenate, ParamSpec, TypeVar, cast
 
+from nokv._ext.base.scopes import Held, current_rank
 from nokv._ext.db.inline import InlineCalls
+from nokv.engine.claims import REPEATABLE_SINCE, pauses_s
 from nokv.engine.watch_hub import WatchHub
 from nokv.env.contention import KeyQueues
 from nokv.errors import Closed, UsageError
@@ -38,6 +46,9 @@ T = TypeVar("T")
 P = ParamSpec("P")
 Key = object
 """The only key that a call concerns, in any family, or None if it may concern several."""
+
+REPEAT_S = 0.0003  # the calls that are held back are repeated about this often in all
+_REREADABLE = (bytes, bytearray, memoryview, str, list, tuple, dict)  # a call may use up any other iterable
 
 _hosts: weakref.WeakSet[Host] = weakref.WeakSet()
 
@@ -52,8 +63,12 @@ class Host(InlineCalls):
         self.scan_bytes_max = scan_bytes_max
         """Unless it is 0, a scan reads ahead only about this much. Measuring slows scans, so only servers set it."""
         self.pool = ThreadPoolExecutor(threads, "nokv-aio")
+        self.priority_pool = ThreadPoolExecutor(threads, "nokv-aio-priority")
+        self.database: object = None
+        """The blocking handle, once it is open."""
         self.watches = WatchHub()
         self.closing: concurrent.futures.Future[None] | None = None
+        self._held = 0  # the number of calls that pause before they are repeated
         self._queues: weakref.WeakKeyDictionary[object, KeyQueues] = weakref.WeakKeyDictionary()
         self.cancelled_writes: dict[concurrent.futures.Future[Any], Key] = {}
         """The cancelled writes that are still running, and their keys."""
@@ -65,13 +80,18 @@ class Host(InlineCalls):
         return self._queues.get(loop) or self._queues.setdefault(loop, KeyQueues())
 
     def submit(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> concurrent.futures.Future[T]:
-        """Hand a call to the pool. Raises Closed once `close` has begun."""
+        """Hand a call to the pool, with the caller's context. Raises Closed once `close` has begun."""
         if self.closing is not None:
             raise Closed("the database is closed", hint="open it again with nokv.aio.open")
-        future = self.pool.submit(function, *args, **kwargs)
+        pool = self.priority_pool if self._has_priority() else self.pool
+        future = pool.submit(copy_context().run, function, *args, **kwargs)
         if self.threads == 1:  # A single thread makes the calls of all tasks in their order.
             self._keep_ahead(future)
         return future
+
+    def _has_priority(self) -> bool:
+        """Return True inside a call of `run` that has priority."""
+        return self.database is not None and current_rank(self.database) != 0
 
     def _keep_ahead(self, future: concurrent.futures.Future[Any]) -> None:
         """Make no call inline until this one has ended."""
@@ -89,10 +109,35 @@ class Host(InlineCalls):
         return await self.call(function, *args, **kwargs)
 
     async def write(self, key: Key, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Like `write_once`, but give the thread back and repeat the call for as long as a claim holds it back."""
+        is_repeatable = self.threads > 1 or self._has_priority()
+        for argument in args:
+            if not isinstance(argument, _REREADABLE) and hasattr(argument, "__iter__"):
+                is_repeatable = False
+        rank = time.monotonic_ns() if is_repeatable else 0
+        pauses = None
+        while True:
+            try:
+                return await self._write(key, rank, function, *args, **kwargs)
+            except Held:
+                pauses = pauses or pauses_s()
+            self._held += 1
+            try:
+                await asyncio.sleep(max(next(pauses), self._held * REPEAT_S))
+            finally:
+                self._held -= 1
+
+    async def write_once(self, key: Key, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Like `call`, but after all cancelled writes. If this one is cancelled too, later calls wait for it."""
+        return await self._write(key, 0, function, *args, **kwargs)
+
+    async def _write(self, key: Key, rank: int, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Make the call once. Unless `rank` is 0, it raises Held instead of waiting for a claim."""
         if self.cancelled_writes:
             await self._after_cancelled_writes(None)
-        future = self.submit(function, *args, **kwargs)
+        context = copy_context()
+        context.run(REPEATABLE_SINCE.set, rank)
+        future = context.run(self.submit, function, *args, **kwargs)
         try:
             return await asyncio.wrap_future(future)
         except asyncio.CancelledError:
@@ -128,6 +173,7 @@ class Host(InlineCalls):
             def shut() -> None:
                 try:
                     self.pool.shutdown(wait=True)
+                    self.priority_pool.shutdown(wait=True)
                     last()
                 finally:
                     closer.shutdown(wait=False)
@@ -175,6 +221,7 @@ def _after_fork_in_child() -> None:
     """Replace the pools and hubs, which would wait for threads that exist only in the parent."""
     for host in list(_hosts):
         host.pool = ThreadPoolExecutor(host.threads, "nokv-aio")
+        host.priority_pool = ThreadPoolExecutor(host.threads, "nokv-aio-priority")
         host.watches = WatchHub()
         host.preceding.clear()
         host.cancelled_writes.clear()

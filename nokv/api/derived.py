@@ -11,7 +11,7 @@ from nokv.api.arguments import as_bytes, copied, copied_pair, missing_key
 from nokv.api.numeric import addition
 from nokv.api.ttl import milliseconds
 from nokv.api.types import Buffer, BytesLike, FamilyLike, Ttl
-from nokv.errors import AmbiguousTimestamp, Conflict, NotFound, UsageError
+from nokv.errors import AmbiguousTimestamp, Conflict, NotFound
 
 __all__ = [
     "DONE",
@@ -142,17 +142,9 @@ def count_rows(scan: Any) -> int:
     return total
 
 
-def run_transaction(
-    begin: Callable[[], Any],
-    function: Callable[[Any], T],
-    attempts_max: int,
-    pause: Callable[[Conflict], None] | None = None,
-) -> T:
-    """Call `function` with a transaction from `begin`, and commit. After a Conflict, call `pause` and try again."""
-    if attempts_max < 1:
-        raise UsageError(f"attempts_max={attempts_max} allows no attempt")
+def run_transaction(begin: Callable[[], Any], function: Callable[[Any], T], lost: Callable[[Conflict], None]) -> T:
+    """Call `function` with a transaction from `begin`, and commit. After a Conflict, try again unless `lost` raises."""
     while True:
-        attempts_max -= 1
         with begin() as transaction:
             # While the function runs, only a refused snapshot is retried, because any other Conflict comes from the
             # function's own calls. From the commit on, every Conflict is.
@@ -164,11 +156,8 @@ def run_transaction(
                     transaction.commit()
                 return answer
             except retried as error:
-                if attempts_max < 1:
-                    raise
                 transaction.rollback()
-                if pause is not None:
-                    pause(error)
+                lost(error)
 
 
 class TransactionHooks(NamedTuple):
@@ -291,19 +280,11 @@ async def count_async_rows(scan: Any) -> int:
 
 
 async def run_async_transaction(
-    begin: Callable[[], Any],
-    function: Callable[[Any], Awaitable[T]],
-    attempts_max: int,
-    pause: Callable[[Conflict], Awaitable[object]] | None = None,
+    begin: Callable[[], Any], function: Callable[[Any], Awaitable[T]], lost: Callable[[Conflict], Awaitable[object]]
 ) -> T:
-    """Call `function` with a transaction from `begin`, and commit. After a Conflict, call `pause` and try again."""
-    if attempts_max < 1:
-        raise UsageError(f"attempts_max={attempts_max} allows no attempt")
+    """Like `run_transaction`, for asyncio."""
     while True:
-        attempts_max -= 1
         async with begin() as transaction:
-            # While the function runs, only a refused snapshot is retried, because any other Conflict comes from the
-            # function's own calls. From the commit on, every Conflict is.
             retried: type[Conflict] = AmbiguousTimestamp
             try:
                 answer = await function(transaction)
@@ -312,11 +293,8 @@ async def run_async_transaction(
                     await transaction.commit()
                 return answer
             except retried as error:
-                if attempts_max < 1:
-                    raise
                 await transaction.rollback()
-                if pause is not None:
-                    await pause(error)
+                await lost(error)
 
 
 def popped(key: object, value: Any, default: Any) -> Any:

@@ -21,6 +21,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any, Self, TypeVar, cast, overload
 
 from nokv._ext.base.batch import KEY_BYTES_LIMIT, WriteBatch, checked_pairs, checked_slices, decode_batch, expiry_after
+from nokv._ext.base.scopes import note_keys, note_ranges
 from nokv.api.arguments import (
     IN_MEMORY,
     as_bytes,
@@ -48,6 +49,7 @@ from nokv.client.keyspaces import (
     family_of_batch_id,
     raw_range,
     resolve,
+    stored_ranges,
     unwrap_conflict,
 )
 from nokv.client.txn.attempts import Attempts
@@ -182,6 +184,7 @@ class AsyncWrites(AsyncReads):
             await fix_read_points(backend)
         if expect is not None:
             return await self._write_expecting(raw, value, expect, ttl_ms, timeout_s)
+        note_keys(backend, (raw,))
         if ttl_ms is None:
             await backend.write_one(raw, value, timeout_s)
         else:
@@ -197,6 +200,7 @@ class AsyncWrites(AsyncReads):
         if backend.unfixed:
             await fix_read_points(backend)
         if expect is None:
+            note_keys(backend, (raw,))
             await backend.write_one(raw, None, timeout_s)
         else:
             await self._write_expecting(raw, None, expect, None, timeout_s)
@@ -208,10 +212,12 @@ class AsyncWrites(AsyncReads):
         backend = self.backend
         expect = check_version(expect)
         try:
-            return await backend.write_expecting(raw, value, expect, ttl_ms, backend.deadlines.deadline(timeout_s))
+            version = await backend.write_expecting(raw, value, expect, ttl_ms, backend.deadlines.deadline(timeout_s))
         except Conflict as error:
             unwrap_conflict(backend, error)
             raise
+        note_keys(backend, (raw,))
+        return version
 
     async def put_many(
         self,
@@ -243,6 +249,7 @@ class AsyncWrites(AsyncReads):
         backend, deadline = self.backend, self.backend.deadlines.deadline(timeout_s)
         if backend.unfixed:
             await fix_read_points(backend)
+        note_keys(backend, (key for key, _ in items))
         if len(items) > 1:
             await backend.put_whole(items, ttl_ms, deadline)
         elif ttl_ms is None:  # A single pair is atomic on every server.
@@ -269,6 +276,7 @@ class AsyncWrites(AsyncReads):
         self.backend.deadlines.check_open()
         if (bounds := raw_range(self._space, deleted_range(start, end, prefix))) is not None:
             await fix_read_points(self.backend)
+            note_ranges(self.backend, stored_ranges(self.backend, [bounds]))
             await self.backend.delete_range(*bounds, timeout_s)
 
     async def clear(self, *, sync: object = None, timeout_s: Timeout = None) -> None:
@@ -333,6 +341,7 @@ class AsyncWrites(AsyncReads):
         added = addition(by)
         ttl_ms = milliseconds(ttl, ttl_ms)
         backend, space = self.backend, self._space
+        note_keys(backend, (space.wrap(key),))
         if backend.counters is None:
             from nokv.client.counters import Counters
 

@@ -13,10 +13,10 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, ClassVar, NamedTuple
+from typing import TYPE_CHECKING, ClassVar, NamedTuple, Protocol
 
 from nokv._ext.base.batch import expiry_after
-from nokv.api.types import Isolation, Timeout
+from nokv.api.types import Isolation, Range, Timeout
 from nokv.client.arguments import Write, check_step_sizes
 from nokv.client.forks import register
 from nokv.client.hold import Hold
@@ -27,12 +27,13 @@ from nokv.env.contention import KeyQueues
 from nokv.errors import Conflict, NoKVError, NotSupported
 
 if TYPE_CHECKING:
+    from nokv._ext.base.scopes import Scope
     from nokv.client.counters import Counters
     from nokv.client.routing.pacing import Pacing
     from nokv.cluster.mvcc.changes import ChangePage
     from nokv.rpc.tls import Tls
 
-__all__ = ["RUN_AGAIN", "Backend", "Commit", "Pair", "Scan", "conflict_on", "is_too_old", "too_old"]
+__all__ = ["RUN_AGAIN", "Backend", "Claim", "Commit", "Pair", "Scan", "conflict_on", "is_too_old", "too_old"]
 
 RUN_AGAIN = "run it again: db.run(function) does"
 """The hint of a Conflict."""
@@ -80,6 +81,19 @@ class Commit(NamedTuple):
     """For a commit by value of one key, a time to live that counts from the commit."""
 
 
+class Claim(Protocol):
+    """The priority of one call of `run` (nokv/api/losses.py)."""
+
+    async def take(self, keys: list[Range], hold_s: float, timeout_s: Timeout) -> None:
+        """Wait for the earlier claims of these raw keys, and claim them for `hold_s`."""
+
+    async def release(self) -> None:
+        """End the claim in the background."""
+
+    def release_soon(self) -> None:
+        """Like `release`, for a caller on the client's event loop."""
+
+
 class Backend(ABC):
     """One client's connection to its servers. It belongs to one event loop."""
 
@@ -96,6 +110,8 @@ class Backend(ABC):
     """True if `commit` takes `Commit.values`."""
     small_updates_are_atomic: ClassVar[bool] = False
     """True if `update` sends pairs that fit into one batch as an atomic `put_many`, and not in slices."""
+    has_priority: ClassVar[bool] = False
+    """True if the servers take the claims of `new_claim`."""
     plain: ClassVar[Keyspace] = UNESCAPED
     """Translates the keys of the plain family to raw keys."""
 
@@ -133,6 +149,11 @@ class Backend(ABC):
     @abstractmethod
     def url(self) -> str:
         """The address at which another process finds these servers. It may contain a password."""
+
+    @property
+    def _location(self) -> object:
+        """A value that the clients of the same servers have in common (_ext/base/scopes.pyx)."""
+        return self.deadlines.servers
 
     @abstractmethod
     def _unconnected(self) -> Backend:
@@ -293,6 +314,10 @@ class Backend(ABC):
 
     def pace_transactions(self, keys: Iterable[bytes]) -> None:  # noqa: B027  (only a cluster reports overload)
         """Set `pacing` for the overloaded servers of these keys, whose commit has failed."""
+
+    def new_claim(self, scope: Scope) -> Claim:
+        """Return the claim by which the call of `run` with this scope gets priority."""
+        raise NotSupported(f"transactions have no priority on {self.mode}")
 
     def regions_of(self, keys: Iterable[bytes]) -> int:
         """Return the number of regions that these keys are known to be in."""

@@ -53,6 +53,8 @@ from nokv.rpc.cluster import ClusterId, founded_ms
 from nokv.rpc.tls import Tls, load_tls
 
 if TYPE_CHECKING:
+    from nokv._ext.base.scopes import Scope
+    from nokv.client.txn.claims import ClusterClaim
     from nokv.client.txn.commit import Committer
     from nokv.client.txn.listings import ChangeLister
     from nokv.client.txn.ranges import RangeLocks
@@ -89,6 +91,7 @@ class ClusterBackend(Backend):
 
     compares_values = True
     commits_by_value = True
+    has_priority = True
     small_updates_are_atomic = True
     plain = PLAIN
 
@@ -264,6 +267,11 @@ class ClusterBackend(Backend):
         if not self.deadlines.calls_begin_off_loop:  # The threads of a blocking client pace themselves.
             self.pacing = self.pacing or Pacing(self.sender)
             self.pacing.commit_failed(keys)
+
+    def new_claim(self, scope: Scope) -> ClusterClaim:
+        from nokv.client.txn.claims import ClusterClaim
+
+        return ClusterClaim(self.sender, self.oracle, self.finishing, scope)
 
     def _committer(self, commit: Commit, locks: RangeLocks | None) -> Committer:
         if self._new_committer is None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import threading
+from collections.abc import Iterable
 from weakref import WeakValueDictionary
 
 from nokv._ext.base.batch import ForeignFamily
@@ -24,6 +25,7 @@ from nokv.cluster.keyspace import (
     Keyspace,
     check_family_name,
     in_area,
+    own_ranges,
 )
 from nokv.env.locks import interrupt_safe
 from nokv.errors import Conflict, NotFound, PreconditionFailed, UsageError
@@ -36,7 +38,9 @@ __all__ = [
     "family_of_batch_id",
     "raw_range",
     "resolve",
+    "stored_ranges",
     "unwrap_conflict",
+    "user_key",
 ]
 
 Family = Keyspace | str | int
@@ -91,6 +95,18 @@ def raw_range(space: Keyspace, keys: Range) -> KeyRange | None:
     """Return the raw bounds of a range of `space`, or None if the range is empty."""
     first, last = keys
     return None if is_empty(first, last) else space.bounds(first, last or b"")
+
+
+def stored_ranges(backend: Backend, bounds: Iterable[KeyRange]) -> list[Range]:
+    """Return the raw keys of some results of `Keyspace.bounds`. The plain family's may enclose other families."""
+    if backend.plain is PLAIN:
+        bounds = [part for each in bounds for part in own_ranges(*each)]
+    return [(low, high or None) for low, high in bounds]
+
+
+def user_key(backend: Backend, raw: bytes) -> bytes:
+    """Return the key that a raw key has in its family."""
+    return raw[PREFIX_BYTES:] if backend.plain is PLAIN and in_area(raw) else backend.plain.unwrap(raw)
 
 
 def unwrap_conflict(backend: Backend, error: Conflict) -> None:

@@ -41,6 +41,7 @@ __all__ = [
     "decode_catalog",
     "disjoint",
     "encode_catalog",
+    "family_around",
     "family_prefix",
     "in_area",
     "intersection",
@@ -78,6 +79,14 @@ AREA_END = RESERVED[:-1] + bytes((RESERVED[-1] + 1,))  # the first key above all
 def in_area(raw: bytes) -> bool:
     """Return True if this raw key is not a plain key."""
     return AREA_START <= raw < AREA_END
+
+
+def family_around(raw: bytes) -> KeyRange:
+    """Return the longest range around a raw key that has keys of its family only."""
+    if not in_area(raw):
+        return (b"", AREA_START) if raw < AREA_START else (AREA_END, b"")
+    family_id = int.from_bytes(raw[len(RESERVED) : PREFIX_BYTES], "big")
+    return family_prefix(family_id), family_prefix(family_id + 1)
 
 
 def intersection(low: bytes, high: bytes, start: bytes, end: bytes) -> KeyRange | None:

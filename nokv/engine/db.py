@@ -45,6 +45,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
 
 import nokv
 from nokv._ext.base.batch import WriteBatch
+from nokv._ext.base.scopes import note_batch
 from nokv._ext.db.apply import WritableStore
 from nokv._ext.db.db import Core
 from nokv._ext.db.transaction import run
@@ -53,6 +54,7 @@ from nokv._ext.read.view import Store
 from nokv.api.arguments import as_bytes, check_isolation, check_sequence
 from nokv.api.types import FamilyLike, Isolation
 from nokv.engine.access import Access, is_held
+from nokv.engine.claims import Claims
 from nokv.engine.directory.contents import WAL_DIRECTORY
 from nokv.engine.directory.mode import STANDALONE, read_mode
 from nokv.engine.handles import DirectoryMapping, Family, Snapshot, mark_dropped, refuse_copy
@@ -74,6 +76,7 @@ from nokv.errors import NoKVError, NotFound, NotSupported, UsageError
 
 if TYPE_CHECKING:
     from nokv.api.stats import Stats
+    from nokv.engine.attempts import Attempts
     from nokv.engine.background.compactor import Merge
     from nokv.engine.copies import Ticket
     from nokv.engine.parts import Background
@@ -189,6 +192,7 @@ class DB(Core, DirectoryMapping):
         has_threads = executor is None and not read_only
         self._access = Access(path, read_only=read_only, calls=Undisturbed() if has_threads else None)
         self._family_handles: weakref.WeakValueDictionary[str, Family] = weakref.WeakValueDictionary()
+        self._claims = Claims()
         self._on_flush: list[Callable[[], None]] = []
         self.durability = durability
         self._room_bytes = options.write_buffer_bytes
@@ -350,19 +354,29 @@ class DB(Core, DirectoryMapping):
         also raises ReadOnly, Closed, and NotFound for a family that does not exist.
         """
         writer = self._writable().writer
+        self._admit(batch)
         if writer.is_nested():  # a nested write cannot keep other writers out, so `check` may be called again
             writer.commit(self, batch, check)
         else:
             with self._access.alone(self):
                 check()
                 writer.append(self, batch)
+        note_batch(self, batch)
         writer.logged(self, sync)
 
     def _commit(self, batch: WriteBatch, check: Callable[[], None], *, sync: bool | None = None) -> None:
         """Like `write_if`, but `check` may be called more than once. Transactions commit with this."""
         writer = self._writable().writer
+        self._admit(batch)
         writer.commit(self, batch, check)
+        note_batch(self, batch)
         writer.logged(self, sync)
+
+    def _admit(self, batch: WriteBatch, rank: int = 0) -> int:
+        """Wait for the transactions with priority that `batch` would defeat. See `Claims.admit`."""
+        if self._claims.is_empty or self._writable().writer.is_nested():  # a nested write must not wait
+            return rank
+        return self._claims.admit(self, batch, rank)
 
     @property
     def _stored_sequence(self) -> int:
@@ -426,11 +440,22 @@ class DB(Core, DirectoryMapping):
     ) -> T:
         """Call `function(transaction)`, commit, and return its result.
 
-        After a Conflict the function runs again, so it must be safe to repeat. The Conflict is raised after
-        `attempts_max` attempts. Any other exception is raised at once, and nothing is written."""
+        After a Conflict the function runs again, so it must be safe to repeat. After a few it has priority, and writes
+        of the keys that it reads wait for it. Any other exception is raised at once, and nothing is written."""
         if isolation is not None:
             check_isolation(isolation)
         return run(self, function, (), attempts_max, sync)
+
+    def _attempts(self, attempts_max: int | None, began_ns: int, lost: int = 0) -> Attempts:
+        """Return the object that goes on with a call of `run` after its first conflict."""
+        from nokv.engine.attempts import Attempts
+
+        return Attempts(self, attempts_max, began_ns, lost)
+
+    @property
+    def _location(self) -> str:
+        """A text that the handles of one database have in common."""
+        return self._absolute_path
 
     def sync(self) -> None:
         """Write to disk everything that has been written so far.

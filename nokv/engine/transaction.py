@@ -3,7 +3,7 @@
 A transaction reads one snapshot, records every key and range that it reads, and buffers its writes. The commit blocks
 other writers briefly, checks that nothing it read has been written since (`changed` in _ext/read/iterator.pyx), and
 writes one batch. A committed transaction therefore acts as if it ran alone at its commit, and a read-only one as if it
-ran at its start. Of several conflicting transactions at least one commits, so retrying makes progress.
+ran at its start. Of several conflicting transactions at least one commits. attempts.py sees to it that each does.
 
 This is the serial validation of Kung and Robinson, "On optimistic methods for concurrency control" (1981).
 A transaction belongs to one thread at a time. Any number of them may be open.
@@ -15,11 +15,13 @@ writes have come in between or the write has to wait. Those commits come here, t
 from __future__ import annotations
 
 from collections.abc import Iterable
+from itertools import zip_longest
 from operator import itemgetter
 from typing import Any, NoReturn
 
 from nokv._ext.base.batch import WriteBatch, checked_pairs, expiry_after
 from nokv._ext.base.budget import refuse_inline
+from nokv._ext.base.scopes import current_rank
 from nokv._ext.db.handles import Family
 from nokv._ext.db.transaction import TransactionCore
 from nokv._ext.read.iterator import changed
@@ -46,6 +48,9 @@ class Transaction(TransactionCore, TransactionMethods):
     """The family byte and start of the range on which the commit has conflicted, if the transaction writes there too.
 
     Only such transactions conflict with each other when they are repeated, so only they gain by taking turns."""
+    _lost_reads: list[Range] = []  # noqa: RUF012  (it is replaced, and never changed)
+    """Everything that the transaction had read, once its commit has conflicted."""
+    _changed_range: Range | None = None
 
     def ttl(self, key: Buffer, *, family: FamilyLike = None) -> int | None:
         """Return the milliseconds until `key` expires, or None if it does not. Raise NotFound if it is missing."""
@@ -103,7 +108,23 @@ class Transaction(TransactionCore, TransactionMethods):
     # -- the commit beside other writes -------------------------------------------------------------------------------
     def _commit_checked(self, batch: WriteBatch) -> None:
         refuse_inline()
-        self._db._commit(batch, self._unchanged, sync=self._sync)
+        try:
+            self._db._commit(batch, self._unchanged, sync=self._sync)
+        except Conflict as error:
+            # The bounds of a long scan would not tell the user of a call with priority which writer is in its way.
+            if self._changed_range is not None and current_rank(self._db):
+                self._narrow(error, self._changed_range)
+            raise
+
+    def _narrow(self, error: Conflict, stored: Range) -> None:
+        """Make `error` name the first key of the range that has another value now, if there is one."""
+        family, start, end = split_range(stored)
+        then, now = self._reader(family).scan(start, end), Family(self._db._fresh(), "", family).scan(start, end)
+        for old, new in zip_longest(then, now):
+            if old != new:
+                error.first = min(key for key, _ in filter(None, (old, new)))
+                error.end = error.first + b"\0"
+                return
 
     def _unchanged(self) -> None:
         """Raise Conflict if anything that was read has been written since. The caller blocks other writers."""
@@ -118,6 +139,7 @@ class Transaction(TransactionCore, TransactionMethods):
         in_tables = self._db._stored_sequence > sequence
         conflict = self._changed(self._db, sequence, reads, in_tables)
         if conflict is not None:
+            self._lost_reads, self._changed_range = reads, conflict
             lower, upper = conflict
             if self._writes_within(conflict):
                 self._lost_on = lower

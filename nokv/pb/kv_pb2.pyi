@@ -90,18 +90,20 @@ class NotLeaderInfo(_message.Message):
     def __init__(self, region_id: _Optional[int] = ..., leader: _Optional[_Union[_meta_pb2.Peer, _Mapping]] = ..., address: _Optional[str] = ...) -> None: ...
 
 class RegionError(_message.Message):
-    __slots__ = ("kind", "message", "not_leader", "current_regions", "ambiguous")
+    __slots__ = ("kind", "message", "not_leader", "current_regions", "ambiguous", "claimed")
     KIND_FIELD_NUMBER: _ClassVar[int]
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     NOT_LEADER_FIELD_NUMBER: _ClassVar[int]
     CURRENT_REGIONS_FIELD_NUMBER: _ClassVar[int]
     AMBIGUOUS_FIELD_NUMBER: _ClassVar[int]
+    CLAIMED_FIELD_NUMBER: _ClassVar[int]
     kind: RegionErrorKind
     message: str
     not_leader: NotLeaderInfo
     current_regions: _containers.RepeatedCompositeFieldContainer[_meta_pb2.Region]
     ambiguous: bool
-    def __init__(self, kind: _Optional[_Union[RegionErrorKind, str]] = ..., message: _Optional[str] = ..., not_leader: _Optional[_Union[NotLeaderInfo, _Mapping]] = ..., current_regions: _Optional[_Iterable[_Union[_meta_pb2.Region, _Mapping]]] = ..., ambiguous: bool = ...) -> None: ...
+    claimed: bool
+    def __init__(self, kind: _Optional[_Union[RegionErrorKind, str]] = ..., message: _Optional[str] = ..., not_leader: _Optional[_Union[NotLeaderInfo, _Mapping]] = ..., current_regions: _Optional[_Iterable[_Union[_meta_pb2.Region, _Mapping]]] = ..., ambiguous: bool = ..., claimed: bool = ...) -> None: ...
 
 class RegionReply(_message.Message):
     __slots__ = ("request_id", "error", "results", "commit_ts", "more", "read_ts", "waited_ms")

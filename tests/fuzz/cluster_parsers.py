@@ -65,7 +65,16 @@ from nokv.cluster.raftstore.topology.snapshots import Staging
 from nokv.errors import Corruption, KeyLocked, NoKVError, UsageError
 from nokv.rpc.region import Boundary, Peer, PeerRole, Region, RegionEpoch
 from nokv.testing.files import CrashFiles
-from tests.fuzz import backup_lists, etcd_files, etcd_store, family_parsers, http2_parsers, redis_parsers, references
+from tests.fuzz import (
+    backup_lists,
+    claim_parsers,
+    etcd_files,
+    etcd_store,
+    family_parsers,
+    http2_parsers,
+    redis_parsers,
+    references,
+)
 from tests.fuzz.rdb_parser import rdb
 from tests.fuzz.references import Pieces, Refused
 from tests.fuzz.sites import site_members, sites
@@ -590,6 +599,8 @@ CLUSTER: dict[str, Callable[[], Target]] = {  # built lazily, because a process 
     "http2_headers": http2_parsers.header_blocks,
     "etcd_snapshot": etcd_files.snapshots,
     "etcd_json": etcd_files.json_requests,
+    "claim": claim_parsers.messages,
+    "claim_table": claim_parsers.tables,
     "family_catalog": family_parsers.catalogs,
     "range_record": family_parsers.range_records,
     "backup_list": backup_lists.lists,

@@ -12,6 +12,7 @@ from tests.sim.cluster.liveness import LIVENESS_MUTANTS, LivenessSim
 from tests.sim.cluster.moves import MOVE_MUTANTS, MoveSim
 from tests.sim.cluster.mutants import CLUSTER_MUTANTS
 from tests.sim.cluster.percolator import PERCOLATOR_MUTANTS, PercolatorSim
+from tests.sim.cluster.progress import PROGRESS_MUTANTS, ProgressSim
 from tests.sim.cluster.ranges import RANGE_MUTANTS, RangeSim
 from tests.sim.cluster.repairs import REPAIR_MUTANTS, RepairSim
 from tests.sim.cluster.watching import WATCH_MUTANTS, run_watch
@@ -88,6 +89,11 @@ def _run_percolator(seed: int, mutant: str) -> ClusterReport:
         return PercolatorSim(seed).run()
 
 
+def _run_progress(seed: int, mutant: str) -> ClusterReport:
+    with planted(mutant, PROGRESS_MUTANTS):
+        return ProgressSim(seed).run()
+
+
 def _run_liveness(seed: int, mutant: str) -> ClusterReport:
     with planted(mutant, LIVENESS_MUTANTS):
         return LivenessSim(seed).run()
@@ -119,6 +125,7 @@ SYSTEMS = {
     "cluster": System(_run_cluster, tuple(CLUSTER_MUTANTS)),
     "ledger": System(_run_ledger, tuple(LEDGER_MUTANTS)),
     "percolator": System(_run_percolator, tuple(PERCOLATOR_MUTANTS)),
+    "progress": System(_run_progress, tuple(PROGRESS_MUTANTS), draws_knobs=False),
     "liveness": System(_run_liveness, tuple(LIVENESS_MUTANTS), draws_knobs=False),
     "moves": System(_run_moves, tuple(MOVE_MUTANTS), draws_knobs=False),
     "ranges": System(_run_ranges, tuple(RANGE_MUTANTS)),

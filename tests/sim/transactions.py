@@ -124,6 +124,8 @@ class TransactionWorld:
         client = AsyncClusterClient("127.0.0.1:1", randrange=self.rng.randrange)
         client.backend = ClusterBackend("127.0.0.1:1", randrange=self.rng.randrange, control=self)  # type: ignore[arg-type]
 
+        client.backend.has_priority = False  # type: ignore[misc]  # these stores take no claims
+
         async def attempt(route: Route, commands: bytes, *, write: bool, read_ts: int, **_: Any) -> Any:
             return await self.attempt(client, route, commands, write=write, read_ts=read_ts)
 

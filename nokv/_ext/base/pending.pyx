@@ -93,13 +93,13 @@ cdef class PendingWrites:
 
 @cython.final
 cdef class Walk:
-    """The pending writes of a range, as they were when a scan began. It yields (key, value), with None as the value of a delete."""
+    """The pending writes of a range, as they were when a scan began. It yields the (key, value) of each put."""
 
     def __iter__(self):
         return self
 
     def __next__(self):
-        cdef Node node = self.advance(puts_only=False)
+        cdef Node node = self.advance(puts_only=True)
         if node is None:
             raise StopIteration
         return node.key, node.value
@@ -126,6 +126,17 @@ cdef class Walk:
                 return True
             node = node.left if order < 0 else node.right
         return False
+
+    def has_replaced(self, bytes key not None):
+        """Like `has_written`, for Python."""
+        return self.has_written(key)
+
+    def hidden_before(self, bytes end):
+        """Like `hidden_around`, for a range that has the keys just below `end`. None as `end` means no bound."""
+        cdef Node node = nearest(self.hidden_ranges, end, reverse=True, inclusive=False, puts_only=False)
+        if node is None or (node.value is not None and (end is None or compare(node.value, end) < 0)):
+            return None
+        return node.key, node.value
 
     cpdef tuple hidden_around(self, bytes key):
         """Return a range around `key` in which the scan shows no stored key, or None if none is known."""

@@ -24,6 +24,9 @@ the request returns, and replacing them would then release the GIL between the c
 
 A put is written straight into the log, and so is a `put_many` of plain bytes unless it is large. Everything else goes through a
 `WriteBatch` (base/batch.pyx). All of them produce the same record (docs/internals/formats/write_batch.md).
+
+While a transaction has priority (engine/claims.py), and inside the function of a `run` (base/scopes.pyx), the keys of a write
+matter. Only `write` and `_write_after` look at them, so the other writes then go through a batch too.
 """
 
 cimport cython
@@ -76,6 +79,7 @@ from nokv._ext.base.cursor cimport (
 )
 from nokv._ext.base.filter cimport filter_hash, key_hash
 from nokv._ext.base.guard cimport check_read
+from nokv._ext.base.scopes cimport claims_version, is_inside, note_batch, open_scopes
 from nokv._ext.memtable.hashindex cimport prefetch_node, prefetch_slot
 from nokv._ext.memtable.memtable cimport MemTable
 from nokv._ext.read.view cimport STATE_OPEN, Store
@@ -279,6 +283,11 @@ cdef inline bint may_write(WritableStore store, bint nested) noexcept:
     return store._ready and store._view.mem.t.used < store._room_bytes and store._wal.failure is None
 
 
+cdef inline bint keys_matter(WritableStore store) except -1:
+    """Return True if a write may have to wait for a claim, or has to be recorded in a scope."""
+    return open_scopes[0] != 0 and (claims_version(store) != 0 or is_inside(store))
+
+
 @cython.no_gc_clear          # what a cursor points into must outlive it, even when a cycle is collected
 cdef class WritableStore(Store):
     def __cinit__(self, *args, **kwargs):
@@ -320,6 +329,12 @@ cdef class WritableStore(Store):
 
         # 2. Wait until the store takes writes and the log has room.
         while True:
+            if keys_matter(self):
+                self.check_open()
+                batch = WriteBatch()
+                batch.add(kind, family if handle is None else batch.family_id(handle), key, value)
+                self.write(batch, sync=sync)
+                return 0
             if self._state != STATE_OPEN:
                 self.check_open()
             if handle is not None and handle._dropped:
@@ -449,7 +464,9 @@ cdef class WritableStore(Store):
         """Commit a transaction that has read `keys` and `ranges` at `sequence`, which is None if it has read nothing.
 
         Return True if the batch was written. Return None, and leave the commit to the port, if there has been any write since
-        `sequence`, or if this one would have to wait."""
+        `sequence`, or if this one might have to wait."""
+        if open_scopes[0] and claims_version(self):
+            return None
         if self._state != STATE_OPEN or not may_write(self, nested=False) or batch.family_max >= self._family_count:
             return None
         if sequence is not None and self.sequence != <uint64_t>sequence:
@@ -458,6 +475,8 @@ cdef class WritableStore(Store):
         cdef SegmentWriter writer = self._wal.active
         if writer.base == NULL or not writer.has_room(batch.size) or self.write_payload(batch, log=True) != WRITTEN:
             return None
+        if open_scopes[0]:
+            note_batch(self, batch)
         if writer.end > self._wal.soft_limit:
             self._port.prepare_segment(self)
         self.after_log(sync)
@@ -470,6 +489,8 @@ cdef class WritableStore(Store):
         """
         cdef SegmentWriter writer
         cdef bint logged = log, nested = False
+        cdef uint64_t admitted = 0      # the version of the claims that have let this batch pass
+        cdef uint64_t rank = 0
         cdef int result
         if batch.count == 0:
             self.check_open()
@@ -481,6 +502,10 @@ cdef class WritableStore(Store):
         batch.frozen = True             # other threads may run while this one waits, and must not change the batch
         try:
             while True:
+                if open_scopes[0] and claims_version(self) not in (0, admitted):
+                    admitted = claims_version(self)
+                    rank = self._admit(batch, rank)
+                    continue
                 if self._state != STATE_OPEN:
                     self.check_open()
                 if batch.families is not None:
@@ -501,6 +526,8 @@ cdef class WritableStore(Store):
                 nested = self._port.make_room(self, batch.size if logged else 0, batch._only_deletes)
         finally:
             batch.frozen = False
+        if open_scopes[0]:
+            note_batch(self, batch)
         if logged:
             writer = self._wal.active
             if writer is not None and writer.end > self._wal.soft_limit:
@@ -529,7 +556,7 @@ cdef class WritableStore(Store):
         self.check_open()
         if FREE_THREADED and type(pairs) is list:       # another thread could change the list in the middle of a loop
             pairs = tuple(pairs)
-        while family < self._family_count:
+        while family < self._family_count and not keys_matter(self):
             # Measure again after each wait, because another thread may have changed the list.
             need = _plain_size(pairs)
             if need == 0 or need >= LARGE_PAYLOAD:      # the log takes a large payload in one piece

@@ -15,22 +15,26 @@ from nokv._ext.base.batch cimport FIRST_FREE_FAMILY, FamilyRef, WriteBatch, as_b
 from nokv._ext.base.budget cimport ENTRY_COST, spend
 from nokv._ext.base.cursor cimport KIND_DELETE, KIND_EXPIRING_PUT, KIND_PUT
 from nokv._ext.base.pending cimport Node, PendingWrites, Walk
+from nokv._ext.base.scopes cimport Scope, new_scope
 from nokv._ext.db.apply cimport WritableStore
 from nokv._ext.db.handles cimport Snapshot
 from nokv._ext.read.scan cimport new_scan
 from nokv._ext.read.view cimport Store
+from nokv._ext.threads.clock cimport nokv_monotonic_ns
 
 from functools import partial
 from operator import index, itemgetter
 
 from nokv._ext.base import pending
 from nokv._ext.base.budget import WouldWait
+from nokv._ext.base.scopes import Held
 from nokv._ext.read.view import stored_expiry
 from nokv._ext.typed.scans import WrappedScan
 from nokv.api.arguments import range_after, scan_range
+from nokv.api.losses import DIRECTORY_PATIENCE_S, check_attempts
 from nokv.api.numeric import addition, python_scalar
 from nokv.api.ttl import milliseconds
-from nokv.errors import Closed, Conflict, NotFound, UsageError
+from nokv.errors import Closed, Conflict, NotFound
 
 cdef enum:
     LAST_FAMILY = 255               # a family's id is one byte
@@ -42,6 +46,7 @@ cdef int64_t SMALL_MAX = 999_999_999_999_999_999
 cdef Py_ssize_t HIDDEN_ROWS_MIN = 8 # a scan that has passed this many stored rows in succession lets later scans jump over them
 _KNOBS = {"HIDDEN_ROWS_MIN": <size_t>&HIDDEN_ROWS_MIN}
 
+cdef int64_t PATIENCE_NS = int(DIRECTORY_PATIENCE_S * 1e9)
 cdef object ABSENT = pending.ABSENT
 cdef list NO_RANGES = []
 cdef object LOWER_BOUND = itemgetter(0)
@@ -307,25 +312,30 @@ cdef class TransactionCore:
         """Apply the writes atomically. Raise Conflict, and write nothing, if anything that was read has changed.
 
         Also raises ReadOnly, Closed, and NotFound if it writes to a dropped family. Any error ends the transaction."""
-        self.try_commit(quietly=False)
+        self.try_commit(quiet_until_ns=0)
 
     @cython.final
-    cdef bint try_commit(self, bint quietly) except -1:
-        """Commit and return True. With `quietly`, return False for an evident conflict, which saves the work of describing it."""
+    cdef bint try_commit(self, int64_t quiet_until_ns) except -1:
+        """Commit and return True. Until the given time, return False for an evident conflict, which saves describing it."""
         cdef WriteBatch batch
+        cdef bint ends = True
         self.check()
         try:
             batch = self.batch()
             if batch is None:
                 return True
             written = self.write_at_once(batch)
-            if written is False and quietly:
+            if written is False and nokv_monotonic_ns() < quiet_until_ns:
                 return False
             if written is not True:
                 self._commit_checked(batch)
             return True
+        except Held:                        # the caller waits, and commits again
+            ends = False
+            raise
         finally:
-            self.end()
+            if ends:
+                self.end()
 
     def _has_writes(self):
         cdef UsedFamily used = self.used
@@ -476,7 +486,7 @@ cdef class TransactionCore:
 
     def __exit__(self, kind, error, trace):
         if kind is None and self.open:
-            self.try_commit(quietly=False)
+            self.try_commit(quiet_until_ns=0)
         else:
             self.end()
 
@@ -484,28 +494,38 @@ cdef class TransactionCore:
 def run(WritableStore db not None, function, tuple arguments not None, attempts_max, sync):
     """Call `function(transaction, *arguments)`, commit, and return its result. After a conflict of the commit, begin again.
 
-    The Conflict is raised after `attempts_max` attempts. None means no limit."""
+    An `attempts_max` of None means no limit. Only the first moment of a call is spent here. After that, or after a conflict that
+    needs a closer look, engine/attempts.py makes the further attempts."""
     cdef TransactionCore transaction
+    cdef Scope scope
     cdef Py_ssize_t attempts = 0
-    cdef bint may_repeat
+    cdef int64_t began_ns = nokv_monotonic_ns()
+    cdef bint may_be_quiet
     if attempts_max is not None and attempts_max < 1:
-        raise UsageError(f"attempts_max={attempts_max} allows no attempt")
+        check_attempts(attempts_max)
     kind = db._transaction_type
     while True:
         attempts += 1
-        may_repeat = attempts_max is None or attempts + 1 <= attempts_max
         transaction = TransactionCore.__new__(kind)
         transaction.begin(db, sync)
         try:
-            answer = function(transaction, *arguments)
+            scope = new_scope(db)
+            scope.enter()
             try:
-                if not transaction.open or transaction.try_commit(quietly=may_repeat):
+                answer = function(transaction, *arguments)
+            finally:
+                scope.leave()
+            may_be_quiet = scope.writes is None and (attempts_max is None or 2 * attempts < attempts_max)
+            try:
+                if not transaction.open or transaction.try_commit(began_ns + PATIENCE_NS if may_be_quiet else 0):
                     return answer
-            except Conflict:
-                if not may_repeat:
-                    raise
+            except Conflict as error:
+                further = db._attempts(attempts_max, began_ns, attempts - 1)
+                further.note_loss(transaction, error, scope)
+                break
         finally:
             transaction.end()
+    return further.run(function, arguments, sync)
 
 
 def increment(WritableStore db not None, FamilyRef family, key, by, ttl, ttl_ms, sync):

@@ -20,7 +20,7 @@ cdef struct Words:                       # docs/internals/formats/shared.md says
     uint64_t segment, capacity, settled, failed, names, term, maintainer, heartbeat, slots
     uint64_t events, helper, starting
     uint64_t reserved, retired, terminated, closed
-    uint64_t pace, due                  # these two have a cache line of their own
+    uint64_t pace, due, claims          # these three have a cache line of their own
 
 cdef struct Listed:
     int fd
@@ -31,7 +31,7 @@ cdef class Descriptor:
 
 cdef class ControlPage:
     cdef Words* words
-    cdef object map
+    cdef readonly object map
     cdef readonly Descriptor descriptor
     cdef readonly uint64_t slot
     cdef unsigned long reserver         # the thread for which this slot has reserved the log

@@ -8,7 +8,7 @@ The *control page* is a small file that all processes map (controlpage.pyx). The
 tables, and a private memtable that follows the log. The page's *epoch* identifies the log segment that takes appends.
 
 Neither path needs a system call or another process. The slow cases go to methods of the Python subclass (nokv/engine/shared/db.py):
-`_make_room`, `_catch_up`, `_read_families`, `_sync_log`, `_after_write` and `_after_delete`.
+`_make_room`, `_admit`, `_catch_up`, `_read_families`, `_sync_log`, `_after_write` and `_after_delete`.
 
 Any thread may call the methods. An append keeps the GIL while it has the lock, and so does the insertion of a record.
 """
@@ -36,6 +36,7 @@ from nokv._ext.base.codec cimport Reader, get_fixed32, get_fixed64, put_fixed32,
 from nokv._ext.base.cursor cimport EXPIRY_SIZE, KIND_DELETE, KIND_PUT, KIND_RANGE_DELETE, compare_bytes, kind_expires
 from nokv._ext.db.db cimport Core
 from nokv._ext.base.filter cimport filter_hash
+from nokv._ext.base.scopes cimport is_inside, note_batch, open_scopes
 from nokv._ext.memtable.hashindex cimport find_node
 from nokv._ext.memtable.memtable cimport MemTable
 from nokv._ext.memtable.skiplist cimport Node
@@ -440,6 +441,14 @@ cdef class SharedCore(Core):
         return 0
 
     @cython.final
+    cdef inline bint must_be_admitted(self, uint64_t admitted) noexcept:
+        """Return True if there are claims (engine/claims.py) other than those of this version. The caller holds the lock.
+
+        A writer that has reserved the log ignores them, because their owners have to wait for it."""
+        cdef Words* words = self._page.words
+        return words.claims != 0 and words.claims != admitted and not words.reserved
+
+    @cython.final
     cdef inline void announce(self, uint64_t size) noexcept:
         """Store where a record of this size will end. If this process dies while it writes, the next writer cleans up that far."""
         cdef uint64_t end = self._writer.end + RECORD_HEADER_SIZE + size
@@ -557,17 +566,26 @@ cdef class SharedCore(Core):
         cdef uint64_t size = BATCH_HEADER_SIZE + record_size(kind, key_size, value_size)
         cdef uint8_t* prefix = NULL
         cdef bint written = False
+        cdef WriteBatch batch
+        cdef bint keys_matter = open_scopes[0] != 0 and is_inside(self)
         if key_size > KEY_BYTES_MAX or value_size > VALUE_BYTES_MAX:
             check_sizes(name, <Py_ssize_t>value_size - (EXPIRY_SIZE if kind_expires(kind) else 0))
-        while not written:      # after the disk has refused a record, `lock_room` finds the segment full
+        while not written and not keys_matter:      # after the disk has refused a record, `lock_room` finds the segment full
             if handle is None:
                 self.lock_room(size, deletes=kind == KIND_DELETE, batch=None)
             else:
                 self.lock_room_in(size, deletes=kind == KIND_DELETE, handle=handle, batch=None)
-            log_record(self.reserve(size, count=1), kind, family, <const uint8_t*>PyBytes_AS_STRING(name), key_size,
-                       <const uint8_t*>PyBytes_AS_STRING(stored), value_size, &prefix)
-            written = self.publish(size, count=1)
+            keys_matter = self.must_be_admitted(0)
+            if not keys_matter:
+                log_record(self.reserve(size, count=1), kind, family, <const uint8_t*>PyBytes_AS_STRING(name), key_size,
+                           <const uint8_t*>PyBytes_AS_STRING(stored), value_size, &prefix)
+                written = self.publish(size, count=1)
             self._page.release()
+        if keys_matter:         # only the keys of a batch are compared with claims, and recorded in scopes
+            batch = WriteBatch()
+            batch.add(kind, family if handle is None else batch.family_id(handle), name, None if kind == KIND_DELETE else stored)
+            self.write_batch_at(batch, sequence=None, keys=None, ranges=None, sync=sync)
+            return 0
         self._written_bytes += key_size + value_size
         if kind == KIND_DELETE:
             self._deletes += 1
@@ -631,6 +649,8 @@ cdef class SharedCore(Core):
     cdef object write_batch_at(self, WriteBatch batch, object sequence, set keys, list ranges, object sync):
         """Write a batch and return True. With a `sequence`, return the result of `is_untouched` instead unless that is True."""
         cdef uint64_t read_sequence = 0 if sequence is None else sequence
+        cdef uint64_t admitted = 0      # the version of the claims that have let this batch pass
+        cdef uint64_t rank = 0
         cdef bint written = False
         cdef ControlPage page
         self.check_batch(batch)
@@ -644,6 +664,11 @@ cdef class SharedCore(Core):
                 else:
                     self.lock_room_in(batch.size, deletes=False, handle=None, batch=batch)
                 page = self._page
+                if self.must_be_admitted(admitted):
+                    admitted = page.words.claims
+                    page.release()
+                    rank = self._admit(batch, rank)
+                    continue
                 try:
                     if sequence is not None:
                         untouched = self.is_untouched(read_sequence, page.words.sequence, keys, ranges)
@@ -656,6 +681,8 @@ cdef class SharedCore(Core):
                     page.release()
         finally:
             batch.frozen = False
+        if open_scopes[0]:
+            note_batch(self, batch)
         self.after_append(batch.size, batch.deletes != 0 or batch.range_deletes != 0, sync)
         return True
 
@@ -671,6 +698,7 @@ cdef class SharedCore(Core):
                     return False
                 if not self.append(batch):
                     return False
+        note_batch(self, batch)
         self.after_append(batch.size, batch.deletes != 0 or batch.range_deletes != 0, sync)
         return True
 

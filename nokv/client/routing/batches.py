@@ -285,6 +285,7 @@ class Batcher:
                 deadline=deadline,
                 key_regions=request.key_regions(),
                 more=more,
+                rank=0,  # The request has the calls of several callers.
             )
         if request.write:
             sender.seen_ts = reply.commit_ts

@@ -33,6 +33,7 @@ import math
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Protocol, TypeVar
 
+from nokv._ext.base.scopes import current_rank
 from nokv._ext.cluster.calls import commands_to, timeout_ms
 from nokv._ext.cluster.command import pack_writes
 from nokv._ext.cluster.protowire import RegionCommands
@@ -47,7 +48,16 @@ from nokv.client.routing.routes import Route, RouteCache
 from nokv.client.routing.succession import READ_DOUBT_S, WRITE_DOUBT_S, Succession
 from nokv.client.routing.throttle import BEHIND_MS, STALLED_S, Throttle, is_exempt, overloaded
 from nokv.client.transport import Overdue, Reply, Silent, StorePool, StoreStream, StreamBroken
-from nokv.errors import AmbiguousTimestamp, Busy, Corruption, DeadlineExceeded, Indeterminate, KeyLocked, Unavailable
+from nokv.errors import (
+    AmbiguousTimestamp,
+    Busy,
+    Claimed,
+    Corruption,
+    DeadlineExceeded,
+    Indeterminate,
+    KeyLocked,
+    Unavailable,
+)
 from nokv.pb import kv_pb2
 from nokv.rpc.region_wire import peer_from_pb, region_from_pb
 
@@ -65,7 +75,7 @@ _Act = Callable[[Route], Awaitable[_T]]
 
 
 class LockResolver(Protocol):
-    """Deals with the transaction locks that requests run into."""
+    """Deals with the transaction locks that requests run into. It is the backend, which scopes of `run` name."""
 
     def passing(self, read_ts: int) -> Sequence[int]:
         """Return the start timestamps of the transactions that a reader at `read_ts` need not wait for."""
@@ -232,12 +242,13 @@ class Sender:
         more: bool = False,
         waits_s: float = 0.0,
         answer_bytes_max: int = 0,
+        rank: int | None = None,
     ) -> Reply:
         """Send the commands once and return the reply. Raise Again if the attempt had no effect.
 
         kv.proto explains `key_regions`. `more` says that other requests follow, which should share the message.
         `waits_s` is the time for which the store may keep a read waiting on purpose. `answer_bytes_max` replaces
-        ANSWER_BYTES unless it is 0.
+        ANSWER_BYTES unless it is 0. The `rank` of a write is by default that of its caller's priority, and 0 is none.
         """
         self.deadlines.check_open()
 
@@ -261,6 +272,8 @@ class Sender:
             request.answer_bytes_max = answer_bytes_max
         if read_ts and not write:
             request.passing = tuple(self.resolver.passing(read_ts))
+        elif write and (rank := current_rank(self.resolver) if rank is None else rank):
+            request.passing = (rank,)
 
         # 3. Send it, through the store's throttle if the store is behind. A read that waits on purpose bypasses the
         # throttle, because its delay says nothing about the store's load.
@@ -269,9 +282,9 @@ class Sender:
             throttle = self._slow_down(address, write=write)
         if throttle is None or waits_s:
             return await self._exchange(route, address, request, deadline, more=more, waits_s=waits_s)
-        # Holding back a transaction that has locks would only prolong the waits for them. A read that passes locks may
-        # be the check of such a commit.
-        may_finish_commit = is_exempt(commands) if write else request.passing
+        # Holding back a transaction that has locks or priority would only prolong the waits for it. A read that passes
+        # locks may be the check of such a commit.
+        may_finish_commit = request.passing or (write and is_exempt(commands))
         if may_finish_commit:
             with throttle.overtaken(len(commands)):
                 return await self._exchange(route, address, request, deadline, more=more)
@@ -410,6 +423,8 @@ class Sender:
         """Update the routes from a region error, and return the exception to raise."""
         if error.ambiguous:
             return AmbiguousTimestamp(error.message)
+        if error.claimed:
+            return Again(Claimed(error.message, hint="allow the call more time"))
         region_id = route.region.region_id
         verdict = judge(error.kind, error.message, write=write)
         if verdict.action is Action.FAIL:

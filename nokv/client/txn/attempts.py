@@ -3,22 +3,31 @@
 A lazy attempt saves the request for a timestamp. Its commit by value succeeds if everything that it has read still has
 the same value. If such an attempt is outdated, the inner loop of retries ends, and the outer one starts it again with
 snapshots.
+
+nokv/api/losses.py decides when a call gets priority, and when it stops. etcd and TiKV give no priority.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
+from functools import partial
 from typing import Any, TypeVar
 
+from nokv._ext.base.scopes import Scope
 from nokv.api.derived import run_async_transaction, run_transaction
-from nokv.api.types import Isolation, Timeout
-from nokv.client.backend import Backend
+from nokv.api.losses import CLUSTER_PATIENCE_S, Losses, check_attempts
+from nokv.api.types import Isolation, Range, Timeout
+from nokv.client.backend import Backend, Claim
+from nokv.client.keyspaces import stored_ranges, user_key
+from nokv.client.readset import ReadSet
 from nokv.client.routing.retry import Backoff
 from nokv.client.txn.transaction import AsyncClusterTransaction
+from nokv.cluster.keyspace import family_around
 from nokv.env.contention import KeyQueues, Turn
-from nokv.errors import Conflict
+from nokv.errors import AmbiguousTimestamp, Closed, Conflict
 
 __all__ = ["Attempts"]
 
@@ -32,15 +41,23 @@ class Attempts:
     result of its function then does not count, whatever that has done with the Conflict, and all further attempts
     read a snapshot. So does the last attempt, which leaves none that could make up for it.
 
-    After a conflict the call queues for the key (env/contention.py). The first in the queue pauses instead."""
+    After a conflict the call queues for the key (env/contention.py). The first in the queue pauses instead. A
+    call with priority does neither, but waits for its claim."""
 
     _last: AsyncClusterTransaction | None = None
+    _reads: ReadSet | None = None  # those of the last attempt
     _backoff: Backoff | None = None
+    _losses: Losses | None = None
+    _claim: Claim | None = None
 
     def __init__(
         self, backend: Backend, queues: KeyQueues, attempts_max: int, timeout_s: Timeout, isolation: Isolation
     ) -> None:
+        if attempts_max < 1:
+            check_attempts(attempts_max)
         self._backend = backend
+        self._scope = Scope(backend)
+        self._attempts_max = attempts_max
         self._queues = queues
         self._turn = Turn(queues)  # this call's place in the queue of a key
         self._left = attempts_max  # the attempts that have not begun
@@ -48,21 +65,32 @@ class Attempts:
         self._isolation = isolation
         self._lazy = isolation != "snapshot" and backend.commits_by_value
 
-    def run(self, function: Callable[[Any], _T], begun: Callable[[AsyncClusterTransaction], Any]) -> _T:
-        """Run `function` on the blocking transactions that `begun` makes from those of asyncio."""
+    def run(
+        self,
+        function: Callable[[Any], _T],
+        begun: Callable[[AsyncClusterTransaction], Any],
+        wait: Callable[[Coroutine[Any, Any, None]], None],
+    ) -> _T:
+        """Run `function` on the blocking transactions that `begun` makes from those of asyncio.
+
+        `wait` runs a coroutine on the client's event loop."""
 
         def attempt(txn: Any) -> _T:
             with self:
                 return function(txn)
 
-        try:
-            while True:
-                try:
-                    return run_transaction(lambda: begun(self._next()), attempt, self._left, self._pause)
-                except Conflict as error:
-                    self._give_up_laziness(error)
-        finally:
-            self._turn.leave()
+        with self._scope:
+            try:
+                while True:
+                    try:
+                        return run_transaction(lambda: begun(self._next()), attempt, partial(self._pause, wait))
+                    except Conflict as error:
+                        self._give_up_laziness(error)
+            finally:
+                self._turn.leave()
+                if self._claim is not None:
+                    with contextlib.suppress(Closed):  # The claim has ended with the connections.
+                        wait(self._claim.release())
 
     async def run_async(self, function: Callable[[Any], Awaitable[_T]]) -> _T:
         """Like `run`, for a coroutine function and the transactions of asyncio."""
@@ -71,21 +99,28 @@ class Attempts:
             with self:
                 return await function(txn)
 
-        try:
-            while True:
-                try:
-                    return await run_async_transaction(self._next, attempt, self._left, self._pause_async)
-                except Conflict as error:
-                    self._give_up_laziness(error)
-        finally:
-            self._turn.leave()
+        with self._scope:
+            try:
+                while True:
+                    try:
+                        return await run_async_transaction(self._next, attempt, self._pause_async)
+                    except Conflict as error:
+                        self._give_up_laziness(error)
+            except GeneratorExit:  # The event loop has gone, so the claim is left to expire.
+                self._claim = None
+                raise
+            finally:
+                self._turn.leave()
+                if self._claim is not None:
+                    self._claim.release_soon()
 
     def _next(self) -> AsyncClusterTransaction:
         """Create the transaction of the next attempt."""
         self._left -= 1
         lazy = self._lazy and self._left > 0
-        self._last = AsyncClusterTransaction(self._backend, self._timeout_s, self._isolation, lazy=lazy)
-        return self._last
+        last = self._last = AsyncClusterTransaction(self._backend, self._timeout_s, self._isolation, lazy=lazy)
+        last.scope, self._reads = self._scope, last.reads
+        return last
 
     def __enter__(self) -> None:
         """Do nothing. `with self` surrounds the caller's function only for the checks in `__exit__`."""
@@ -97,8 +132,9 @@ class Attempts:
         # `outdated` is the Conflict to raise. Ctrl-C and cancellation are no Exception, and pass unchanged.
         if last.outdated is not None and isinstance(error, Exception | None):
             raise last.outdated
-        # The attempt must not overtake the calls that queue for one of its keys, unless it is the last one.
-        if self._queues.queues and self._left and self._turn.may_queue:
+        # The attempt must not overtake the calls that queue for one of its keys, unless it is the last one, or
+        # has priority.
+        if self._queues.queues and self._left and self._turn.may_queue and self._claim is None:
             last.gives_way_on = self._queues.queues
 
     def _give_up_laziness(self, error: Conflict) -> None:
@@ -106,16 +142,53 @@ class Attempts:
         if self._last is None or error is not self._last.outdated:
             raise error
         self._lazy = False
+        self._note_loss(error)
 
     # -- between two attempts -----------------------------------------------------------------------------------------
-    def _pause(self, _error: Conflict) -> None:
-        """Wait in the queue of the key that was in conflict, or else back off."""
-        if not self._turn.wait(self._lost_on()):
+    def _pause(self, wait: Callable[[Coroutine[Any, Any, None]], None], error: Conflict) -> None:
+        """Wait for priority, or in the queue of the key that was in conflict, or else back off."""
+        losses = self._note_loss(error)
+        if losses.wants_priority:
+            wait(self._take_priority(losses))
+        elif not self._turn.wait(self._lost_on()):
             time.sleep(self._pause_s())
 
-    async def _pause_async(self, _error: Conflict) -> None:
-        if not await self._turn.wait_async(self._lost_on()):
+    async def _pause_async(self, error: Conflict) -> None:
+        losses = self._note_loss(error)
+        if losses.wants_priority:
+            await self._take_priority(losses)
+        elif not await self._turn.wait_async(self._lost_on()):
             await asyncio.sleep(self._pause_s())
+
+    def _note_loss(self, error: Conflict) -> Losses:
+        """Count the last attempt, which has ended with `error`. Raise if the call must stop."""
+        backend, last, reads = self._backend, self._last, self._reads
+        assert last is not None
+        if self._losses is None:
+            patience_s = CLUSTER_PATIENCE_S if backend.has_priority else None
+            self._losses = Losses(self._attempts_max, last.created_s, patience_s, _family_of)
+
+        # Another write of a key that is only written also ends a commit here, so a claim includes those keys.
+        written = [(key, key + b"\0") for key in last.lost_writes]
+        read: list[Range] = list(written)  # Under snapshot isolation, only these keys conflict.
+        if reads is not None:
+            read = [(key, key + b"\0") for key in reads.values]
+            read += stored_ranges(backend, [scan.bounds for scan in reads.ranges if not scan.is_empty])
+        own_writes, self._scope.writes = self._scope.writes, None
+        if own_writes and not isinstance(error, AmbiguousTimestamp):
+            self._losses.check_own_writes(read, own_writes, backend, partial(user_key, backend))
+        now_s = last.clock()
+        self._losses.add(error, read + written, now_s - last.created_s, now_s)
+        return self._losses
+
+    async def _take_priority(self, losses: Losses) -> None:
+        self._lazy = False
+        self._turn.leave()
+        if self._claim is None:
+            self._claim = self._backend.new_claim(self._scope)
+        else:  # The cause may be one that needs time, such as a writer that has waited for longer, or a lost leader.
+            await asyncio.sleep(self._pause_s())
+        await self._claim.take(losses.claim, losses.hold_s, self._timeout_s)
 
     def _lost_on(self) -> bytes | None:
         """Return the key on which the latest attempt has had its conflict, or None if that is not known."""
@@ -124,3 +197,8 @@ class Attempts:
     def _pause_s(self) -> float:
         self._backoff = self._backoff or Backoff(self._backend.deadlines.randrange, base_ms=2, cap_ms=200)
         return self._backoff.next_s()
+
+
+def _family_of(raw: bytes) -> Range:
+    first, end = family_around(raw)
+    return first, end or None

@@ -53,7 +53,7 @@ from nokv.client.txn.reads import Reader
 from nokv.client.txn.steps import Steps, commit_ts_of
 from nokv.cluster.mvcc.requests import CommitAtOnce, CommitLocks, Forget, Heartbeat, Prewrite, RollBack, Step, digest_of
 from nokv.cluster.mvcc.steps import Answer, Mutation, Outcome
-from nokv.errors import Conflict, Corruption, InvariantError, KeyLocked, NoKVError, Overloaded
+from nokv.errors import Claimed, Conflict, Corruption, InvariantError, KeyLocked, NoKVError, Overloaded
 
 __all__ = ["Committer"]
 
@@ -558,6 +558,8 @@ class Committer:
         """Raise Conflict if an older, live transaction holds the lock. Only the older one waits, to avoid deadlocks."""
         if self._doubt.unsure and not self._parallel:
             return  # it may have committed in one step already, so Conflict could be wrong
+        if isinstance(error, Claimed):  # The claim's owner may need the locks that this transaction has taken.
+            raise conflict_on(self._primary, "a transaction with priority holds up the write of {}") from error
         if isinstance(error, KeyLocked) and self._steps.is_alive(error, older_than=self._start_ts):
             raise conflict_on(_locked_key(error), "an earlier transaction writes {}") from None
 

@@ -7,6 +7,7 @@ from operator import itemgetter
 from typing import Any, Self
 
 from nokv.client.backend import Pair
+from nokv.client.txn.overlay import OverlaidPages
 from nokv.client.txn.pages import PAUSE, Pages
 
 __all__ = ["AsyncClusterScan", "selected"]
@@ -23,7 +24,7 @@ def selected(pairs: Iterator[Pair], *, keys: bool, values: bool) -> Iterator[Any
 class AsyncClusterScan:
     """The result of `scan`. Use it with `async for`, from one task at a time."""
 
-    def __init__(self, pages: Pages, items: Iterator[Any]) -> None:
+    def __init__(self, pages: Pages | OverlaidPages, items: Iterator[Any]) -> None:
         self.pages = pages
         self.items = items
 

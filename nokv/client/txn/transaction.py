@@ -15,13 +15,13 @@ its own thread.
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Container, Iterable, Iterator, Mapping
 from functools import partial
 from typing import Any, Self, TypeVar, overload
 
 from nokv._ext.base.batch import WriteBatch, checked_pairs, expiry_after
-from nokv._ext.base.pending import ABSENT, PendingWrites, Walk
+from nokv._ext.base.pending import ABSENT, PendingWrites
+from nokv._ext.base.scopes import Scope, note_keys, note_ranges
 from nokv._ext.cluster.command import WRITE_KEY_MAX
 from nokv.api.arguments import (
     as_bytes,
@@ -40,15 +40,16 @@ from nokv.api.types import Buffer, BytesLike, FamilyLike, Isolation, Pairs, Time
 from nokv.client.arguments import check_step_sizes, is_small
 from nokv.client.backend import Backend, Commit, Pair, Scan, conflict_on, is_too_old
 from nokv.client.hold import Hold
-from nokv.client.keyspaces import Family, family_of, raw_range, resolve, unwrap_conflict
+from nokv.client.keyspaces import Family, family_of, raw_range, resolve, stored_ranges, unwrap_conflict
 from nokv.client.readset import ReadSet
 from nokv.client.txn.expiries import ExpiresAt, ExpiresAtAge, Expiry
 from nokv.client.txn.oracle import IDS_S
+from nokv.client.txn.overlay import OverlaidPages
 from nokv.client.txn.pages import PAUSE, Pages, Query, sizing_for
 from nokv.client.txn.readpoint import ReadPoint, fix_read_points
 from nokv.client.txn.scans import AsyncClusterScan, selected
 from nokv.cluster.keyspace import PLAIN_NAME, KeyRange, Keyspace
-from nokv.errors import Closed, Conflict, Indeterminate, NotFound, Overloaded, UsageError
+from nokv.errors import Claimed, Closed, Conflict, Indeterminate, NotFound, Overloaded, UsageError
 
 __all__ = ["AsyncClusterBatch", "AsyncClusterTransaction"]
 
@@ -75,6 +76,10 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
 
     The commit raises Conflict, without asking a store, if the transaction has read and written one of them.
     """
+    scope: Scope | None = None
+    """The scope of the call of `run` whose attempt this is."""
+    lost_writes: Iterable[bytes] = ()
+    """The raw keys that the transaction would have written, once its commit has raised Conflict."""
     _reading = False  # a read without a timestamp is under way
     _commit_id: tuple[Hold, float] | None = None  # while lazy: the id, and when it was requested
     _has_read = False  # a get or a scan has gone to the stores; this is known even if `_reads` is None
@@ -91,7 +96,8 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         self._lazy = lazy  # `_take_snapshot` clears this, and it is never set again
         take = self._take_snapshot if lazy else backend.begin
         self._point: ReadPoint | None = ReadPoint(backend, timeout_s, take=take)  # None once it has ended
-        self._created_s = self._point.clock()
+        self.clock = self._point.clock
+        self.created_s = self.clock()
         # The reads that the commit checks, or None under snapshot isolation.
         self._reads = None if isolation == "snapshot" else ReadSet()
         self._spaces: dict[str, Family] = {PLAIN_NAME: backend.plain}  # by name; a string is not looked up yet
@@ -275,28 +281,21 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         space = self._spaces[name]
         lookup = partial(self.keyspace, space)
         query = Query(space, wanted, options, self._timeout_s, sizing_for(limit), self._reads, lookup)
-        pages = Pages(self.backend, query, point)
-        pairs = iter(()) if limit == 0 or is_empty(*wanted) else self._walk(pages.pairs(), own, reverse, limit)
+        pages = Pages(self.backend, query, point) if own is None else OverlaidPages(self.backend, query, point, own)
+        pairs = iter(()) if limit == 0 or is_empty(*wanted) else self._walk(pages.pairs(), limit)
         return AsyncClusterScan(pages, selected(pairs, keys=keys, values=values))
 
-    def _walk(self, stored: Iterator[Pair], own: Walk | None, reverse: bool, limit: int | None) -> Iterator[Any]:
-        """Yield the stored pairs as this transaction's `own` writes change them, and pass each PAUSE on."""
-        # A pair is (key, value). PAUSE stands for a page that the consumer must fetch before the iteration goes on.
-        pairs: Iterator[Any] = stored
-        if own is not None:
-            kept = (pair for pair in stored if pair is PAUSE or own.hidden_around(pair[0]) is None)
-            pairs = _merge(kept, iter(own), reverse)
-
+    def _walk(self, pairs: Iterator[Pair], limit: int | None) -> Iterator[Any]:
+        """Yield at most `limit` pairs. PAUSE stands for a page that the consumer must fetch before it goes on."""
         count = 0
         self._check()
         for pair in pairs:
-            if pair is PAUSE or pair[1] is not None:  # a value of None is a delete
-                yield pair
-                self._check()  # the transaction may have ended between two rows
-                if pair is not PAUSE:
-                    count += 1
-                if count == limit:
-                    return
+            yield pair
+            self._check()  # the transaction may have ended between two rows
+            if pair is not PAUSE:
+                count += 1
+            if count == limit:
+                return
 
     typed = async_transaction_typed
 
@@ -305,7 +304,7 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         hold = self._check().known
         if hold is None and self._commit_id is not None:  # a lazy transaction counts from its creation
             commit_id, requested_s = self._commit_id
-            return commit_id.time_ms + int((self._created_s - requested_s) * 1000)
+            return commit_id.time_ms + int((self.created_s - requested_s) * 1000)
         if hold is None:
             raise UsageError("the transaction has not begun", hint="async with db.transaction() as txn: ...")
         return hold.time_ms
@@ -313,7 +312,7 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
     def now_ms(self) -> int:
         """Return the present time on the cluster's clock. It errs late, so that no value expires early."""
         point = self._check()
-        since_s = self._created_s if point.known is None else point.requested_s
+        since_s = self.created_s if point.known is None else point.requested_s
         return self.snapshot_ms() + int((point.clock() - since_s) * 1000) + 1  # + 1 rounds up
 
     # -- writes -------------------------------------------------------------------------------------------------------
@@ -404,7 +403,7 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         return ExpiresAtAge(expiry_after(self._age_ms(point) + 1, ttl_ms))
 
     def _age_ms(self, point: ReadPoint) -> int:
-        return int((point.clock() - self._created_s) * 1000)
+        return int((point.clock() - self.created_s) * 1000)
 
     def _write(self, writes: list[Any], family: FamilyLike, expiry: Expiry | None) -> None:
         """Buffer (key, value) pairs, in which a value of None is a delete."""
@@ -483,13 +482,11 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
             await fix_read_points(self.backend)
         values = reads.values if self._lazy and reads is not None else None
         hold, began_s = await self._start_of_commit(point, pending, deadline, by_value=values is not None)
-        created_ms = hold.time_ms + int((self._created_s - began_s) * 1000) + 1  # + 1 rounds up
+        created_ms = hold.time_ms + int((self.created_s - began_s) * 1000) + 1  # + 1 rounds up
         writes, expiries, cleared = _raw_writes(pending, spaces, created_ms)
 
         # 3. Choose the reads that the commit must check.
         has_read = self._has_read if reads is None else bool(reads)
-        if self.gives_way_on and has_read:
-            self._give_way(writes, reads)
         checked = reads
         if reads is not None and self.backend.compares_values:  # In a cluster, a write detects its key's conflicts.
             only_written_keys = not reads.ranges and reads.values.keys() <= writes.keys()
@@ -499,11 +496,19 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         commit = Commit(sorted(writes.items()), expiries, hold, began_s, has_read, checked, cleared, values=values)
         pacing = self.backend.pacing
         try:
+            if self.gives_way_on and has_read:
+                self._give_way(writes, reads)
             committing = self._commit_with_restarts(commit, reads, deadline)
             await (committing if pacing is None else pacing.commit(writes, committing))
         except (Overloaded, Indeterminate):
             self.backend.pace_transactions(writes)
             raise
+        except Conflict:
+            self.lost_writes = list(writes)
+            raise
+        note_keys(self.backend, writes, self.scope)  # for the functions of other calls of `run` around this one
+        if cleared:
+            note_ranges(self.backend, stored_ranges(self.backend, cleared), self.scope)
 
     async def _start_of_commit(
         self, point: ReadPoint, pending: dict[str, PendingWrites[Expiry]], deadline: float, *, by_value: bool
@@ -526,26 +531,30 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
     async def _commit_with_restarts(self, commit: Commit, reads: ReadSet | None, deadline: float) -> None:
         """Commit, and retry with a later start timestamp after a conflict that an embedded database would not report.
 
-        That is a conflict on a key that was not read, or a region's refusal of a start timestamp as too old."""
+        That is a conflict on a key that was not read, or a region's refusal of a start timestamp as too old. A commit
+        that has given up its locks for a transaction with priority waits for that in the same way."""
         backend = self.backend
         backoff = None
         # Range deletes cover the keys that exist at the commit, so start as late as possible if nothing was read.
         if commit.cleared and not commit.has_read and commit.values is None:
             commit = await self._begun_now(commit, deadline)
 
-        for restarts in itertools.count():
+        restarts = 0
+        while True:
             try:
                 if commit.writes or commit.cleared:
                     await backend.commit(commit, deadline)
                 return
             except Conflict as error:
                 # If the key in conflict was not read, the program would have made the same writes later.
+                is_waiting = isinstance(error.__cause__, Claimed)
+                restarts += not is_waiting
                 may_be_outdated = (
                     reads is None
                     or not backend.compares_values
-                    or (reads.covers(error.first) and not is_too_old(error))
+                    or (not is_waiting and reads.covers(error.first) and not is_too_old(error))
                 )
-                if commit.has_read and (may_be_outdated or restarts == RESTARTS_MAX):
+                if commit.has_read and (may_be_outdated or restarts > RESTARTS_MAX):
                     self.lost_on = error.first
                     unwrap_conflict(backend, error)
                     raise
@@ -580,6 +589,11 @@ class AsyncClusterTransaction(AsyncTransactionMethods):
         self._point = None
         self._writes = {}
         self._reads = None
+
+    @property
+    def reads(self) -> ReadSet | None:
+        """The reads so far. It is None under snapshot isolation, and after the end of the transaction."""
+        return self._reads
 
     @property
     def closed(self) -> bool:
@@ -654,27 +668,3 @@ def _raw_writes(
     if has_prefixes:
         check_step_sizes(list(writes.items()))  # a family's prefix makes its keys longer
     return writes, expiries, cleared
-
-
-def _merge(
-    stored: Iterator[tuple[bytes, bytes]], own: Iterator[tuple[bytes, bytes | None]], reverse: bool
-) -> Iterator[tuple[bytes, bytes | None]]:
-    """Merge two ordered streams. For a key that is in both, `own` wins. A value of None means deleted."""
-    ours = next(own, None)
-    for pair in stored:
-        if pair is PAUSE:
-            yield pair
-            continue
-        key, _ = pair
-        # Own writes that come before the stored key go first. `ours[0]` is the key of the next own write.
-        while ours is not None and (ours[0] > key if reverse else ours[0] < key):
-            yield ours
-            ours = next(own, None)
-        if ours is not None and ours[0] == key:
-            yield ours
-            ours = next(own, None)
-        else:
-            yield pair
-    if ours is not None:
-        yield ours
-        yield from own

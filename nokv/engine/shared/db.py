@@ -57,6 +57,7 @@ from nokv.engine.directory.contents import WAL_DIRECTORY
 from nokv.engine.handles import Family, Snapshot, mark_dropped
 from nokv.engine.reader import LiveManifest
 from nokv.engine.shared.arguments import Setup
+from nokv.engine.shared.claims import SharedClaims
 from nokv.engine.shared.files import PinnedFiles, staged
 from nokv.engine.shared.folder import TIMEOUT_S, WATCHING_BYTE, Word, retire
 from nokv.engine.shared.handles import SharedFamily, SharedTransaction
@@ -142,6 +143,7 @@ class SharedDB(SharedCore, DB):
         self._now_ms = setup.clock.time_ms
         self._access = Access(setup.path, read_only=False, calls=None)
         self._family_handles = weakref.WeakValueDictionary()
+        self._claims = SharedClaims()
         self._families: dict[str, int] = {}
         self._family_id = partial(_family_id, weakref.ref(self))
         self._mutex = interrupt_safe(threading.RLock())  # guards joining and catching up
@@ -492,6 +494,7 @@ class SharedDB(SharedCore, DB):
         """Call `check()` and then write the batch, with no write of any process in between.
 
         If `check` raises, nothing is written and the exception propagates. `check` may read, but must not write."""
+        self._admit(batch)
         self._fresh()  # so that little is left to follow while the others wait
         while True:
             with collector_paused:
@@ -510,6 +513,12 @@ class SharedDB(SharedCore, DB):
             sequence = page[Word.SEQUENCE]
             if self._write_after(batch, sequence, None, check(), sync):
                 return
+
+    def _admit(self, batch: WriteBatch, rank: int = 0) -> int:
+        _, page = self._membership()
+        if not page[Word.CLAIMS] or _is_reserved_by_this_thread(page):  # then the claims' owners wait for this thread
+            return rank
+        return self._claims.admit(self, batch, rank)
 
     def _watch_source(self) -> _SharedLog:
         return _SharedLog(self)

@@ -39,6 +39,7 @@ __all__ = [
     "CLOSING_BYTE",
     "HEADER",
     "KEPT_BYTE",
+    "PAGE_BYTES",
     "SENT_BYTE",
     "SOCKET",
     "STOPPED_S",
@@ -107,6 +108,7 @@ class Word(enum.IntEnum):
     CLOSED = 31  # the epoch in which a maintainer has synced everything and closed
     PACE = 32  # the delay in nanoseconds for each KiB of log
     DUE = 33  # the time at which the delays that PACE imposes on the writes so far have passed
+    CLAIMS = 34  # the version of the claims (claims.py), or 0 if there are none
 
 
 def check_header(data: bytes, path: str) -> None:

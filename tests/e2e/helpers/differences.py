@@ -10,6 +10,7 @@ from datetime import timedelta
 
 import nokv
 from nokv import Closed, Conflict, Forked, NotFound, NotSupported, UsageError
+from tests.support.another_writer import as_another_writer
 from tests.support.waiting import until
 
 
@@ -54,7 +55,7 @@ def attempts_of_a_reader(db):
 
     def read(txn):
         attempts.append(txn.get(b"a"))
-        db.put(b"a", b"changed")
+        as_another_writer(db.put, b"a", b"changed")
         return txn.get(b"b")
 
     db.run(read)

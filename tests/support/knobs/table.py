@@ -143,6 +143,8 @@ CLIENT: Table = {
     "client.txn.ordering.COMMIT_BYTES_MAX": (1, 500),
     "client.txn.oracle.IDS_MAX": (1, 4),
     "client.txn.oracle.IDS_MIN": (1,),
+    "client.txn.overlay.HIDDEN_ROWS_MIN": (1, 2),
+    "client.txn.overlay.JUMP_ROWS_MIN": (1, 2),
     "client.txn.pages.FIRST_ROWS": (1, 2),
     "client.txn.iterator.FIRST_ROWS": (1, 2),
     "client.txn.pages.REQUEST_ROWS_MAX": (1, 3),

@@ -19,6 +19,7 @@ import nokv.aio
 from nokv.env import contention
 from nokv.env.files import OsFiles
 from nokv.errors import Conflict
+from tests.support.another_writer import as_another_task
 from tests.support.waiting import async_until
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -161,7 +162,7 @@ async def test_transactions(db: nokv.aio.AsyncDB) -> None:
 
     async def always(txn: nokv.aio.AsyncTransaction) -> None:
         await txn.get(b"x")
-        await db.put(b"x", b"5")
+        await as_another_task(db.put(b"x", b"5"))
         txn.put(b"x", b"6")
 
     with pytest.raises(Conflict):

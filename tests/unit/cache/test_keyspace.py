@@ -12,6 +12,7 @@ from nokv.cache import codec, keyspace, placement
 from nokv.cache.settings import encode_settings
 from nokv.cache.sweeper import engine_options
 from nokv.compat import diskcache
+from tests.support.another_writer import as_another_writer
 from tests.support.waiting import until
 
 LIMIT = 1 << 20
@@ -157,7 +158,7 @@ def test_processes_that_choose_differently_agree_on_one_keyspace(tmp_path):
         def run(self, step):
             def overtaken(txn):
                 answer = step(txn)
-                placement.make_keyspace(db, prefix, b"theirs", holds_only_caches=False)
+                as_another_writer(lambda: placement.make_keyspace(db, prefix, b"theirs", holds_only_caches=False))
                 return answer
 
             return db.run(overtaken)

@@ -1,5 +1,6 @@
 """Which attempts of `run` take a timestamp, and how a blocking caller waits between them. No test really waits."""
 
+import asyncio
 import contextlib
 import threading
 from types import SimpleNamespace
@@ -27,7 +28,7 @@ class Caller:
     def run(self, function=lambda txn: "result"):
         backend = Backend()
         backend.commits_by_value = True
-        return Attempts(backend, self.queues, 20, None, None).run(function, self._blocking)
+        return Attempts(backend, self.queues, 20, None, None).run(function, self._blocking, asyncio.run)
 
     def _blocking(self, txn):
         def commit():

@@ -343,10 +343,17 @@ async def nested_runs(stage):
         if len(attempts) == 1:
             await other.run(adding(A))
         elif len(attempts) == 2:
-            with suppress(TimeoutError):
-                await asyncio.wait_for(db.run(adding(A)), 0.1)
-            await db.run(adding(A))
+            may_begin.set()
+            await later
 
+    async def later_calls():
+        await may_begin.wait()
+        with suppress(TimeoutError):
+            await asyncio.wait_for(db.run(adding(A)), 0.1)
+        await db.run(adding(A))
+
+    may_begin = asyncio.Event()
+    later = asyncio.create_task(later_calls())
     await db.run(outer)
     assert await db.get(A) == b"3" and not db.backend.task_queues.queues
 

@@ -16,6 +16,7 @@ from nokv.cluster.mvcc.requests import StepKind
 from nokv.errors import Closed, Conflict, DeadlineExceeded, Indeterminate, NotSupported, UsageError
 from nokv.pb import kv_pb2
 from nokv.rpc.errors import RegionErrorKind
+from tests.support.another_writer import as_another_writer
 from tests.unit.client.fake_cluster import FakeCluster
 
 NOT_SMALL = bytes(40_000)  # too large for a parallel commit
@@ -264,7 +265,7 @@ async def test_the_blocking_client(cluster: FakeCluster) -> None:
 
             def always(txn: Any) -> None:
                 txn.put(b"a", txn.get(b"a"))
-                db.put(b"a", txn.get(b"a") + b"3")
+                as_another_writer(db.put, b"a", txn.get(b"a") + b"3")
 
             with pytest.raises(Conflict):
                 db.run(always, attempts_max=3)

@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+from contextvars import copy_context
 from types import SimpleNamespace
 
 import pytest
@@ -269,13 +270,15 @@ async def test_a_call_leaves_a_queue_that_does_not_move(t):
 @on_a_cluster
 async def test_the_first_in_a_queue_pauses_between_attempts_and_follows_the_key_that_it_loses_on(t):
     queued, began = [], []
+    t.db.backend.has_priority = False  # as on etcd
+    outside = copy_context()
 
     async def function(txn):
         queued.append(list(t.db.backend.task_queues.queues))
         began.append(now())
         key = b"a" if len(queued) < 5 else b"b"
         await txn.get(key)
-        await t.other.put(key, b"%d" % len(queued))
+        await outside.run(asyncio.create_task, t.other.put(key, b"%d" % len(queued)))
         txn.put(key, b"mine")
 
     with pytest.raises(Conflict):

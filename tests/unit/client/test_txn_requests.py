@@ -17,7 +17,7 @@ from tests.unit.client.test_txn_parts import now, results, virtual
 class Backend(Stores):
     """Notes each request in `calls` and each commit in `commits`. The cluster's clock is the event loop's."""
 
-    mode, compares_values = "cluster", True
+    mode, compares_values, has_priority = "cluster", True, False
     expiries_of = backend_module.Backend.expiries_of
 
     def __init__(self, data=()):

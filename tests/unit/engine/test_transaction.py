@@ -15,6 +15,7 @@ import nokv
 from nokv.engine.transaction import Transaction
 from nokv.testing.executor import StepExecutor
 from nokv.testing.files import CrashFiles
+from tests.support.another_writer import as_another_writer
 
 
 @pytest.fixture
@@ -154,7 +155,7 @@ def test_run_retries(db: nokv.DB) -> None:
         attempts.append(1)
         txn.get(b"n")
         txn.put(b"m", b"")
-        db.put(b"n", b"0")
+        as_another_writer(db.put, b"n", b"0")
 
     with pytest.raises(nokv.Conflict):
         db.run(never, attempts_max=3)

@@ -46,7 +46,7 @@ def test_deleted_ranges_are_merged_and_drop_earlier_writes(seed: int) -> None:
             pending.erase(first, last)
             model |= {key: None for key in KEYS if inside(key, first, last)}
             assert [pending.get(key) for key in KEYS] == [model.get(key, ABSENT) for key in KEYS]
-            assert list(pending.walk(b"", None, False)) == sorted(pending.values.items())
+            assert list(pending.walk(b"", None, False)) == sorted(pair for pair in pending.values.items() if pair[1])
             assert pending.expiries.keys() == pending.values.keys()
             bounds = [bound for erased in pending.erased for bound in erased if bound is not None]
             assert bounds == sorted(set(bounds))

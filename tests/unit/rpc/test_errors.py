@@ -56,6 +56,7 @@ from nokv.rpc.errors import (
 SAID = [
     (AmbiguousTimestamp, ("precondition", "FAILED_PRECONDITION"), ("precondition-failed", "FAILED_PRECONDITION"), 13),
     (Busy, ("busy", "RESOURCE_EXHAUSTED"), ("busy", "UNAVAILABLE"), 6),
+    (errors.Claimed, ("busy", "RESOURCE_EXHAUSTED"), ("busy", "UNAVAILABLE"), 6),
     (errors.Overloaded, ("busy", "RESOURCE_EXHAUSTED"), ("busy", "UNAVAILABLE"), 6),
     (BytesRequired, ("usage", "INVALID_ARGUMENT"), ("invalid", "INVALID_ARGUMENT"), 9),
     (Closed, ("usage", "INVALID_ARGUMENT"), ("invalid", "INVALID_ARGUMENT"), 9),

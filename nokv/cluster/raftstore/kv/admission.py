@@ -12,6 +12,8 @@ that has passed them may have to wait before it reaches its replica:
 - a read, until the store knows that the cluster has reached its timestamp (replica/timestamp_gate.py);
 - both, until the store has removed the locks that a committed transaction has on their keys (locks/cleanup.py).
 
+A write of a key that a transaction with priority has claimed is refused, and its client tries again (claims.py).
+
 The region may change during such a wait, so the request is routed again afterwards. Everything runs on the store's
 thread.
 
@@ -25,10 +27,11 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import partial
 from typing import cast
 
-from nokv._ext.cluster.command import check_writes, unpack_reads
+from nokv._ext.cluster.command import check_writes, pack_results, unpack_reads
 from nokv._ext.cluster.protowire import RegionCommands
 from nokv._ext.cluster.transaction import is_step
 from nokv.cluster.mvcc.changes import SCAN_CHANGES
+from nokv.cluster.mvcc.claims import decode_claim, is_claim
 from nokv.cluster.mvcc.guards import Guard
 from nokv.cluster.mvcc.requests import StepGroup, check_step, decode_step
 from nokv.cluster.raftstore.activity.clients import lock_clients
@@ -37,6 +40,7 @@ from nokv.cluster.raftstore.diagnostics import AdmissionKind, AdmissionOutcome, 
 from nokv.cluster.raftstore.hosting.router import Router
 from nokv.cluster.raftstore.kv.backlog import WriteBacklog
 from nokv.cluster.raftstore.kv.checked_reads import CheckedReads, RegionRead
+from nokv.cluster.raftstore.kv.claims import NO_RANK, StoreClaims
 from nokv.cluster.raftstore.kv.spanning_read import SpanningRead
 from nokv.cluster.raftstore.kv.spanning_steps import SpanningSteps
 from nokv.cluster.raftstore.locks.cleanup import CommitCleanup
@@ -80,6 +84,7 @@ class Admission:
     ) -> None:
         self.lock_clients = lock_clients()
         self.backlog = WriteBacklog(runtime.schedule, runtime.now_ns, runtime.busy_clock)
+        self._claims = StoreClaims(runtime.now_ns, self.waiting_writes)
         self._router = router
         self._timestamps = timestamps
         self._runtime = runtime
@@ -107,9 +112,14 @@ class Admission:
             reply = tracer.submitted(message.region_id, reply)
         request: ReadRequest | WriteRequest | None = None
         try:
+            if message.write and message.passing and is_claim(message.commands):
+                self._take_claim(message, reply, stream)
+                return
             peer = self._route(message)
             if message.write:
                 request = self._decode_write(message, peer, reply, stream, guard)
+                if self._claims.is_active:
+                    self._claims.check(request, _rank_of(message))
                 self._admit_write(request, peer, message)
             else:
                 request = self._decode_read(message, peer, reply, stream)
@@ -124,6 +134,18 @@ class Admission:
         return self._router.check(message.region_id, message.store_id, message, follower=follower)
 
     # -- writes -------------------------------------------------------------------------------------------------------
+    def _take_claim(self, message: RegionCommands, reply: Reply, stream: ReplyStream | None) -> None:
+        """Answer a claim. Only the leader of its region takes it, but any store ends it."""
+        claim = decode_claim(message.commands)
+        request = undecoded(message, reply)
+        request.stream = stream
+        if claim.hold_ms:
+            self._route(message)
+            self._claims.take(claim, request, _rank_of(message))
+        else:
+            self._claims.end(claim.rank)
+        reply(request, None, pack_results([]), 0)
+
     def _decode_write(
         self, message: RegionCommands, peer: StorePeer, reply: Reply, stream: ReplyStream | None, guard: Guard | None
     ) -> WriteRequest:
@@ -338,6 +360,8 @@ class Admission:
                 raise StoreNotMatch(f"this is store {self._router.store_id}, not {message.store_id}")
             if message.write:
                 request = self._decode_spanning_steps(message, regions, reply, stream)
+                if self._claims.is_active:
+                    self._claims.check(request, _rank_of(message))
             else:
                 request = self._decode_spanning_read(message, regions, reply)
         except NoKVError as error:
@@ -410,6 +434,10 @@ def undecoded(message: RegionCommands, reply: Reply) -> KvRequest:
     """Return the request to pass to `reply` if `message` is refused before its commands are decoded."""
     request_type = WriteRequest if message.write else ReadRequest
     return request_type(message.request_id, message.commands, reply, deadline_ns=0, region_id=message.region_id)
+
+
+def _rank_of(message: RegionCommands) -> int:
+    return min(message.passing, default=NO_RANK)
 
 
 def _type_of_scans(reads: Sequence[ReadCommand]) -> type[ReadRequest]:

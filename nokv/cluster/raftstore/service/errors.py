@@ -6,7 +6,7 @@ from typing import Any, NoReturn
 
 import grpc
 
-from nokv.errors import AmbiguousTimestamp, EpochNotMatch, NoKVError, NotLeader
+from nokv.errors import AmbiguousTimestamp, Claimed, EpochNotMatch, NoKVError, NotLeader
 from nokv.pb import kv_pb2
 from nokv.rpc.errors import kind_of, store_error_form
 from nokv.rpc.region_wire import peer_to_pb, region_to_pb
@@ -37,4 +37,6 @@ def error_to_pb(error: NoKVError) -> kv_pb2.RegionError:
         message.current_regions.extend(region_to_pb(region) for region in error.regions)
     elif isinstance(error, AmbiguousTimestamp):
         message.ambiguous = True
+    elif isinstance(error, Claimed):
+        message.claimed = True
     return message

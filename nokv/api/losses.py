@@ -1,0 +1,179 @@
+"""Decides what a call of `run` does after a conflict: try again, try with priority, or stop. It reads no clock.
+
+Optimistic transactions guarantee that some transaction commits, but not that a given one does: a long one loses to
+every small write. So a call that keeps losing *claims* the keys that its attempts have used, before it takes its next
+snapshot. Writes of claimed keys wait until the call has ended. This is TiKV's pessimistic retry, with three
+differences:
+
+- A claim only advises. The commit is checked as always, so a claim that is lost, ignored or late costs an attempt and
+no
+  correctness. It therefore needs neither a log nor replication, and may simply expire.
+- Each claim has a *rank*, which is the time at which its call first asked for priority. Everything that the call writes
+  has that rank, and waits only for claims of a lower one. Waits thus cannot form a cycle, as in wound-wait
+  (Rosenkrantz, Stearns and Lewis, 1978).
+- The keys are those of earlier attempts. If an attempt with priority uses other keys and loses, the claim grows to the
+  prefixes of those keys, and the next time to their whole families.
+
+engine/claims.py keeps the claims of a directory, and cluster/raftstore/kv/claims.py those of a store.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from nokv.api.ranges import contains, first_overlap, merged, widened
+from nokv.api.types import Range
+from nokv.errors import Conflict, UsageError
+
+__all__ = ["CLUSTER_PATIENCE_S", "DIRECTORY_PATIENCE_S", "HOLD_S_MAX", "Losses", "check_attempts"]
+
+FREE_ATTEMPTS = 3
+"""This many attempts have no priority, unless they take LONG_S."""
+LONG_S = 10.0
+DIRECTORY_PATIENCE_S, CLUSTER_PATIENCE_S = 0.001, 0.03
+"""A younger call gets no priority while half of its attempts are left, because a claim costs more than those."""
+HOLD_S, HOLD_S_MAX = 2.0, 3600.0
+"""A claim lasts for twice the longest earlier attempt plus HOLD_S, but at most HOLD_S_MAX."""
+LAPSES_MAX = 3
+"""A call gives up when this many of its attempts have outlasted their claims and lost."""
+WARN_S = 20.0
+"""A call that has been losing for this long logs a warning."""
+GIVE_UP_LOSSES, GIVE_UP_S = 10, 60.0
+"""A call gives up when it has lost this often, and for this long."""
+SHOWN_KEY_BYTES = 64
+
+OwnWrite = tuple[object, bytes, bytes | None]
+"""The handle and the range of a write that the function has made outside its transaction."""
+
+
+def check_attempts(attempts_max: int) -> None:
+    if attempts_max < 1:
+        raise UsageError(f"attempts_max={attempts_max} allows no attempt")
+
+
+class Losses:
+    """The lost attempts of one call of `run`. All ranges are of stored keys, and all times of one monotonic clock.
+
+    `family_of(key)` returns the range of a key's family. An `attempts_max` of None means that it never gives up, and
+    a `patience_s` of None that it never gets priority."""
+
+    def __init__(
+        self,
+        attempts_max: int | None,
+        began_s: float,
+        patience_s: float | None,
+        family_of: Callable[[bytes], Range],
+        count: int = 0,
+    ) -> None:
+        self.count = count
+        self.wants_priority = False
+        self.claim: list[Range] = []
+        """The keys that the next attempt claims if it `wants_priority`."""
+        self._attempts_max = attempts_max
+        self._began_s = began_s
+        self._patience_s = patience_s
+        self._family_of = family_of
+        self._used: list[Range] = []  # the ranges that the attempts without priority have used
+        self._longest_s = 0.0
+        self._misses = 0  # the lost attempts with priority that have used keys beyond their claim
+        self._lapses = 0
+        self._own_losses = 0  # the attempts whose function has written a key that it has read, through another handle
+        self._has_warned = False
+
+    @property
+    def hold_s(self) -> float:
+        """The time for which the next attempt may hold other writers up."""
+        return min(HOLD_S + 2 * self._longest_s, HOLD_S_MAX)
+
+    def check_own_writes(
+        self, reads: list[Range], writes: Sequence[OwnWrite], handle: object, user_key: Callable[[bytes], bytes]
+    ) -> None:
+        """Raise UsageError if the function has written one of its `reads` outside its transaction.
+
+        Another handle of the same database may stand for another user, as it does in a test. Its writes are therefore
+        taken for the mistake only when they keep coming."""
+        read = merged(reads)
+        key = first_overlap(read, [(first, end) for writer, first, end in writes if writer is handle])
+        if key is None:
+            key = first_overlap(read, [(first, end) for _, first, end in writes])
+            self._own_losses += key is not None
+            if key is None or self._own_losses <= FREE_ATTEMPTS:
+                return
+        raise UsageError(
+            f"the function of run has written {_shown(user_key(key))} outside its transaction, which has also read it:"
+            " that write has happened, and the transaction has not",
+            hint="write through the transaction, as in txn.put(...) or view.within(txn)[key] = ...",
+        )
+
+    def add(self, error: Conflict, used: list[Range], attempt_s: float, now_s: float) -> None:
+        """Count an attempt that has `used` these keys, and plan the next one. Raise `error` if there is none."""
+        self.count += 1
+        age_s = now_s - self._began_s
+        self._lapses += self.wants_priority and attempt_s > self.hold_s
+        self._longest_s = max(self._longest_s, attempt_s)
+        if self._is_hopeless(age_s):
+            error.args = (f"{error}; run gave up, having {self._summary(error, age_s)}", *error.args[1:])
+            _replace_hint(error, self._hint())
+            raise error
+        if age_s >= WARN_S and not self._has_warned:
+            import logging
+
+            self._has_warned = True
+            logging.getLogger("nokv.run").warning("run has %s, and tries again", self._summary(error, age_s))
+
+        if self.wants_priority:
+            self._extend_claim(used)
+            return
+        if self._patience_s is not None:
+            self._used += used
+        if self._is_due(age_s):
+            self.wants_priority = True
+            self.claim, self._used = merged(self._used), []
+
+    def _is_due(self, age_s: float) -> bool:
+        """Return True if the next attempt gets priority."""
+        if self._patience_s is None:
+            return False
+        runs_out = self._attempts_max is not None and 2 * self.count >= self._attempts_max
+        return age_s >= LONG_S or (self.count >= FREE_ATTEMPTS and (runs_out or age_s >= self._patience_s))
+
+    def _is_hopeless(self, age_s: float) -> bool:
+        if self._attempts_max is None:
+            return False
+        has_lost_for_long = self.count >= GIVE_UP_LOSSES and age_s >= GIVE_UP_S
+        return self.count + 1 > self._attempts_max or has_lost_for_long or self._lapses >= LAPSES_MAX
+
+    def _extend_claim(self, used: list[Range]) -> None:
+        """Add the keys that the claim has lacked, and those near them, which the next attempt may use instead."""
+        missed = [keys for keys in used if not contains(self.claim, keys)]
+        self._misses += bool(missed)
+        near: set[Range] = set()
+        for key, _ in missed:
+            first, end = self._family_of(key)
+            if self._misses == 1:
+                prefix, prefix_end = widened(self.claim, key)
+                first, end = max(first, prefix), min(filter(None, (end, prefix_end)), default=None)
+            near.add((first, end))
+        self.claim = merged([*self.claim, *missed, *near])
+
+    def _summary(self, error: Conflict, age_s: float) -> str:
+        times = "once" if self.count == 1 else f"{self.count:,} times"
+        place = f"at the key {_shown(error.first)}"
+        if error.end not in (error.first, error.first + b"\0"):
+            place = f"in the keys from {_shown(error.first)} to {'the end' if error.end is None else _shown(error.end)}"
+        return f"lost {times} in {age_s:.1f} s, last {place}"
+
+    def _hint(self) -> str:
+        if self._lapses >= LAPSES_MAX:
+            return "its function took much longer with priority: it must not wait for a write of a key that it reads"
+        return "let the function read less or take less time, or allow more attempts"
+
+
+def _shown(key: bytes) -> str:
+    return repr(key[:SHOWN_KEY_BYTES])
+
+
+def _replace_hint(error: Conflict, hint: str) -> None:
+    error.__notes__ = [note for note in getattr(error, "__notes__", ()) if note != f"hint: {error.hint}"]
+    error.hint = hint
+    error.add_note(f"hint: {hint}")

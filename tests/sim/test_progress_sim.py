@@ -1,0 +1,26 @@
+"""Long calls of `run` and small writers all get their turn. See cluster/progress.py."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.counts import sampled
+from tests.sim.cluster.progress import PROGRESS_MUTANTS
+from tests.sim.seeds import first_found, run_seed
+
+SEEDS = 300
+CI_SEEDS = 14
+
+
+@pytest.mark.parametrize("seed", sampled(range(CI_SEEDS), CI_SEEDS))
+def test_seeds(seed):
+    outcome = run_seed("progress", seed, "", twice=False)
+    assert outcome.report, f"{outcome.violation}{outcome.error}\nreplay: python -m tests.sim progress --seeds {seed}"
+
+
+@pytest.mark.long(ci=True)
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("name", PROGRESS_MUTANTS)
+def test_planted_bugs_are_found(name):
+    found = first_found("progress", name, range(SEEDS))
+    assert any(text in found.violation for text in ("a long call", "write has", "took more than")), found

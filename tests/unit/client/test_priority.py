@@ -1,0 +1,183 @@
+"""Stray writes, claims and scans over deleted rows in the transactions of a cluster. tests/sim checks progress."""
+
+import asyncio
+import random
+from functools import partial
+
+import pytest
+
+import nokv
+from nokv.client.txn import overlay
+from nokv.cluster.mvcc.claims import is_claim
+from nokv.errors import UsageError
+from tests.sim.cluster.stage import A, B, Z, play
+
+
+async def in_a_transaction(db):
+    async with db.transaction() as txn:
+        txn.put_many({A: b"5", Z: b""})
+
+
+STRAY_WRITES = [
+    lambda db: db.put(A, b"5"),
+    lambda db: db.put(A, b"5", ttl_ms=10**7),
+    lambda db: db.put_many({A: b"5", Z: b""}),
+    lambda db: db.put_many({A: b"5"}, atomic=False),
+    lambda db: db.delete(A),
+    lambda db: db.delete_many([A]),
+    lambda db: db.delete_range(prefix=A),
+    lambda db: db.increment(A),
+    lambda db: db.pop(A),
+]
+
+
+def test_a_stray_write_ends_the_call_at_once():
+    async def script(stage):
+        db = await stage.client()
+        family = await db.family("f", create=True)
+
+        async def function(txn, space, write, reads_again):
+            calls.append(await txn.get(A, family=space))
+            await db.put(b"log", b"")
+            await write(space or db)
+            if reads_again:
+                await txn.get(B)
+            txn.put(B, b"")
+
+        cases = [(space, write) for space in (None, family) for write in STRAY_WRITES] + [(None, in_a_transaction)]
+        for number, (space, write) in enumerate(cases):
+            calls = []
+            await (space or db).put(A, b"1")
+            with pytest.raises(UsageError, match=f"{A!r} outside its transaction"):
+                await db.run(partial(function, space=space, write=write, reads_again=number % 2))
+            assert calls == [b"1"] and await db.get(B) is None
+
+    play(script)
+
+
+async def with_priority(db, other, then):
+    """Lose on A until the call has priority, and then await `then(txn)`."""
+
+    async def function(txn):
+        await txn.get(A)
+        txn.put(B, b"")
+        await asyncio.sleep(0.02)
+        if txn.scope.rank:
+            return await then(txn)
+        await lose.put(None)
+        await lose.join()
+
+    async def defeat():
+        while True:
+            await lose.get()
+            await other.increment(A)
+            lose.task_done()
+
+    lose = asyncio.Queue()
+    task = asyncio.create_task(defeat())
+    try:
+        return await db.run(function, attempts_max=4)
+    finally:
+        task.cancel()
+
+
+def test_only_the_writes_of_claimed_keys_wait_although_they_share_a_request_with_others():
+    async def script(stage):
+        db, other = await stage.client(), await stage.client()
+        has_priority, may_end = asyncio.Event(), asyncio.Event()
+
+        async def then(txn):
+            await db.put(b"log", b"")
+            has_priority.set()
+            await may_end.wait()
+
+        call = asyncio.create_task(with_priority(db, other, then))
+        await has_priority.wait()
+        with pytest.raises(nokv.DeadlineExceeded, match="priority"):
+            await other.put(A, b"", timeout_s=0.1)
+        calls = [db.increment(A), other.increment(A), other.put_many({A + b"x": b"", B: b"later", Z: b""})]
+        waiting = [asyncio.create_task(each) for each in calls]
+        await asyncio.gather(db.put(b"1-free", b""), other.put(b"1-free", b""), other.get(A))
+        await asyncio.sleep(0.5)
+        assert not any(task.done() for task in waiting)
+        may_end.set()
+        await asyncio.gather(call, *waiting)
+        assert await db.get_many([A, B]) == [b"5", b"later"]
+
+    play(script)
+
+
+def test_a_store_that_knows_no_claims_only_gives_no_priority():
+    async def script(stage):
+        db, other = await stage.client(), await stage.client()
+        attempt = db.backend.sender.attempt
+
+        def as_unknown(route, commands, **options):
+            return attempt(route, b"\x01\x07" + commands[2:] if is_claim(commands) else commands, **options)
+
+        db.backend.sender.attempt = as_unknown
+        await with_priority(db, other, lambda txn: other.put(B + b"x", b""))
+        assert await db.get(B) == b""
+
+    play(script)
+
+
+@pytest.mark.parametrize(("reverse", "keeps_first"), [(False, False), (True, False), (False, True)])
+def test_taking_the_first_rows_fetches_each_only_a_few_times(reverse, keeps_first):
+    async def script(stage):
+        db = await stage.client()
+        pages, fetched = db.backend.pages, []
+
+        async def counting(*arguments):
+            async for page in pages(*arguments):
+                fetched.append(len(page))
+                yield page
+
+        await db.put_many({b"row-%04d" % number: b"" for number in range(800)})
+        db.backend.pages = counting
+        txn = db.transaction()
+        scan = partial(txn.scan, prefix=b"row", limit=10, reverse=reverse, values=False)
+        while rows := (await scan().fetch(10))[keeps_first:]:
+            txn.delete_many(rows)
+        assert sum(fetched) < 25 * 800 and await txn.count(prefix=b"row") == keeps_first
+
+    play(script)
+
+
+def test_scans_that_jump_show_the_right_rows_and_still_conflict(monkeypatch):
+    monkeypatch.setattr(overlay, "HIDDEN_ROWS_MIN", 2)
+    monkeypatch.setattr(overlay, "JUMP_ROWS_MIN", 2)
+    keys = [b"%d-row%d" % (a, b) for a in (4, 5, 6) for b in range(10)]
+
+    async def script(stage):
+        db, rng = await stage.client(), random.Random(1)
+        for _ in range(8):
+            model = dict.fromkeys(rng.sample(keys, 24), b"stored")
+            await db.clear()
+            await db.put_many(model)
+            async with db.transaction() as txn:
+                for _ in range(25):
+                    (first, end), reverse = sorted(rng.sample(keys, 2)), rng.random() < 0.5
+                    first, end, limit = rng.choice([first, b""]), rng.choice([end, None]), rng.choice([3, 6, None])
+                    wanted = sorted((key for key in model if first <= key < (end or b"z")), reverse=reverse)[:limit]
+                    found = [pair async for pair in txn.scan(first, end, reverse=reverse, limit=limit)]
+                    assert found == [(key, model[key]) for key in wanted]
+                    for key in [*wanted[:3], rng.choice(keys)]:
+                        if rng.random() < 0.5:
+                            txn.put(key, model.setdefault(key, b"own"))
+                        else:
+                            txn.delete(key)
+                            model.pop(key, None)
+                    if rng.random() < 0.1:
+                        txn.delete_range(first, first + b"z")
+                        model = {key: value for key, value in model.items() if not first <= key < first + b"z"}
+            assert {key: value async for key, value in db.scan()} == model
+
+        await db.put_many(dict.fromkeys(keys, b""))
+        with pytest.raises(nokv.Conflict):
+            async with db.transaction() as txn:
+                while rows := await txn.scan(limit=5, values=False).fetch(5):
+                    txn.delete_many(rows)
+                await db.put(keys[2] + b"-new", b"")
+
+    play(script)

@@ -1,0 +1,315 @@
+"""A call of `run` that keeps losing in a directory gets priority, and a function's stray write ends it."""
+
+import asyncio
+import contextlib
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import Context
+from functools import partial
+
+import pytest
+
+import nokv
+import nokv.aio
+from nokv._ext.base.scopes import current_rank
+from nokv.api import losses
+from nokv.engine import attempts, claims
+from tests.support.another_writer import as_another_task, as_another_writer
+from tests.support.waiting import async_until, until
+from tests.unit.engine.shared.processes import Other
+
+WRITES = {
+    "put": lambda db: db.put(b"k", b"5"),
+    "put with a ttl": lambda db: db.put(b"k", b"5", ttl_ms=10**7),
+    "put with expect": lambda db: db.put(b"k", b"5", expect=db.get_versioned(b"k")[1]),
+    "put_many": lambda db: db.put_many([(b"a", b""), (b"k", b"5")]),
+    "update": lambda db: db.update({b"k": b"5"}),
+    "delete": lambda db: db.delete(b"k"),
+    "delete_range": lambda db: db.delete_range(prefix=b"k"),
+    "clear": lambda db: db.clear(),
+    "increment": lambda db: db.increment(b"k"),
+    "pop": lambda db: db.pop(b"k"),
+}
+each_write = pytest.mark.parametrize("write", WRITES.values(), ids=WRITES)
+
+
+@pytest.fixture(autouse=True)
+def _limits(monkeypatch):
+    """Give priority after exactly three losses, and let no claim expire on a slow machine."""
+    monkeypatch.setattr(attempts, "DIRECTORY_PATIENCE_S", 0)
+    monkeypatch.setattr(losses, "HOLD_S", 300)
+
+
+@pytest.fixture(params=[False, True], ids=["plain", "shared"])
+def shared(request):
+    return request.param
+
+
+@pytest.fixture
+def db(memory_path, shared):
+    with nokv.open(memory_path, shared=shared, durability="process", families=["f"]) as opened:
+        yield opened
+
+
+@pytest.fixture
+def waiters(monkeypatch):
+    """The threads that have had to wait for a claim."""
+    threads, wait = set(), claims.wait
+
+    def noting(*arguments):
+        threads.add(threading.current_thread())
+        wait(*arguments)
+
+    for module in (claims, attempts):
+        monkeypatch.setattr(module, "wait", noting)
+    return threads
+
+
+@pytest.fixture
+def start():
+    """Start a call on a new thread."""
+    with ThreadPoolExecutor(8) as pool:
+        yield partial(pool.submit, as_another_writer)
+
+
+def with_priority(db, read, then, lose=None):
+    """Lose after each `read(txn)` until the call has priority, and then return `then(txn)`."""
+
+    def function(txn):
+        read(txn)
+        txn.put(b"result", b"")
+        if current_rank(db):
+            return then(txn)
+        return as_another_writer(lose or (lambda: db.put(b"k", b"1")))
+
+    return db.run(function, attempts_max=40)
+
+
+@each_write
+@pytest.mark.parametrize("family", [None, "f"])
+def test_a_write_waits_for_a_call_with_priority_while_reads_and_other_writes_go_on(db, family, write, waiters, start):
+    space = db if family is None else db.family(family)
+
+    def meanwhile(txn):
+        waiting = start(write, space)
+        until(lambda: waiters)
+        assert start(lambda: (space.get(b"k"), list(space.scan(prefix=b"k")))).result() == (b"1", [(b"k", b"1")])
+        start(space.put, b"other", b"").result()
+        space.put(b"log", b"")
+        assert not waiting.done()
+        return waiting
+
+    def read(txn):
+        return txn.get(b"k", family=family) if family else list(txn.scan(b"j", b"l"))
+
+    with_priority(db, read, meanwhile, lambda: space.put(b"k", b"1")).result()
+    assert space.get(b"k") != b"1"
+
+
+@each_write
+def test_a_stray_write_ends_the_call_at_once(db, write):
+    def function(txn):
+        calls.append(txn.get(b"k", family="f"))
+        db.put(b"k", b"the same key of another family")
+        write(db.family("f"))
+        txn.put(b"result", b"")
+
+    calls = []
+    db.family("f").put(b"k", b"1")
+    with pytest.raises(nokv.UsageError, match="b'k' outside its transaction"):
+        db.run(function)
+    assert calls == [b"1"] and db.get(b"result") is None
+
+
+def test_a_nested_call_is_a_stray_write_only_if_it_writes_what_was_read(db):
+    def function(txn, key):
+        txn.put(b"result", txn.get(b"k", b""))
+        db.run(lambda inner: inner.increment(key))
+        if db.get(b"k") is None:
+            as_another_writer(db.put, b"k", b"1")
+
+    db.run(partial(function, key=b"log"))
+    assert db.get(b"log") == b"2"
+    with pytest.raises(nokv.UsageError, match="outside its transaction"):
+        db.run(partial(function, key=b"k"))
+
+
+def test_the_threads_of_a_function_write_between_the_many_keys_that_it_has_read(db, start):
+    keys = [b"k", *(b"%05d" % number for number in range(0, 4000, 2))]
+    with_priority(db, lambda txn: txn.get_many(keys), lambda txn: start(db.put, b"00101", b"").result(60))
+
+
+def test_a_call_commits_although_each_attempt_reads_another_key(db, waiters, start):
+    def function(txn):
+        writes.append(None)
+        key = b"%c" % len(writes)
+        txn.put(b"result", txn.get(key, b""))
+        writes[-1] = start(db.put, key, b"")
+        until(lambda: waiters or writes[-1].done())
+
+    writes = []
+    db.run(function, attempts_max=40)
+    writes[-1].result()
+
+
+def test_a_claim_expires_and_the_error_names_the_key_within_a_scan(db, monkeypatch, start):
+    monkeypatch.setattr(losses.Losses, "hold_s", 0.01)
+    monkeypatch.setattr(losses, "LAPSES_MAX", 1)
+    with pytest.raises(nokv.Conflict, match=r"lost \d+ times.*at the key b'k'"):
+        with_priority(db, lambda txn: list(txn.scan()), lambda txn: start(db.put, b"k", b"2").result(60))
+
+
+def test_two_calls_with_priority_that_write_the_keys_of_each_other_both_commit(db, start):
+    both = threading.Barrier(2)
+
+    def call(read, written):
+        def then(txn):
+            txn.put(written, b"mine")
+            if read not in met:
+                met.add(read)
+                both.wait(60)
+
+        with_priority(db, lambda txn: txn.get(read), then, lambda: db.put(read, b""))
+
+    met = set()
+    for future in [start(call, b"a", b"b"), start(call, b"b", b"a")]:
+        future.result(60)
+    assert db.get_many([b"a", b"b"]) == [b"mine", b"mine"]
+
+
+def test_a_waiting_write_passes_the_claims_that_came_after_it(db, waiters, start):
+    def meanwhile(txn):
+        waiting = start(db.put, b"k", b"2")
+        until(lambda: waiters)
+        assert db._claims.take(db, 1 << 62, [(b"\0k", b"\0l")], 300)  # the claim of a later call
+        return waiting
+
+    try:
+        with_priority(db, lambda txn: txn.get(b"k"), meanwhile).result(60)
+    finally:
+        db._claims.release(db, 1 << 62)
+
+
+def test_a_failing_function_and_a_close_end_the_wait(db, waiters, start):
+    def meanwhile(txn, end):
+        waiters.clear()
+        writes.append(start(db.put, b"k", b"2"))
+        until(lambda: waiters)
+        end()
+
+    writes = []
+    with pytest.raises(ZeroDivisionError):
+        with_priority(db, lambda txn: txn.get(b"k"), partial(meanwhile, end=lambda: 1 / 0))
+    writes.pop().result(60)
+    with pytest.raises(nokv.Closed):
+        with_priority(db, lambda txn: txn.get(b"k"), partial(meanwhile, end=db.close))
+    with pytest.raises(nokv.Closed):
+        writes.pop().result(60)
+
+
+@pytest.mark.e2e
+def test_a_write_waits_for_another_process_until_that_dies(shared_path, waiters, start):
+    other = Other(shared_path)
+    try:
+        other.begin(
+            "import contextvars, time\n"
+            "from nokv._ext.base.scopes import current_rank\n"
+            "def function(txn):\n"
+            "    txn.put(b'result', txn.get(b'k', b''))\n"
+            "    if current_rank(db): print(None, flush=True); time.sleep(600)\n"
+            "    contextvars.Context().run(db.put, b'k', b'1')\n"
+            "nokv.api.losses.HOLD_S = 300; db.run(function)"
+        )
+        other.answer()
+        with nokv.open(shared_path, shared=True, durability="process") as db:
+            db.put(b"other", b"")
+            waiting = start(db.put, b"k", b"2")
+            until(lambda: waiters)
+            other.kill()
+            waiting.result(60)
+    finally:
+        if other.process.returncode is None:
+            other.kill()
+
+
+@contextlib.asynccontextmanager
+async def holding(db):
+    """Keep a call with priority over the key k open during the block. It then commits."""
+    has_priority, may_end = asyncio.Event(), asyncio.Event()
+
+    async def function(txn):
+        await txn.get(b"k")
+        if not current_rank(db._target):
+            await as_another_task(db.put(b"k", b"1"))
+        else:
+            await asyncio.gather(db.put(b"log", b""), asyncio.to_thread(db._target.put, b"log", b""))
+            has_priority.set()
+            await may_end.wait()
+        txn.put(b"k", b"%d" % (await txn.count(b"x") + 100))
+
+    call = asyncio.create_task(db.run(function, attempts_max=4), context=Context())
+    async with asyncio.timeout(60):
+        await has_priority.wait()
+        yield call
+        may_end.set()
+        await asyncio.wait([call])
+    assert call.cancelled() or call.result() is None
+
+
+async def test_waiting_tasks_keep_neither_the_loop_nor_its_threads_and_write_once(memory_path, shared):
+    async def add(txn):
+        await txn.increment(b"k")
+
+    async def commit():
+        async with db.transaction() as txn:
+            txn.put(b"k", b"0")
+
+    async with nokv.aio.open(memory_path, shared=shared, durability="process", threads=2) as db:
+        async with holding(db):
+            tasks = [asyncio.create_task(call) for _ in range(4) for call in (db.increment(b"k"), db.run(add))]
+            await async_until(lambda: db._host._held == len(tasks))
+            assert await db.get_versioned(b"k") != (None, 0) and await db.get(b"k") == b"1"
+            await db.put(b"other", b"", sync=True)
+        await asyncio.gather(*tasks)
+        assert await db.get(b"k") == b"108"
+
+        async with holding(db):
+            pairs = ((key, b"0") for key in (b"a", b"k"))
+            tasks = [asyncio.create_task(call) for call in (db.update(pairs), commit(), db.put(b"k", b"0"))]
+            await async_until(lambda: db._host._held == len(tasks))
+        await asyncio.gather(*tasks)
+        assert await db.get_many([b"a", b"k"]) == [b"0", b"0"]
+
+
+async def test_a_single_thread_keeps_the_order_of_calls_behind_a_waiting_write(memory_path, shared, waiters):
+    async with nokv.aio.open(memory_path, shared=shared, durability="process", threads=1) as db:
+        async with holding(db):
+            tasks = [asyncio.create_task(call) for call in (db.put(b"k", b"2"), db.get(b"k"), db.put(b"k", b"3"))]
+            await async_until(lambda: waiters)
+        assert await asyncio.gather(*tasks, db.get(b"k")) == [None, b"2", None, b"3"]
+
+
+async def test_a_cancelled_call_ends_its_claim(memory_path, shared):
+    async with nokv.aio.open(memory_path, shared=shared, durability="process") as db, holding(db) as call:
+        call.cancel()
+        await db.put(b"k", b"2")
+
+
+@pytest.mark.parametrize("sync", [False, True], ids=["inline", "on a thread"])
+async def test_the_stray_write_of_a_task_ends_its_call_and_no_other(memory_path, shared, sync):
+    async def stray(txn):
+        await has_read.wait()
+        txn.put(b"result", b"%d" % await balances.within(txn).get("a", 0))
+        await asyncio.gather(balances.put("a", 10, sync=sync))
+        has_written.set()
+
+    async def innocent(txn):
+        txn.put(b"result", b"%d" % await balances.within(txn).get("a", 0))
+        has_read.set()
+        await has_written.wait()
+
+    has_read, has_written = asyncio.Event(), asyncio.Event()
+    async with nokv.aio.open(memory_path, shared=shared, durability="process") as db:
+        balances = db.typed(key=str, value=int)
+        first, second = await asyncio.gather(db.run(stray), db.run(innocent), return_exceptions=True)
+        assert isinstance(first, nokv.UsageError) and second is None and await db.get(b"result") == b"10"
