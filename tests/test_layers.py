@@ -195,7 +195,6 @@ NETWORK_FILES = frozenset(
         "nokv/gateways/redis/server/waiting.py",
         "nokv/local/etcd.py",
         "nokv/local/etcd_status.py",
-        "nokv/local/promote/destination.py",
         "nokv/rpc/blocking.py",
         "nokv/rpc/callers.py",
         "nokv/rpc/forks.py",

@@ -22,7 +22,7 @@ from typing import Any
 import nokv
 from bench.harness.etcd import EtcdCluster, find_leader
 from bench.harness.manual import machine
-from nokv.admin.maintenance.leader import Waiter
+from nokv.admin.core.system import connect_admin
 from nokv.admin.maintenance.split import split_region
 from nokv.client.loop_thread import LoopThread
 from nokv.local.cluster import LocalCluster, free_ports
@@ -76,7 +76,7 @@ def two_regions(directory: Path, *, delayed: bool) -> Iterator[str]:
         for record in cluster.role("store") if delayed else ():  # `first_start` has introduced them without relays
             cluster.stop(record.name)
             cluster.start(record.name)
-        split_region(cluster.coordinator_addresses, BORDER, 0, Waiter(60))
+        connect_admin(cluster.coordinator_addresses, wait_s=60).run(split_region, BORDER)
         yield far(cluster.coordinator_addresses[0])
     finally:
         cluster.stop_all()

@@ -26,14 +26,17 @@ from statistics import mean
 import nokv
 from bench.harness.manual import machine, markdown
 from bench.harness.nokv_cluster import local_cluster
+from nokv.admin.core.admin import require
+from nokv.admin.core.system import connect_admin
 from nokv.admin.maintenance.check import check_regions
 from nokv.admin.maintenance.facts import gather
-from nokv.admin.maintenance.leader import Waiter, require, route_of, with_leader
+from nokv.admin.maintenance.leader import route_of, with_leader
 from nokv.admin.maintenance.move import disk_of
 from nokv.admin.maintenance.truth import root_events
 from nokv.client import connect_async
-from nokv.cluster.clients.blocking import AdminClient
+from nokv.cluster.clients.store import StoreCalls
 from nokv.local.cluster import LocalCluster
+from tests.support.admin import AdminClient, wait_until
 
 PARTS, VALUE_BYTES, CALLERS = 32, 1000, 100
 OUTAGE_S, OUTRUN_BYTES = 30, 200 << 20
@@ -106,7 +109,7 @@ class Run:
             finally:
                 self._writers.rate = 0
             writing.result()
-        if not (checked := check_regions(self._coordinators, 0))["ok"]:
+        if not (checked := connect_admin(self._coordinators).run(check_regions))["ok"]:
             raise SystemExit(f"the replicas differ: {checked}")
 
     def _steps_under_load(self, steady_s: float) -> None:
@@ -132,7 +135,7 @@ class Run:
         writers, began, changes, before = self._writers, time.monotonic(), self._count_changes(), self._received()
         writers.latencies, writers.failed, self._data = [], 0, self._region_bytes()
         yield
-        seconds, facts = time.monotonic() - began, gather(self._coordinators)
+        seconds, facts = time.monotonic() - began, connect_admin(self._coordinators).run(gather)
         copied = sum(size - before.get(pid, 0) for pid, size in self._received().items())
         disks, leaders = self._disks(), facts.leaders.values()
         held = [sum(one.used_bytes for one in leaders if one.region and one.region.peer_on(n)) for n in facts.stores]
@@ -156,16 +159,16 @@ class Run:
             db.put_many(((key(number % self._keys), os.urandom(VALUE_BYTES)) for number in range(count)), atomic=False)
 
     def _split(self, at: bytes) -> None:
-        def split(leader: AdminClient, _status: object) -> None:
-            leader.split_region(1, at, 30, for_copy=True)
+        async def split(leader: StoreCalls, _status: object) -> None:
+            await leader.split_region(1, at, 30, for_copy=True)
 
-        with_leader(route_of(self._coordinators, b"", None)[1], 1, Waiter(), split)
+        connect_admin().run(with_leader, connect_admin(self._coordinators).run(route_of, b"")[1], 1, split)
 
     def _wait(self, condition: Callable[[], bool]) -> None:
-        Waiter(300, 2, progress=self._count_changes).poll(lambda: require(condition(), "the regions do not settle"))
+        wait_until(lambda: require(condition(), "the regions do not settle"), 300, 2, self._count_changes)
 
     def _is_whole(self) -> bool:
-        facts = gather(self._coordinators)
+        facts = connect_admin(self._coordinators).run(gather)
         members = [member for leader in facts.leaders.values() for member in leader.progress]
         return len(facts.regions) == 1 and [member.state for member in members] == ["replicate"] * 3
 
@@ -175,7 +178,7 @@ class Run:
     def _count_changes(self) -> int:
         """Return the number of splits, merges and moves so far."""
         roots = [root.address for root in self._cluster.role("meta-root")]
-        for event in root_events(roots, None, from_revision=self._revision + 1):
+        for event in connect_admin().run(root_events, roots, from_revision=self._revision + 1):
             self._revision = event["token"]["revision"]
             if event["kind"] in ("split-committed", "merge-committed", "swap-ended"):
                 self._changes, self._changed_at = self._changes + 1, time.monotonic()
@@ -190,13 +193,12 @@ class Run:
         return found
 
     def _region_bytes(self) -> int:
-        return sum(leader.used_bytes for leader in gather(self._coordinators).leaders.values())
+        return sum(leader.used_bytes for leader in connect_admin(self._coordinators).run(gather).leaders.values())
 
     def _disks(self) -> list[int]:
         found = []
         for record in self._cluster.role("store"):
-            with AdminClient(record.address) as store:
-                found.append(disk_of(store).used_bytes)
+            found.append(connect_admin().run(lambda admin, at: disk_of(admin.store(at)), record.address).used_bytes)
         return found
 
 

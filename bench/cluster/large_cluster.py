@@ -46,13 +46,13 @@ import nokv
 from bench.cluster.promotion import FAMILIES, NOKV, RUN_KEYS, TTL, Promoted, family, key, promoted, value
 from bench.harness.figures import shown
 from bench.harness.manual import machine, markdown
-from nokv.cluster.clients.blocking import AdminClient, CoordinatorAdmin
 from nokv.cluster.keyspace import Keyspace
 from nokv.cluster.raftstore.options import StoreOptions
 from nokv.local.cluster import ProcessRecord
 from nokv.local.processes import sigterm_is_interrupt
 from nokv.rpc.region import PeerRole, Region
 from nokv.rpc.region_wire import region_from_pb
+from tests.support.admin import AdminClient, CoordinatorAdmin
 
 CALL_PAUSE_S = 0.05
 PROBE_PAUSE_S = 0.05

@@ -29,13 +29,15 @@ import nokv
 from bench.cluster.large_cluster import disk_bytes, metric, say
 from bench.harness.manual import machine, markdown
 from bench.harness.nokv_cluster import promoted_cluster
+from nokv.admin.core.admin import require
+from nokv.admin.core.system import connect_admin
 from nokv.admin.maintenance.check import check_regions
 from nokv.admin.maintenance.facts import gather
-from nokv.admin.maintenance.leader import Waiter, require
 from nokv.client import connect_async
 from nokv.local.cluster import LocalCluster
 from nokv.local.processes import sigterm_is_interrupt
 from nokv.rpc.region import PART_BYTES
+from tests.support.admin import wait_until
 
 TASKS = 8
 VALUE_BYTES = 230
@@ -89,7 +91,7 @@ class Writers:
         process.start()
         try:
             before = self.puts.value
-            Waiter(60, 0.05).poll(lambda: require(self.puts.value > before, "the writers do not start"))
+            wait_until(lambda: require(self.puts.value > before, "the writers do not start"), 60, 0.05)
             yield
         finally:
             self._stops.value = True
@@ -126,10 +128,11 @@ def catch_up(cluster: LocalCluster, writers: Writers, options: argparse.Namespac
     window_s = min(WINDOW_S, options.settle)
     with writers.running():
         usual = median(writers.rate(window_s) for _ in range(3))
-    say(f"usually {usual:,.0f} puts a second, in {len(gather(cluster.coordinator_addresses).regions)} regions")
+    regions = len(connect_admin(cluster.coordinator_addresses).run(gather).regions)
+    say(f"usually {usual:,.0f} puts a second, in {regions} regions")
 
     cluster.kill(RETURNING)
-    Waiter(60, POLL_S).poll(lambda: _check_leaders(cluster))
+    wait_until(lambda: _check_leaders(cluster), 60, POLL_S)
     missed_bytes = options.missed * 10**6
     with nokv.connect(cluster.coordinator_addresses, timeout_s=60) as db:
         numbers = (random.randrange(options.records) for _ in range(missed_bytes // MISSED_VALUE_BYTES))
@@ -145,12 +148,12 @@ def catch_up(cluster: LocalCluster, writers: Writers, options: argparse.Namespac
         while time.monotonic() < began + level_s + options.later:  # Compactions after the copy take room too.
             peak_bytes = max(peak_bytes, disk_bytes(workdir))
             time.sleep(POLL_S)
-        regions = len(gather(cluster.coordinator_addresses).regions)
+        regions = len(connect_admin(cluster.coordinator_addresses).run(gather).regions)
         later = writers.rate(window_s)
 
     if not (snapshots := metric(cluster.get(RETURNING), "nokv_store_snapshots_installed_total")):
         raise SystemExit("the store has caught up from the log: raise --missed")
-    if not (checked := check_regions(cluster.coordinator_addresses, 0))["ok"]:
+    if not (checked := connect_admin(cluster.coordinator_addresses).run(check_regions))["ok"]:
         raise SystemExit(f"the replicas differ: {checked}")
     data_bytes = options.records * (len(key(0)) + VALUE_BYTES) + missed_bytes
     return [
@@ -168,7 +171,7 @@ def catch_up(cluster: LocalCluster, writers: Writers, options: argparse.Namespac
 
 
 def _check_leaders(cluster: LocalCluster) -> None:
-    facts = gather(cluster.coordinator_addresses)
+    facts = connect_admin(cluster.coordinator_addresses).run(gather)
     require(len(facts.leaders) == len(facts.regions), "a region has no leader")
 
 
@@ -181,7 +184,10 @@ def _until_level(cluster: LocalCluster, writers: Writers) -> tuple[int, int]:
     committed: dict[int, int] = {}
     last, changed = (0, 0), began
     while True:
-        peak_bytes, facts = max(peak_bytes, disk_bytes(workdir)), gather(cluster.coordinator_addresses)
+        peak_bytes, facts = (
+            max(peak_bytes, disk_bytes(workdir)),
+            connect_admin(cluster.coordinator_addresses).run(gather),
+        )
         level = sum(
             min(member.match_index for member in leader.progress) >= committed[region_id]
             for region_id, leader in facts.leaders.items()

@@ -43,12 +43,12 @@ from bench.cluster.shapes import VALUE, check
 from bench.harness.manual import machine, markdown, publish
 from bench.harness.nokv_cluster import leaders
 from bench.harness.processor import process_seconds
+from nokv.admin.core.system import connect_admin
 from nokv.admin.maintenance import views
-from nokv.admin.maintenance.leader import Waiter, with_leader
+from nokv.admin.maintenance.leader import with_leader
 from nokv.admin.maintenance.move import move_region
 from nokv.admin.maintenance.split import split_region
-from nokv.cluster.clients.blocking import AdminClient
-from nokv.cluster.clients.store import RegionStatus
+from nokv.cluster.clients.store import RegionStatus, StoreCalls
 from nokv.local.cluster import LocalCluster, ProcessRecord
 from nokv.local.first_start import first_start
 
@@ -61,7 +61,7 @@ ROW_S = 30
 """The time that one row of --grow covers."""
 NEW_KEY_EVERY = 16
 """With --grow, one in this many puts writes a key that is never overwritten, so that no later put hides its loss."""
-WAITER = Waiter(60.0, 0.02)
+WAIT_S, POLL_S = 60.0, 0.02
 WORKS = ("idle", "get", "put", "txn", "txn2")
 
 
@@ -129,27 +129,30 @@ def divide(cluster: LocalCluster, regions: int, leading: int) -> None:
     coordinators, stores = cluster.coordinator_addresses, cluster.role("store")
 
     def split(number: int) -> None:
-        split_region(coordinators, key(number * KEYS // regions), 0, WAITER)
+        connect_admin(coordinators, wait_s=WAIT_S, poll_s=POLL_S).run(split_region, key(number * KEYS // regions))
 
     runs = [range(at * regions // leading, (at + 1) * regions // leading) for at in range(leading)]
     for run in runs[1:]:
         split(run[0])
-    region_ids = [region["id"] for region in views.regions(coordinators, None)["regions"]]
+    region_ids = [region["id"] for region in connect_admin(coordinators).run(views.regions)["regions"]]
     for at, region_id in enumerate(region_ids):
-        move_region(coordinators, region_id, {stores[(at + n) % len(stores)].id for n in range(REPLICAS)}, WAITER)
+        chosen = {stores[(at + n) % len(stores)].id for n in range(REPLICAS)}
+        connect_admin(coordinators, wait_s=WAIT_S, poll_s=POLL_S).run(move_region, region_id, chosen)
     for store, region_id in zip(stores, region_ids, strict=False):
-        with_leader(store.address, region_id, WAITER, partial(hand_over, store.id))
+        connect_admin(wait_s=WAIT_S, poll_s=POLL_S).run(
+            with_leader, store.address, region_id, partial(hand_over, store.id)
+        )
     # The runs are split in turn, so that the numbers of leaders stay even and the coordinator moves none.
     for _, number in sorted(step for run in runs for step in enumerate(run[1:])):
         split(number)
 
 
-def hand_over(store_id: int, leader: AdminClient, status: RegionStatus) -> None:
+async def hand_over(store_id: int, leader: StoreCalls, status: RegionStatus) -> None:
     assert status.region is not None
     peer = status.region.peer_on(store_id)
     assert peer is not None
     if status.leader_store_id != store_id:
-        leader.transfer_leader(status.region.region_id, peer.peer_id, WAITER.left())
+        await leader.transfer_leader(status.region.region_id, peer.peer_id, WAIT_S)
 
 
 # -- the client processes ---------------------------------------------------------------------------------------------
@@ -348,7 +351,7 @@ def measure_growth(pool: Pool, options: argparse.Namespace) -> str:
 
 def placement(cluster: LocalCluster) -> list[str]:
     """Return the numbers of regions, of stores with replicas, and of stores with leaders."""
-    regions = views.regions(cluster.coordinator_addresses, None)["regions"]
+    regions = connect_admin(cluster.coordinator_addresses).run(views.regions)["regions"]
     hosting = {peer["store_id"] for region in regions for peer in region["peers"]}
     leading = {region["leader"]["store_id"] for region in regions if region["leader"]}
     return [str(len(each)) for each in (regions, hosting, leading)]

@@ -36,9 +36,9 @@ from bench.cluster.promotion import NOKV
 from bench.cluster.scale_out import KEYS, key, operate, run_callers, sleep_until
 from bench.cluster.shapes import VALUE, check
 from bench.harness.manual import machine, markdown
+from nokv.admin.core.system import connect_admin
 from nokv.admin.maintenance import views
 from nokv.admin.maintenance.move import disk_of
-from nokv.cluster.clients.blocking import AdminClient
 from nokv.local.cluster import LocalCluster
 
 WORKS = ("put", "txn2", "get", "scan10")
@@ -77,7 +77,7 @@ class Cluster:
         return LocalCluster.load(self.folder)
 
     def regions(self) -> list[Any]:
-        return list(views.regions(self.processes().coordinator_addresses, None)["regions"])
+        return list(connect_admin(self.processes().coordinator_addresses).run(views.regions)["regions"])
 
     def loop_seconds(self) -> list[float]:
         paths = [Path(f"/proc/{store.pid}/schedstat") for store in self.processes().role("store")]
@@ -87,8 +87,7 @@ class Cluster:
         """Return the numbers of regions and of leading stores, and the fullest disk over the mean."""
         regions, disks = self.regions(), []
         for record in self.processes().role("store"):
-            with AdminClient(record.address) as store:
-                disks.append(disk_of(store).used_bytes)
+            disks.append(connect_admin().run(lambda admin, at: disk_of(admin.store(at)), record.address).used_bytes)
         leading = {region["leader"]["store_id"] for region in regions if region["leader"]}
         return [str(len(regions)), str(len(leading)), f"{max(disks) / mean(disks):.2f}"]
 

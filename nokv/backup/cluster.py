@@ -6,6 +6,8 @@ import contextlib
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
+from nokv.admin.core.admin import Admin
+from nokv.admin.core.system import connect_admin
 from nokv.backup.bulk import directory_ids
 from nokv.backup.cluster_scans import KeyRange, Page, divide, read_ahead
 from nokv.backup.cluster_times import check_issued
@@ -13,7 +15,6 @@ from nokv.backup.transfer.cluster import AsyncClusterRows
 from nokv.backup.transfer.digest import ContentDigest
 from nokv.client.hold import HOLD_MS
 from nokv.client.loop_thread import LoopThread
-from nokv.cluster.clients.blocking import ask_coordinators
 from nokv.errors import NoKVError
 from nokv.rpc.tls import load_tls
 
@@ -71,7 +72,8 @@ class ClusterReader:
         """Return the part of each family in each region. That only divides the work, so stale routes do no harm."""
         starts: list[bytes] = []
         with contextlib.suppress(NoKVError):
-            routes = ask_coordinators(self._store.client.coordinators, lambda one: one.all_routes(), self._tls)
+            admin = connect_admin(self._store.client.coordinators, self._tls)
+            routes = admin.run(Admin.ask_coordinators, lambda one: one.all_routes())
             starts = [route.region.start_key for route in routes]
         return [keys for name in self.families for keys in divide(name, self.catalog.find(name), starts)]
 

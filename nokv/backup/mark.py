@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 import nokv
+from nokv.admin.core.system import connect_admin
 from nokv.admin.maintenance import views
 from nokv.rpc.tls import load_tls
 
@@ -24,7 +25,7 @@ def mark(coordinators: Sequence[str], *, tls_dir: str | None = None) -> int:
         # is read is found by the next round.
         read: set[bytes] = set()
         while True:
-            regions = views.regions(list(coordinators), load_tls(tls_dir))["regions"]
+            regions = connect_admin(coordinators, load_tls(tls_dir)).run(views.regions)["regions"]
             starts = {key for region in regions for key in (region["start_key"], region["end_key"])} - read
             if not starts:
                 return timestamp

@@ -9,7 +9,7 @@ from typing import Any
 
 from nokv.cli.progress import ProgressLine
 from nokv.cli.selection import Selection, families_of
-from nokv.cli.target import Target, current_tls
+from nokv.cli.target import Target, current_admin
 from nokv.cli.usage import estimate, estimate_selected
 from nokv.engine.db import DB
 from nokv.engine.server_api import compact_reporting
@@ -79,14 +79,13 @@ class _Counters:
 
 def _store_addresses(target: Target) -> list[str]:
     """Return the addresses of the stores that host at least one region."""
-    from nokv.cluster.clients.blocking import ask_coordinators
 
-    answer = ask_coordinators(target.coordinators, lambda coordinator: coordinator.stores(), current_tls(), ASK_S)
+    answer = current_admin(target.coordinators).run(
+        lambda admin: admin.ask_coordinators(lambda coordinator: coordinator.stores_message(), ASK_S)
+    )
     return [view.store.address for view in answer.stores if view.stats.region_count]
 
 
 def _engine_stats(address: str) -> Any:
-    from nokv.cluster.clients.blocking import AdminClient
 
-    with AdminClient(address, tls=current_tls(), timeout_s=ASK_S) as store:
-        return json.loads(store.stats().json)["engine"]
+    return json.loads(current_admin().run(lambda admin: admin.store(address, ASK_S).stats()).json)["engine"]

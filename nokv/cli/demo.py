@@ -14,6 +14,7 @@ from pathlib import Path
 
 import click
 
+from nokv.admin.core.system import connect_admin
 from nokv.cli.main import run_command
 from nokv.cli.output import note, quoted
 from nokv.cli.summary import check_artifacts, summary_text, write_summary
@@ -54,7 +55,7 @@ def main(data: str | None, directory: str, artifacts: str, keep: bool) -> int:
     job.is_disposable = True
     try:
         with summary.recording_errors():
-            demo(Path(data) if data else default_source(), job)
+            connect_admin().run(demo, Path(data) if data else default_source(), job)
     finally:
         with uninterrupted():
             if not keep and job.running_names():

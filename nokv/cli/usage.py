@@ -12,7 +12,7 @@ from nokv.api.arguments import is_empty, scan_range, successor
 from nokv.api.types import Range
 from nokv.cli.progress import ProgressLine
 from nokv.cli.selection import Selection, families_of
-from nokv.cli.target import Target, current_tls
+from nokv.cli.target import Target, current_admin
 from nokv.cluster.keyspace import PLAIN, PREFIX_BYTES, Keyspace, in_area, own_ranges
 from nokv.cluster.keytext import next_prefix
 from nokv.errors import NotSupported, Unavailable
@@ -77,7 +77,7 @@ def estimate(
 
     spaces = {space.prefix: space for space in map(Keyspace, families, families.values())}
     spans = [span for space in spaces.values() for span in own_ranges(*space.bounds(start, end or b""))]
-    for row in cluster_usage(target.coordinators, spans, len(prefix), current_tls(), timeout_s):
+    for row in current_admin(target.coordinators, timeout_s=timeout_s).run(cluster_usage, spans, len(prefix)):
         space = spaces[row.prefix[:PREFIX_BYTES]] if in_area(row.prefix) else PLAIN
         usages[space.name].add(space.unwrap(row.prefix), row.keys, row.bytes)
     return list(usages.values())

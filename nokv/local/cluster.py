@@ -26,6 +26,7 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Container, Iterator
@@ -688,8 +689,10 @@ class LocalCluster:
         waits_for = probe(record.role, record.address)
         return not waits_for  # A store is ready at the address, although we have started none.
 
-    def wait_ready(self, names: list[str], timeout_s: float = READY_TIMEOUT_S) -> None:
-        """Wait until all named processes are ready.
+    def wait_ready(
+        self, names: list[str], timeout_s: float = READY_TIMEOUT_S, cancelled: threading.Event | None = None
+    ) -> None:
+        """Wait until all named processes are ready, or another thread sets `cancelled`.
 
         Raise Unavailable if one exits, quoting the end of its log, or if the timeout passes, saying what it is waiting
         for. The timeout starts again while a process is still reading its directory.
@@ -713,7 +716,8 @@ class LocalCluster:
                         message = f"{record.name} is not ready after {timeout_s:g} s: {waits_for}"
                         raise Unavailable(message, hint=f"read {record.log}")
                     deadline = self.monotonic() + timeout_s
-                time.sleep(POLL_S)
+                if (cancelled or threading.Event()).wait(POLL_S):
+                    return
 
     def kill(self, name: str) -> None:
         """Send SIGKILL and wait until the process is gone. The record keeps its pid, so its state is "dead"."""

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 
-from nokv.cluster.clients.blocking import RootAdmin
-from nokv.cluster.metaroot.wire import state_from_pb
+from nokv.admin.core.admin import FAILOVER_S, Admin
+from nokv.admin.core.system import connect_admin
 from nokv.errors import NoKVError, Unavailable
 from nokv.local.cluster import LocalCluster
 from nokv.rpc.region import StoreState
@@ -19,13 +19,13 @@ from nokv.rpc.tls import load_tls
 __all__ = ["departed", "start_members"]
 
 
-def departed(cluster: LocalCluster) -> set[str]:
+async def departed(admin: Admin, cluster: LocalCluster) -> set[str]:
     """Return the names of the processes that have left the cluster, as far as its running meta-roots know."""
     states = []
     for record in cluster.role("meta-root"):
         if record.is_running:
-            with suppress(NoKVError), RootAdmin(record.address, tls=load_tls(cluster.client_tls_dir)) as root:
-                states.append(state_from_pb(root.snapshot(linearizable=False).state))
+            with suppress(NoKVError):
+                states.append(await admin.root(record.address, FAILOVER_S).snapshot(linearizable=False))
     if not states:
         return set()
     state = max(states, key=lambda known: known.last.revision)
@@ -47,7 +47,10 @@ def start_members(cluster: LocalCluster, say: Callable[[str], None]) -> None:
                 if record.is_running and any(root.state == "dead" for root in roots):
                     with suppress(Unavailable):
                         cluster.wait_ready([record.name])
-            more = (departed(cluster) & {record.name for record in cluster.records}) - left
+            more = (
+                connect_admin(tls=load_tls(cluster.client_tls_dir)).run(departed, cluster)
+                & {record.name for record in cluster.records}
+            ) - left
             if not more:  # The failure has another cause.
                 raise
         left |= more

@@ -10,9 +10,10 @@ from dataclasses import dataclass
 from functools import partial
 
 import nokv
+from nokv.admin.core.admin import Admin
+from nokv.admin.core.system import connect_admin
 from nokv.admin.maintenance.facts import Facts, gather
 from nokv.admin.maintenance.health import judge
-from nokv.cluster.clients.blocking import AdminClient, CoordinatorAdmin, RootAdmin
 from nokv.errors import NoKVError, Unavailable
 from nokv.local.cluster import LocalCluster, ProcessRecord
 from nokv.local.readiness import probe
@@ -52,6 +53,11 @@ class Observer:
         # These are the other processes of the victim's role that have answered before the fault.
         self._others = [r for r in cluster.role(victim.role) if r.name != victim.name and r.address in answering]
 
+    @property
+    def _admin(self) -> Admin:
+        """A new `Admin` for each check, because checks may run on several threads."""
+        return connect_admin(self._cluster.coordinator_addresses, self._tls, timeout_s=ASK_S)
+
     def during(self) -> list[Expectation]:
         """Return the effects that are expected while the process is unavailable."""
         by_role = {"meta-root": self._of_root, "coordinator": self._of_coordinator, "store": self._of_store}
@@ -68,14 +74,20 @@ class Observer:
             return [Expectation("Without a majority of the meta-roots, timestamps stop", _fails(self._timestamp))]
         leads = any(root.leads and root.node_id == self._victim.id for root in roots)
         text = "The other meta-roots elect a leader" if leads else "The leader of the meta-roots keeps its majority"
-        return [Expectation(text, self._root_leader), Expectation("Clients get timestamps", self._timestamp)]
+        return [
+            Expectation(text, partial(self._admin.run, self._root_leader)),
+            Expectation("Clients get timestamps", self._timestamp),
+        ]
 
     def _of_coordinator(self) -> list[Expectation]:
         if not self._others:
             return [Expectation("Without another coordinator, timestamps stop", _fails(self._timestamp))]
         holds = any(one.holds and one.address == self._victim.address for one in self._before.coordinators)
         text = "Another coordinator takes the lease when it has run out" if holds else "The lease still has a holder"
-        return [Expectation(text, self._lease_holder), Expectation("Clients get timestamps", self._timestamp)]
+        return [
+            Expectation(text, partial(self._admin.run, self._lease_holder)),
+            Expectation("Clients get timestamps", self._timestamp),
+        ]
 
     def _of_store(self) -> list[Expectation]:
         store = self._before.stores[self._victim.id]
@@ -89,7 +101,11 @@ class Observer:
 
         found = []
         if led:
-            found.append(Expectation(f"Other stores take the lead of {_named(led)}", partial(self._leaders, led)))
+            found.append(
+                Expectation(
+                    f"Other stores take the lead of {_named(led)}", partial(self._admin.run, self._leaders, led)
+                )
+            )
         if kept:
             region = led[0] if led else kept[0]  # A region that needs a new leader is the better test.
             found.append(Expectation(f"Clients read from region {region.region_id}", partial(self._read, region)))
@@ -99,30 +115,30 @@ class Observer:
         return found
 
     # -- whether it did -----------------------------------------------------------------------------------------------
-    def _root_leader(self) -> str:
+    async def _root_leader(self, admin: Admin) -> str:
         for record in self._others:
-            with RootAdmin(record.address, timeout_s=ASK_S, tls=self._tls) as root:
-                status = root.status()
-                if status.leader_id == record.id:
-                    root.snapshot(linearizable=True)  # only a leader with a majority answers this
-                    return f"{record.name} leads in term {status.term}"
+            root = admin.root(record.address)
+            status = await root.status()
+            if status.leader_id == record.id:
+                await root.snapshot_message(linearizable=True)  # only a leader with a majority answers this
+                return f"{record.name} leads in term {status.term}"
         raise Unavailable("no other meta-root leads")
 
-    def _lease_holder(self) -> str:
+    async def _lease_holder(self, admin: Admin) -> str:
         for record in self._others:
-            with CoordinatorAdmin(record.address, timeout_s=ASK_S, tls=self._tls) as coordinator:
-                status = coordinator.status()
+            coordinator = admin.coordinator(record.address)
+            status = await coordinator.status_message()
             if status.lease_holder:
                 return f"{record.name} holds the lease in era {status.lease.era}"
         raise Unavailable("no other coordinator holds the lease")
 
-    def _leaders(self, regions: list[Region]) -> str:
+    async def _leaders(self, admin: Admin, regions: list[Region]) -> str:
         """Return which other stores lead these regions. Raise Unavailable while one of them has no new leader."""
         missing = {region.region_id for region in regions}
         successors = []
         for record in self._others:
-            with AdminClient(record.address, timeout_s=ASK_S, tls=self._tls) as store:
-                taken = missing.intersection(store.execution_status(brief=True).leader_region_ids)
+            store = admin.store(record.address)
+            taken = missing.intersection((await store.execution_status(brief=True)).leader_region_ids)
             if taken:
                 successors.append(
                     f"{record.name} took {len(taken):,}" if len(regions) > 1 else f"{record.name} leads it"
@@ -156,7 +172,7 @@ class Observer:
 
     def _facts(self) -> Facts:
         stores, roots = ({r.id: r.address for r in self._cluster.role(role)} for role in ("store", "meta-root"))
-        return gather(self._cluster.coordinator_addresses, stores, roots, tls=self._tls, probe=True)
+        return self._admin.run(gather, stores, roots, probe=True)
 
 
 def _fails(ask: Callable[[float], str]) -> Callable[[], str]:

@@ -15,7 +15,8 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, closing, contextmanager
 from pathlib import Path
 
-from nokv.admin.maintenance.leader import Waiter, require
+from nokv.admin.core.admin import Admin, require
+from nokv.admin.core.system import connect_admin
 from nokv.errors import NotSupported, PreconditionFailed, Unavailable, UsageError
 from nokv.local import processes
 from nokv.local.cluster import LocalCluster, ProcessRecord
@@ -82,9 +83,12 @@ def _pause(_cluster: LocalCluster, record: ProcessRecord) -> Iterator[None]:
 
 @contextmanager
 def _partition(_cluster: LocalCluster, record: ProcessRecord) -> Iterator[None]:
+    async def check_partitioned() -> None:
+        require(_partitioned(record), f"{record.name} is still connected")
+
     try:
         processes.send_signal(record.pid, record.identity, PARTITION_SIGNAL)
-        Waiter(ANSWER_S, 0.01).poll(lambda: require(_partitioned(record), f"{record.name} is still connected"))
+        connect_admin(wait_s=ANSWER_S, poll_s=0.01).run(Admin.until, check_partitioned)
         yield
     finally:
         processes.send_signal(record.pid, record.identity, HEAL_SIGNAL)

@@ -6,7 +6,8 @@ from collections.abc import Callable
 from functools import partial
 
 import nokv
-from nokv.admin.maintenance.leader import Waiter
+from nokv.admin.core.admin import Admin
+from nokv.admin.core.system import connect_admin
 from nokv.admin.promotion.expand import expand
 from nokv.admin.promotion.init import init
 from nokv.admin.promotion.rollout import Target
@@ -46,12 +47,17 @@ def first_start(
         for name in names:
             cluster.start(name, wait=False)
         cluster.wait_ready(names)
-    tls, waiter = load_tls(cluster.client_tls_dir), Waiter(60.0, 0.05)
-    for record in cluster.role("store"):
-        waiter.poll(partial(check_joined, record.name, record.address, tls))
+    admin = connect_admin(tls=load_tls(cluster.client_tls_dir), wait_s=60.0, poll_s=0.05)
+    admin.run(_replicate, cluster, members, say)
 
-    # 3. Add the other replicas.
+
+async def _replicate(
+    admin: Admin, cluster: LocalCluster, members: list[tuple[int, int]], say: Callable[[str], None]
+) -> None:
+    """Wait until all stores have joined, and add the other replicas of region 1."""
+    for record in cluster.role("store"):
+        await admin.until(partial(check_joined, admin, record.name, record.address))
     if len(members) > 1:
         say(f"expanding region 1 to {len(members)} replicas")
         first, *targets = (Target(store, peer, cluster.get(f"store-{store}").address) for store, peer in members)
-        expand(first.address, 1, targets, command="nokv migrate expand", waiter=waiter, tls=tls)
+        await expand(admin, first.address, 1, targets, command="nokv migrate expand")

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
-import fcntl
-import os
+import threading
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
+from typing import Unpack
 
+from nokv.admin.core.admin import Admin, Settings
+from nokv.admin.core.system import connect_admin
 from nokv.env.files import OsFiles
 from nokv.env.ports import Files
-from nokv.local.cluster import LocalCluster, ProcessRecord
-from nokv.local.site import Site, load_site, write_site
+from nokv.local.cluster import READY_TIMEOUT_S, LocalCluster, ProcessRecord
+from nokv.local.site import Site, load_site, site_locked, write_site
+from nokv.rpc.tls import load_tls
 
-__all__ = ["LocalProcesses", "LocalSite"]
+__all__ = ["LocalProcesses", "LocalSite", "await_ready", "folder_admin"]
 
 
 class LocalProcesses:
@@ -55,9 +58,18 @@ class LocalSite:
 
     @asynccontextmanager
     async def locked(self) -> AsyncIterator[None]:
-        descriptor = os.open(self.directory, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX)
+        with site_locked(self.directory, self._say):
             yield
-        finally:
-            os.close(descriptor)
+
+
+def folder_admin(cluster: LocalCluster, **settings: Unpack[Settings]) -> Admin:
+    """Return an `Admin` of the cluster that a folder describes, with the folder's certificate."""
+    return connect_admin(cluster.coordinator_addresses, load_tls(cluster.client_tls_dir), **settings)
+
+
+async def await_ready(
+    admin: Admin, cluster: LocalCluster, names: list[str], timeout_s: float = READY_TIMEOUT_S
+) -> None:
+    """Run `LocalCluster.wait_ready` while the procedure's other tasks go on."""
+    cancelled = threading.Event()
+    await admin.offload(lambda: cluster.wait_ready(names, timeout_s, cancelled), cancelled.set)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import socket
 
-from nokv.admin.maintenance.leader import NotYet
-from nokv.cluster.clients.blocking import AdminClient, CoordinatorAdmin, RootAdmin
+from nokv.admin.core.admin import Admin, NotYet
+from nokv.admin.core.system import connect_admin
 from nokv.cluster.control import NEWEST_FORMAT
 from nokv.errors import NoKVError
 from nokv.rpc.tls import Tls, split_address
@@ -22,31 +22,31 @@ def probe(role: str, address: str, tls: Tls | None = None, *, timeout_s: float =
     if role == "dashboard":
         return connect_error(address, timeout_s)
     try:
-        if role == "meta-root":
-            with RootAdmin(address, timeout_s=timeout_s, tls=tls) as root:
-                return "" if root.status().leader_id or not needs_quorum else "no leader elected yet"
         if role == "etcd":
             from nokv.local.etcd_status import member_waits_for
 
             return member_waits_for(address, tls, timeout_s)
-        if role == "coordinator":
-            with CoordinatorAdmin(address, timeout_s=timeout_s, tls=tls) as coordinator:
-                status = coordinator.status()
-                # The conversion of an older cluster waits for the stores, which are started later.
-                is_ready = status.lease_holder or status.lease.holder or status.awaits_conversion or not needs_quorum
-                return "" if is_ready else "no lease yet"
-        with AdminClient(address, timeout_s=timeout_s, tls=tls) as store:
-            state = store.execution_status().restart.state
-            return "" if state == "ready" else f"restart posture {state or 'unknown'}"
+        return connect_admin(tls=tls, timeout_s=timeout_s).run(_waits_for, role, address, needs_quorum=needs_quorum)
     except NoKVError as error:
         return str(error)
 
 
-def check_joined(name: str, address: str, tls: Tls | None) -> None:
+async def _waits_for(admin: Admin, role: str, address: str, *, needs_quorum: bool) -> str:
+    if role == "meta-root":
+        return "" if (await admin.root(address).status()).leader_id or not needs_quorum else "no leader elected yet"
+    if role == "coordinator":
+        status = await admin.coordinator(address).status_message()
+        # The conversion of an older cluster waits for the stores, which are started later.
+        is_ready = status.lease_holder or status.lease.holder or status.awaits_conversion or not needs_quorum
+        return "" if is_ready else "no lease yet"
+    state = (await admin.store(address).execution_status()).restart.state
+    return "" if state == "ready" else f"restart posture {state or 'unknown'}"
+
+
+async def check_joined(admin: Admin, name: str, address: str) -> None:
     """Raise NotYet until the store `name` has heard that its new cluster is founded, and so takes replicas."""
-    with AdminClient(address, tls=tls) as store:
-        if NEWEST_FORMAT not in store.execution_status(brief=True).release.enabled:
-            raise NotYet(f"{name} has not heard yet that the cluster is founded")
+    if NEWEST_FORMAT not in (await admin.store(address).execution_status(brief=True)).release.enabled:
+        raise NotYet(f"{name} has not heard yet that the cluster is founded")
 
 
 def connect_error(address: str, timeout_s: float) -> str:

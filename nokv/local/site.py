@@ -17,12 +17,13 @@ what is missing or outdated, so a repeated call continues. docs/internals/format
 from __future__ import annotations
 
 import datetime
+import fcntl
 import ipaddress
 import os
 import re
 import shlex
-from collections.abc import Callable, Sequence
-from contextlib import nullcontext, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -51,6 +52,7 @@ __all__ = [
     "edit_site",
     "load_site",
     "parse_machine",
+    "site_locked",
     "write_site",
 ]
 
@@ -84,6 +86,10 @@ class Node(msgspec.Struct, forbid_unknown_fields=True):
     @property
     def has_successor(self) -> bool:
         return self.is_former and self.replaced_by != self.machine.number
+
+    def is_at(self, machine: Machine) -> bool:
+        """Return True if `machine` has one of this node's names or addresses."""
+        return not set(_hosts(self.machine)).isdisjoint(_hosts(machine))
 
     @property
     def coordinator_address(self) -> str:
@@ -283,6 +289,24 @@ def _members(directory: Path, before: Site, site: Site, earlier: Path | None) ->
     return members
 
 
+@contextmanager
+def site_locked(directory: Path, say: Callable[[str], None]) -> Iterator[None]:
+    """Keep other commands from changing an existing site during the block. Wait for one that is doing so."""
+    if not directory.is_dir():
+        yield
+        return
+    descriptor = os.open(directory, os.O_RDONLY)
+    try:
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            say(f"waiting for another command that is changing {directory}")
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
+        yield
+    finally:
+        os.close(descriptor)
+
+
 def load_site(directory: Path) -> Site:
     """Return the site in `directory`, which is empty if there is none yet."""
     path = directory / SITE_FILE
@@ -341,7 +365,7 @@ def _add(site: Site, machines: Sequence[Machine], replaced: str | None) -> list[
     for machine in machines:
         if replaced in _hosts(machine):  # The user may repeat the original list of hosts.
             continue
-        node = next((node for node in site.active if set(_hosts(node.machine)) & set(_hosts(machine))), None)
+        node = next((node for node in site.active if node.is_at(machine)), None)
         if node is None:
             node = Node(replace(machine, topology=TOPOLOGY_FILE, number=len(site.nodes) + 1))
             site.nodes.append(node)
@@ -369,7 +393,11 @@ def _replace(site: Site, host: str, named: list[Node]) -> None:
         if (successor := site.successor_of(old)) is None:
             raise UsageError(f"{host} has been removed already", hint="add the new machine instead")
         if named and successor not in named:
-            raise UsageError(f"{successor.machine.host} has replaced {host} already", hint="leave out --replace")
+            hosts = successor.machine.host, named[-1].machine.host
+            again = Hint(
+                "cluster replace SITE {} --with {}", *hosts, needs=Needs.NOTHING, note="to replace that one too"
+            )
+            raise UsageError(f"{successor.machine.host} has replaced {host} already", hint=again)
         return
     if not named or named[-1].has_meta_root:
         hint = (

@@ -6,8 +6,8 @@ part of a cluster on several machines. Such a cluster is a *site* if `nokv clust
 
 from __future__ import annotations
 
-import time
-
+from nokv.admin.core.admin import Admin
+from nokv.admin.core.system import connect_admin
 from nokv.admin.maintenance.conversion import is_conversion
 from nokv.admin.maintenance.health import (
     IF_LOST,
@@ -27,7 +27,7 @@ from nokv.local.reports import ClusterStatus
 from nokv.rpc.folder import OWN_FOLDER, SiteFolder, Standing, read_members
 from nokv.rpc.tls import load_tls
 
-__all__ = ["cluster_status", "settled_status"]
+__all__ = ["cluster_status", "folder_status", "settled_status"]
 
 SETTLE_S = 10.0
 POLL_S = 0.1
@@ -49,6 +49,11 @@ RECREATE_ON_MACHINE = Hint(
 
 
 def cluster_status(local: LocalCluster, tls_dir: str | None = None) -> ClusterStatus:
+    """Run `folder_status` for a blocking caller."""
+    return connect_admin().run(folder_status, local, tls_dir)
+
+
+async def folder_status(admin: Admin, local: LocalCluster, tls_dir: str | None = None) -> ClusterStatus:
     """Return the cluster's processes, its problems, and the commands that fix them.
 
     A value that no process reports is None or empty. For a cluster on several machines, `tls_dir` replaces the
@@ -56,6 +61,7 @@ def cluster_status(local: LocalCluster, tls_dir: str | None = None) -> ClusterSt
     """
     tls_dir = (tls_dir if local.outside is not None else None) or local.client_tls_dir
     target = Target(str(local.directory), tls_dir or "", implies_tls_dir=tls_dir == local.client_tls_dir)
+    admin = admin.with_tls(load_tls(tls_dir))
     payload: ClusterStatus = {
         "directory": str(local.directory),
         "processes": local.describe(),
@@ -67,13 +73,13 @@ def cluster_status(local: LocalCluster, tls_dir: str | None = None) -> ClusterSt
 
     # 1. Leave out the processes that were removed from a local cluster. There can be none while all of them run.
     is_whole = local.outside is not None or all(record.is_running for record in local.records)
-    left = set[str]() if is_whole else departed(local)
+    left = set[str]() if is_whole else await departed(admin, local)
     members = [record for record in local.records if record.name not in left]
 
     # 2. Ask the cluster for its health. A local one knows its members even if no coordinator answers.
     if local.outside is not None:
         try:
-            overview = cluster(local.coordinator_addresses, load_tls(tls_dir), target=target)
+            overview = await cluster(admin.using(coordinators=local.coordinator_addresses), target=target)
         except Unavailable as error:
             if isinstance(error, NotTrusted) or local.outside.tls_dir != OWN_FOLDER:
                 raise
@@ -84,9 +90,8 @@ def cluster_status(local: LocalCluster, tls_dir: str | None = None) -> ClusterSt
             is_site = local.outside.tls_dir == OWN_FOLDER
             payload["next"] = aimed((_for_machines(hint, is_site=is_site) for hint in payload["next"]), target)
     elif local.role("coordinator"):
-        overview = cluster(
-            local.coordinator_addresses,
-            load_tls(local.client_tls_dir),
+        overview = await cluster(
+            admin.using(coordinators=local.coordinator_addresses),
             stores={record.id: record.address for record in members if record.role == "store"},
             meta_roots={record.id: record.address for record in members if record.role == "meta-root"},
             target=target,
@@ -137,9 +142,10 @@ def _for_machines(command: Hint, *, is_site: bool) -> Hint:
 
 def settled_status(local: LocalCluster) -> ClusterStatus:
     """Return the status as soon as the elections after a start are over, or after SETTLE_S seconds at the latest."""
-    deadline = time.monotonic() + SETTLE_S
-    while True:
-        payload = cluster_status(local)
-        if not disruptions(payload) or time.monotonic() > deadline:
-            return payload
-        time.sleep(POLL_S)
+
+    async def settle(admin: Admin) -> ClusterStatus:
+        return await admin.observe(
+            lambda: folder_status(admin, local), lambda now: not disruptions(now), wait_s=SETTLE_S
+        )
+
+    return connect_admin(poll_s=POLL_S).run(settle)

@@ -1,11 +1,11 @@
 """Restarts processes that die during a long run, as an operator would, and retries the interrupted operation.
 
 Any process may be killed from outside at any time. A thread polls for dead processes and restarts them on their
-recorded ports. `retrying` runs an idempotent operation, and repeats it if a restart made it fail. After a restart,
-`sleep` raises `Disturbed`, so the operation never waits for work that the dead process had accepted.
+recorded ports. `attempt` runs an idempotent operation, and asks for a repetition if a restart made it fail. After a
+restart, `check_undisturbed` ends the operation's waits, so it never waits for work that the dead process had accepted.
 
-Only the thread that created the supervisor may call `retrying`, `kill`, `start` and `sleep`. While the supervisor is
-watching, other code must hold the cluster's lock to start or stop a process.
+Only the thread that created the supervisor may call its methods. While the supervisor is watching, other code must hold
+the cluster's lock to start or stop a process.
 
 `Supervisor` gives up on a process that keeps dying, because its operation has to end. `MachineSupervisor` never does.
 """
@@ -16,10 +16,11 @@ import math
 import signal
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import NamedTuple, TypeVar
 
+from nokv.admin.core.admin import NotYet
 from nokv.errors import NoKVError, PreconditionFailed, Unavailable
 from nokv.local import processes
 from nokv.local.cluster import LocalCluster, ProcessRecord, last_error
@@ -113,37 +114,30 @@ class Supervisor:
             return True
 
     def start(self, name: str) -> None:
-        """Restart a process after `kill`, and wait until it is ready."""
+        """Restart a process after `kill`, without waiting until it is ready."""
         with self._lock:
             self._cluster.start(name, wait=False)
             self._held.discard(name)
-        self.retrying(lambda: self._cluster.wait_ready([name]))
 
-    def sleep(self, seconds: float) -> None:
-        """Sleep, on behalf of a `Waiter`. Raise `Disturbed` if a process was restarted since the operation began."""
-        # Outside `watching`, nothing is restarted.
-        if not self._thread.is_alive() and self._failure is None:
-            time.sleep(seconds)
-            return
+    def check_undisturbed(self) -> None:
+        """Raise `Disturbed` if a process was restarted since the operation began."""
         self.check()
         if len(self.restarts) > self._restarts_before:
             raise Disturbed(f"{self.restarts[-1]} died and was started again")
-        self._stop.wait(seconds)
 
-    def retrying(self, operation: Callable[[], _T]) -> _T:
-        """Return the result of the idempotent `operation`, repeating it after each failure that a restart explains."""
-        while True:
-            self._restarts_before = len(self.restarts)
-            try:
-                return operation()
-            except NoKVError as error:
-                self.check()
-                disturbed = len(self.restarts) > self._restarts_before
-                if not disturbed and time.monotonic() > self._last_restart + AFTERMATH_S:
-                    raise
-                if not isinstance(error, Disturbed):
-                    self._say(f"resuming after: {error}")
-                self._stop.wait(POLL_S)
+    async def attempt(self, operation: Callable[[], Awaitable[_T]]) -> _T:
+        """Return the result of the idempotent `operation`. Raise NotYet for a failure that a restart explains."""
+        self._restarts_before = len(self.restarts)
+        try:
+            return await operation()
+        except NoKVError as error:
+            self.check()
+            disturbed = len(self.restarts) > self._restarts_before
+            if not disturbed and time.monotonic() > self._last_restart + AFTERMATH_S:
+                raise
+            if not isinstance(error, Disturbed):
+                self._say(f"resuming after: {error}")
+            raise NotYet(str(error)) from error
 
     def _watch(self) -> None:
         try:

@@ -380,14 +380,30 @@ class RecoverRegionsResponse(_message.Message):
     def __init__(self, lost_starts: _Optional[_Mapping[int, int]] = ...) -> None: ...
 
 class RequestRepairRequest(_message.Message):
-    __slots__ = ("replicas", "successor_store_id")
+    __slots__ = ("replicas", "successor_store_id", "owner", "leaving_store_id")
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
     SUCCESSOR_STORE_ID_FIELD_NUMBER: _ClassVar[int]
+    OWNER_FIELD_NUMBER: _ClassVar[int]
+    LEAVING_STORE_ID_FIELD_NUMBER: _ClassVar[int]
     replicas: int
     successor_store_id: int
-    def __init__(self, replicas: _Optional[int] = ..., successor_store_id: _Optional[int] = ...) -> None: ...
+    owner: str
+    leaving_store_id: int
+    def __init__(self, replicas: _Optional[int] = ..., successor_store_id: _Optional[int] = ..., owner: _Optional[str] = ..., leaving_store_id: _Optional[int] = ...) -> None: ...
 
 class RequestRepairResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class PausePlacementRequest(_message.Message):
+    __slots__ = ("owner", "paused")
+    OWNER_FIELD_NUMBER: _ClassVar[int]
+    PAUSED_FIELD_NUMBER: _ClassVar[int]
+    owner: str
+    paused: bool
+    def __init__(self, owner: _Optional[str] = ..., paused: bool = ...) -> None: ...
+
+class PausePlacementResponse(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 

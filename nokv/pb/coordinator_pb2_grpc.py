@@ -78,6 +78,11 @@ class CoordinatorStub(object):
                 request_serializer=nokv_dot_pb_dot_coordinator__pb2.RequestRepairRequest.SerializeToString,
                 response_deserializer=nokv_dot_pb_dot_coordinator__pb2.RequestRepairResponse.FromString,
                 _registered_method=True)
+        self.PausePlacement = channel.unary_unary(
+                '/nokv.v1.Coordinator/PausePlacement',
+                request_serializer=nokv_dot_pb_dot_coordinator__pb2.PausePlacementRequest.SerializeToString,
+                response_deserializer=nokv_dot_pb_dot_coordinator__pb2.PausePlacementResponse.FromString,
+                _registered_method=True)
         self.AllocId = channel.unary_unary(
                 '/nokv.v1.Coordinator/AllocId',
                 request_serializer=nokv_dot_pb_dot_coordinator__pb2.AllocIdRequest.SerializeToString,
@@ -208,6 +213,12 @@ class CoordinatorServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def RequestRepair(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def PausePlacement(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -351,6 +362,11 @@ def add_CoordinatorServicer_to_server(servicer, server):
                     servicer.RequestRepair,
                     request_deserializer=nokv_dot_pb_dot_coordinator__pb2.RequestRepairRequest.FromString,
                     response_serializer=nokv_dot_pb_dot_coordinator__pb2.RequestRepairResponse.SerializeToString,
+            ),
+            'PausePlacement': grpc.unary_unary_rpc_method_handler(
+                    servicer.PausePlacement,
+                    request_deserializer=nokv_dot_pb_dot_coordinator__pb2.PausePlacementRequest.FromString,
+                    response_serializer=nokv_dot_pb_dot_coordinator__pb2.PausePlacementResponse.SerializeToString,
             ),
             'AllocId': grpc.unary_unary_rpc_method_handler(
                     servicer.AllocId,
@@ -651,6 +667,33 @@ class Coordinator(object):
             '/nokv.v1.Coordinator/RequestRepair',
             nokv_dot_pb_dot_coordinator__pb2.RequestRepairRequest.SerializeToString,
             nokv_dot_pb_dot_coordinator__pb2.RequestRepairResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PausePlacement(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/nokv.v1.Coordinator/PausePlacement',
+            nokv_dot_pb_dot_coordinator__pb2.PausePlacementRequest.SerializeToString,
+            nokv_dot_pb_dot_coordinator__pb2.PausePlacementResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -119,6 +119,7 @@ RULES: Mapping[str, Rule] = {
     "Coordinator/RemoveRegion": _ACT,
     "Coordinator/RecoverRegions": _ACT,
     "Coordinator/RequestRepair": _ACT,
+    "Coordinator/PausePlacement": _ACT,
     "Coordinator/ReleaseHolds": _ACT,
     "Coordinator/PublishRootEvent": _ACT,
     "Coordinator/StoreHeartbeat": _PEER,

@@ -57,6 +57,7 @@ class ClusterTarget:
         return {"client": self._client.stats()}
 
     def view(self) -> ClusterStatus | None:
+        from nokv.admin.core.system import connect_admin
         from nokv.admin.maintenance import views
         from nokv.local.cluster import LocalCluster
         from nokv.local.reports import as_status
@@ -64,7 +65,11 @@ class ClusterTarget:
 
         if self._directory:
             return cluster_status(LocalCluster.load(self._directory), self._tls_dir)
-        return as_status(views.cluster(self._coordinators, load_tls(self._tls_dir))) if self.mode == "cluster" else None
+        return (
+            as_status(connect_admin(self._coordinators, load_tls(self._tls_dir)).run(views.cluster))
+            if self.mode == "cluster"
+            else None
+        )
 
     def has_name(self, name: str) -> bool:
         from nokv.local.cluster import LocalCluster

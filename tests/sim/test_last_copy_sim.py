@@ -12,14 +12,14 @@ import pytest
 
 import nokv
 from nokv.admin.maintenance.recovery import Recovery, RecoveryPlan
-from nokv.admin.maintenance.repair import Goal, Repair
+from nokv.admin.maintenance.repair import Goal, repair
 from nokv.cluster.keyspace import family_prefix
 from nokv.errors import PreconditionFailed
 from nokv.rpc.region import Region
 from nokv.testing.executor import StepExecutor
 from tests.sim.cluster.last_copy import LAST_COPY_MUTANTS, PROCEDURES, SILENCE_S, LastCopySim
 from tests.sim.cluster.node import StoreProcess
-from tests.sim.cluster.repairs import OPERATOR, WAIT_S, _links
+from tests.sim.cluster.repairs import OPERATOR, _links
 from tests.sim.cluster.status import status
 from tests.sim.seeds import first_found, run_seed
 
@@ -106,9 +106,9 @@ def test_naming_one_region_of_an_outdated_range_recovers_no_other() -> None:
             assert len(inside) > 1
             for region_id in reversed(inside):
                 recovery = Recovery(db, sim.survivor.node_id)
-                plan = await recovery.plan(sim._probe(), [region_id])
+                plan = await recovery.plan(sim._admin(), [region_id])
                 assert [region.region_id for region in plan.regions] == [region_id]
-                await recovery.carry_out(sim._probe(), plan)
+                await recovery.carry_out(sim._admin(), plan)
         await sim._recover_everything()
         await sim._check_keys()
 
@@ -120,7 +120,7 @@ def test_the_status_advises_a_recovery_again_if_the_store_was_started_after_an_i
     async def script(sim: LastCopySim) -> None:
         with open_stopped(sim.survivor) as db, patch("nokv.admin.maintenance.recovery.adopt_regions"):
             recovery = Recovery(db, sim.survivor.node_id)
-            await recovery.carry_out(sim._probe(), await recovery.plan(sim._probe()))
+            await recovery.carry_out(sim._admin(), await recovery.plan(sim._admin()))
         sim.survivor.start()
         await asyncio.sleep(10)  # In this virtual time, everything that heals by itself does so.
         found = await status(sim, sim.coordinator_addresses)
@@ -156,10 +156,10 @@ def test_a_region_that_has_moved_away_does_not_stop_the_recovery_of_its_former_o
     async def recover_both() -> None:
         with open_stopped(sim.survivor) as db:
             recovery = Recovery(db, sim.survivor.node_id)
-            plan = await recovery.plan(sim._probe())
+            plan = await recovery.plan(sim._admin())
             assert [region.start_key for region in plan.regions] == [b"5-"]
             assert ["--region 1" in str(reason.hint) for reason in plan.skipped.values()] == [True]
-            await recovery.carry_out(sim._probe(), plan)
+            await recovery.carry_out(sim._admin(), plan)
         if runs_in_between:
             sim.survivor.start()
             await asyncio.sleep(20)  # In this virtual time, the store looks for data to give up.
@@ -167,7 +167,7 @@ def test_a_region_that_has_moved_away_does_not_stop_the_recovery_of_its_former_o
             await asyncio.sleep(SILENCE_S)  # A recovery needs a store that has fallen silent.
         with open_stopped(sim.survivor) as db:
             recovery = Recovery(db, sim.survivor.node_id)
-            await recovery.carry_out(sim._probe(), await recovery.plan(sim._probe(), [1]))
+            await recovery.carry_out(sim._admin(), await recovery.plan(sim._admin(), [1]))
         sim.survivor.start()
 
     with sim.founded():
@@ -201,8 +201,8 @@ def test_a_store_that_starts_after_a_move_deletes_its_copy_only_when_the_voters_
 
 
 async def remove_replica(sim: LastCopySim, member: StoreProcess, leader: StoreProcess, region: Region) -> None:
-    with sim._probe().connections.store(leader.config.address) as calls:
-        await calls.remove_peer(region.region_id, region.peer_on(member.node_id).peer_id)
+    calls = sim._admin().store(leader.config.address)
+    await calls.remove_peer(region.region_id, region.peer_on(member.node_id).peer_id)
 
 
 async def remove_and_split(sim: LastCopySim) -> None:
@@ -230,8 +230,8 @@ def with_stopped_survivor(script) -> None:
 async def recover_all(sim: LastCopySim, store: StoreProcess) -> RecoveryPlan:
     with open_stopped(store) as db:
         recovery = Recovery(db, store.node_id)
-        plan = await recovery.plan(sim._probe())
-        await recovery.carry_out(sim._probe(), plan)
+        plan = await recovery.plan(sim._admin())
+        await recovery.carry_out(sim._admin(), plan)
         return plan
 
 
@@ -355,7 +355,7 @@ def test_all_does_not_use_a_removed_replica_after_a_reduction_to_two_replicas() 
         await remove_and_split(sim)
         sim.survivor.start()
         await asyncio.sleep(20)  # In this virtual time, the survivor learns of its removal.
-        await Repair(sim._probe(), Goal(replicas=2), WAIT_S, sim.history.append).run()
+        await repair(sim._admin(), Goal(replicas=2))
         await asyncio.sleep(5)  # In this virtual time, the number reaches the rooted log.
         assert sim.checker.state.replicas == 2
         await sim._write_keys(sorted(sim.floor))
@@ -363,9 +363,9 @@ def test_all_does_not_use_a_removed_replica_after_a_reduction_to_two_replicas() 
         with open_stopped(sim.survivor) as db:
             recovery = Recovery(db, sim.survivor.node_id)
             with pytest.raises(PreconditionFailed):
-                await recovery.plan(sim._probe())
+                await recovery.plan(sim._admin())
             upper = sim._regions()[1]
-            assert (await recovery.plan(sim._probe(), [upper.region_id])).regions == [upper]
+            assert (await recovery.plan(sim._admin(), [upper.region_id])).regions == [upper]
 
     with_stopped_survivor(script)
 

@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 
-from nokv.admin.maintenance.liveness import LivenessProbe
+from nokv.admin.maintenance import recovery, retire
 from nokv.admin.maintenance.retire import drain_store, retire_store, retire_unless_back
 from nokv.cluster.raftstore.plans.merge import MergePlan
 from nokv.errors import PreconditionFailed
@@ -58,9 +58,9 @@ def test_a_drain_outlives_its_store_and_its_coordinator() -> None:
             store.kill()
         await restart(sim, coordinator)
         await asyncio.sleep(1)
-        await drain_store(sim._probe(), undone.node_id)
-        await drain_store(sim._probe(), drained.node_id)
-        await drain_store(sim._probe(), undone.node_id, undo=True)
+        await drain_store(sim._admin(), undone.node_id)
+        await drain_store(sim._admin(), drained.node_id)
+        await drain_store(sim._admin(), undone.node_id, undo=True)
         await asyncio.sleep(1)
         drained.kill()
         await restart(sim, coordinator)
@@ -68,7 +68,7 @@ def test_a_drain_outlives_its_store_and_its_coordinator() -> None:
             store.start()
         while any(region.peer_on(drained.node_id) for region in sim._regions()):
             await asyncio.sleep(1)
-        state = await sim._probe().state()
+        state = await sim._admin().state()
         assert [number for number, view in state.stores.items() if view.drains] == [drained.node_id]
         assert all(len(region.peers) == 3 and region.peer_on(undone.node_id) for region in sim._regions())
 
@@ -79,20 +79,20 @@ def test_a_drain_outlives_its_store_and_its_coordinator() -> None:
 @pytest.mark.long(ci=True)
 @pytest.mark.parametrize("absence", ["stopped", "cut_off"])
 @pytest.mark.parametrize("command", ["remove", "replace"])
-def test_a_store_that_returns_during_its_removal_stays(command: str, absence: str) -> None:
+def test_a_store_that_returns_during_its_removal_stays(command: str, absence: str, monkeypatch) -> None:
     sim = RepairSim(0)
     spare = sim.stores[4]
 
-    class Overtaken(LivenessProbe):
-        """Lets the store return as soon as the command has found it silent."""
+    store_runs = retire.store_runs
 
-        async def runs(self, state, store_id):
-            assert not await super().runs(state, store_id)
-            sim.links.blocked.clear()
-            spare.start()
-            while (await self.state()).store(store_id).silent_ms > 1000:
-                await self.pause()
-            return False
+    async def overtaken(admin, state, store_id):
+        """Let the store return as soon as the command has found it silent."""
+        monkeypatch.setattr(retire, "store_runs", store_runs)
+        assert not await store_runs(admin, state, store_id)
+        sim.links.blocked.clear()
+        spare.start()
+        await admin.observe(admin.state, lambda now: now.store(store_id).silent_ms <= 1000, wait_s=60)
+        return False
 
     async def script() -> None:
         await asyncio.sleep(2)  # In this virtual time, the store sends its first heartbeats.
@@ -101,35 +101,37 @@ def test_a_store_that_returns_during_its_removal_stays(command: str, absence: st
         else:
             sim.links.blocked.update((spare.node_id, other) for other in [OPERATOR, *sim.processes])
         await asyncio.sleep(1)  # The messages that were under way arrive.
-        probe = Overtaken(sim._probe().connections, sim.coordinator_addresses, asyncio.sleep, sim.loop.time)
+        monkeypatch.setattr(retire, "store_runs", overtaken)
+        admin = sim._admin()
         if command == "remove":
             with pytest.raises(PreconditionFailed, match=f"store {spare.node_id} runs"):
-                await retire_store(probe, spare.node_id)
+                await retire_store(admin, spare.node_id)
         else:
-            assert not await retire_unless_back(probe, spare.node_id)
+            assert not await retire_unless_back(admin, spare.node_id)
         await asyncio.sleep(2)  # A removed store would stop at its next heartbeat.
         assert spare.serves
 
         spare.kill()
-        await retire_store(sim._probe(), spare.node_id)
-        assert (await probe.state()).store(spare.node_id).liveness == "tombstone"
+        await retire_store(sim._admin(), spare.node_id)
+        assert (await admin.state()).store(spare.node_id).liveness == "tombstone"
 
     with sim.founded():
         sim.finish("the removal", script(), 60)
 
 
 @pytest.mark.long(ci=True)
-@pytest.mark.parametrize("moment", ["pause", "answer_of"])
+@pytest.mark.parametrize("moment", ["running_stores", "answer_of"])
 def test_a_store_that_returns_while_a_recovery_is_planned_is_not_lost(moment: str, monkeypatch) -> None:
     """The operator cannot reach that store, so only its heartbeats show that the regions have a majority again."""
-    sim, step = RepairSim(0), getattr(LivenessProbe, moment)
+    sim, step = RepairSim(0), getattr(recovery, moment)
     survivor, returning, dead = sim.stores[:3]
     sim.lost = [dead]
 
     async def after_the_return(*arguments):
+        found = await step(*arguments)
         returning.start()
         await asyncio.sleep(2)  # In this virtual time, the store sends a heartbeat.
-        return await step(*arguments)
+        return found
 
     async def script() -> None:
         await asyncio.sleep(2)
@@ -137,7 +139,7 @@ def test_a_store_that_returns_while_a_recovery_is_planned_is_not_lost(moment: st
         dead.kill()
         sim.links.blocked.add((OPERATOR, returning.node_id))
         await asyncio.sleep(10)  # Both count as silent by now.
-        monkeypatch.setattr(LivenessProbe, moment, after_the_return)
+        monkeypatch.setattr(recovery, moment, after_the_return)
         with pytest.raises(PreconditionFailed, match="no region that needs a recovery"):
             await sim._recover(survivor)
 
@@ -154,13 +156,13 @@ def test_the_abandoned_plan_of_a_merge_does_not_keep_replicas_on_a_store(command
     async def script() -> None:
         await sim._client().put_many(dict.fromkeys(sorted(sim.everywhere), b"paid"))
         plan = MergePlan(*sim._regions()[:2])
-        with sim._probe().connections.coordinator(sim.coordinator_addresses[0]) as coordinator:
-            await coordinator.publish(plan.planned(plan.target))
+        coordinator = sim._admin().coordinator(sim.coordinator_addresses[0])
+        await coordinator.publish(plan.planned(plan.target))
         if command == "replace":
             leaving.kill()
             await sim._replace(leaving)
         else:
-            await drain_store(sim._probe(), leaving.node_id)
+            await drain_store(sim._admin(), leaving.node_id)
         while any(region.peer_on(leaving.node_id) for region in sim._regions()):
             await asyncio.sleep(1)  # This polls in virtual time, up to the limit of `finish`.
         assert not sim.checker.state.pending_ranges
@@ -202,8 +204,8 @@ def test_a_merge_that_a_recovery_has_undone_ends_no_replica() -> None:
         for region in (sim.checker.state.regions[one.region_id] for one in (plan.other, plan.target)):
             for store, peer in sim.operator.leaders():
                 if peer.region_id == region.region_id and store is not returning:
-                    with sim._probe().connections.store(store.config.address) as leader:
-                        await leader.transfer_leader(peer.region_id, peer.region.peer_on(returning.node_id).peer_id, 5)
+                    leader = sim._admin().store(store.config.address)
+                    await leader.transfer_leader(peer.region_id, peer.region.peer_on(returning.node_id).peer_id, 5)
             await sim._patiently(region.start_key, partial(sim.operator.add, target=last_spare))
             await asyncio.sleep(1)
         assert [len(store.hosted()) for store in (returning, survivor, spare)] == [len(sim._regions())] * 3

@@ -107,6 +107,10 @@ class Admin:
             return replace(self, **settings)
         return replace(self, coordinators=coordinators, _learned=[], **settings)
 
+    def with_tls(self, tls: Tls | None) -> Admin:
+        """Return an `Admin` that connects with another certificate."""
+        return replace(self, network=self.network.with_tls(tls), tls=tls)
+
     def run(
         self,
         procedure: Callable[Concatenate[Admin, _P], Awaitable[_T]],
@@ -189,9 +193,27 @@ class Admin:
         """Like `first_answer` for the coordinators, but `ask` receives a client instead of an address."""
         return await self.first_answer(self.known_coordinators, lambda one: ask(self.coordinator(one, timeout_s)))
 
-    async def offload(self, work: Callable[[], _T]) -> _T:
-        """Return the result of a blocking function, while other tasks go on. An interrupt waits for its end."""
-        return await self.clock.offload(work)
+    async def offload(self, work: Callable[[], _T], stop: Callable[[], None] = _ignore) -> _T:
+        """Return the result of a blocking function, while other tasks go on.
+
+        An interrupt calls `stop`, and then waits until the function has returned.
+        """
+        return await self.clock.offload(work, stop)
+
+    async def offload_steps(self, steps: Iterable[object]) -> None:
+        """Like `offload`, for long work that yields after each step. An interrupt waits only for the current one."""
+        is_stopped = False
+
+        def take_steps() -> None:
+            for _ in steps:
+                if is_stopped:
+                    return
+
+        def stop() -> None:
+            nonlocal is_stopped
+            is_stopped = True
+
+        await self.offload(take_steps, stop)
 
     # -- the cluster's state ------------------------------------------------------------------------------------------
     @property
@@ -257,6 +279,7 @@ class Admin:
         progress: Callable[[], Awaitable[object]] | None = None,
         retry: type[NoKVError] | tuple[type[NoKVError], ...] = Unavailable,
         reraise: bool = False,
+        hint: str = "run the same command again to resume, or raise --wait",
     ) -> _T:
         """Call `attempt` until it returns, and return its result. Until then it raises NotYet or an error of `retry`.
 
@@ -279,7 +302,6 @@ class Admin:
             elif self.now_s() >= deadline:
                 if reraise:
                     raise last.__cause__ if isinstance(last, NotYet) and last.__cause__ else last
-                hint = "run the same command again to resume, or raise --wait"
                 raise DeadlineExceeded(f"after {wait_s:g} s: {last}", hint=hint)
             self.before_pause()
             await self.clock.sleep(self.poll_s if poll_s is None else poll_s)
@@ -313,6 +335,18 @@ class Admin:
         """Give other people's programs time to react. No server knows them all, so there is no evidence to wait for."""
         await self.clock.sleep(seconds)
 
+    async def while_alive(
+        self, work: Coroutine[Any, Any, _T], check: Callable[[], Awaitable[object]], every_s: float
+    ) -> _T:
+        """Return the result of a long call that reports no progress. Raise the error of `check` if it fails first."""
+        task = asyncio.ensure_future(work)
+        try:
+            while (await asyncio.wait([task], timeout=every_s))[1]:
+                await check()
+            return task.result()
+        finally:
+            await _cancel([task])
+
     @asynccontextmanager
     async def repeating(self, action: Callable[[], Awaitable[object]], every_s: float) -> AsyncIterator[None]:
         """Repeat `action` in the background while the body runs, as for the renewal of a lease. It may fail."""
@@ -334,7 +368,7 @@ class Admin:
             task.result()  # This raises the bug that has ended it.
 
 
-async def _cancel(tasks: Sequence[asyncio.Future[None]]) -> None:
+async def _cancel(tasks: Sequence[asyncio.Future[Any]]) -> None:
     """Cancel the tasks, and wait until they have ended."""
     if running := [task for task in tasks if task.cancel()]:
         await asyncio.wait(running)

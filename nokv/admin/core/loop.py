@@ -31,7 +31,7 @@ def run_to_end(work: Callable[[], Awaitable[_T]]) -> _T:
     """Return the result of `work()`, which runs on a new event loop."""
     if asyncio._get_running_loop() is not None:  # A coroutine has called a blocking function of the library.
         with ThreadPoolExecutor(1, "nokv-admin") as thread:
-            return thread.submit(run_to_end, work).result()
+            return thread.submit(lambda: run_to_end(work)).result()
 
     notes: list[str] = []
 

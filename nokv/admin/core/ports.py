@@ -8,6 +8,7 @@ from typing import Protocol, TypeVar
 from nokv.cluster.clients.coordinator import CoordinatorCalls
 from nokv.cluster.clients.store import StoreCalls
 from nokv.cluster.metaroot.client import RootCalls
+from nokv.rpc.tls import Tls
 
 __all__ = ["Clock", "Network"]
 
@@ -31,6 +32,10 @@ class Network(Protocol):
         """Return the Unix time at which the server's certificate expires, or None if that is unknown."""
         ...
 
+    def with_tls(self, tls: Tls | None) -> Network:
+        """Return a network that connects with another certificate. Closing either one closes both."""
+        ...
+
     def close(self) -> None:
         """Close the open connections. A later call opens a new one."""
         ...
@@ -49,6 +54,9 @@ class Clock(Protocol):
 
     async def sleep(self, seconds: float) -> None: ...
 
-    async def offload(self, work: Callable[[], _T]) -> _T:
-        """Return the result of a blocking function, while other tasks go on. A cancellation waits for its end."""
+    async def offload(self, work: Callable[[], _T], stop: Callable[[], None]) -> _T:
+        """Return the result of a blocking function, while other tasks go on.
+
+        A cancellation calls `stop`, and then waits until the function has returned.
+        """
         ...

@@ -41,17 +41,19 @@ _OPTIONS = [
     ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
     ("grpc.use_local_subchannel_pool", 1),  # Otherwise a new channel inherits the reconnection backoff of an older one.
 ]
-_STUBS = {
+_STUBS: dict[str, Callable[[grpc.Channel], object]] = {
     "meta-root": root_pb2_grpc.RootStub,
     "coordinator": coordinator_pb2_grpc.CoordinatorStub,
     "store": admin_pb2_grpc.AdminStub,
 }
 _T = TypeVar("_T")
+_Key = tuple[object, str, str]
+"""The network that has made a connection, and the role and address of its server."""
 
 
 def connect_admin(coordinators: Sequence[str] = (), tls: Tls | None = None, **settings: Unpack[Settings]) -> Admin:
     """Return an `Admin` of the cluster with these coordinators. It connects to each server on the first call."""
-    return Admin(_GrpcioNetwork(tls), _SystemClock(), list(coordinators), tls, **settings)
+    return Admin(_GrpcioNetwork(tls, {}), _SystemClock(), list(coordinators), tls, **settings)
 
 
 class _SystemClock:
@@ -64,9 +66,13 @@ class _SystemClock:
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
 
-    async def offload(self, work: Callable[[], _T]) -> _T:
+    async def offload(self, work: Callable[[], _T], stop: Callable[[], None]) -> _T:
         with ThreadPoolExecutor(1, "nokv-admin") as thread:  # Leaving the block waits for the thread.
-            return await asyncio.get_running_loop().run_in_executor(thread, work)
+            try:
+                return await asyncio.get_running_loop().run_in_executor(thread, work)
+            except asyncio.CancelledError:
+                stop()
+                raise
 
 
 class _Connection:
@@ -106,9 +112,12 @@ class _GrpcioNetwork:
     A new connection is made at once, without grpcio's backoff, and with the certificate files as they are then.
     """
 
-    def __init__(self, tls: Tls | None) -> None:
+    def __init__(self, tls: Tls | None, connections: dict[_Key, _Connection]) -> None:
         self._tls = tls
-        self._open: dict[tuple[str, str], _Connection] = {}  # by role and address
+        self._open = connections
+
+    def with_tls(self, tls: Tls | None) -> _GrpcioNetwork:
+        return _GrpcioNetwork(tls, self._open)
 
     def root(self, address: str, timeout_s: float) -> RootCalls:
         return RootCalls(_Dispatcher(self, "meta-root", address, timeout_s))
@@ -127,7 +136,7 @@ class _GrpcioNetwork:
             self._discard(key)
 
     async def call(self, role: str, address: str, send: Send[_T], timeout_s: float) -> _T:
-        key = (role, address)
+        key = (self, role, address)
         if key in self._open and time.monotonic() - self._open[key].used_s > IDLE_S_MAX:
             self._discard(key)
         if key not in self._open:
@@ -152,7 +161,7 @@ class _GrpcioNetwork:
             connection.folder.learn(view.cluster_id, view.coordinators)
         return answer
 
-    def _discard(self, key: tuple[str, str]) -> None:
+    def _discard(self, key: _Key) -> None:
         """Stop using a connection. If it still has calls, the last of them closes it."""
         connection = self._open.pop(key)
         if not connection.calls:

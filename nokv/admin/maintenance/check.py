@@ -10,23 +10,19 @@ checksums with one cut-off time.
 
 from __future__ import annotations
 
-import time
 from collections import Counter, deque
-from collections.abc import Callable, Mapping
-from concurrent.futures import Future, ThreadPoolExecutor, wait
-from contextlib import ExitStack, suppress
+from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 from typing import Literal
 
+from nokv.admin.core.admin import Admin
 from nokv.admin.maintenance.facts import Facts, gather
 from nokv.admin.maintenance.reports import Check, RegionCheck
-from nokv.cluster.clients.blocking import AdminClient
 from nokv.cluster.clients.store import RegionDigest
 from nokv.errors import NoKVError, NotFound
 from nokv.pb.admin_pb2 import RangeChecksumRequest
 from nokv.rpc.region import Region
-from nokv.rpc.tls import Tls
 
 __all__ = ["check_regions", "diverging_stores"]
 
@@ -58,17 +54,9 @@ def diverging_stores(digests: Mapping[int, str]) -> list[int]:
     return sorted(store_id for store_id, digest in digests.items() if digest != common)
 
 
-def check_regions(
-    coordinators: list[str],
-    region_id: int,
-    tls: Tls | None = None,
-    show: Callable[[str, int, int], None] = lambda _label, _done, _total: None,
-) -> Check:
-    """Check one region, or all if `region_id` is 0. The result's `ok` is True if all were compared and are equal.
-
-    `show` receives a label, the bytes that are checked, and their total.
-    """
-    facts = gather(coordinators, tls=tls)
+async def check_regions(admin: Admin, region_id: int = 0) -> Check:
+    """Check one region, or all if `region_id` is 0. The result's `ok` is True if all were compared and are equal."""
+    facts = await gather(admin)
     regions = [region for region in facts.regions if region_id in (0, region.region_id)]
     if not regions:
         raise NotFound(f"the cluster has no region {region_id}", hint="nokv regions")
@@ -78,12 +66,12 @@ def check_regions(
     end = regions[-1].end_key
     pending = deque(regions)
     while pending:
-        show("checked", min(done, total), total)
+        admin.show("checked", min(done, total), total)
         region = pending.popleft()
-        result = _check(facts, region, tls)
-        has_changed = _has_other_range(facts, region, result, tls)
+        result = await _check(admin, facts, region)
+        has_changed = await _has_other_range(admin, facts, region, result)
         if has_changed:
-            facts = gather(coordinators, tls=tls)
+            facts = await gather(admin)
         if has_changed and region not in facts.regions:
             # The digests may not have covered all keys of the region, so go on with the regions that have them now.
             remainder = Region(0, region.start_key, end)
@@ -101,11 +89,12 @@ def _used_bytes(facts: Facts, region: Region) -> int:
     return used_bytes
 
 
-def _has_other_range(facts: Facts, region: Region, result: RegionCheck, tls: Tls | None) -> bool:
+async def _has_other_range(admin: Admin, facts: Facts, region: Region, result: RegionCheck) -> bool:
     """Return True if a store says that the region has been split or merged. One that gave a digest is asked first."""
     for replica in sorted(result["replicas"], key=lambda replica: replica["digest"] is None):
-        with suppress(NoKVError), AdminClient(facts.stores[replica["store_id"]].address, tls=tls) as store:
-            now = store.region_status(region.region_id)
+        store = admin.store(facts.stores[replica["store_id"]].address)
+        with suppress(NoKVError):
+            now = await store.region_status(region.region_id)
             return now.region.epoch.version > region.epoch.version if now.region else bool(now.merged_into)
     return False  # The result has the errors of the stores.
 
@@ -117,13 +106,13 @@ class _Answer:
     error: str = ""
 
 
-def _check(facts: Facts, region: Region, tls: Tls | None) -> RegionCheck:
+async def _check(admin: Admin, facts: Facts, region: Region) -> RegionCheck:
     stores = {
         peer.store_id: facts.stores[peer.store_id].address for peer in region.peers if peer.store_id in facts.stores
     }
     answers: list[_Answer] = []
     for ahead in AHEAD:
-        answers = _ask(stores, region.region_id, ahead, tls)
+        answers = await _ask(admin, stores, region.region_id, ahead)
         indexes = {answer.digest.applied_index for answer in answers if answer.digest is not None}
         if len(indexes) == 1 and not any(answer.error for answer in answers):
             break
@@ -135,7 +124,7 @@ def _check(facts: Facts, region: Region, tls: Tls | None) -> RegionCheck:
     diverging = []
     if is_comparable:
         diverging = diverging_stores({store_id: digest.digest for store_id, digest in digests.items()})
-    if diverging and _equal_apart_from_expiry(stores, region, tls):
+    if diverging and await _equal_apart_from_expiry(admin, stores, region):
         diverging = []
     verdict: Literal["different", "equal"] = "different" if diverging else "equal"
     return {
@@ -156,75 +145,61 @@ def _check(facts: Facts, region: Region, tls: Tls | None) -> RegionCheck:
     }
 
 
-def _ask(stores: Mapping[int, str], region_id: int, ahead: int, tls: Tls | None) -> list[_Answer]:
+async def _ask(admin: Admin, stores: Mapping[int, str], region_id: int, ahead: int) -> list[_Answer]:
     """Request a digest from all replicas concurrently."""
     index = 0
     if ahead:
-        index = ahead + max((_applied(address, region_id, tls) for address in stores.values()), default=0)
-
-    answers = [_Answer(store_id) for store_id in sorted(stores)]
-    # Closing the clients cancels their calls, so the pool does not wait for a silent store, or after Ctrl-C.
-    with ThreadPoolExecutor(max(len(stores), 1), thread_name_prefix="check") as pool, ExitStack() as clients:
-        calls = []
-        for answer in answers:
-            try:
-                store = clients.enter_context(AdminClient(stores[answer.store_id], tls=tls))
-            except NoKVError as error:
-                answer.error = str(error)
-                continue
-            call = pool.submit(store.digest, region_id, at_index=index, timeout_s=REACH_S, read_s=READ_S)
-            calls.append((answer, call))
-        for answer, call in calls:
-            try:
-                answer.digest = _while_alive(call, stores[answer.store_id], region_id, tls)
-            except NoKVError as error:
-                answer.error = str(error)
-    return answers
+        applied = await admin.each(_applied(admin, address, region_id) for address in stores.values())
+        index = ahead + max(applied, default=0)
+    return await admin.each(_digest(admin, number, stores[number], region_id, index) for number in sorted(stores))
 
 
-def _while_alive(call: Future[RegionDigest], address: str, region_id: int, tls: Tls | None) -> RegionDigest:
-    """Wait for a digest. Raises if its store stops answering other calls meanwhile."""
-    while not wait([call], PROBE_EVERY_S).done:
-        with AdminClient(address, timeout_s=PROBE_S, tls=tls) as store:
-            store.region_status(region_id)
-    return call.result()
+async def _digest(admin: Admin, store_id: int, address: str, region_id: int, index: int) -> _Answer:
+    """Wait for one replica's digest, for as long as its store answers other calls."""
+    try:
+        digest = await admin.while_alive(
+            admin.store(address).digest(region_id, at_index=index, timeout_s=REACH_S, read_s=READ_S),
+            lambda: admin.store(address, PROBE_S).region_status(region_id),
+            PROBE_EVERY_S,
+        )
+    except NoKVError as error:
+        return _Answer(store_id, error=str(error))
+    return _Answer(store_id, digest)
 
 
-def _equal_apart_from_expiry(stores: Mapping[int, str], region: Region, tls: Tls | None) -> bool:
+async def _equal_apart_from_expiry(admin: Admin, stores: Mapping[int, str], region: Region) -> bool:
     """Return True if the replicas have the same checksum without the values that expire by one common time."""
 
-    def newest_timestamp(address: str) -> int:
-        with AdminClient(address, tls=tls) as store:
-            return store.execution_status().newest_timestamp
+    async def newest_timestamp(address: str) -> int:
+        store = admin.store(address)
+        return (await store.execution_status()).newest_timestamp
 
-    def checksum(address: str, read_ts: int, cut_off_ms: int) -> int:
+    async def checksum(address: str, read_ts: int, cut_off_ms: int) -> int:
         total = 0
         start = region.start_key
         request = RangeChecksumRequest(
             region_id=region.region_id, end_key=region.end_key, read_ts=read_ts, expired_ms=cut_off_ms
         )
-        with AdminClient(address, timeout_s=PAGE_S, tls=tls) as store:
-            while True:
-                request.start_key = start
-                page = store.range_checksum(request)
-                total += page.visible.value
-                start = page.next_key
-                if not start:
-                    return total % (1 << 64)  # The checksum is a sum of 64 bits.
+        store = admin.store(address, PAGE_S)
+        while True:
+            request.start_key = start
+            page = await store.range_checksum(request)
+            total += page.visible.value
+            start = page.next_key
+            if not start:
+                return total % (1 << 64)  # The checksum is a sum of 64 bits.
 
-    with ThreadPoolExecutor(len(stores), thread_name_prefix="check") as pool:
-        try:
-            read_ts = max(pool.map(newest_timestamp, stores.values()))
-            cut_off_ms = time.time_ns() // 1_000_000 + CUT_OFF_MS
-            checksums = pool.map(partial(checksum, read_ts=read_ts, cut_off_ms=cut_off_ms), stores.values())
-            return len(set(checksums)) == 1
-        except NoKVError:
-            return False  # The digests decide.
-
-
-def _applied(address: str, region_id: int, tls: Tls | None) -> int:
     try:
-        with AdminClient(address, tls=tls) as store:
-            return store.region_status(region_id).applied_index
+        read_ts = max(await admin.each(map(newest_timestamp, stores.values())))
+        cut_off_ms = admin.time_ms() + CUT_OFF_MS
+        return len(set(await admin.each(checksum(address, read_ts, cut_off_ms) for address in stores.values()))) == 1
+    except NoKVError:
+        return False  # The digests decide.
+
+
+async def _applied(admin: Admin, address: str, region_id: int) -> int:
+    try:
+        store = admin.store(address)
+        return (await store.region_status(region_id)).applied_index
     except NoKVError:
         return 0  # The request for its digest will report the error.

@@ -8,19 +8,18 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, TypedDict, TypeVar
 
-from nokv.admin.maintenance.connections import Connections, connected
+from nokv.admin.core.admin import Admin
+from nokv.admin.core.state import ClusterState
 from nokv.cluster.clients.coordinator import CoordinatorCalls
 from nokv.cluster.clients.store import StoreCalls
 from nokv.cluster.keyspace import AREA_END, AREA_START, disjoint
 from nokv.cluster.metaroot.client import RootCalls
 from nokv.errors import NoKVError, NotFound, Unavailable
 from nokv.pb import diagnostics_pb2 as pb
-from nokv.pb.coordinator_pb2 import CoordinatorStatusResponse, ListStoresResponse
-from nokv.rpc.tls import Tls
+from nokv.pb.coordinator_pb2 import CoordinatorStatusResponse
 
 __all__ = ["Blockers", "Elections", "Hot", "Slow", "blockers", "elections", "hot", "release", "slow", "stats", "survey"]
 
@@ -35,8 +34,8 @@ _T = TypeVar("_T")
 class Survey:
     """The addresses of a cluster's processes by name, and the errors of those that have not answered."""
 
-    def __init__(self, connections: Connections) -> None:
-        self.connections = connections
+    def __init__(self, admin: Admin) -> None:
+        self.admin = admin
         self.stores: dict[str, str] = {}
         self.roots: dict[str, str] = {}
         self.coordinators: dict[str, str] = {}
@@ -44,33 +43,34 @@ class Survey:
         self.statuses: dict[str, CoordinatorStatusResponse] = {}  # by address
         self._errors: dict[str, NoKVError] = {}
 
-    async def discover(self, addresses: Sequence[str]) -> None:
-        """Learn the processes from these coordinators. If none answers and no store is known, raise its error."""
+    async def discover(self) -> None:
+        """Learn the processes from the coordinators. If none answers and no store is known, raise its error."""
+        addresses = self.admin.coordinators
 
-        async def call(coordinator: CoordinatorCalls) -> tuple[CoordinatorStatusResponse, ListStoresResponse]:
-            status = await coordinator.status_message()
+        async def read(address: str) -> ClusterState:
+            status = await self.admin.coordinator(address).status_message()
             if status.view.catch_up == "bootstrapping":  # It has not heard from a meta-root, and knows no store.
-                return status, ListStoresResponse()
-            return status, await coordinator.stores_message()
+                return ClusterState(address, status, stores={}, routes=[])
+            return await self.admin.view(address, status, freshness=None)
 
-        answers = await self.ask({address: address for address in addresses}, self.connections.coordinator, call)
-        if not answers:
+        views = await self.ask({address: address for address in addresses}, str, read)
+        if not views:
             if self.stores:
                 return  # The stores that the caller has named can still be asked.
             raise self._errors[addresses[0]]
-        self.statuses = {address: status for address, (status, _) in answers.items()}
+        self.statuses = {address: view.status for address, view in views.items()}
         self.coordinators = {
             _coordinator_name(status.coordinator_id): address for address, status in self.statuses.items()
         }
 
         # The coordinator with the newest view names the stores and meta-roots. If it knows none, the given ones stay.
-        newest = max(self.statuses, key=lambda address: self.statuses[address].view.served.revision)
-        status, listed = answers[newest]
+        newest = max(views.values(), key=lambda view: view.status.view.served.revision)
+        status = newest.status
         if status.view.catch_up == "bootstrapping":
-            self._errors[newest] = Unavailable("this coordinator has not heard from a meta-root, and knows no store")
-        members = [view.store for view in listed.stores if view.liveness != "tombstone"]
-        self.stores = {f"store-{store.store_id}": store.address for store in members} or self.stores
-        self.roots = {f"meta-root-{root.node_id}": root.address for root in status.meta_roots} or self.roots
+            problem = "this coordinator has not heard from a meta-root, and knows no store"
+            self._errors[newest.holder] = Unavailable(problem)
+        self.stores = {f"store-{number}": one.store.address for number, one in newest.members().items()} or self.stores
+        self.roots = {f"meta-root-{number}": address for number, address in newest.roots().items()} or self.roots
         if status.lease.holder:
             name = _coordinator_name(status.lease.holder)
             self.lease_holder = {name: self.coordinators.setdefault(name, status.lease.address)}
@@ -78,24 +78,23 @@ class Survey:
     async def ask(
         self,
         processes: Mapping[str, str],
-        connect: Callable[[str], AbstractContextManager[_C]],
+        connect: Callable[[str], _C],
         call: Callable[[_C], Awaitable[_T]],
     ) -> dict[str, _T]:
         """Make a call at each process, and return the answers by the names of the processes."""
 
         async def answer_of(name: str) -> _T | None:
             try:
-                with connect(processes[name]) as client:
-                    return await call(client)
+                return await call(connect(processes[name]))
             except NoKVError as error:
                 self._errors[name] = error
                 return None
 
-        answers = await self.connections.each(map(answer_of, processes))
+        answers = await self.admin.each(map(answer_of, processes))
         return {name: answer for name, answer in zip(processes, answers, strict=True) if answer is not None}
 
     async def ask_stores(self, call: Callable[[StoreCalls], Awaitable[_T]]) -> dict[str, _T]:
-        return await self.ask(self.stores, self.connections.store, call)
+        return await self.ask(self.stores, self.admin.store, call)
 
     def require(self, *answers: Mapping[str, object]) -> None:
         """Raise the last error if there is no answer at all, because an empty result would then mislead."""
@@ -107,26 +106,21 @@ class Survey:
         return [f"{name}: {self._errors[name]}" for name in sorted(self._errors)]
 
 
-def survey(
-    coordinators: Sequence[str],
-    tls: Tls | None,
+async def survey(
+    admin: Admin,
     collect: Callable[[Survey], Awaitable[_T]],
     stores: Mapping[int, str] | None = None,
     meta_roots: Mapping[int, str] | None = None,
 ) -> _T:
-    """Find the processes of a cluster, and return the result of one of this module's functions. This blocks.
+    """Find the processes of a cluster, and return the result of one of this module's functions.
 
     `stores` and `meta_roots` map ids to the addresses that are asked if no coordinator names any.
     """
-
-    async def work(connections: Connections) -> _T:
-        cluster = Survey(connections)
-        cluster.stores = {f"store-{number}": address for number, address in (stores or {}).items()}
-        cluster.roots = {f"meta-root-{number}": address for number, address in (meta_roots or {}).items()}
-        await cluster.discover(coordinators)
-        return await collect(cluster)
-
-    return connected(work, tls, TIMEOUT_S)
+    cluster = Survey(admin.using(timeout_s=TIMEOUT_S))
+    cluster.stores = {f"store-{number}": address for number, address in (stores or {}).items()}
+    cluster.roots = {f"meta-root-{number}": address for number, address in (meta_roots or {}).items()}
+    await cluster.discover()
+    return await collect(cluster)
 
 
 def _coordinator_name(coordinator_id: str) -> str:
@@ -141,8 +135,8 @@ async def stats(cluster: Survey) -> dict[str, Any]:
         "coordinator": {"id_next": status.id_next, "tso_last": status.tso_last, "reads_served": status.reads_served},
         "cluster": {"region_count": status.region_count, "store_count": len(cluster.stores)},
     }
-    answers = await cluster.ask(cluster.roots, cluster.connections.root, RootCalls.stats)
-    answers |= await cluster.ask(cluster.coordinators, cluster.connections.coordinator, CoordinatorCalls.stats)
+    answers = await cluster.ask(cluster.roots, cluster.admin.root, RootCalls.stats)
+    answers |= await cluster.ask(cluster.coordinators, cluster.admin.coordinator, CoordinatorCalls.stats)
     answers |= await cluster.ask_stores(StoreCalls.stats)
     by_name |= {name: json.loads(answer.json) for name, answer in answers.items()}
     return {"address": address, "stats": by_name, "missing": cluster.missing()}
@@ -316,7 +310,7 @@ class Blockers(TypedDict):
 async def blockers(cluster: Survey) -> Blockers:
     """Return the locks, snapshots and watchers of all clients, and the safe point."""
     of_stores = await cluster.ask_stores(StoreCalls.blockers)
-    of_leaseholder = await cluster.ask(cluster.lease_holder, cluster.connections.coordinator, CoordinatorCalls.holds)
+    of_leaseholder = await cluster.ask(cluster.lease_holder, cluster.admin.coordinator, CoordinatorCalls.holds)
     cluster.require(of_stores, of_leaseholder)
     holds: list[HoldRow] = []
     safe_point = None
@@ -346,13 +340,13 @@ async def release(cluster: Survey, *, client: str, watchers: bool, dry_run: bool
         raise Unavailable("no coordinator holds the lease")
     (address,) = cluster.lease_holder.values()
     kinds = ("watcher",) if watchers else ("snapshot", "timestamp")
-    with cluster.connections.coordinator(address) as coordinator:
-        holds = [held for held in (await coordinator.holds()).holds if held.client == client and held.kind in kinds]
-        if not holds:
-            hint = "`blockers` lists the clients; a watcher is released with --watchers, and a snapshot without it"
-            raise NotFound(f"the client {client} has no {' or '.join(kinds)}", hint=hint)
-        if not dry_run:
-            await coordinator.release_holds(client, watchers=watchers)
+    coordinator = cluster.admin.coordinator(address)
+    holds = [held for held in (await coordinator.holds()).holds if held.client == client and held.kind in kinds]
+    if not holds:
+        hint = "`blockers` lists the clients; a watcher is released with --watchers, and a snapshot without it"
+        raise NotFound(f"the client {client} has no {' or '.join(kinds)}", hint=hint)
+    if not dry_run:
+        await coordinator.release_holds(client, watchers=watchers)
     return _hold_row(holds[0])
 
 
@@ -419,7 +413,7 @@ class Elections(TypedDict):
 async def elections(cluster: Survey, *, region_id: int | None) -> Elections:
     """Return the recorded leader changes of one region, or of all regions and the meta-root."""
     of_stores = await cluster.ask_stores(StoreCalls.elections)
-    of_roots = {} if region_id else await cluster.ask(cluster.roots, cluster.connections.root, RootCalls.elections)
+    of_roots = {} if region_id else await cluster.ask(cluster.roots, cluster.admin.root, RootCalls.elections)
     cluster.require(of_stores, of_roots)
     rows = _changes(of_stores, "store") + _changes(of_roots, "meta-root")
     rows = [row for row in rows if region_id in (None, row["region"])]

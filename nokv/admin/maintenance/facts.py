@@ -11,12 +11,14 @@ look like a failure.
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+import operator
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from nokv.admin.maintenance.connections import TIMEOUT_S, Connections, connected
+from nokv.admin.core.admin import Admin
+from nokv.admin.core.state import ClusterState
 from nokv.admin.maintenance.probes import LedRegion, Probes, run_probes
 from nokv.cluster.clients.store import RegionStatus, StoreCalls
 from nokv.cluster.control import CatchUpProgress, Reach
@@ -26,15 +28,16 @@ from nokv.cluster.coordinator.wire import reach_from_pb
 from nokv.cluster.metaroot.client import RootCalls
 from nokv.errors import DeadlineExceeded, NoKVError, Unavailable, WrongCluster
 from nokv.pb.admin_pb2 import ExecutionStatusResponse
-from nokv.pb.coordinator_pb2 import CoordinatorStatusResponse, OperationUnderWay, Route, StoreView
+from nokv.pb.coordinator_pb2 import CoordinatorStatusResponse, OperationUnderWay, StoreView
 from nokv.pb.root_pb2 import RootStatusResponse
 from nokv.rpc.region import Region
 from nokv.rpc.region_wire import region_from_pb
-from nokv.rpc.tls import RENEW_DAYS, URGENT_DAYS, Tls, expiry_text, served_expiry_s, split_address
+from nokv.rpc.tls import RENEW_DAYS, URGENT_DAYS, expiry_text, split_address
 
 __all__ = [
     "CHANGE_POLLS_S",
     "HEARTBEAT_DUE_MS",
+    "TIMEOUT_S",
     "CoordinatorFacts",
     "Facts",
     "OperationFacts",
@@ -54,13 +57,15 @@ __all__ = [
 ]
 
 DAY_S = 86_400
+TIMEOUT_S = 1.5
+"""A process that takes longer to answer counts as silent."""
 SLOW_COORDINATOR_S = 5.0
 """The timeout of a second attempt, which is made if no coordinator has answered and no other process is known."""
 HEARTBEAT_DUE_MS = 2_500
 """A running store sends its next heartbeat within this time, even if one of its coordinators does not answer."""
 HEARTBEAT_POLL_S = 0.25
 CHANGE_POLLS_S = (0.05, 0.1, 0.2, 0.4, 0.8)
-"""The pauses before a region that seems to lack a leader or a replica is asked again, in case it is only changing."""
+"""A region that seems to lack a leader or a replica is asked again for the sum of these, as it may be changing."""
 CHANGING_MAX = 64
 """If more regions than this seem to lack something, the cause is no split or merge, and they are not asked again."""
 
@@ -195,30 +200,19 @@ class Facts:
         return [store for _, store in sorted(self.stores.items()) if not store.is_removed]
 
 
-@dataclass(slots=True)
-class _View:
-    """One coordinator's view of the cluster."""
-
-    meta_roots: list[RootFacts]
-    stores: list[StoreFacts]
-    routes: list[Route]
-
-
 class _Answer(NamedTuple):
     """The result of asking one coordinator. `view` is None if it has not answered."""
 
     coordinator: CoordinatorFacts
-    view: _View | None
+    view: ClusterState | None
 
 
-def gather(
-    coordinators: Iterable[str],
+async def gather(
+    admin: Admin,
     stores: Mapping[int, str] | None = None,
     meta_roots: Mapping[int, str] | None = None,
     *,
-    tls: Tls | None = None,
     timeout_s: float = TIMEOUT_S,
-    time_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000,
     probe: bool = False,
     stopped: Collection[int] = (),
 ) -> Facts:
@@ -228,44 +222,40 @@ def gather(
     Unavailable if no process answers, unless `stores` was given, since that caller knows what should be running.
     `stopped` has the ids of the stores whose processes are known to have ended.
     """
-    coordinators = list(coordinators)
-
-    async def work(connections: Connections) -> Facts:
-        facts = await collect(connections, time_ms(), coordinators, stores, meta_roots, probe=probe)
-        if probe:
-            await _await_heartbeats(connections, facts, stopped)
-            running = {number for number, store in facts.stores.items() if store.sends_heartbeats}
-            if running:  # These stores did not answer. Ask again, because they may only just have started.
-                facts = await collect(connections, time_ms(), coordinators, stores, meta_roots, probe=True)
-                for store in facts.stores.values():
-                    store.sends_heartbeats = bool(store.error) and store.store_id in running
-            await _await_changes(connections, facts)
-        if tls is not None:
-            facts.certificates = await _check_certificates(connections, facts, tls, timeout_s)
-        return facts
-
-    return connected(work, tls, timeout_s)
+    admin = admin.using(timeout_s=timeout_s)
+    facts = await collect(admin, stores, meta_roots, probe=probe)
+    if probe:
+        await _await_heartbeats(admin, facts, stopped)
+        running = {number for number, store in facts.stores.items() if store.sends_heartbeats}
+        if running:  # These stores did not answer. Ask again, because they may only just have started.
+            facts = await collect(admin, stores, meta_roots, probe=True)
+            for store in facts.stores.values():
+                store.sends_heartbeats = bool(store.error) and store.store_id in running
+        await admin.observe(
+            lambda: _follow_changes(admin, facts), operator.not_, wait_s=sum(CHANGE_POLLS_S), poll_s=CHANGE_POLLS_S[1]
+        )
+    if admin.tls is not None:
+        facts.certificates = await _check_certificates(admin, facts)
+    return facts
 
 
 async def collect(
-    connections: Connections,
-    now_ms: int,
-    coordinators: Iterable[str],
+    admin: Admin,
     stores: Mapping[int, str] | None = None,
     meta_roots: Mapping[int, str] | None = None,
     *,
     probe: bool = False,
 ) -> Facts:
-    """Do the work of `gather` on any connections, except for the check of the certificates."""
+    """Ask each process once. This is the first step of `gather`."""
     facts = Facts(
-        now_ms,
+        admin.time_ms(),
         meta_roots=[RootFacts(number, address) for number, address in (meta_roots or {}).items()],
         stores={number: StoreFacts(number, address) for number, address in (stores or {}).items()},
     )
 
     # 1. Learn the members from the coordinators.
     knows_stores = stores is not None
-    await _ask_coordinators(connections, list(coordinators), facts, insist=not knows_stores)
+    await _ask_coordinators(admin, list(admin.coordinators), facts, insist=not knows_stores)
     living = [store for store in facts.stores.values() if not store.is_removed]
     # The caller's list of coordinators may be older than the replacement of a machine. A silent coordinator is left out
     # if its host has a removed store and no member.
@@ -274,9 +264,9 @@ async def collect(
     facts.coordinators = [c for c in facts.coordinators if not (c.error and host_of(c.address) in retired)]
 
     # 2. Ask each store and meta-root about itself.
-    asked = [_ask_store(connections, store) for store in living]
-    asked += [_ask_root(connections, root) for root in facts.meta_roots]
-    await connections.each(asked)
+    asked = [_ask_store(admin, store) for store in living]
+    asked += [_ask_root(admin, root) for root in facts.meta_roots]
+    await admin.each(asked)
     errors = [process.error for role in (facts.coordinators, living, facts.meta_roots) for process in role]
     if not knows_stores and all(errors):
         for coordinator in facts.coordinators:
@@ -297,40 +287,31 @@ async def collect(
     # 4. Ask the leaders. They come after the probes, because a read does not count as failed if its leader has stepped
     # down.
     if probe:
-        await _probe(connections, facts)
-    leading = (_ask_replica(connections, store, region_id) for store in living for region_id in store.leads)
-    for status in await connections.each(leading):
+        await _probe(admin, facts)
+    leading = (_ask_replica(admin, store, region_id) for store in living for region_id in store.leads)
+    for status in await admin.each(leading):
         _note_leader(facts, status)
     return facts
 
 
-async def _probe(connections: Connections, facts: Facts) -> None:
+async def _probe(admin: Admin, facts: Facts) -> None:
     if (reporter := lease_reporter(facts.coordinators)) is not None:
         addresses = {number: store.address for number, store in facts.stores.items()}
         led = _led(list(facts.stores.values()))
-        facts.probes = await run_probes(connections, reporter.holder, reporter.holder_address, led, addresses)
+        facts.probes = await run_probes(admin, reporter.holder, reporter.holder_address, led, addresses)
 
 
-async def _await_changes(connections: Connections, facts: Facts) -> None:
-    """Update `facts` until no region seems to be changing, or until CHANGE_POLLS_S is used up. This blocks."""
-    for pause_s in CHANGE_POLLS_S:
-        is_changing = await _follow_changes(connections, facts)
-        if not is_changing:
-            return
-        time.sleep(pause_s)
-
-
-async def _follow_changes(connections: Connections, facts: Facts) -> bool:
+async def _follow_changes(admin: Admin, facts: Facts) -> bool:
     """Ask the stores again about the regions that seem incomplete or busy. Return True if some still seem so.
 
     The coordinator, the stores and the leaders answer one after the other. If a region is split, merged or handed over
     in between, their answers do not fit together, although nothing is wrong.
     """
     if facts.probes.met_busy:
-        await _probe(connections, facts)
+        await _probe(admin, facts)
     changing = _changing(facts)
     asked = [(store, region.region_id) for region in changing for store in _answering_stores(region, facts)]
-    answers = await connections.each(_ask_replica(connections, store, region_id) for store, region_id in asked)
+    answers = await admin.each(_ask_replica(admin, store, region_id) for store, region_id in asked)
     merged: set[int] = set()
     for (store, region_id), status in zip(asked, answers, strict=True):
         if status is not None and status.merged_into:
@@ -342,7 +323,7 @@ async def _follow_changes(connections: Connections, facts: Facts) -> bool:
     facts.regions = [region for region in facts.regions if region.region_id not in merged]
     # Ask again at once, because the regions that have absorbed the merged ones now lack their leaders' status.
     if merged:
-        return await _follow_changes(connections, facts)
+        return await _follow_changes(admin, facts)
     return facts.probes.met_busy or bool(_changing(facts))
 
 
@@ -372,8 +353,8 @@ def _note_leader(facts: Facts, status: RegionStatus | None) -> None:
             facts.leaders[status.region.region_id] = status
 
 
-async def _await_heartbeats(connections: Connections, facts: Facts, stopped: Collection[int]) -> None:
-    """Set `sends_heartbeats` of the stores that did not answer. This blocks.
+async def _await_heartbeats(admin: Admin, facts: Facts, stopped: Collection[int]) -> None:
+    """Set `sends_heartbeats` of the stores that did not answer.
 
     A store that has just died has a recent heartbeat too, so only the next one shows that a store still runs.
     """
@@ -384,20 +365,20 @@ async def _await_heartbeats(connections: Connections, facts: Facts, stopped: Col
     }
     answering = [coordinator for coordinator in facts.coordinators if not coordinator.error]
     answering.sort(key=lambda coordinator: not coordinator.holds)  # The lease holder comes first.
-    deadline = time.monotonic() + HEARTBEAT_DUE_MS / 1000
-    while doubtful and answering and time.monotonic() < deadline:
-        time.sleep(HEARTBEAT_POLL_S)
-        try:
-            with connections.coordinator(answering[0].address) as coordinator:
-                views = (await coordinator.stores_message()).stores
-        except NoKVError:
-            break  # The stores count as silent.
+
+    async def count_doubtful() -> int:
+        views = (await admin.coordinator(answering[0].address).stores_message()).stores
         for newer in map(store_facts, views):
             if (store := doubtful.get(newer.store_id)) is not None:
                 store.sends_heartbeats = newer.heard_ms > store.heard_ms
                 store.stall = newer.stall
                 if store.sends_heartbeats or not _has_recent_heartbeat(newer, facts.now_ms):
                     del doubtful[store.store_id]
+        return len(doubtful)
+
+    if doubtful and answering:
+        with suppress(NoKVError):  # Without the coordinator, the stores count as silent.
+            await admin.observe(count_doubtful, operator.not_, wait_s=HEARTBEAT_DUE_MS / 1000, poll_s=HEARTBEAT_POLL_S)
 
 
 def _has_recent_heartbeat(store: StoreFacts, now_ms: int) -> bool:
@@ -446,21 +427,17 @@ def expiring_clients(facts: Facts) -> list[str]:
     return warnings
 
 
-def any_store_runs(stores: Mapping[int, str], tls: Tls | None) -> bool:
+async def any_store_runs(admin: Admin, stores: Mapping[int, str]) -> bool:
     """Return True if one of these stores answers. `stores` maps ids to addresses."""
 
-    async def runs(connections: Connections, store_id: int) -> bool:
+    async def runs(store_id: int) -> bool:
         try:
-            with connections.store(stores[store_id]) as client:
-                await store_status(client, store_id, brief=True)
+            await store_status(admin.store(stores[store_id], TIMEOUT_S), store_id, brief=True)
         except NoKVError:
             return False
         return True
 
-    async def ask_all(connections: Connections) -> list[bool]:
-        return await connections.each(runs(connections, store_id) for store_id in stores)
-
-    return any(connected(ask_all, tls, TIMEOUT_S))
+    return any(await admin.each(map(runs, stores)))
 
 
 def lease_reporter(coordinators: list[CoordinatorFacts]) -> CoordinatorFacts | None:
@@ -541,57 +518,54 @@ def _led(stores: list[StoreFacts]) -> Iterator[LedRegion]:
             yield LedRegion(region_id, store.store_id, store.regions[region_id].voter_stores())
 
 
-async def _check_certificates(connections: Connections, facts: Facts, tls: Tls, timeout_s: float) -> list[str]:
+async def _check_certificates(admin: Admin, facts: Facts) -> list[str]:
     """Check the certificates of the coordinators and meta-roots. A store reports its own among its problems."""
     names = {c.address: "the coordinator" for c in facts.coordinators if not c.error}
     names |= {root.address: f"meta-root-{root.node_id}" for root in facts.meta_roots if not root.error}
-    asked = (_expiry_warning(name, address, tls, timeout_s, facts.now_ms) for address, name in names.items())
-    return [warning for warning in await connections.each(asked) if warning]
+    asked = (_expiry_warning(admin, name, address, facts.now_ms) for address, name in names.items())
+    return [warning for warning in await admin.each(asked) if warning]
 
 
-async def _expiry_warning(name: str, address: str, tls: Tls, timeout_s: float, now_ms: int) -> str:
+async def _expiry_warning(admin: Admin, name: str, address: str, now_ms: int) -> str:
     """Return a warning if the certificate at `address` expires within URGENT_DAYS, and otherwise ""."""
-    end_s = served_expiry_s(address, tls, timeout_s)
+    end_s = await admin.network.certificate_expiry_s(address, admin.timeout_s)
     if end_s is None or (left_s := end_s - now_ms / 1000) >= URGENT_DAYS * DAY_S:
         return ""
     return f"the certificate of {name} at {address} {expiry_text(left_s)}"
 
 
-async def _ask_coordinators(connections: Connections, addresses: list[str], facts: Facts, *, insist: bool) -> None:
+async def _ask_coordinators(admin: Admin, addresses: list[str], facts: Facts, *, insist: bool) -> None:
     """Add the coordinators and their view to `facts`. With `insist`, ask again more patiently if none answers."""
     for address in addresses:
         split_address(address)  # A malformed address is the caller's error, so let it raise.
-    answers = await connections.each(_ask_coordinator(connections, address) for address in addresses)
+    answers = await admin.each(_ask_coordinator(admin, address) for address in addresses)
     if insist and all(coordinator.error for coordinator, _ in answers):
-        patiently = (_ask_coordinator(connections, address, SLOW_COORDINATOR_S) for address in addresses)
-        answers = await connections.each(patiently)
+        patiently = (_ask_coordinator(admin, address, SLOW_COORDINATOR_S) for address in addresses)
+        answers = await admin.each(patiently)
     facts.coordinators = [coordinator for coordinator, _ in answers]
     # One view is used as a whole, because views of different ages would contradict each other. The lease holder's is
     # preferred.
-    for _, view in sorted(answers, key=lambda answer: not answer.coordinator.holds):
-        if view is not None and (view.stores or view.meta_roots):
-            facts.stores.update({store.store_id: store for store in view.stores})
-            facts.regions = [region_from_pb(route.region) for route in view.routes]
-            facts.sizes = {route.region.region_id: (route.used_bytes, route.keys) for route in view.routes}
-            facts.loads = {route.region.region_id: (route.reads_per_s, route.writes_per_s) for route in view.routes}
+    views = [view for _, view in sorted(answers, key=lambda answer: not answer.coordinator.holds) if view is not None]
+    for view in views:
+        if view.stores or view.roots():
+            facts.stores.update({number: store_facts(store) for number, store in view.stores.items()})
+            facts.regions = [route.region for route in view.routes]
+            facts.sizes = {route.region.region_id: route.size for route in view.routes}
+            facts.loads = {route.region.region_id: route.load for route in view.routes}
             break
-    named = (view.meta_roots for _, view in answers if view is not None and view.meta_roots)
-    facts.meta_roots = next(named, facts.meta_roots)
+    if named := next((view.roots() for _, view in answers if view is not None and view.roots()), None):
+        facts.meta_roots = [RootFacts(number, named[number]) for number in sorted(named)]
 
 
-async def _ask_coordinator(connections: Connections, address: str, timeout_s: float | None = None) -> _Answer:
+async def _ask_coordinator(admin: Admin, address: str, timeout_s: float | None = None) -> _Answer:
+    admin = admin.using(timeout_s=timeout_s or admin.timeout_s)
     try:
-        with connections.coordinator(address, timeout_s) as coordinator:
-            status = await coordinator.status_message()
-            stores = [store_facts(view) for view in (await coordinator.stores_message()).stores]
-            routes = await coordinator.all_routes()
+        view = await admin.view(address, await admin.coordinator(address).status_message())
     except WrongCluster as error:
         return _Answer(CoordinatorFacts(address, error=str(error), wrong_cluster=error), view=None)
     except NoKVError as error:
         return _Answer(CoordinatorFacts(address, error=str(error)), view=None)
-    meta_roots = [RootFacts(root.node_id, root.address) for root in status.meta_roots]
-    meta_roots.sort(key=lambda root: root.node_id)
-    return _Answer(coordinator_facts(address, status), _View(meta_roots, stores, routes))
+    return _Answer(coordinator_facts(address, view.status), view)
 
 
 def _operation(running: OperationUnderWay) -> OperationFacts:
@@ -615,26 +589,26 @@ async def store_status(client: StoreCalls, store_id: int, *, brief: bool = False
     return answer
 
 
-async def _ask_root(connections: Connections, root: RootFacts) -> None:
+async def _ask_root(admin: Admin, root: RootFacts) -> None:
     try:
-        with connections.root(root.address) as client:
-            root.update(await root_status(client, root.node_id))
+        client = admin.root(root.address)
+        root.update(await root_status(client, root.node_id))
     except NoKVError as error:
         root.error = str(error)
 
 
-async def _ask_store(connections: Connections, store: StoreFacts) -> None:
+async def _ask_store(admin: Admin, store: StoreFacts) -> None:
     try:
-        with connections.store(store.address) as client:
-            store.update(await store_status(client, store.store_id))
+        client = admin.store(store.address)
+        store.update(await store_status(client, store.store_id))
     except NoKVError as error:
         store.error = str(error)
         store.timed_out = isinstance(error, DeadlineExceeded)
 
 
-async def _ask_replica(connections: Connections, store: StoreFacts, region_id: int) -> RegionStatus | None:
+async def _ask_replica(admin: Admin, store: StoreFacts, region_id: int) -> RegionStatus | None:
     try:
-        with connections.store(store.address) as client:
-            return await client.region_status(region_id)
+        client = admin.store(store.address)
+        return await client.region_status(region_id)
     except NoKVError:
         return None  # The store has just gone, so the region is shown without a leader.

@@ -2,38 +2,18 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable
-from dataclasses import dataclass, replace
-from typing import TypeVar
+from collections.abc import Awaitable, Callable, Iterable
 
-from nokv.cluster.clients.blocking import AdminClient, ask_coordinators, first_answer
-from nokv.cluster.clients.store import RegionStatus
-from nokv.errors import Busy, DeadlineExceeded, EpochNotMatch, NotLeader, NotTrusted, PreconditionFailed, Unavailable
+from nokv.admin.core.admin import Admin
+from nokv.admin.core.state import ClusterState
+from nokv.cluster.clients.store import RegionStatus, StoreCalls
+from nokv.errors import Busy, EpochNotMatch, NotLeader, NotTrusted, PreconditionFailed, Unavailable
 from nokv.rpc.region import Region
-from nokv.rpc.tls import Tls
 
-__all__ = [
-    "NoLeader",
-    "NotYet",
-    "Waiter",
-    "find_leader",
-    "leader_among",
-    "leader_soon",
-    "leader_status",
-    "require",
-    "route_of",
-    "with_leader",
-]
+__all__ = ["NoLeader", "leader_among", "leader_of", "leader_soon", "leader_status", "route_of", "with_leader"]
 
 LEADER_HOPS_MAX = 5
-"""Maximum number of leader hints that `find_leader` follows."""
-
-_T = TypeVar("_T")
-
-
-class NotYet(Unavailable):
-    """Something that a command waits for has not happened yet. `Waiter.poll` then tries again."""
+"""Maximum number of leader hints that `leader_status` follows."""
 
 
 class NoLeader(Unavailable):
@@ -43,148 +23,91 @@ class NoLeader(Unavailable):
         super().__init__(message, hint="if this persists, find the missing members: nokv regions --db HOST:PORT")
 
 
-@dataclass(slots=True)
-class Waiter:
-    """The settings of `--wait` and `--poll-interval`. If `wait_s` is 0, a command reports what it started
-    and returns.
-    """
-
-    wait_s: float = 30.0
-    poll_interval_s: float = 0.2
-    sleep: Callable[[float], None] = time.sleep
-    monotonic: Callable[[], float] = time.monotonic
-    progress: Callable[[], object] = lambda: None
-    """Returns a value that changes while the awaited work advances. Each change starts `wait_s` again."""
-
-    def poll(self, attempt: Callable[[], _T]) -> _T:
-        """Call `attempt` until it returns, and return its result. It raises NotYet or another Unavailable until then.
-
-        Raises DeadlineExceeded with the last reason after `wait_s` without progress.
-        """
-        deadline, seen = self.monotonic() + self.wait_s, self.progress()
-        while True:
-            try:
-                return attempt()
-            except Unavailable as error:
-                reason = str(error)
-            if self.wait_s and (now := self.progress()) != seen:
-                deadline, seen = self.monotonic() + self.wait_s, now
-            elif self.monotonic() >= deadline:
-                raise DeadlineExceeded(
-                    f"after {self.wait_s:g} s: {reason}",
-                    hint="run the same command again to resume, or raise --wait",
-                )
-            self.sleep(self.poll_interval_s)
-
-    def left(self) -> float:
-        """Return the timeout for a single call that itself waits for a commit."""
-        return max(self.wait_s, 5.0)
-
-
-def require(condition: object, problem: str) -> None:
-    """Raise NotYet with the text `problem` unless `condition` is true."""
-    if not condition:
-        raise NotYet(problem)
-
-
-def route_of(coordinators: list[str], key: bytes, tls: Tls | None) -> tuple[Region, str]:
+async def route_of(admin: Admin, key: bytes) -> tuple[Region, str]:
     """Return the region of `key` and the address of its leader, or of another of its stores if that is unknown."""
-    return ask_coordinators(coordinators, lambda coordinator: coordinator.route(key), tls)
+    route, _view = await admin.ask_coordinators(lambda coordinator: coordinator.region_by_key(key))
+    addresses = {store.store_id: store.address for store in route.stores}
+    leader = addresses.get(route.leader.store_id) if route.leader is not None else None
+    return route.region, leader or next(iter(addresses.values()))
 
 
-def find_leader(address: str, region_id: int, tls: Tls | None = None) -> tuple[AdminClient, RegionStatus]:
-    """Follow leader hints from the store at `address`. Return the leader's status, and a client to be closed."""
-    seen = [address]  # the addresses in the order in which they are asked
-    while True:
-        client = AdminClient(seen[-1], tls=tls)
-        try:
-            found = client.region_status(region_id) if len(seen) == 1 else _hinted_status(client, region_id)
-            if not found.hosted:
-                raise PreconditionFailed(
-                    f"the store at {client.address} does not host region {region_id}",
-                    hint="give the --addr of a store that does; to list them: nokv regions --db HOST:PORT",
-                )
-            if found.is_leader:
-                return client, found
-
-            # Follow this store's hint, unless it has none, or the hints go in a circle or on for too long.
-            if not found.leader_peer_id:
-                raise NoLeader(f"region {region_id} has no leader now (asked {client.address})")
-            if not found.leader_address:
-                raise NoLeader(f"the leader of region {region_id} is store {found.leader_store_id}, address unknown")
-            if found.leader_address in seen or len(seen) > LEADER_HOPS_MAX:
-                raise NoLeader(f"the stores disagree about the leader of region {region_id}: asked {', '.join(seen)}")
-            seen.append(found.leader_address)
-        except BaseException:
-            client.close()
-            raise
-        client.close()
+async def leader_status(admin: Admin, address: str, region_id: int) -> RegionStatus:
+    """Follow leader hints from the store at `address`, and return the region's status as its leader reports it."""
+    found = await admin.store(address).region_status(region_id)
+    if not found.hosted:
+        raise PreconditionFailed(
+            f"the store at {address} does not host region {region_id}",
+            hint="give the --addr of a store that does; to list them: nokv regions --db HOST:PORT",
+        )
+    seen = [address]
+    while not found.is_leader:
+        # Follow this store's hint, unless it has none, or the hints go in a circle or on for too long.
+        if not found.leader_peer_id:
+            raise NoLeader(f"region {region_id} has no leader now (asked {seen[-1]})")
+        if not found.leader_address:
+            raise NoLeader(f"the leader of region {region_id} is store {found.leader_store_id}, address unknown")
+        if found.leader_address in seen or len(seen) > LEADER_HOPS_MAX:
+            raise NoLeader(f"the stores disagree about the leader of region {region_id}: asked {', '.join(seen)}")
+        seen.append(found.leader_address)
+        found = await _hinted_status(admin.store(found.leader_address), region_id)
+    return found
 
 
-def _hinted_status(client: AdminClient, region_id: int) -> RegionStatus:
+async def _hinted_status(store: StoreCalls, region_id: int) -> RegionStatus:
     """Ask the store that another one named as the leader. Followers name a lost leader until they start an election."""
     try:
-        found = client.region_status(region_id)
+        found = await store.region_status(region_id)
     except NotTrusted:
         raise
     except Unavailable as error:
         raise NoLeader(f"the last leader of region {region_id} is unreachable: {error}") from error
     if not found.hosted:
-        raise NoLeader(f"the last leader of region {region_id}, at {client.address}, no longer hosts it")
+        raise NoLeader(f"the last leader of region {region_id}, at {store.address}, no longer hosts it")
     return found
 
 
-def leader_status(address: str, region_id: int, tls: Tls | None = None) -> RegionStatus:
-    """Return the region's status as its leader reports it."""
-    client, status = find_leader(address, region_id, tls)
-    client.close()
-    return status
-
-
-def leader_among(addresses: list[str], region_id: int, tls: Tls | None = None) -> tuple[AdminClient, RegionStatus]:
-    """Like `find_leader`, from the first of these stores that leads to one. Raises Unavailable if none does."""
+async def leader_among(admin: Admin, addresses: Iterable[str], region_id: int) -> RegionStatus:
+    """Like `leader_status`, from the first of these stores that leads to one. Raises Unavailable if none does."""
     try:
-        return first_answer(addresses, lambda address: find_leader(address, region_id, tls))
+        return await admin.first_answer(addresses, lambda address: leader_status(admin, address, region_id))
     except PreconditionFailed as error:  # The last store that was asked is still waiting for its replica.
         raise Unavailable(str(error)) from error
 
 
-def leader_soon(
-    address: str,
-    region_id: int,
-    waiter: Waiter,
-    tls: Tls | None = None,
-    check: Callable[[RegionStatus], None] = lambda _status: None,
+async def leader_of(admin: Admin, state: ClusterState, region: Region) -> tuple[RegionStatus, Region]:
+    """Return the status of the region's leader, and its descriptor, which may be newer than that in `state`."""
+    addresses = [state.store(peer.store_id).store.address for peer in region.peers]
+    status = await leader_among(admin, addresses, region.region_id)
+    assert status.region is not None
+    return status, status.region
+
+
+async def leader_soon(
+    admin: Admin, address: str, region_id: int, check: Callable[[RegionStatus], Awaitable[None]] | None = None
 ) -> RegionStatus:
     """Return the status from the region's leader. Wait for an election, and while `check` raises NotYet for it."""
 
-    def attempt() -> RegionStatus:
-        status = leader_status(address, region_id, tls)
-        check(status)
+    async def attempt() -> RegionStatus:
+        status = await leader_status(admin, address, region_id)
+        if check is not None:
+            await check(status)
         return status
 
-    return waiter.poll(attempt)
+    return await admin.until(attempt)
 
 
-def with_leader(
-    address: str,
-    region_id: int,
-    waiter: Waiter,
-    act: Callable[[AdminClient, RegionStatus], None],
-    tls: Tls | None = None,
+async def with_leader(
+    admin: Admin, address: str, region_id: int, act: Callable[[StoreCalls, RegionStatus], Awaitable[object]]
 ) -> RegionStatus:
     """Run `act` against the leader, and return the leader's status from just before the successful attempt.
 
     `act` must be safe to repeat, because it is retried if the leader or the region changes, or if the leader is busy.
     """
 
-    def attempt() -> RegionStatus:
-        try:
-            client, found = find_leader(address, region_id, tls)
-            with client:
-                act(client, found)
-        except (NotLeader, Busy, EpochNotMatch) as error:  # Busy means a lagging learner, or another change.
-            raise NotYet(str(error)) from error
+    async def attempt() -> RegionStatus:
+        found = await leader_status(admin, address, region_id)
+        await act(admin.store(found.address), found)
         return found
 
-    return replace(waiter, wait_s=waiter.left()).poll(attempt)
+    # Busy means a lagging learner, or another change.
+    return await admin.until(attempt, wait_s=admin.commit_s, retry=(Unavailable, NotLeader, Busy, EpochNotMatch))

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import time
 
+from nokv.admin.core.admin import Admin
 from nokv.admin.maintenance.reports import RootRecovery
-from nokv.cluster.clients.blocking import AdminClient
 from nokv.cluster.control import NEWEST_FORMAT
 from nokv.cluster.keytext import format_raw_key
 from nokv.cluster.metaroot.directory import read_stopped
@@ -14,7 +14,6 @@ from nokv.env.files import OsFiles
 from nokv.errors import NoKVError, PreconditionFailed, Unavailable, UsageError
 from nokv.rpc.region import Store
 from nokv.rpc.region_wire import region_from_pb
-from nokv.rpc.tls import Tls
 
 __all__ = ["plan_from_directory", "plan_from_stores"]
 
@@ -41,8 +40,8 @@ def plan_from_directory(workdir: str) -> RootRecovery:
     return {"node_id": survivor.node_id, "cluster_id": state.cluster_id, "keeps": keeps, "loses": loses}
 
 
-def plan_from_stores(
-    addresses: dict[int, str], cluster_id: str, tls: Tls | None = None
+async def plan_from_stores(
+    admin: Admin, addresses: dict[int, str], cluster_id: str
 ) -> tuple[list[StoreReport], RootRecovery]:
     """Return the stores' reports and the plan for rebuilding from them, when no meta-root survives.
 
@@ -52,8 +51,8 @@ def plan_from_stores(
     reports, silent = [], []
     for store_id, address in sorted(addresses.items()):
         try:
-            with AdminClient(address, tls=tls) as store:
-                status = store.execution_status()
+            store = admin.store(address)
+            status = await store.execution_status()
         except NoKVError as error:
             silent.append(f"store {store_id} does not answer: what only it knows is lost ({error})")
             reports.append(StoreReport(Store(store_id, address), regions=()))

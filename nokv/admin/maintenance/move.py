@@ -8,15 +8,15 @@ The leader divides a large region for the copy. Its parts inherit the move, and 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Set
+from collections.abc import Awaitable, Callable, Set
 from dataclasses import replace
 from itertools import dropwhile, takewhile
 
+from nokv.admin.core.admin import Admin, NotYet
 from nokv.admin.maintenance.facts import Facts, gather
-from nokv.admin.maintenance.leader import NotYet, Waiter, leader_among, route_of
-from nokv.admin.maintenance.meter import CopyMeter, ShowProgress
-from nokv.cluster.clients.blocking import AdminClient, ask_coordinators
-from nokv.cluster.clients.store import RegionStatus
+from nokv.admin.maintenance.leader import leader_among, route_of
+from nokv.admin.maintenance.meter import CopyMeter
+from nokv.cluster.clients.store import RegionStatus, StoreCalls
 from nokv.cluster.coordinator.disks import Disk
 from nokv.cluster.coordinator.moves import (
     ADD_LEARNER,
@@ -28,9 +28,17 @@ from nokv.cluster.coordinator.moves import (
     ReplicaStep,
     next_step,
 )
-from nokv.errors import Busy, EpochNotMatch, NotFound, NotLeader, PreconditionFailed, RegionNotFound, UsageError
+from nokv.errors import (
+    Busy,
+    EpochNotMatch,
+    NotFound,
+    NotLeader,
+    PreconditionFailed,
+    RegionNotFound,
+    Unavailable,
+    UsageError,
+)
 from nokv.rpc.region import Boundary, PeerRole, Region
-from nokv.rpc.tls import Tls
 
 __all__ = ["ELECTION_S", "check_room", "disk_of", "gather_led", "led_region", "move_region", "take_next_step"]
 
@@ -38,46 +46,35 @@ ELECTION_S = 10.0
 """How long a command waits for its regions to elect leaders before it begins."""
 
 
-def move_region(
-    coordinators: list[str],
-    region_id: int,
-    stores: Set[int],
-    waiter: Waiter,
-    tls: Tls | None = None,
-    show: ShowProgress = lambda *_: None,
-) -> Region:
+async def move_region(admin: Admin, region_id: int, stores: Set[int]) -> Region:
     """Move the region until it has a voter on each of `stores` and no other replica, and return it."""
-    facts = gather_led(coordinators, {region_id}, waiter, tls)
+    facts = await gather_led(admin, {region_id})
     region = led_region(facts, region_id)
     whole = _with_earlier_parts(region, stores, facts)
     address = facts.leaders[region_id].address
-    _check_stores(facts, region, stores, tls)
+    await _check_stores(admin, facts, region, stores)
     addresses = {number: store.address for number, store in facts.stores.items()}
 
-    def new_peer(store_id: int) -> tuple[int, str]:
-        return ask_coordinators(coordinators, lambda coordinator: coordinator.alloc_id(), tls), addresses[store_id]
+    async def new_peer(store_id: int) -> tuple[int, str]:
+        return await admin.ask_coordinators(lambda coordinator: coordinator.alloc_id()), addresses[store_id]
 
-    def advance() -> None:
+    async def advance() -> None:
         nonlocal region, address
         members = [addresses[one] for one in sorted(region.stores() | stores) if one in addresses]
-        try:
-            leader, status = leader_among([address, *members], region_id, tls)
-            assert status.region is not None
-            region, address = status.region, status.address
-            with leader:
-                step = take_next_step(leader, status, stores, waiter.left(), new_peer)
-                if step is not None:
-                    raise NotYet(step.reason)
-                finish_parts(leader)
-        except (NotLeader, Busy, EpochNotMatch, RegionNotFound) as error:
-            raise NotYet(str(error)) from error
+        status = await leader_among(admin, [address, *members], region_id)
+        assert status.region is not None
+        region, address = status.region, status.address
+        step = await take_next_step(admin.store(address), status, stores, admin.commit_s, new_peer)
+        if step is not None:
+            raise NotYet(step.reason)
+        await finish_parts(admin.store(address))
 
-    def finish_parts(leader: AdminClient) -> None:
+    async def finish_parts(leader: StoreCalls) -> None:
         """Merge the parts into the region once they have all moved. Raises NotYet until then."""
         nonlocal region
         parts = [region]
         while parts[-1].end_key and whole.contains(parts[-1].end_key):
-            part, _ = route_of(coordinators, parts[-1].end_key, tls)
+            part, _ = await route_of(admin, parts[-1].end_key)
             if part.start_key != parts[-1].end_key or part.destination or part.former_voters:
                 raise NotYet(f"the part in region {part.region_id} is still moving")
             if part.stores() != stores:
@@ -85,13 +82,15 @@ def move_region(
             parts.append(part)
         try:
             for part in takewhile(lambda part: part.boundary is Boundary.AUTOMATIC, parts[1:]):
-                region = leader.merge_regions(region_id, part.region_id, waiter.left())
+                region = await leader.merge_regions(region_id, part.region_id, admin.commit_s)
         except PreconditionFailed as error:  # A member may lag for a moment.
             raise NotYet(f"the data has moved, but its parts are not merged yet: {error}") from error
 
     targets = [addresses[number] for number in stores - region.voter_stores()]
-    meter = CopyMeter(targets, len(targets) * facts.leaders[region_id].used_bytes, show, tls)
-    replace(waiter, progress=meter.arrived).poll(advance)
+    meter = CopyMeter(admin, targets, len(targets) * facts.leaders[region_id].used_bytes)
+    await admin.until(
+        advance, progress=meter.arrived, retry=(Unavailable, NotLeader, Busy, EpochNotMatch, RegionNotFound)
+    )
     return region
 
 
@@ -107,12 +106,12 @@ def _with_earlier_parts(region: Region, stores: Set[int], facts: Facts) -> Regio
     return whole
 
 
-def take_next_step(
-    leader: AdminClient,
+async def take_next_step(
+    leader: StoreCalls,
     status: RegionStatus,
     stores: Set[int],
     timeout_s: float,
-    new_peer: Callable[[int], tuple[int, str]],
+    new_peer: Callable[[int], Awaitable[tuple[int, str]]],
     *,
     keeps_learners: bool = False,
 ) -> ReplicaStep | None:
@@ -136,32 +135,34 @@ def take_next_step(
         raise Busy(step.reason)
     try:
         if step.kind == ADD_LEARNER:
-            peer_id, address = new_peer(step.store_id)
-            leader.add_learner(region_id, peer_id, step.store_id, address, timeout_s, destination=step.destination)
+            peer_id, address = await new_peer(step.store_id)
+            await leader.add_learner(
+                region_id, peer_id, step.store_id, address, timeout_s, destination=step.destination
+            )
         elif step.kind == SWAP_VOTERS:
-            leader.swap_voters(region, step.destination, timeout_s)
+            await leader.swap_voters(region, step.destination, timeout_s)
         elif step.kind == PROMOTE:
-            leader.promote(region_id, step.peer_id, timeout_s)
+            await leader.promote(region_id, step.peer_id, timeout_s)
         elif step.kind == REMOVE_PEER:
-            leader.remove_peer(region_id, step.peer_id, timeout_s)
+            await leader.remove_peer(region_id, step.peer_id, timeout_s)
         elif step.kind == TRANSFER_LEADER:
-            leader.transfer_leader(region_id, step.peer_id, timeout_s, reason="an operator moves the region")
+            await leader.transfer_leader(region_id, step.peer_id, timeout_s, reason="an operator moves the region")
     except PreconditionFailed as error:
-        if leader.region_status(region_id).region == status.region:
+        if (await leader.region_status(region_id)).region == status.region:
             raise
         raise Busy(str(error)) from error  # A coordinator has changed the members since the step was chosen.
     return step
 
 
-def disk_of(store: AdminClient) -> Disk:
+async def disk_of(store: StoreCalls) -> Disk:
     """Return the present state of a store's disk."""
-    figures = store.execution_status(brief=True).figures
+    figures = (await store.execution_status(brief=True)).figures
     return Disk(figures.disk_free_bytes, figures.disk_size_bytes, figures.disk_bytes)
 
 
-def check_room(store: AdminClient, store_id: int, size: int) -> None:
+async def check_room(store: StoreCalls, store_id: int, size: int) -> None:
     """Raise PreconditionFailed if the store would refuse replicas of `size` bytes."""
-    disk = disk_of(store)
+    disk = await disk_of(store)
     if not disk.holds(size):
         raise PreconditionFailed(
             f"store {store_id} has no room: it needs {(size + disk.working_bytes) / 1e6:,.0f} MB, and its disk has "
@@ -170,17 +171,14 @@ def check_room(store: AdminClient, store_id: int, size: int) -> None:
         )
 
 
-def gather_led(coordinators: list[str], region_ids: Set[int] | None, waiter: Waiter, tls: Tls | None) -> Facts:
+async def gather_led(admin: Admin, region_ids: Set[int] | None) -> Facts:
     """Return the cluster's status once these regions, or all if None, have leaders, or after ELECTION_S."""
-    deadline = waiter.monotonic() + min(waiter.wait_s, ELECTION_S)
-    while True:
-        facts = gather(coordinators, tls=tls)
+
+    def has_leaders(facts: Facts) -> bool:
         leaderless = {region.region_id for region in facts.regions} - facts.leaders.keys()
-        if region_ids is not None:
-            leaderless &= region_ids
-        if not leaderless or waiter.monotonic() >= deadline:
-            return facts
-        waiter.sleep(waiter.poll_interval_s)
+        return not (leaderless if region_ids is None else leaderless & region_ids)
+
+    return await admin.observe(lambda: gather(admin), has_leaders, wait_s=min(admin.wait_s, ELECTION_S))
 
 
 def led_region(facts: Facts, region_id: int) -> Region:
@@ -193,7 +191,7 @@ def led_region(facts: Facts, region_id: int) -> Region:
     return leader.region
 
 
-def _check_stores(facts: Facts, region: Region, stores: Set[int], tls: Tls | None) -> None:
+async def _check_stores(admin: Admin, facts: Facts, region: Region, stores: Set[int]) -> None:
     if unknown := stores - facts.stores.keys():
         raise NotFound(f"the cluster has no store {min(unknown)}", hint="nokv stores")
     voters = sum(peer.role is PeerRole.VOTER for peer in region.peers)
@@ -205,7 +203,7 @@ def _check_stores(facts: Facts, region: Region, stores: Set[int], tls: Tls | Non
             hint="name all stores that are to have one; nokv migrate remove-peer takes a replica away",
         )
     for number in sorted(stores):  # Do not give up a working replica while a target store is unreachable.
-        with AdminClient(facts.stores[number].address, tls=tls) as store:
-            store.region_status(region.region_id)
-            if region.peer_on(number) is None:
-                check_room(store, number, facts.leaders[region.region_id].used_bytes)
+        store = admin.store(facts.stores[number].address)
+        await store.region_status(region.region_id)
+        if region.peer_on(number) is None:
+            await check_room(store, number, facts.leaders[region.region_id].used_bytes)

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from nokv.admin.maintenance.connections import Connections
+from nokv.admin.core.admin import Admin
 from nokv.errors import (
     Busy,
     DeadlineExceeded,
@@ -64,21 +64,21 @@ class Probes:
 
 
 async def run_probes(
-    connections: Connections, holder: str, address: str, regions: Iterable[LedRegion], stores: Mapping[int, str]
+    admin: Admin, holder: str, address: str, regions: Iterable[LedRegion], stores: Mapping[int, str]
 ) -> Probes:
     """Probe the lease holder at its advertised `address`, and a sample of `regions`. `stores` maps ids to addresses."""
     probes = Probes(address)
     try:
-        with connections.coordinator(address) as coordinator:
-            answering = (await coordinator.status_message()).coordinator_id
-            if answering != holder:
-                probes.timestamp_error = f"{answering} answers there"
-                return probes
-            timestamp = await coordinator.tso(hold_ms=HOLD_MS)
+        coordinator = admin.coordinator(address)
+        answering = (await coordinator.status_message()).coordinator_id
+        if answering != holder:
+            probes.timestamp_error = f"{answering} answers there"
+            return probes
+        timestamp = await coordinator.tso(hold_ms=HOLD_MS)
     except NoKVError as error:
         probes.timestamp_error = str(error)
         return probes
-    await connections.each(_read(connections, stores[led.leader], led, timestamp, probes) for led in _sample(regions))
+    await admin.each(_read(admin, stores[led.leader], led, timestamp, probes) for led in _sample(regions))
     return probes
 
 
@@ -89,23 +89,23 @@ def _sample(regions: Iterable[LedRegion]) -> list[LedRegion]:
     return list(dict.fromkeys([*of_each_store, *kinds]))[: max(READS_MAX, len(of_each_store))]
 
 
-async def _read(connections: Connections, address: str, led: LedRegion, timestamp: int, probes: Probes) -> None:
+async def _read(admin: Admin, address: str, led: LedRegion, timestamp: int, probes: Probes) -> None:
     """Read one region at its leader, and add a failure and the voters that do not answer the leader to `probes`."""
     try:
-        with connections.store(address) as store:
-            status = await store.region_status(led.region_id)
-            if status.region is None or not status.is_leader:
-                return
-            inactive = {member.peer_id for member in status.progress if not member.active}
-            for peer in status.region.peers:
-                if peer.role is PeerRole.VOTER and peer.peer_id in inactive:
-                    probes.unheard.add((led.leader, peer.store_id))
-            try:
-                await store.read_at(led.region_id, status.region.start_key, timestamp)
-            except Unavailable as error:
-                # This is also the error of a region that has just been merged away or moved.
-                if isinstance(error, DeadlineExceeded) or (await store.region_status(led.region_id)).hosted:
-                    raise
+        store = admin.store(address)
+        status = await store.region_status(led.region_id)
+        if status.region is None or not status.is_leader:
+            return
+        inactive = {member.peer_id for member in status.progress if not member.active}
+        for peer in status.region.peers:
+            if peer.role is PeerRole.VOTER and peer.peer_id in inactive:
+                probes.unheard.add((led.leader, peer.store_id))
+        try:
+            await store.read_at(led.region_id, status.region.start_key, timestamp)
+        except Unavailable as error:
+            # This is also the error of a region that has just been merged away or moved.
+            if isinstance(error, DeadlineExceeded) or (await store.region_status(led.region_id)).hosted:
+                raise
     except _NO_FAILURE:
         return
     except NoKVError as error:

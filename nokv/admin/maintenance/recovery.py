@@ -19,7 +19,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from nokv.admin.maintenance.liveness import ClusterState, LivenessProbe, has_new_heartbeat
+from nokv.admin.core.admin import Admin
+from nokv.admin.core.state import ClusterState
+from nokv.admin.maintenance.liveness import (
+    answer_of,
+    has_new_heartbeat,
+    running_stores,
+)
 from nokv.api.hints import Hint, Needs
 from nokv.cluster.coordinator.repairs import USUAL_REPLICAS
 from nokv.cluster.coordinator.wire import PROBLEMS_MAX
@@ -118,14 +124,12 @@ class Recovery:
         """Return the parts of the region's range of which the directory has no data."""
         return without(key_ranges([region]), key_ranges(local.region for local in self.sources(region)))
 
-    async def plan(
-        self, probe: LivenessProbe, region_ids: Sequence[int] = (), *, recreate_empty: bool = False
-    ) -> RecoveryPlan:
+    async def plan(self, admin: Admin, region_ids: Sequence[int] = (), *, recreate_empty: bool = False) -> RecoveryPlan:
         """Choose those of `region_ids`, or of all regions, that have no majority. Raises if there are none.
 
         A region of which the directory lacks some or all keys is chosen only with `recreate_empty`.
         """
-        evidence = await self._evidence(probe)
+        evidence = await self._evidence(admin)
         regions = [self._with_newest_members(route.region, evidence) for route in evidence.state.routes]
         chosen: list[Region] = []
         gone: list[Region] = []
@@ -145,7 +149,7 @@ class Recovery:
                 if lacks_keys:
                     self._check_nowhere_else(region, evidence)
                 else:
-                    await self._check_newest(probe, region, evidence)
+                    await self._check_newest(admin, region, evidence)
             except PreconditionFailed as error:
                 skipped[region.region_id] = error
                 continue
@@ -190,19 +194,19 @@ class Recovery:
         ).followed_by([*(word for region in regions for word in ("--region", region.region_id)), *self._options])
         return NoCopyLeft(f"{self._db.path} has {' and '.join(lacks)}, and no running store has more", hint=hint)
 
-    async def carry_out(self, probe: LivenessProbe, plan: RecoveryPlan) -> None:
+    async def carry_out(self, admin: Admin, plan: RecoveryPlan) -> None:
         """Record the recovery in the rooted log, change the directory, and read from each recovered region."""
-        recovered = [await self._recovered(probe, plan, region) for region in plan.regions]
+        recovered = [await self._recovered(admin, plan, region) for region in plan.regions]
         lost_starts: dict[int, int] = {}
-        with probe.connections.coordinator(plan.state.holder) as coordinator:
-            for start in range(0, len(recovered), REGIONS_PER_BATCH):
-                batch = recovered[start : start + REGIONS_PER_BATCH]
-                lost_starts = await coordinator.recover_regions(batch, plan.lost_stores)
+        coordinator = admin.coordinator(plan.state.holder)
+        for start in range(0, len(recovered), REGIONS_PER_BATCH):
+            batch = recovered[start : start + REGIONS_PER_BATCH]
+            lost_starts = await coordinator.recover_regions(batch, plan.lost_stores)
         adopt_regions(self._db, self._store_id, recovered, plan.neighbours, lost_starts)
 
-    async def _evidence(self, probe: LivenessProbe) -> _Evidence:
+    async def _evidence(self, admin: Admin) -> _Evidence:
         """Find out which stores run and what they have. Raises unless this store is a stopped member of the cluster."""
-        state = await probe.state()
+        state = await admin.state()
         cluster_id = LocalMeta(self._db).identity().cluster_id
         if cluster_id not in ("", state.status.cluster_id):
             raise WrongCluster(
@@ -212,9 +216,9 @@ class Recovery:
 
         # Find the silent stores by their heartbeats, and ask all stores for their regions.
         members = state.members()
-        silent = members.keys() - await probe.running_stores(state, members)
-        answers = await probe.connections.each(probe.answer_of(view) for view in members.values())
-        state = await probe.state()
+        silent = members.keys() - await running_stores(admin, state, members)
+        answers = await admin.each(answer_of(admin, view) for view in members.values())
+        state = await admin.state()
         # The calls to unreachable stores can take seconds, in which one may return. A new incarnation does not show
         # that, because another recovery gives one to each lost store.
         silent -= {store_id for store_id in silent if has_new_heartbeat(members[store_id], state.store(store_id))}
@@ -309,7 +313,7 @@ class Recovery:
                     hint=f"recover it on store {store_id}. If that lacks keys too, stop it and run this again",
                 )
 
-    async def _check_newest(self, probe: LivenessProbe, region: Region, evidence: _Evidence) -> None:
+    async def _check_newest(self, admin: Admin, region: Region, evidence: _Evidence) -> None:
         """Raise PreconditionFailed if another store is known to have a newer replica of the region."""
         region_id = region.region_id
         hint = f"recover it on a store with newer data, or accept the older data with --region {region_id}"
@@ -328,8 +332,8 @@ class Recovery:
         last_index = max((local.last_index for local in self._replicas_of(region_id)), default=0)
         for peer in region.peers:
             if region_id in evidence.hosted.get(peer.store_id, ()):
-                with probe.connections.store(evidence.state.stores[peer.store_id].store.address) as store:
-                    status = await store.region_status(region_id)
+                store = admin.store(evidence.state.stores[peer.store_id].store.address)
+                status = await store.region_status(region_id)
                 if status.applied_index > last_index:
                     raise PreconditionFailed(f"store {peer.store_id} has more of region {region_id}", hint=hint)
 
@@ -378,15 +382,15 @@ class Recovery:
                 )
         return neighbours
 
-    async def _recovered(self, probe: LivenessProbe, plan: RecoveryPlan, region: Region) -> Region:
+    async def _recovered(self, admin: Admin, plan: RecoveryPlan, region: Region) -> Region:
         """Return the region with this store as its only member, and an epoch that no other replica has reached."""
         sources = self.sources(region)
         # A store that starts removes a replica whose peer id the log does not list, so the local id has priority.
         replica = self._by_id.get(region.region_id)
         own = replica.peer if replica is not None and replica in sources else region.peer_on(self._store_id)
         if own is None:
-            with probe.connections.coordinator(plan.state.holder) as coordinator:
-                own = Peer(await coordinator.alloc_id(), self._store_id)
+            coordinator = admin.coordinator(plan.state.holder)
+            own = Peer(await coordinator.alloc_id(), self._store_id)
 
         epochs = [region.epoch, *(local.region.epoch for local in sources)]
         conf_version = max(epoch.conf_version for epoch in epochs) + EPOCH_JUMP

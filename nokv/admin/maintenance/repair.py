@@ -7,12 +7,17 @@ permanent.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 
+from nokv.admin.core.admin import Admin, NotYet
+from nokv.admin.core.state import ClusterState
 from nokv.admin.maintenance.facts import store_facts
-from nokv.admin.maintenance.liveness import ClusterState, LivenessProbe
+from nokv.admin.maintenance.liveness import (
+    POLL_S,
+    publish_departure,
+    store_runs,
+)
 from nokv.admin.maintenance.move import ELECTION_S
 from nokv.admin.maintenance.probes import HOLD_MS
 from nokv.admin.maintenance.reports import Repaired
@@ -21,7 +26,6 @@ from nokv.cluster.coordinator.placement import Candidate, best_target
 from nokv.cluster.coordinator.repairs import USUAL_REPLICAS, RepairRequest, voter_counts, wanted_replicas
 from nokv.cluster.coordinator.view import Route
 from nokv.errors import (
-    DeadlineExceeded,
     KeyLocked,
     NoKVError,
     NotTrusted,
@@ -32,7 +36,7 @@ from nokv.errors import (
 )
 from nokv.rpc.region import PART_BYTES, Region
 
-__all__ = ["Goal", "Progress", "Repair", "assess", "default_replicas"]
+__all__ = ["Goal", "Progress", "assess", "check_repair", "default_replicas", "repair"]
 
 RENEW_S = 10.0
 """A command repeats its request this often, well before the coordinator forgets it."""
@@ -149,27 +153,28 @@ def _check_possible(region: Region, size: int, candidates: dict[int, Candidate],
     )
 
 
-class Repair:
-    """One repair command. It gives up if no region finishes for `wait_s`. `say` gets a line for each one that does."""
+async def check_repair(admin: Admin, goal: Goal) -> tuple[ClusterState, Progress]:
+    """Return what is left to do. Raises the obstacle if no region can move, even after ELECTION_S."""
+    return await _Repair(admin, goal).look()
 
-    def __init__(
-        self,
-        probe: LivenessProbe,
-        goal: Goal,
-        wait_s: float,
-        say: Callable[[str], None],
-        advance: Callable[[int, int], None] = lambda _done, _total: None,
-    ) -> None:
+
+async def repair(admin: Admin, goal: Goal) -> Repaired:
+    """Wait until all regions are repaired and have been read. Return the replica count and the changed ids.
+
+    It gives up if no region is finished for the time to wait.
+    """
+    return await _Repair(admin, goal).run()
+
+
+class _Repair:
+    def __init__(self, admin: Admin, goal: Goal) -> None:
         if goal.leaving and goal.leaving == goal.successor:
             raise UsageError(
                 f"store {goal.leaving} cannot replace itself",
                 hint="a store that is started with an empty directory and its old id is rebuilt without a command",
             )
-        self._probe = probe
+        self._admin = admin.using(poll_s=POLL_S, progress=None)
         self._goal = goal
-        self._wait_s = wait_s
-        self._say = say
-        self._show_progress = advance  # It gets the number of finished regions, and the total.
         self._request = RepairRequest(goal.replicas, goal.successor)
         self._sent: tuple[int, RepairRequest] | None = None  # the last request, with the era of the lease at the time
         self._renew_at = 0.0
@@ -178,49 +183,31 @@ class Repair:
         self._readable: set[int] = set()  # the regions from which a read has succeeded
 
     async def look(self) -> tuple[ClusterState, Progress]:
-        """Return what is left to do. Raises the obstacle if no region can move, even after ELECTION_S."""
-        probe = self._probe
-        leaving = self._goal.leaving
-        deadline = probe.monotonic() + min(self._wait_s, ELECTION_S)
-        while True:
-            state = await probe.state()
+        admin, leaving = self._admin, self._goal.leaving
+
+        async def attempt() -> tuple[ClusterState, Progress]:
+            state = await admin.state()
             if leaving:
                 state.store(leaving)  # This raises NotFound for an unknown id.
             if not self._request.replicas:
                 self._request = RepairRequest(default_replicas(state, leaving), self._goal.successor)
             progress = assess(state, leaving, self._request)
-            if progress.possible or not progress.obstacles:
-                return state, progress
-            if probe.monotonic() >= deadline:
-                raise next(iter(progress.obstacles.values()))
-            await probe.pause()
+            if progress.obstacles and not progress.possible:
+                raise NotYet("no region can move") from next(iter(progress.obstacles.values()))
+            return state, progress
+
+        return await admin.until(attempt, wait_s=min(admin.wait_s, ELECTION_S), retry=(), reraise=True)
 
     async def run(self) -> Repaired:
-        """Wait until all regions are repaired and have been read. Return the replica count and the changed ids."""
-        probe = self._probe
-        await self.look()
-        deadline = probe.monotonic() + self._wait_s
-        while True:
-            repaired_before = len(self._repaired)
-            try:
-                waits_for = await self._step()
-            except NotTrusted:
-                raise
-            except (Unavailable, RetryError) as error:
-                waits_for = str(error)
-            if not waits_for:
-                return {"replicas": self._request.replicas, "regions": self._repaired}
-            if len(self._repaired) > repaired_before:
-                deadline = probe.monotonic() + self._wait_s
-            elif probe.monotonic() >= deadline:
-                raise DeadlineExceeded(
-                    f"after {self._wait_s:g} s: {waits_for}",
-                    hint="run the same command again to resume, or raise --wait",
-                )
-            await probe.pause()
+        async def finished_count() -> int:
+            return len(self._repaired)
 
-    async def _step(self) -> str:
-        """Renew the request and report the progress. Return what the repair waits for, or "" if it has finished."""
+        await self.look()
+        await self._admin.until(self._step, progress=finished_count, retry=(Unavailable, RetryError))
+        return {"replicas": self._request.replicas, "regions": self._repaired}
+
+    async def _step(self) -> None:
+        """Renew the request and report the progress. Raises NotYet until the repair has finished."""
         state, progress = await self.look()
         self._report(state, progress.region_ids)
         # A request for no replicas withdraws the earlier one.
@@ -232,16 +219,18 @@ class Repair:
             listed.operation for listed in state.status.operations if listed.operation.region_id in self._pending
         ]
         if under_way:
-            return f"region {under_way[0].region_id}: {under_way[0].reason}"
-        return f"region {min(self._pending)} waits for its next step"
+            raise NotYet(f"region {under_way[0].region_id}: {under_way[0].reason}")
+        raise NotYet(f"region {min(self._pending)} waits for its next step")
 
     async def _send_request(self, state: ClusterState, request: RepairRequest) -> None:
         """Send the request, unless this lease holder has got the same one recently."""
-        now = self._probe.monotonic()
+        now = self._admin.now_s()
         era = state.status.lease.era
+        leaving = self._goal.leaving
+        owner = f"the repair of store {leaving}" if leaving else "the repair of all regions"
         if self._sent != (era, request) or now >= self._renew_at:
-            with self._probe.connections.coordinator(state.holder) as coordinator:
-                await coordinator.request_repair(request.replicas, request.successor)
+            coordinator = self._admin.coordinator(state.holder)
+            await coordinator.request_repair(owner, request.replicas, request.successor, leaving)
             self._sent = (era, request)
             self._renew_at = now + RENEW_S
 
@@ -251,11 +240,11 @@ class Repair:
         if not store_id or state.store(store_id).liveness in ("offline", "tombstone"):
             return
         if state.regions_on(store_id):
-            await self._probe.publish_departure(state, store_id)
-        elif not state.store(store_id).drains and await self._probe.runs(state, store_id):
+            await publish_departure(self._admin, state, store_id)
+        elif not state.store(store_id).drains and await store_runs(self._admin, state, store_id):
             # The event would remove an empty store at once, although it runs.
-            with self._probe.connections.store(state.store(store_id).store.address) as store:
-                await store.drain()
+            store = self._admin.store(state.store(store_id).store.address)
+            await store.drain()
 
     def _report(self, state: ClusterState, pending: set[int]) -> None:
         finished = self._pending - pending
@@ -263,11 +252,11 @@ class Repair:
         for region in (route.region for route in state.routes if route.region.region_id in finished):
             self._repaired.append(region.region_id)
             stores = ", ".join(map(str, sorted(region.voter_stores())))
-            self._say(f"region {region.region_id} is on stores {stores}; {len(pending)} left")
-        self._show_progress(len(self._repaired), len(self._repaired) + len(pending))
+            self._admin.say(f"region {region.region_id} is on stores {stores}; {len(pending)} left")
+        self._admin.show("copying", len(self._repaired), len(self._repaired) + len(pending), "regions")
 
-    async def _read_regions(self, state: ClusterState) -> str:
-        """Read from each region as a client would. Return the first failure, or "".
+    async def _read_regions(self, state: ClusterState) -> None:
+        """Read from each region as a client would. Raises NotYet for the first failure.
 
         An earlier run may have repaired any region, so only those that are down for another reason are left out.
         """
@@ -282,16 +271,16 @@ class Repair:
             except NotTrusted:
                 raise
             except NoKVError as error:
-                return f"region {region_id} has its replicas, but cannot be read from here: {error}"
+                raise NotYet(f"region {region_id} has its replicas, but cannot be read from here: {error}") from error
             self._readable.add(region_id)
-        return ""
 
     async def _read_region(self, state: ClusterState, route: Route) -> None:
         if route.leader is None:
             raise Unavailable("it has no leader")
-        connections = self._probe.connections
-        with connections.coordinator(state.holder) as coordinator:
-            timestamp = await coordinator.tso(hold_ms=HOLD_MS)
+        admin = self._admin
+        coordinator = admin.coordinator(state.holder)
+        timestamp = await coordinator.tso(hold_ms=HOLD_MS)
         # Only a working leader reports a lock.
-        with connections.store(state.store(route.leader.store_id).store.address) as leader, suppress(KeyLocked):
+        leader = admin.store(state.store(route.leader.store_id).store.address)
+        with suppress(KeyLocked):
             await leader.read_at(route.region.region_id, route.region.start_key, timestamp)

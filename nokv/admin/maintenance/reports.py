@@ -229,6 +229,17 @@ class Execution(TypedDict):
     leader_region_ids: list[int]
 
 
+class StoreReplacement(TypedDict, total=False):
+    """A dry run has `effect` instead of `removed`, `replicas` and `regions`."""
+
+    store_id: int
+    removed: bool
+    replicas: int
+    regions: list[int]
+    dry_run: bool
+    effect: str
+
+
 class Repaired(TypedDict):
     """The result of a repair: the wanted number of replicas, and the ids of the regions that have changed."""
 

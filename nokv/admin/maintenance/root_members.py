@@ -3,57 +3,52 @@
 from __future__ import annotations
 
 import itertools
-import time
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar, cast
 
+from nokv.admin.core.admin import FAILOVER_S, Admin, NotYet
 from nokv.admin.maintenance.messages import message_values
 from nokv.admin.maintenance.reports import RootMember, RootMembers
-from nokv.cluster.clients.blocking import RootAdmin
 from nokv.cluster.control import FORMATS
-from nokv.cluster.metaroot.client import CHANGE_S
+from nokv.cluster.metaroot.client import CHANGE_S, RootCalls
 from nokv.errors import Busy, Indeterminate, NotLeader, Unavailable
 from nokv.pb import root_pb2
-from nokv.rpc.tls import Tls
 
 __all__ = ["change_member", "convert", "members_now"]
 
 WAIT_S = 20.0
-PAUSE_S = 0.2
 T = TypeVar("T")
 
 
-def change_member(
-    addresses: list[str], action: str, node_id: int, address: str = "", *, dry_run: bool = False, tls: Tls | None = None
+async def change_member(
+    admin: Admin, addresses: list[str], action: str, node_id: int, address: str = "", *, dry_run: bool = False
 ) -> str:
     """Perform `action` ("add", "replace" or "remove") at the leader, and return its description of the result."""
-    return _at_leader(
-        addresses, tls, lambda root: root.change_member(action, node_id, address, dry_run=dry_run, timeout_s=CHANGE_S)
+    return await _at_leader(
+        admin, addresses, lambda root: root.change_member(action, node_id, address, dry_run=dry_run, timeout_s=CHANGE_S)
     )
 
 
-def convert(addresses: list[str], without: Sequence[int], tls: Tls | None = None) -> None:
+async def convert(admin: Admin, addresses: list[str], without: Sequence[int]) -> None:
     """Record the newest format. The meta-roots with the node ids in `without` need not answer.
 
     The leader checks only the other meta-roots, so the caller must have checked the coordinators and stores.
     """
 
-    def enable_all(root: RootAdmin) -> None:
+    async def enable_all(root: RootCalls) -> None:
         for name in FORMATS:  # A leader of the previous release switches them on one by one.
-            root.enable_format(name, without, timeout_s=CHANGE_S)
+            await root.enable_format(name, without, timeout_s=CHANGE_S)
 
-    _at_leader(addresses, tls, enable_all)
+    await _at_leader(admin, addresses, enable_all)
 
 
-def members_now(
-    addresses: list[str], tls: Tls | None = None, *, expected: tuple[int, str] | None = None
-) -> RootMembers:
+async def members_now(admin: Admin, addresses: list[str], *, expected: tuple[int, str] | None = None) -> RootMembers:
     """Return the members as their leader sees them.
 
     `expected` is the (node id, address or "") of a member that was just added. The result's "next" is then the command
     that starts it.
     """
-    status = _at_leader(addresses, tls, _leader_status)
+    status = await _at_leader(admin, addresses, _leader_status)
     return {
         "cluster_id": status.cluster_id,
         "leader_id": status.leader_id,
@@ -62,8 +57,8 @@ def members_now(
     }
 
 
-def _leader_status(root: RootAdmin) -> root_pb2.RootStatusResponse:
-    status = root.status()
+async def _leader_status(root: RootCalls) -> root_pb2.RootStatusResponse:
+    status = await root.status()
     if status.leader_id != status.node_id:
         raise NotLeader(f"meta-root {status.node_id} does not lead", address=status.leader_address)
     return status
@@ -78,20 +73,21 @@ def _start_command(status: root_pb2.RootStatusResponse, node_id: int, address: s
     return f"nokv meta-root --join --node-id {node_id} --addr {address} --workdir EMPTY_DIR {peers}"
 
 
-def _at_leader(addresses: list[str], tls: Tls | None, ask: Callable[[RootAdmin], T]) -> T:
+async def _at_leader(admin: Admin, addresses: list[str], ask: Callable[[RootCalls], Awaitable[T]]) -> T:
     """Run `ask` against the leader, waiting out a leader transfer, an election or a change in progress."""
-    deadline = time.monotonic() + WAIT_S
-    address = addresses[0]
-    for attempt in itertools.count(1):
+    in_turn = itertools.cycle(addresses)
+    address = next(in_turn)
+
+    async def attempt() -> T:
+        nonlocal address
         try:
-            with RootAdmin(address, tls=tls) as peer:
-                return ask(peer)
+            return await ask(admin.root(address, FAILOVER_S))
+        except Indeterminate:
+            raise  # A change whose outcome is unknown must not be sent again.
         except (NotLeader, Busy, Unavailable) as error:
-            # A change whose outcome is unknown must not be sent again.
-            if isinstance(error, Indeterminate) or time.monotonic() > deadline:
-                raise
             # Follow the leader that the member has named, or else try the next address.
             named = error.address if isinstance(error, NotLeader) else ""
-            address = named if named and named != address else addresses[attempt % len(addresses)]
-        time.sleep(PAUSE_S)
-    raise AssertionError("unreachable")
+            address = named if named and named != address else next(in_turn)
+            raise NotYet(str(error)) from error
+
+    return await admin.until(attempt, wait_s=WAIT_S, retry=(), reraise=True)

@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
+from nokv.admin.core.admin import Admin, NotYet
 from nokv.admin.maintenance.health import region_json
-from nokv.admin.maintenance.leader import NotYet, Waiter, leader_status, route_of, with_leader
+from nokv.admin.maintenance.leader import leader_status, route_of, with_leader
 from nokv.admin.maintenance.move import gather_led
 from nokv.admin.maintenance.reports import Split
-from nokv.cluster.clients.blocking import AdminClient
-from nokv.cluster.clients.store import RegionStatus
+from nokv.cluster.clients.store import RegionStatus, StoreCalls
 from nokv.errors import Busy, NotFound, PreconditionFailed
 from nokv.rpc.region import Region
-from nokv.rpc.tls import Tls
 
 __all__ = ["split_region"]
 
 
-def split_region(coordinators: list[str], key: bytes, region_id: int, waiter: Waiter, tls: Tls | None = None) -> Split:
+async def split_region(admin: Admin, key: bytes, region_id: int = 0) -> Split:
     """Split a region at `key`, or in the middle by size if `key` is empty.
 
     If `region_id` is 0, split the region of the key or, without a key, the largest region. Unless waiting is off, the
@@ -23,52 +22,52 @@ def split_region(coordinators: list[str], key: bytes, region_id: int, waiter: Wa
     """
     # 1. Find the region.
     if key:
-        region, address = route_of(coordinators, key, tls)
+        region, address = await route_of(admin, key)
         if region_id not in (0, region.region_id):
             raise PreconditionFailed(f"the key belongs to region {region.region_id}, not to region {region_id}")
     else:
-        region, address = _chosen(coordinators, region_id, waiter, tls)
+        region, address = await _chosen(admin, region_id)
 
     # 2. Ask its leader. `with_leader` may call `split` several times, and the last result counts.
     made: list[tuple[Region, Region]] = []  # the parent and the child
     tried: list[Region] = []  # the region before each attempt
 
-    def split(leader: AdminClient, status: RegionStatus) -> None:
+    async def split(leader: StoreCalls, status: RegionStatus) -> None:
         assert status.region is not None
         border = status.region.end_key
         has_shrunk = tried and border and tried[0].contains(border)
         if has_shrunk and key in (b"", border):  # An attempt with an unknown outcome has taken effect.
-            made.append((status.region, _hosted_at(leader, border)))
+            made.append((status.region, await _hosted_at(leader, border)))
         else:
             tried.append(status.region)
-            made.append(leader.split_region(region.region_id, key, waiter.left()))
+            made.append(await leader.split_region(region.region_id, key, admin.commit_s))
 
     # The leader has the new region already, whereas the store that was asked first may be a follower that lags.
-    address = with_leader(address, region.region_id, waiter, split, tls).address
+    address = (await with_leader(admin, address, region.region_id, split)).address
     parent, child = made[-1]
 
     # 3. Wait until a client would find the new region.
-    def check_routed() -> None:
-        known, _ = route_of(coordinators, child.start_key, tls)
+    async def check_routed() -> None:
+        known, _ = await route_of(admin, child.start_key)
         if known.region_id != child.region_id and known.epoch.version < child.epoch.version:
             raise NotYet(f"the coordinators have not heard of region {child.region_id} yet")
-        leader_status(address, child.region_id, tls)  # This raises while the region has no leader.
+        await leader_status(admin, address, child.region_id)  # This raises while the region has no leader.
 
-    if waiter.wait_s:
-        waiter.poll(check_routed)
+    if admin.wait_s:
+        await admin.until(check_routed)
     return {"region": region_json(parent), "child": region_json(child), "split_key": child.start_key}
 
 
-def _hosted_at(store: AdminClient, start_key: bytes) -> Region:
-    for region in store.hosted_regions():
+async def _hosted_at(store: StoreCalls, start_key: bytes) -> Region:
+    for region in await store.hosted_regions():
         if region.start_key == start_key:
             return region
     raise Busy(f"the region was split, but the store at {store.address} does not host the new one")
 
 
-def _chosen(coordinators: list[str], region_id: int, waiter: Waiter, tls: Tls | None) -> tuple[Region, str]:
+async def _chosen(admin: Admin, region_id: int) -> tuple[Region, str]:
     """Return the region `region_id`, or the largest if that is 0, and its leader's address."""
-    leaders = gather_led(coordinators, {region_id} if region_id else None, waiter, tls).leaders
+    leaders = (await gather_led(admin, {region_id} if region_id else None)).leaders
     if region_id:
         status = leaders.get(region_id)
         if status is None:

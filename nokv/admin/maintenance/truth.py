@@ -5,13 +5,13 @@ The *truth* is the cluster's metadata as the meta-roots keep it: a log of events
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import cast
 
+from nokv.admin.core.admin import FAILOVER_S, Admin
 from nokv.admin.maintenance.messages import message_values
 from nokv.admin.maintenance.reports import RootEventRow, RootStatus, TruthSource
-from nokv.cluster.clients.blocking import RootAdmin, first_answer
 from nokv.cluster.metaroot.directory import read_stopped
 from nokv.cluster.metaroot.events import RootRecord
 from nokv.cluster.metaroot.state import RootState
@@ -19,7 +19,6 @@ from nokv.cluster.metaroot.wire import record_from_pb, state_from_pb
 from nokv.env.files import OsFiles
 from nokv.errors import NoKVError, Unavailable
 from nokv.pb import root_pb2
-from nokv.rpc.tls import Tls
 
 __all__ = ["Truth", "members", "read_stopped_truth", "read_truth", "root_events", "root_state"]
 
@@ -27,14 +26,14 @@ PAGE = 500
 """The number of events that one call reads."""
 
 
-def members(addresses: list[str], tls: Tls | None) -> list[RootStatus]:
+async def members(admin: Admin, addresses: list[str]) -> list[RootStatus]:
     """Return each meta-root's status, such as its leader, term and indexes. Raises an error if none answers."""
     rows: list[RootStatus] = []
     last_error: NoKVError | None = None
     for address in addresses:
         try:
-            with RootAdmin(address, tls=tls) as peer:
-                rows.append(cast(RootStatus, {"address": address, **message_values(peer.status())}))
+            peer = admin.root(address, FAILOVER_S)
+            rows.append(cast(RootStatus, {"address": address, **message_values(await peer.status())}))
         except NoKVError as error:
             last_error = error
             rows.append({"address": address, "error": str(error)})
@@ -43,46 +42,47 @@ def members(addresses: list[str], tls: Tls | None) -> list[RootStatus]:
     return rows
 
 
-def root_state(addresses: list[str], tls: Tls | None, *, linearizable: bool = True) -> root_pb2.RootState:
+async def root_state(admin: Admin, addresses: list[str], *, linearizable: bool = True) -> root_pb2.RootState:
     """Return the state as a protobuf message. If `linearizable` is true, it comes from the leader."""
 
-    def ask(address: str) -> root_pb2.RootState:
-        with RootAdmin(address, tls=tls) as peer:
-            return peer.snapshot(linearizable=linearizable).state
+    async def ask(address: str) -> root_pb2.RootState:
+        peer = admin.root(address, FAILOVER_S)
+        return (await peer.snapshot_message(linearizable=linearizable)).state
 
-    return first_answer(addresses, ask)
+    return await admin.first_answer(addresses, ask)
 
 
-def root_events(addresses: list[str], tls: Tls | None, *, from_revision: int = 0) -> Iterator[RootEventRow]:
-    """Yield the events of the log from `from_revision` on, or from the oldest retained one if that is 0."""
+async def root_events(admin: Admin, addresses: list[str], *, from_revision: int = 0) -> list[RootEventRow]:
+    """Return the events of the log from `from_revision` on, or from the oldest retained one if that is 0."""
+    rows = []
     next_revision = from_revision
     while True:
 
-        def ask(address: str, start: int = next_revision) -> root_pb2.RootReadResponse:
-            with RootAdmin(address, tls=tls) as peer:
-                return peer.read(start, PAGE)
+        async def ask(address: str, start: int = next_revision) -> root_pb2.RootReadResponse:
+            peer = admin.root(address, FAILOVER_S)
+            return await peer.read_message(start, PAGE)
 
-        answer = first_answer(addresses, ask)
+        answer = await admin.first_answer(addresses, ask)
         for event in answer.events:
-            yield cast(RootEventRow, message_values(event))
+            rows.append(cast(RootEventRow, message_values(event)))
             next_revision = event.token.revision + 1
         if not answer.events or next_revision > answer.last.revision:
-            return
+            return rows
 
 
-def _records(addresses: list[str], tls: Tls | None, last: int) -> Iterator[RootRecord]:
+async def _records(admin: Admin, addresses: list[str], last: int) -> AsyncIterator[RootRecord]:
     """Yield all retained records up to revision `last`, oldest first. A replica that is behind is skipped."""
     next_revision = 0
     while next_revision <= last:
 
-        def ask(address: str, start: int = next_revision) -> root_pb2.RootReadResponse:
-            with RootAdmin(address, tls=tls) as peer:
-                answer = peer.read(start, PAGE)
+        async def ask(address: str, start: int = next_revision) -> root_pb2.RootReadResponse:
+            peer = admin.root(address, FAILOVER_S)
+            answer = await peer.read_message(start, PAGE)
             if not answer.events and answer.last.revision < last:
                 raise Unavailable(f"{address} is behind: at revision {answer.last.revision} of {last}")
             return answer
 
-        answer = first_answer(addresses, ask)
+        answer = await admin.first_answer(addresses, ask)
         for event in answer.events:
             if event.token.revision > last:
                 return
@@ -101,10 +101,12 @@ class Truth:
     about: TruthSource
 
 
-def read_truth(addresses: list[str], tls: Tls | None) -> Truth:
+async def read_truth(admin: Admin, addresses: list[str]) -> Truth:
     """Read the state and the records from running meta-roots."""
-    state = state_from_pb(root_state(addresses, tls))
-    return Truth(state, list(_records(addresses, tls, state.last.revision)), {"source": "running"})
+    state = state_from_pb(await root_state(admin, addresses))
+    return Truth(
+        state, [record async for record in _records(admin, addresses, state.last.revision)], {"source": "running"}
+    )
 
 
 def read_stopped_truth(workdir: str) -> Truth:

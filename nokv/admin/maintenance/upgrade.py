@@ -6,24 +6,21 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import dataclass
 from typing import Any
 
 from nokv._version import __version__
+from nokv.admin.core.admin import Admin, NotYet
 from nokv.admin.maintenance.conversion import convert_without, heard_stores, required_members
 from nokv.admin.maintenance.facts import Facts, gather
 from nokv.admin.maintenance.health import disruptions, judge
-from nokv.admin.maintenance.leader import NotYet, Waiter
 from nokv.admin.maintenance.reports import FormatRow, ReleaseRow, UpgradeStatus
 from nokv.admin.maintenance.root_members import convert
-from nokv.cluster.clients.blocking import AdminClient, CoordinatorAdmin, RootAdmin
 from nokv.cluster.clients.store import RegionStatus
 from nokv.cluster.control import FORMATS, NEWEST_FORMAT, PREVIOUS_RELEASE, is_too_old, no_rolling_upgrade
 from nokv.errors import NoKVError, NotFound, PreconditionFailed, RetryError, Unavailable, UsageError
 from nokv.rpc.region import PeerRole
-from nokv.rpc.tls import Tls
 
-__all__ = ["Upgrade"]
+__all__ = ["enable_format", "finish_upgrade", "prepare_restart", "upgrade_status", "wait_healthy"]
 
 SETTLE_S = 1.0
 """After a leader transfer, active clients find the new leader within this time."""
@@ -33,202 +30,205 @@ UNNAMED_RELEASE = "0.2.0 or earlier"
 """The release of a process that reports none."""
 
 
-@dataclass(frozen=True, slots=True)
-class Upgrade:
-    """The upgrade of one cluster. `meta_roots` (id -> address) is used if no coordinator names them."""
+Roots = Mapping[int, str] | None
+"""The addresses of the meta-roots by their ids. They are used if no coordinator names any."""
 
-    coordinators: list[str]
-    tls: Tls | None = None
-    meta_roots: Mapping[int, str] | None = None
 
-    def status(self) -> UpgradeStatus:
-        """Return the release of each process, whether the cluster is converted, and what keeps it from that."""
-        return self._status(self._facts())
+async def upgrade_status(admin: Admin, meta_roots: Roots = None) -> UpgradeStatus:
+    """Return the release of each process, whether the cluster is converted, and what keeps it from that."""
+    return await _status(admin, await gather(admin, meta_roots=meta_roots))
 
-    def _status(self, facts: Facts) -> UpgradeStatus:
-        processes = [self._about("coordinator", c.address, c.address) for c in facts.coordinators]
-        # The lease holder counts even if the caller's list of coordinators lacks it.
-        named = {process["name"] for process in processes} | set(self.coordinators)
-        holders = {c.holder: c.holder_address for c in facts.coordinators if c.holder_address not in {"", *named}}
-        processes += [self._about("coordinator", name, holders[name]) for name in holders if name not in named]
 
-        processes += [self._about("meta-root", f"meta-root-{root.node_id}", root.address) for root in facts.meta_roots]
-        processes += [self._about("store", f"store-{store.store_id}", store.address) for store in facts.members()]
+async def _status(admin: Admin, facts: Facts) -> UpgradeStatus:
+    processes = [await _about(admin, "coordinator", c.address, c.address) for c in facts.coordinators]
+    # The lease holder counts even if the caller's list of coordinators lacks it.
+    named = {process["name"] for process in processes} | set(admin.coordinators)
+    holders = {c.holder: c.holder_address for c in facts.coordinators if c.holder_address not in {"", *named}}
+    processes += [await _about(admin, "coordinator", name, holders[name]) for name in holders if name not in named]
 
-        # A format is on as soon as one process knows that it is.
-        enabled = {name for process in processes for name in process["formats_enabled"]}
-        blockers = [] if NEWEST_FORMAT in enabled else _blockers(facts, processes)
-        formats = [
-            FormatRow(format=name, enabled=name in enabled, blockers=[] if name in enabled else blockers)
-            for name in FORMATS
-        ]
-        for process in processes:
-            process["enabled"] = NEWEST_FORMAT in process["formats_enabled"]
-        missing = [one["name"] for one in _silent_members(facts, processes)] if blockers else []
-        return {**formats[-1], "missing": missing, "formats": formats, "processes": processes}
+    processes += [
+        await _about(admin, "meta-root", f"meta-root-{root.node_id}", root.address) for root in facts.meta_roots
+    ]
+    processes += [await _about(admin, "store", f"store-{store.store_id}", store.address) for store in facts.members()]
 
-    def _about(self, role: str, name: str, address: str) -> ReleaseRow:
-        """Ask one process for its release. A coordinator that answers gets its own id as its name."""
-        row = ReleaseRow(name=name, role=role, address=address, release=None, formats=[], formats_enabled=[])
-        status: Any
-        try:
-            if role == "coordinator":
-                with CoordinatorAdmin(address, tls=self.tls) as coordinator:
-                    status = coordinator.status()
-                name = status.coordinator_id
-            elif role == "meta-root":
-                with RootAdmin(address, tls=self.tls) as root:
-                    status = root.status()
-            else:
-                with AdminClient(address, tls=self.tls) as store:
-                    status = store.execution_status(brief=True)
-        except NoKVError as error:
-            return {**row, "error": str(error)}
-        release = status.release
-        row["formats"] = list(release.formats)
-        row["formats_enabled"] = list(release.enabled)
-        return {**row, "name": name, "release": release.version or UNNAMED_RELEASE}
+    # A format is on as soon as one process knows that it is.
+    enabled = {name for process in processes for name in process["formats_enabled"]}
+    blockers = [] if NEWEST_FORMAT in enabled else _blockers(facts, processes)
+    formats = [
+        FormatRow(format=name, enabled=name in enabled, blockers=[] if name in enabled else blockers)
+        for name in FORMATS
+    ]
+    for process in processes:
+        process["enabled"] = NEWEST_FORMAT in process["formats_enabled"]
+    missing = [one["name"] for one in _silent_members(facts, processes)] if blockers else []
+    return {**formats[-1], "missing": missing, "formats": formats, "processes": processes}
 
-    def _facts(self) -> Facts:
-        return gather(self.coordinators, meta_roots=self.meta_roots, tls=self.tls)
 
-    # -- one process --------------------------------------------------------------------------------------------------
-    def wait_healthy(self, waiter: Waiter) -> None:
-        waiter.poll(lambda: _check_settled(self._facts()))
+async def _about(admin: Admin, role: str, name: str, address: str) -> ReleaseRow:
+    """Ask one process for its release. A coordinator that answers gets its own id as its name."""
+    row = ReleaseRow(name=name, role=role, address=address, release=None, formats=[], formats_enabled=[])
+    status: Any
+    try:
+        if role == "coordinator":
+            coordinator = admin.coordinator(address)
+            status = await coordinator.status_message()
+            name = status.coordinator_id
+        elif role == "meta-root":
+            root = admin.root(address)
+            status = await root.status()
+        else:
+            store = admin.store(address)
+            status = await store.execution_status(brief=True)
+    except NoKVError as error:
+        return {**row, "error": str(error)}
+    release = status.release
+    row["formats"] = list(release.formats)
+    row["formats_enabled"] = list(release.enabled)
+    return {**row, "name": name, "release": release.version or UNNAMED_RELEASE}
 
-    def prepare(self, name: str, waiter: Waiter) -> list[str]:
-        """Wait until the process `name` may be stopped, and move the leaders away if it is a store.
 
-        The cluster must be healthy and hand out timestamps. A new lease holder has none for about three seconds, and
-        two such pauses in a row would outlast the deadline of a call.
+# -- one process ------------------------------------------------------------------------------------------------------
+async def wait_healthy(admin: Admin, meta_roots: Roots = None) -> None:
+    async def check() -> None:
+        _check_settled(await gather(admin, meta_roots=meta_roots))
 
-        Returns a warning for whatever will still pause, because the cluster has too few processes to continue without
-        it.
-        """
+    await admin.until(check)
 
-        def roles_once_safe() -> dict[str, str]:
-            facts = self._facts()
-            status = self._status(facts)
-            _refuse_earlier(status["processes"])
-            roles = {one["name"]: one["role"] for one in status["processes"]}
-            if roles.get(name) in ("meta-root", "store"):
-                _check_converted(status)
-            _check_settled(facts)
-            self._check_timestamps(facts)
-            if name.startswith("meta-root-") and "meta-root" not in roles.values():
-                raise NotYet("the meta-roots do not answer, or cannot be reached from here")
-            return roles
 
-        roles = waiter.poll(roles_once_safe)
-        if name not in roles:
-            raise NotFound(f"no process {name!r} is known", hint=f"one of: {', '.join(roles)}")
+async def prepare_restart(admin: Admin, name: str, meta_roots: Roots = None) -> list[str]:
+    """Wait until the process `name` may be stopped, and move the leaders away if it is a store.
 
-        if roles[name] == "store":
-            return self._hand_over(int(name.removeprefix("store-")), waiter)
-        waiter.sleep(RESUME_S)  # The calls wait in other programs, so their end cannot be observed.
-        # One standby replaces a coordinator, but the meta-roots need a majority.
-        needed = 2 if roles[name] == "coordinator" else 3
-        enough = list(roles.values()).count(roles[name]) >= needed
-        return [] if enough else [f"scans, snapshots and new clients may wait while {name} is down"]
+    The cluster must be healthy and hand out timestamps. A new lease holder has none for about three seconds, and
+    two such pauses in a row would outlast the deadline of a call.
 
-    def _check_timestamps(self, facts: Facts) -> None:
-        """Raise NotYet if the lease holder gives clients no timestamp.
+    Returns a warning for whatever will still pause, because the cluster has too few processes to continue without
+    it.
+    """
 
-        `_check_settled` reports a cluster without a holder. The caller's address for the holder is preferred, because
-        the advertised one may not be reachable from here.
-        """
-        holders = [one.address for one in facts.coordinators if one.holds]
-        holders += [one.holder_address for one in facts.coordinators if one.holder_address]
-        try:
-            if holders:
-                with CoordinatorAdmin(holders[0], tls=self.tls) as holder:
-                    holder.tso(hold_ms=1)
-        except (RetryError, Unavailable) as error:
-            raise NotYet(f"no timestamps are handed out yet: {error}") from error
-
-    def _hand_over(self, store_id: int, waiter: Waiter) -> list[str]:
-        """Move the store's leaders to other voters. Return a warning for each region that needs this store."""
-        facts = self._facts()
-        store = facts.stores[store_id]
-        voter_counts = {
-            region.region_id: sum(peer.role is PeerRole.VOTER for peer in region.peers)
-            for region in store.regions.values()
-        }
-
-        # 1. Move the leadership of each region that has another voter.
-        led = {region_id for region_id in store.leads if voter_counts[region_id] > 1}
-        with AdminClient(store.address, tls=self.tls) as client:
-
-            def move_leaders() -> None:
-                # Each region is moved once: a coordinator may send leaders back, and a store that is new enough to
-                # have many regions hands those over itself when it stops.
-                for region_id in sorted(led):
-                    status = client.region_status(region_id)
-                    if status.is_leader:
-                        try:
-                            reason = f"store {store_id} is about to be upgraded"
-                            client.transfer_leader(region_id, _best_successor(status), waiter.left(), reason=reason)
-                        except (RetryError, PreconditionFailed) as error:
-                            raise NotYet(str(error)) from error
-                    led.remove(region_id)
-
-            if led:
-                waiter.poll(move_leaders)
-                waiter.sleep(SETTLE_S)
-
-        # 2. A region with fewer than three voters has no majority without this one.
-        few = [number for number, count in voter_counts.items() if count < 3]
-        return [
-            f"region {number} has fewer than three voters, and stops while store-{store_id} is down" for number in few
-        ]
-
-    # -- the format ---------------------------------------------------------------------------------------------------
-    def finish(self) -> None:
-        """Convert the cluster unless it has the newest format. A coordinator calls this when it starts.
-
-        Raises MemberRefused if a process runs a release that is too old, and PreconditionFailed if one is missing.
-        """
-        facts = self._facts()
-        status = self._status(facts)
+    async def roles_once_safe() -> dict[str, str]:
+        facts = await gather(admin, meta_roots=meta_roots)
+        status = await _status(admin, facts)
         _refuse_earlier(status["processes"])
-        if not any(one["role"] == "meta-root" and one["release"] for one in status["processes"]):
-            raise PreconditionFailed("the meta-roots do not answer")
-        if not _is_recorded(status):
-            _check_members(facts, status["processes"], without=())
-            convert([root.address for root in facts.meta_roots], (), self.tls)
+        roles = {one["name"]: one["role"] for one in status["processes"]}
+        if roles.get(name) in ("meta-root", "store"):
+            _check_converted(status)
+        _check_settled(facts)
+        await _check_timestamps(admin, facts)
+        if name.startswith("meta-root-") and "meta-root" not in roles.values():
+            raise NotYet("the meta-roots do not answer, or cannot be reached from here")
+        return roles
 
-    def enable(
-        self, name: str, waiter: Waiter, agreed: Callable[[], bool] = lambda: True, without: Collection[str] = ()
-    ) -> UpgradeStatus:
-        """Convert the cluster, and return the status once the running processes know that. It is safe to repeat this.
+    roles = await admin.until(roles_once_safe)
+    if name not in roles:
+        raise NotFound(f"no process {name!r} is known", hint=f"one of: {', '.join(roles)}")
 
-        Every `name` of a format leads to the newest one. The processes named in `without` need not answer. `agreed` is
-        called after all checks and before the change, and cancels it by returning False.
-        """
-        if name not in FORMATS:
-            raise UsageError(f"there is no format {name!r}", hint=f"this release has: {', '.join(FORMATS)}")
-        facts = self._facts()
-        status = self._status(facts)
-        members = [one["name"] for one in status["processes"] if one["role"] != "coordinator"]
-        if unknown := sorted(set(without).difference(members)):
-            raise NotFound(f"no store or meta-root {unknown[0]!r} is known", hint=f"one of: {', '.join(members)}")
+    if roles[name] == "store":
+        return await _hand_over(admin, int(name.removeprefix("store-")))
+    await admin.grace_period(RESUME_S)  # The calls wait in other programs, so their end cannot be observed.
+    # One standby replaces a coordinator, but the meta-roots need a majority.
+    needed = 2 if roles[name] == "coordinator" else 3
+    enough = list(roles.values()).count(roles[name]) >= needed
+    return [] if enough else [f"scans, snapshots and new clients may wait while {name} is down"]
 
-        if not _is_recorded(status):
-            _refuse_earlier(status["processes"])
-            _check_members(facts, status["processes"], without)
-            if not agreed():
-                return status
-            lost_roots = [root.node_id for root in facts.meta_roots if f"meta-root-{root.node_id}" in without]
-            convert([root.address for root in facts.meta_roots if not root.error], lost_roots, self.tls)
 
-        def status_once_known() -> UpgradeStatus:
-            status = self.status()
-            for one in status["processes"]:
-                if one["release"] and not one["enabled"]:
-                    raise NotYet(f"{NEWEST_FORMAT} is on, and {one['name']} does not use it yet")
+async def _check_timestamps(admin: Admin, facts: Facts) -> None:
+    """Raise NotYet if the lease holder gives clients no timestamp.
+
+    `_check_settled` reports a cluster without a holder. The caller's address for the holder is preferred, because
+    the advertised one may not be reachable from here.
+    """
+    holders = [one.address for one in facts.coordinators if one.holds]
+    holders += [one.holder_address for one in facts.coordinators if one.holder_address]
+    try:
+        if holders:
+            holder = admin.coordinator(holders[0])
+            await holder.tso(hold_ms=1)
+    except (RetryError, Unavailable) as error:
+        raise NotYet(f"no timestamps are handed out yet: {error}") from error
+
+
+async def _hand_over(admin: Admin, store_id: int) -> list[str]:
+    """Move the store's leaders to other voters. Return a warning for each region that needs this store."""
+    facts = await gather(admin)
+    store = facts.stores[store_id]
+    voter_counts = {
+        region.region_id: sum(peer.role is PeerRole.VOTER for peer in region.peers) for region in store.regions.values()
+    }
+
+    # 1. Move the leadership of each region that has another voter.
+    led = {region_id for region_id in store.leads if voter_counts[region_id] > 1}
+    client = admin.store(store.address)
+
+    async def move_leaders() -> None:
+        # Each region is moved once: a coordinator may send leaders back, and a store that is new enough to
+        # have many regions hands those over itself when it stops.
+        for region_id in sorted(led):
+            status = await client.region_status(region_id)
+            if status.is_leader:
+                try:
+                    reason = f"store {store_id} is about to be upgraded"
+                    await client.transfer_leader(region_id, _best_successor(status), admin.commit_s, reason=reason)
+                except (RetryError, PreconditionFailed) as error:
+                    raise NotYet(str(error)) from error
+            led.remove(region_id)
+
+    if led:
+        await admin.until(move_leaders)
+        await admin.grace_period(SETTLE_S)
+
+    # 2. A region with fewer than three voters has no majority without this one.
+    few = [number for number, count in voter_counts.items() if count < 3]
+    return [f"region {number} has fewer than three voters, and stops while store-{store_id} is down" for number in few]
+
+
+# -- the format -------------------------------------------------------------------------------------------------------
+async def finish_upgrade(admin: Admin) -> None:
+    """Convert the cluster unless it has the newest format. A coordinator calls this when it starts.
+
+    Raises MemberRefused if a process runs a release that is too old, and PreconditionFailed if one is missing.
+    """
+    facts = await gather(admin)
+    status = await _status(admin, facts)
+    _refuse_earlier(status["processes"])
+    if not any(one["role"] == "meta-root" and one["release"] for one in status["processes"]):
+        raise PreconditionFailed("the meta-roots do not answer")
+    if not _is_recorded(status):
+        _check_members(facts, status["processes"], without=())
+        await convert(admin, [root.address for root in facts.meta_roots], ())
+
+
+async def enable_format(
+    admin: Admin, name: str, agreed: Callable[[], bool] = lambda: True, without: Collection[str] = ()
+) -> UpgradeStatus:
+    """Convert the cluster, and return the status once the running processes know that. It is safe to repeat this.
+
+    Every `name` of a format leads to the newest one. The processes named in `without` need not answer. `agreed` is
+    called after all checks and before the change, and cancels it by returning False.
+    """
+    if name not in FORMATS:
+        raise UsageError(f"there is no format {name!r}", hint=f"this release has: {', '.join(FORMATS)}")
+    facts = await gather(admin)
+    status = await _status(admin, facts)
+    members = [one["name"] for one in status["processes"] if one["role"] != "coordinator"]
+    if unknown := sorted(set(without).difference(members)):
+        raise NotFound(f"no store or meta-root {unknown[0]!r} is known", hint=f"one of: {', '.join(members)}")
+
+    if not _is_recorded(status):
+        _refuse_earlier(status["processes"])
+        _check_members(facts, status["processes"], without)
+        if not agreed():
             return status
+        lost_roots = [root.node_id for root in facts.meta_roots if f"meta-root-{root.node_id}" in without]
+        await convert(admin, [root.address for root in facts.meta_roots if not root.error], lost_roots)
 
-        return waiter.poll(status_once_known)
+    async def status_once_known() -> UpgradeStatus:
+        status = await upgrade_status(admin)
+        for one in status["processes"]:
+            if one["release"] and not one["enabled"]:
+                raise NotYet(f"{NEWEST_FORMAT} is on, and {one['name']} does not use it yet")
+        return status
+
+    return await admin.until(status_once_known)
 
 
 def _is_recorded(status: UpgradeStatus) -> bool:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import TYPE_CHECKING, cast
 
+from nokv.admin.core.admin import FAILOVER_S, Admin
 from nokv.admin.maintenance.facts import Facts, gather
 from nokv.admin.maintenance.health import judge, region_json
 from nokv.admin.maintenance.messages import message_values
@@ -24,10 +25,8 @@ from nokv.admin.maintenance.reports import (
 )
 from nokv.admin.maintenance.unfinished import is_moving, move_row
 from nokv.api.hints import Target
-from nokv.cluster.clients.blocking import AdminClient, CoordinatorAdmin
 from nokv.errors import NoKVError, NotFound, Unavailable
 from nokv.rpc.region_wire import region_from_pb
-from nokv.rpc.tls import Tls
 
 if TYPE_CHECKING:
     from nokv.engine.db import DB
@@ -35,9 +34,8 @@ if TYPE_CHECKING:
 __all__ = ["cluster", "execution", "hosted_regions", "leases", "regions", "stores"]
 
 
-def cluster(
-    coordinators: list[str],
-    tls: Tls | None,
+async def cluster(
+    admin: Admin,
     *,
     stores: dict[int, str] | None = None,
     meta_roots: dict[int, str] | None = None,
@@ -50,8 +48,8 @@ def cluster(
     Unavailable if no process answers and `stores` was not given. `target` names the cluster in the suggested
     commands. `stopped` has the ids of the stores whose processes are known to have ended.
     """
-    target = target or Target(",".join(coordinators), str(tls.directory or "") if tls else "")
-    health = judge(gather(coordinators, stores, meta_roots, tls=tls, probe=True, stopped=stopped), target)
+    target = target or Target(",".join(admin.coordinators), str(admin.tls.directory or "") if admin.tls else "")
+    health = judge(await gather(admin, stores, meta_roots, probe=True, stopped=stopped), target)
     return {
         "healthy": health["healthy"],
         "problems": health["problems"],
@@ -72,21 +70,21 @@ def _named(region: RegionRow) -> NamedRegionRow:
     return cast(NamedRegionRow, {**region, "leader": f"store-{leader['store_id']}" if leader else None})
 
 
-def _facts(coordinators: list[str], tls: Tls | None, known_stores: dict[int, str] | None) -> Facts:
+async def _facts(admin: Admin, known_stores: dict[int, str] | None) -> Facts:
     """Ask the processes that the coordinators name. If no coordinator answers, ask `known_stores`."""
     try:
-        return gather(coordinators, tls=tls, probe=True)
+        return await gather(admin, probe=True)
     except Unavailable:
         if known_stores:
-            facts = gather(coordinators, known_stores, tls=tls)
+            facts = await gather(admin, known_stores)
             if any(not store.error for store in facts.stores.values()):
                 return facts
         raise
 
 
-def regions(coordinators: list[str], tls: Tls | None, known_stores: dict[int, str] | None = None) -> Regions:
+async def regions(admin: Admin, known_stores: dict[int, str] | None = None) -> Regions:
     """Return the range, epoch, peers and leader of every region."""
-    health = judge(_facts(coordinators, tls, known_stores))
+    health = judge(await _facts(admin, known_stores))
     return {
         "source": health["source"],
         "degraded": health["degraded"],
@@ -107,46 +105,44 @@ def hosted_regions(db: DB) -> list[RegionRow]:
     return [region_json(region) for region in LocalMeta(db).regions()]
 
 
-def stores(coordinators: list[str], tls: Tls | None, known_stores: dict[int, str] | None = None) -> Stores:
+async def stores(admin: Admin, known_stores: dict[int, str] | None = None) -> Stores:
     """Return the address, state (up, silent or offline), region counts and size of every store."""
-    health = judge(_facts(coordinators, tls, known_stores))
+    health = judge(await _facts(admin, known_stores))
     return {"problems": health["problems"], "stores": health["stores"], "operations": health["operations"]}
 
 
-def leases(coordinators: list[str], tls: Tls | None) -> Leases:
+async def leases(admin: Admin) -> Leases:
     """Return each coordinator's lease, view and counters. Raises an error if none answers."""
     rows: list[CoordinatorStatus] = []
     last: NoKVError | None = None
-    for address in coordinators:
+    for address in admin.coordinators:
         try:
-            with CoordinatorAdmin(address, tls=tls) as coordinator:
-                answer = coordinator.status()
-                row = {"address": address, "lease_holder": answer.lease_holder, **message_values(answer)}
-                rows.append(cast(CoordinatorStatus, row))
+            coordinator = admin.coordinator(address, FAILOVER_S)
+            answer = await coordinator.status_message()
+            row = {"address": address, "lease_holder": answer.lease_holder, **message_values(answer)}
+            rows.append(cast(CoordinatorStatus, row))
         except NoKVError as error:
             last = error
             rows.append({"address": address, "error": str(error)})
     if last is not None and all("error" in status for status in rows):
         raise last
-    return {"problems": judge(gather(coordinators, tls=tls, probe=True))["problems"], "coordinators": rows}
+    return {"problems": judge(await gather(admin, probe=True))["problems"], "coordinators": rows}
 
 
-def execution(
-    address: str, tls: Tls | None, *, region_id: int = 0, transition: str = "", timeout_s: float = 5.0
-) -> Execution:
+async def execution(admin: Admin, address: str, *, region_id: int = 0, transition: str = "") -> Execution:
     """Return one store's recent admissions and refusals, topology changes, unfinished moves and restart state."""
-    with AdminClient(address, timeout_s=timeout_s, tls=tls) as store:
-        answer = store.execution_status(region_id, transition)
-        hosted, leads = list(map(region_from_pb, answer.regions)), list(answer.leader_region_ids)
-        moves = [
-            move_row(
-                region,
-                store.region_status(region.region_id).progress if region.region_id in leads else (),
-                has_leader=region.region_id not in answer.leaderless_region_ids,
-            )
-            for region in hosted
-            if is_moving(region) and region_id in (0, region.region_id)
-        ]
+    store = admin.store(address)
+    answer = await store.execution_status(region_id, transition)
+    hosted, leads = list(map(region_from_pb, answer.regions)), list(answer.leader_region_ids)
+    moves = [
+        move_row(
+            region,
+            (await store.region_status(region.region_id)).progress if region.region_id in leads else (),
+            has_leader=region.region_id not in answer.leaderless_region_ids,
+        )
+        for region in hosted
+        if is_moving(region) and region_id in (0, region.region_id)
+    ]
     leaderless = [f"region {one} has no leader" for one in answer.leaderless_region_ids]
     return {
         "address": address,

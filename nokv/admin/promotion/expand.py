@@ -25,35 +25,26 @@ An interrupted snapshot starts again from its beginning. A large directory is th
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum
 from functools import partial
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
-from nokv.admin.maintenance.leader import NotYet, Waiter, leader_soon, with_leader
-from nokv.admin.maintenance.meter import CopyMeter, ShowProgress
+from nokv.admin.core.admin import Admin, NotYet
+from nokv.admin.maintenance.leader import leader_soon, with_leader
+from nokv.admin.maintenance.meter import CopyMeter
 from nokv.admin.maintenance.move import check_room, take_next_step
 from nokv.admin.promotion.checkpoint import Rollout, Stage
 from nokv.admin.promotion.parts import PART_BYTES, Parts, progress, targets_in
 from nokv.admin.promotion.reports import Member, TargetOutcome, membership
 from nokv.admin.promotion.rollout import RolloutLog, Target, checked_status, disagree, format_target
-from nokv.cluster.clients.blocking import AdminClient
-from nokv.cluster.clients.store import RegionStatus
-from nokv.errors import NotTrusted, PreconditionFailed, Unavailable, UsageError
+from nokv.cluster.clients.coordinator import CoordinatorCalls
+from nokv.cluster.clients.store import RegionStatus, StoreCalls
+from nokv.errors import NoKVError, PreconditionFailed, UsageError
 from nokv.rpc.region import PeerRole, Region
-from nokv.rpc.tls import Tls
 
 __all__ = ["ExpandResult", "expand"]
-
-_T = TypeVar("_T")
-
-Say = Callable[[str], None]
-
-
-def _silent(_line: str) -> None:
-    pass
 
 
 class _Effect(Enum):
@@ -84,47 +75,43 @@ class ExpandResult:
     """The size of these parts on the leader's disk."""
 
 
-def expand(
+async def expand(
+    admin: Admin,
     address: str,
     region_id: int,
     targets: Sequence[Target],
     *,
     command: str,
-    waiter: Waiter | None = None,
     log: RolloutLog | None = None,
-    resolve: Callable[[int], str] | None = None,
-    say: Say = _silent,
-    show: ShowProgress = lambda _label, _done, _total: None,
-    tls: Tls | None = None,
     dry_run: bool = False,
     part_bytes: int = PART_BYTES,
 ) -> ExpandResult:
     """Add each target as a voter. Targets that already are hosted voters are skipped, so it is safe to repeat.
 
     `command` is the command line that resumes an interrupted call. With `dry_run`, every target is checked and the
-    result says what would happen. `resolve(store_id)` returns the address of a target that has none. A promoted
+    result says what would happen. The coordinators supply the address of a target that has none. A promoted
     directory of more than `part_bytes` is split, and all its regions get the targets. 0 turns that off. A wait
-    ends only if no data has arrived at any target for the waiter's time.
+    ends only if no data has arrived at any target for the time to wait.
     """
-    waiter = waiter or Waiter()
     log = log or RolloutLog(None)
-    targets = [_resolved(target, resolve) for target in targets]
+    targets = [await _resolved(admin, target) for target in targets]
     if not targets:
         raise UsageError("expand needs at least one --target", hint="--target 2:201@127.0.0.1:20161")
     if len({t.store_id for t in targets}) < len(targets) or len({t.peer_id for t in targets}) < len(targets):
         raise UsageError("two targets name the same store or the same peer")
 
     # 1. Check every target before anything changes.
-    before, _ = checked_status(address, region_id, lambda _: "", waiter, say, tls, dry_run=dry_run)
+    before, _ = await checked_status(admin, address, region_id, lambda _: "", dry_run=dry_run)
     assert before.region is not None
     result = ExpandResult(region_id, membership_before=membership(before.region))
-    parts = Parts.of(before, targets, part_bytes, waiter, tls)
+    parts = await Parts.of(admin, before, targets, part_bytes)
     stages = (Stage.EXPAND_STARTED, Stage.TARGET_PENDING, Stage.TARGET_HOSTED)
     for target in targets:
-        with AdminClient(target.address, tls=tls) as store, log.checking(*stages):
-            _check_target(store, before.region, target, waiter, parts.regions if parts else ())
+        store = admin.store(target.address)
+        with log.checking(*stages):
+            await _check_target(admin, before.region, target, parts.regions if parts else ())
             if missing_bytes := _missing_bytes(target, before, parts):
-                check_room(store, target.store_id, missing_bytes)
+                await check_room(store, target.store_id, missing_bytes)
             effect = parts.effect(target) if parts else _effect(before.region, target).value
         if dry_run:
             result.targets.append({"store_id": target.store_id, "peer_id": target.peer_id, "outcome": effect})
@@ -133,8 +120,7 @@ def expand(
 
     # 2. Record the command. From here on, a wait lasts for as long as data keeps arriving.
     total_bytes = sum(_missing_bytes(target, before, parts) for target in targets)
-    meter = CopyMeter([target.address for target in targets], total_bytes, show, tls)
-    waiter = replace(waiter, progress=meter.arrived)
+    admin = admin.using(progress=CopyMeter(admin, [target.address for target in targets], total_bytes).arrived)
     log.write(Rollout(Stage.EXPAND_STARTED, region_id, command, tuple(map(format_target, targets))))
 
     # 3. Copy the data. A part goes to all targets at once, and a whole region to one target after the other.
@@ -144,106 +130,112 @@ def expand(
         log.advance(Stage.TARGET_PENDING, current=name, completed=len(result.targets))
         if parts is None:
             voters = targets if batch is batches[-1] else []  # All get their votes at the end, in one joint change.
-            outcome = _replicate_whole(_Expansion(address, region_id, batch, waiter, say, tls), voters)
+            outcome = await _replicate_whole(_Expansion(admin, address, region_id, batch), voters)
         else:
-            _replicate_parts(parts, batch, result, waiter, say, tls)
+            await _replicate_parts(admin, parts, batch, result)
             if not result.parts:
                 outcome = _Outcome.ALREADY
             else:
-                outcome = _Outcome.HOSTED if waiter.wait_s else _Outcome.STARTED
+                outcome = _Outcome.HOSTED if admin.wait_s else _Outcome.STARTED
         if outcome is not _Outcome.STARTED:
             completed = len(result.targets) + len(batch)
             log.advance(Stage.TARGET_HOSTED, completed=completed, last_finished=f"expand {name}")
         for target in batch:
             result.targets.append({"store_id": target.store_id, "peer_id": target.peer_id, "outcome": outcome.value})
-    result.membership_after = membership(leader_soon(address, region_id, waiter, tls).region)
+    result.membership_after = membership((await leader_soon(admin, address, region_id)).region)
     return result
 
 
-def _resolved(target: Target, resolve: Callable[[int], str] | None) -> Target:
+async def _resolved(admin: Admin, target: Target) -> Target:
     if target.address:
         return target
-    if resolve is None:
+    if not admin.coordinators:
         raise UsageError(
             f"target {format_target(target)} has no address",
             hint=f"{format_target(target)}@HOST:PORT, or name the cluster with --db",
         )
-    return replace(target, address=resolve(target.store_id))
+
+    async def ask(coordinator: CoordinatorCalls) -> Target:
+        if (store := await coordinator.get_store(target.store_id)) is None:
+            address = coordinator.coordinators[0]
+            raise NoKVError(
+                f"coordinator at {address} knows no store {target.store_id}",
+                hint=f"start it: nokv serve --store-id {target.store_id} --coordinator-addr {address}",
+            )
+        return replace(target, address=store.address)
+
+    return await admin.ask_coordinators(ask)
 
 
 @dataclass(slots=True)
 class _Expansion:
     """The steps that give one region new voters, in their order. `address` is any store that hosts the region."""
 
+    admin: Admin
     address: str
     region_id: int
     targets: Sequence[Target]
-    waiter: Waiter
-    say: Say
-    tls: Tls | None
     applied_before: int = 0
     """The leader's applied index before it added the first target. A target that has reached it has the data."""
 
-    def add_learners(self) -> bool:
+    async def add_learners(self) -> bool:
         """Add the targets as learners, to which the leader sends a snapshot. Return False if all are voters already."""
         effects: dict[Target, _Effect] = {}
 
-        def add(target: Target, leader: AdminClient, status: RegionStatus) -> None:
+        async def add(target: Target, leader: StoreCalls, status: RegionStatus) -> None:
             assert status.region is not None
             effects[target] = _effect(status.region, target)
             name = format_target(target)
             if effects[target] is _Effect.ADD:
-                self.say(f"{name}: leader store {status.leader_store_id} adds a learner and streams the snapshot")
-                leader.add_learner(self.region_id, target.peer_id, target.store_id, target.address, self.waiter.left())
+                self.admin.say(f"{name}: leader store {status.leader_store_id} adds a learner and streams the snapshot")
+                await leader.add_learner(
+                    self.region_id, target.peer_id, target.store_id, target.address, self.admin.commit_s
+                )
             elif effects[target] is _Effect.PROMOTE:
-                self.say(f"{name}: is a learner already, continuing")
+                self.admin.say(f"{name}: is a learner already, continuing")
 
         for target in self.targets:
-            status = with_leader(self.address, self.region_id, self.waiter, partial(add, target), self.tls)
+            status = await with_leader(self.admin, self.address, self.region_id, partial(add, target))
             if target is self.targets[0]:
                 self.applied_before = status.applied_index
         return any(effect is not _Effect.NONE for effect in effects.values())
 
-    def wait_for_data(self) -> None:
+    async def wait_for_data(self) -> None:
         for target in self.targets:
-            with AdminClient(target.address, tls=self.tls) as client:
-                self.waiter.poll(partial(self._check_data, client, target))
+            await self.admin.until(partial(self._check_data, self.admin.store(target.address), target))
 
-    def give_votes(self) -> None:
+    async def give_votes(self) -> None:
         """Make voters of the targets, which have their data. The region's other learners stay as they are."""
-        before = leader_soon(self.address, self.region_id, self.waiter, self.tls).region
+        before = (await leader_soon(self.admin, self.address, self.region_id)).region
         assert before is not None
         learners = [target for target in self.targets if target.store_id not in before.voter_stores()]
-        with ExitStack() as stack:
-            clients = {
-                target: stack.enter_context(AdminClient(target.address, tls=self.tls)) for target in self.targets
-            }
-            for target in learners:
-                index = clients[target].region_status(self.region_id).applied_index
-                self.say(f"{format_target(target)}: hosted, applied {index}; promoting to voter")
-            with_leader(self.address, self.region_id, self.waiter, self._promote, self.tls)
-            for target, client in clients.items():
-                check = partial(self._check_vote, client, target)
-                leader_soon(self.address, self.region_id, self.waiter, self.tls, check)
-                state = "voter; leader and target agree" if target in learners else "already a hosted voter"
-                self.say(f"{format_target(target)}: {state}")
+        clients = {target: self.admin.store(target.address) for target in self.targets}
+        for target in learners:
+            index = (await clients[target].region_status(self.region_id)).applied_index
+            self.admin.say(f"{format_target(target)}: hosted, applied {index}; promoting to voter")
+        await with_leader(self.admin, self.address, self.region_id, self._promote)
+        for target, client in clients.items():
+            check = partial(self._check_vote, client, target)
+            await leader_soon(self.admin, self.address, self.region_id, check)
+            state = "voter; leader and target agree" if target in learners else "already a hosted voter"
+            self.admin.say(f"{format_target(target)}: {state}")
 
-    def _promote(self, leader: AdminClient, status: RegionStatus) -> None:
-        def not_a_member(store_id: int) -> NoReturn:
+    async def _promote(self, leader: StoreCalls, status: RegionStatus) -> None:
+        async def not_a_member(store_id: int) -> NoReturn:
             (target,) = (target for target in self.targets if target.store_id == store_id)
             raise disagree("the leader", f"peer {target.peer_id} is hosted on {target.address} but not a member")
 
         for _ in range(len(self.targets) + 1):  # Each target needs at most one step. The caller checks the result.
             assert status.region is not None
             stores = status.region.voter_stores() | {target.store_id for target in self.targets}
-            step = take_next_step(leader, status, stores, self.waiter.left(), not_a_member, keeps_learners=True)
+            step = await take_next_step(leader, status, stores, self.admin.commit_s, not_a_member, keeps_learners=True)
             if step is None:
                 return
-            status = leader.region_status(self.region_id)
+            status = await leader.region_status(self.region_id)
 
-    def _check_data(self, client: AdminClient, target: Target) -> None:
+    async def _check_data(self, client: StoreCalls, target: Target) -> None:
         """Raise NotYet unless the target has the region's data."""
-        status = client.region_status(self.region_id)
+        status = await client.region_status(self.region_id)
         if not status.hosted:
             raise NotYet(f"target {format_target(target)} does not host region {self.region_id} yet")
         if status.local_peer_id != target.peer_id:
@@ -251,57 +243,59 @@ class _Expansion:
         if status.applied_index < max(1, self.applied_before):
             raise NotYet(f"target {format_target(target)} has applied {status.applied_index} of {self.applied_before}")
 
-    def _check_vote(self, client: AdminClient, target: Target, leader: RegionStatus) -> None:
+    async def _check_vote(self, client: StoreCalls, target: Target, leader: RegionStatus) -> None:
         """Raise NotYet unless both the leader and the target list the peer as a voter."""
-        for side, region in (("leader", leader.region), ("target", client.region_status(self.region_id).region)):
+        for side, region in (
+            ("leader", leader.region),
+            ("target", (await client.region_status(self.region_id)).region),
+        ):
             peer = region.peer(target.peer_id) if region is not None else None
             if peer is None or peer.role is not PeerRole.VOTER:
                 raise NotYet(f"the {side} does not show peer {target.peer_id} as a voter")
 
 
-def _replicate_whole(expansion: _Expansion, voters: Sequence[Target]) -> _Outcome:
+async def _replicate_whole(expansion: _Expansion, voters: Sequence[Target]) -> _Outcome:
     """Copy a region in one piece to the targets of `expansion`, and then give votes to `voters`, if there are any."""
-    is_changed = expansion.add_learners()
-    if not expansion.waiter.wait_s:
+    is_changed = await expansion.add_learners()
+    if not expansion.admin.wait_s:
         return _Outcome.STARTED
-    expansion.wait_for_data()
+    await expansion.wait_for_data()
     if voters:
-        replace(expansion, targets=voters).give_votes()
+        await replace(expansion, targets=voters).give_votes()
     return _Outcome.HOSTED if is_changed else _Outcome.ALREADY
 
 
-def _replicate_parts(
-    parts: Parts, targets: Sequence[Target], result: ExpandResult, waiter: Waiter, say: Say, tls: Tls | None
-) -> None:
+async def _replicate_parts(admin: Admin, parts: Parts, targets: Sequence[Target], result: ExpandResult) -> None:
     """Give one part after the other to all targets, and report the progress.
 
     While a part is on its way, the next one is exported.
     """
-    began = waiter.monotonic()
+    began = admin.now_s()
+    silent = admin.using(say=lambda _line: None)
     begun: deque[tuple[Region, _Expansion]] = deque()
 
-    def finish_oldest() -> None:
+    async def finish_oldest() -> None:
         part, expansion = begun.popleft()
-        expansion.wait_for_data()
-        expansion.give_votes()
+        await expansion.wait_for_data()
+        await expansion.give_votes()
         result.parts += 1
         result.bytes += parts.size(part)
-        so_far = progress(result.bytes, result.bytes + parts.bytes_left(), waiter.monotonic() - began)
-        say(f"part {result.parts}, region {part.region_id}: {so_far}")
+        so_far = progress(result.bytes, result.bytes + await parts.bytes_left(), admin.now_s() - began)
+        admin.say(f"part {result.parts}, region {part.region_id}: {so_far}")
 
-    while coming := parts.divide(say):  # more than once only if an operator splits a part meanwhile
+    while coming := await parts.divide():  # more than once only if an operator splits a part meanwhile
         for part in filter(None, map(parts.current, coming)):
-            expansion = _Expansion(parts.address, part.region_id, targets_in(part, targets), waiter, _silent, tls)
-            expansion.add_learners()
+            expansion = _Expansion(silent, parts.address, part.region_id, targets_in(part, targets))
+            await expansion.add_learners()
             begun.append((part, expansion))
-            if not waiter.wait_s:  # `--wait 0` only starts the first part.
+            if not admin.wait_s:  # `--wait 0` only starts the first part.
                 result.parts = 1
                 result.bytes = parts.size(part)
                 return
             if len(begun) > 1:
-                finish_oldest()
+                await finish_oldest()
         while begun:
-            finish_oldest()
+            await finish_oldest()
 
 
 def _effect(region: Region, target: Target) -> _Effect:
@@ -327,24 +321,13 @@ def _missing_bytes(target: Target, status: RegionStatus, parts: Parts | None) ->
     return status.used_bytes if status.region.peer_on(target.store_id) is None else 0
 
 
-def _when_up(ask: Callable[[], _T], waiter: Waiter) -> _T:
-    """Return `ask()`. Wait for a store that is still starting, as long as `--wait` allows."""
-    ends = waiter.monotonic() + waiter.wait_s
-    while True:
-        try:
-            return ask()
-        except Unavailable as error:
-            if isinstance(error, NotTrusted) or waiter.monotonic() >= ends:
-                raise
-        waiter.sleep(waiter.poll_interval_s)
-
-
-def _check_target(client: AdminClient, region: Region, target: Target, waiter: Waiter, parts: Sequence[Region]) -> None:
+async def _check_target(admin: Admin, region: Region, target: Target, parts: Sequence[Region]) -> None:
     """Check that the target is the named store, and has no data of its own in the range of `region` or `parts`.
 
     If a replica was removed while its store was down, wait for the store to drop it.
     """
-    execution = _when_up(client.execution_status, waiter)
+    client = admin.store(target.address)
+    execution = await admin.until(client.execution_status, reraise=True)  # The store may still be starting.
     if execution.store_id != target.store_id:
         raise PreconditionFailed(
             f"the store at {target.address} is store {execution.store_id}, not {target.store_id}",
@@ -355,8 +338,8 @@ def _check_target(client: AdminClient, region: Region, target: Target, waiter: W
     regions = (region, *parts)
     listed = {(known.region_id, peer.peer_id) for known in regions if (peer := known.peer_on(target.store_id))}
 
-    def check_empty() -> None:
-        for hosted in client.hosted_regions():
+    async def check_empty() -> None:
+        for hosted in await client.hosted_regions():
             peer = hosted.peer_on(target.store_id)
             is_listed = peer is not None and (hosted.region_id, peer.peer_id) in listed
             if is_listed or not any(map(hosted.overlaps, regions)):
@@ -372,4 +355,4 @@ def _check_target(client: AdminClient, region: Region, target: Target, waiter: W
                 hint="expand to an empty store; to copy the data of this one: nokv export, nokv import",
             )
 
-    waiter.poll(check_empty)
+    await admin.until(check_empty)

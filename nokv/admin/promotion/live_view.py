@@ -1,7 +1,5 @@
 """Asks a running store about a region, for `nokv migrate status` and `report`.
 
-The clients are imported late, because the status of a directory alone must not need grpcio.
-
 A *rollout* is the operator's last command that changes the members of a region, and its *stage* says how far that has
 come (checkpoint.py).
 """
@@ -17,7 +15,7 @@ from nokv.admin.promotion.reports import Member, RegionMembers, membership
 from nokv.errors import NoKVError, NotFound, Unavailable
 
 if TYPE_CHECKING:
-    from nokv.rpc.tls import Tls
+    from nokv.admin.core.admin import Admin
 
 __all__ = ["NO_REGION", "ClusterView", "view_at", "view_through"]
 
@@ -46,23 +44,21 @@ class ClusterView:
     """The work that the last command has left in the other regions, with the command that does it."""
 
 
-def view_at(address: str, region_id: int, stage: str, cluster: str, tls: Tls | None) -> ClusterView:
+async def view_at(admin: Admin, address: str, region_id: int, stage: str, cluster: str) -> ClusterView:
     """Ask the store for its state. If it does not answer, the error is part of the result.
 
     For a region that was merged away, the view describes the region that has its keys now.
     `stage` is the last rollout's stage, and `cluster` is the value of --db in commands.
     """
-    from nokv.cluster.clients.blocking import AdminClient
-
-    with AdminClient(address, tls=tls) as client:
-        try:
-            status = client.region_status(region_id)
-            while status.merged_into:
-                region_id = status.merged_into
-                status = client.region_status(region_id)
-            store = StoreRegions.ask(client, cluster)
-        except NoKVError as error:
-            return ClusterView(address, region_id, error=str(error))
+    client = admin.store(address)
+    try:
+        status = await client.region_status(region_id)
+        while status.merged_into:
+            region_id = status.merged_into
+            status = await client.region_status(region_id)
+        store = await StoreRegions.ask(client, cluster)
+    except NoKVError as error:
+        return ClusterView(address, region_id, error=str(error))
 
     # Name one piece of unfinished work in the other regions: a removal, else an expansion, else a transfer.
     remaining = store.after_removal(region_id) if stage in (Stage.REMOVAL_STARTED, Stage.REMOVAL_FINISHED) else ""
@@ -91,13 +87,13 @@ def view_at(address: str, region_id: int, stage: str, cluster: str, tls: Tls | N
     )
 
 
-def view_through(coordinators: list[str], region_id: int | None, tls: Tls | None) -> ClusterView:
+async def view_through(admin: Admin, region_id: int | None) -> ClusterView:
     """Return the view of the region's leader, or else of another of its stores. The default is the first region."""
     from nokv.admin.maintenance.facts import gather
 
-    name = ",".join(coordinators)
+    name = ",".join(admin.coordinators)
     try:
-        facts = gather(coordinators, tls=tls)
+        facts = await gather(admin)
     except Unavailable as error:
         return ClusterView(name, region_id or 1, error=str(error))  # A promotion creates region 1 by default.
 
@@ -111,4 +107,4 @@ def view_through(coordinators: list[str], region_id: int | None, tls: Tls | None
     region = regions[0]
     stores = [facts.stores[peer.store_id] for peer in region.peers]
     best = max(stores, key=lambda store: (region.region_id in store.leads, not store.error))
-    return view_at(best.address, region.region_id, stage="", cluster=name, tls=tls)
+    return await view_at(admin, best.address, region.region_id, stage="", cluster=name)

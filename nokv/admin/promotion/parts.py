@@ -10,17 +10,16 @@ directory is a standalone one that has become the first store of a cluster.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 
-from nokv.admin.maintenance.leader import Waiter, leader_soon, with_leader
+from nokv.admin.core.admin import Admin
+from nokv.admin.maintenance.leader import leader_soon, with_leader
 from nokv.admin.promotion.rollout import Target
-from nokv.cluster.clients.blocking import AdminClient
-from nokv.cluster.clients.store import RegionStatus
+from nokv.cluster.clients.store import RegionStatus, StoreCalls
 from nokv.errors import DeadlineExceeded, NotSupported, PreconditionFailed
 from nokv.rpc.region import PART_BYTES as WHOLE_BYTES_MAX
 from nokv.rpc.region import Region
-from nokv.rpc.tls import Tls
 
 __all__ = ["PART_BYTES", "Parts", "progress", "targets_in"]
 
@@ -33,31 +32,26 @@ GROWN_REPLICAS = 3
 class Parts:
     """The regions that have the same stores as the first one, apart from the targets. `address` hosts them all."""
 
-    def __init__(
-        self, first: RegionStatus, targets: Sequence[Target], part_bytes: int, waiter: Waiter, tls: Tls | None
-    ) -> None:
+    def __init__(self, admin: Admin, first: RegionStatus, targets: Sequence[Target], part_bytes: int) -> None:
         assert first.region is not None
         self.address = first.address
         self.regions: list[Region] = []
         self._targets = {target.store_id for target in targets}
         self._sources = self._sources_of(first.region)
         self._part_bytes = part_bytes
-        self._waiter = waiter
-        self._tls = tls
+        self._admin = admin
         self._is_promoted = not first.region.start_key and len(self._sources) < GROWN_REPLICAS
         # The parts of a promoted directory cover all keys, and those of a grown region only its range.
         self._span = Region(region_id=0) if self._is_promoted else first.region
         self._sizes: dict[tuple[int, int], int] = {}  # by region id and the version of its range
 
     @classmethod
-    def of(
-        cls, first: RegionStatus, targets: Sequence[Target], part_bytes: int, waiter: Waiter, tls: Tls | None
-    ) -> Parts | None:
+    async def of(cls, admin: Admin, first: RegionStatus, targets: Sequence[Target], part_bytes: int) -> Parts | None:
         """Return the parts, or None if the region `first` goes alone and in one piece."""
-        parts = cls(first, targets, part_bytes, waiter, tls)
+        parts = cls(admin, first, targets, part_bytes)
         if not part_bytes or not (parts._is_promoted or first.used_bytes > WHOLE_BYTES_MAX):
             return None
-        parts._refresh()
+        await parts._refresh()
         return parts if sum(map(parts.size, parts.regions)) > part_bytes else None
 
     def size(self, part: Region) -> int:
@@ -68,12 +62,12 @@ class Parts:
         """Return the outcome that a dry run reports for this target."""
         return "would be added in parts" if self._unfinished({target.store_id}) else "already"
 
-    def bytes_left(self) -> int:
+    async def bytes_left(self) -> int:
         """Ask the store again, and return the size of the parts that some target still lacks."""
-        self._refresh()
+        await self._refresh()
         return sum(map(self.size, self._unfinished(self._targets)))
 
-    def divide(self, say: Callable[[str], None]) -> list[Region]:
+    async def divide(self) -> list[Region]:
         """Halve the unfinished parts until they are small enough, and return them in the order of their copies."""
         indivisible: set[int] = set()
         while True:
@@ -82,28 +76,28 @@ class Parts:
             if not large:
                 return parts
             for part in large:
-                was_halved = self._halve(part, say)
+                was_halved = await self._halve(part)
                 if not was_halved:
                     indivisible.add(part.region_id)
-            self._refresh()
+            await self._refresh()
 
     def current(self, part: Region) -> Region | None:
         """Return the part with its present members, which a coordinator may have changed, or None if it is gone."""
         return next((region for region in self.regions if region.region_id == part.region_id), None)
 
-    def _halve(self, part: Region, say: Callable[[str], None]) -> bool:
+    async def _halve(self, part: Region) -> bool:
         """Split a part in the middle, unless its range has changed meanwhile. Return False if it cannot be split."""
 
-        def split(leader: AdminClient, status: RegionStatus) -> None:
+        async def split(leader: StoreCalls, status: RegionStatus) -> None:
             if status.region is not None and status.region.epoch.version == part.epoch.version:
                 # An empty key lets the leader choose the middle.
-                leader.split_region(part.region_id, b"", self._waiter.left(), for_copy=True)
+                await leader.split_region(part.region_id, b"", self._admin.commit_s, for_copy=True)
 
         try:
-            with_leader(self.address, part.region_id, self._waiter, split, self._tls)
+            await with_leader(self._admin, self.address, part.region_id, split)
         except (DeadlineExceeded, NotSupported, PreconditionFailed) as error:
-            leader_soon(self.address, part.region_id, self._waiter, self._tls)  # raises if the store is the cause
-            say(f"region {part.region_id} cannot be split, and goes in one piece: {error}")
+            await leader_soon(self._admin, self.address, part.region_id)  # raises if the store is the cause
+            self._admin.say(f"region {part.region_id} cannot be split, and goes in one piece: {error}")
             return False
         return True
 
@@ -114,22 +108,22 @@ class Parts:
         """Return the parts in which one of `stores` is not a voter yet."""
         return [part for part in self.regions if not stores <= part.voter_stores()]
 
-    def _refresh(self) -> None:
+    async def _refresh(self) -> None:
         """Ask the store for the present parts, and for the sizes of the new ones."""
 
-        def ask() -> None:
-            with AdminClient(self.address, tls=self._tls) as store:
-                hosted = [
-                    region
-                    for region in store.hosted_regions()
-                    if self._sources_of(region) == self._sources and region.overlaps(self._span)
-                ]
-                for region in hosted:
-                    if (key := (region.region_id, region.epoch.version)) not in self._sizes:
-                        self._sizes[key] = store.region_status(region.region_id).used_bytes
+        async def ask() -> None:
+            store = self._admin.store(self.address)
+            hosted = [
+                region
+                for region in await store.hosted_regions()
+                if self._sources_of(region) == self._sources and region.overlaps(self._span)
+            ]
+            for region in hosted:
+                if (key := (region.region_id, region.epoch.version)) not in self._sizes:
+                    self._sizes[key] = (await store.region_status(region.region_id)).used_bytes
             self.regions = sorted(hosted, key=lambda region: region.start_key)
 
-        self._waiter.poll(ask)  # It repeats the call while the store is unavailable.
+        await self._admin.until(ask)  # It repeats the call while the store is unavailable.
 
 
 def targets_in(part: Region, targets: Sequence[Target]) -> list[Target]:

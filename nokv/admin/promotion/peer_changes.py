@@ -1,26 +1,23 @@
 """`nokv migrate transfer-leader` and `remove-peer`, which each change one peer of a region.
 
 Both check the request, record it, make the leader take the step, and wait until the leader and the peer's store agree.
-
-Each command has a function `check_done`, which describes what is still missing, or returns "" once it is done.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
-from nokv.admin.maintenance.leader import NotYet, Waiter, leader_soon, with_leader
+from nokv.admin.core.admin import Admin, NotYet
+from nokv.admin.maintenance.leader import leader_soon, with_leader
 from nokv.admin.promotion.checkpoint import Rollout, Stage
 from nokv.admin.promotion.remaining import StoreRegions
 from nokv.admin.promotion.reports import PeerChange, membership
 from nokv.admin.promotion.rollout import RolloutLog, checked_status, members_of, with_address
-from nokv.cluster.clients.blocking import AdminClient
-from nokv.cluster.clients.store import RegionStatus
+from nokv.cluster.clients.store import RegionStatus, StoreCalls
 from nokv.cluster.raftstore.plans.membership import MembersMissing, check_majority, plan_removal, successor
 from nokv.errors import PreconditionFailed, Unavailable
 from nokv.rpc.region import PeerRole
-from nokv.rpc.tls import Tls
 
 __all__ = ["PeerRequest", "remove_peer", "transfer_leader"]
 
@@ -39,49 +36,50 @@ class PeerRequest:
     dry_run: bool = False
     cluster: str = "COORDINATOR"
     """The value of --db in advice."""
-    waiter: Waiter = field(default_factory=Waiter)
     log: RolloutLog = field(default_factory=lambda: RolloutLog(None))
-    say: Callable[[str], None] = lambda _line: None
-    tls: Tls | None = None
 
 
-def transfer_leader(request: PeerRequest) -> PeerChange:
+async def transfer_leader(admin: Admin, request: PeerRequest) -> PeerChange:
     """Make the peer the leader. It is safe to repeat. A dry run fills in only `effect`."""
     region_id, peer_id = request.region_id, request.peer_id
 
-    def transfer(leader: AdminClient, status: RegionStatus) -> None:
+    async def transfer(leader: StoreCalls, status: RegionStatus) -> None:
         if status.leader_peer_id == peer_id:
-            request.say(f"region {region_id}: peer {peer_id} leads")
+            admin.say(f"region {region_id}: peer {peer_id} leads")
             return
-        request.say(f"region {region_id}: peer {status.leader_peer_id} hands over to peer {peer_id}")
-        leader.transfer_leader(region_id, peer_id, request.waiter.left())
+        admin.say(f"region {region_id}: peer {status.leader_peer_id} hands over to peer {peer_id}")
+        await leader.transfer_leader(region_id, peer_id, admin.commit_s)
 
-    def check_done(status: RegionStatus) -> None:
+    async def check_done(status: RegionStatus) -> None:
         if status.leader_peer_id != peer_id:
             raise NotYet(f"the elected leader is still peer {status.leader_peer_id}")
-        if (seen := _ask_target(request)) is not None and not (seen.is_leader and seen.local_peer_id == peer_id):
+        if (seen := await _ask_target(admin, request)) is not None and not (
+            seen.is_leader and seen.local_peer_id == peer_id
+        ):
             raise NotYet(f"the target disagrees: at {request.target_address} peer {seen.leader_peer_id} leads")
 
     # 1. Check the request against the present state of the region.
-    before, preview = _check(Stage.TRANSFER_STARTED, request, check_transfer)
+    before, preview = await _check(admin, Stage.TRANSFER_STARTED, request, check_transfer)
     if request.dry_run:
         return preview
 
     # 2. Transfer. `after` is None if the caller does not want to wait.
     result: PeerChange = {"region_id": region_id, "leader_before": before.leader_peer_id}
-    after = _change(Stage.TRANSFER_STARTED, Stage.TRANSFER_FINISHED, request, before.address, transfer, check_done)
+    after = await _change(
+        admin, Stage.TRANSFER_STARTED, Stage.TRANSFER_FINISHED, request, before.address, transfer, check_done
+    )
     if after is None:
         return {**result, "leader": 0, "outcome": "started"}
 
     # 3. Tell the operator about other regions that the old leader still leads.
     peer = None if before.region is None else before.region.peer(peer_id)
-    others = StoreRegions.at(before.address, request.cluster, request.tls)
+    others = await StoreRegions.at(admin.store(before.address), request.cluster)
     if peer and (remaining := others.after_transfer(peer.store_id)):
         result["remaining"] = remaining
     return {**result, "leader": peer_id, "outcome": "already" if before.leader_peer_id == peer_id else "transferred"}
 
 
-def remove_peer(request: PeerRequest) -> PeerChange:
+async def remove_peer(admin: Admin, request: PeerRequest) -> PeerChange:
     """Remove the peer. It is safe to repeat. A dry run fills in only `effect`.
 
     Raises PreconditionFailed, with nothing changed, for the leader, for the last voter, and if no majority of the
@@ -89,39 +87,41 @@ def remove_peer(request: PeerRequest) -> PeerChange:
     """
     region_id, peer_id = request.region_id, request.peer_id
 
-    def remove(leader: AdminClient, status: RegionStatus) -> None:
+    async def remove(leader: StoreCalls, status: RegionStatus) -> None:
         assert status.region is not None
         if status.region.peer(peer_id) is not None:
-            request.say(f"region {region_id}: removing peer {peer_id}")
-            leader.remove_peer(region_id, peer_id, request.waiter.left())
+            admin.say(f"region {region_id}: removing peer {peer_id}")
+            await leader.remove_peer(region_id, peer_id, admin.commit_s)
 
-    def check_done(status: RegionStatus) -> None:
+    async def check_done(status: RegionStatus) -> None:
         assert status.region is not None
         if status.region.peer(peer_id) is not None:
             raise NotYet(f"the leader still shows peer {peer_id}")
         try:
-            seen = _ask_target(request)
+            seen = await _ask_target(admin, request)
         except Unavailable:  # a dead store is the usual reason to remove its peer
-            request.say(f"{request.target_address} does not answer: it will remove its replica when it is back")
+            admin.say(f"{request.target_address} does not answer: it will remove its replica when it is back")
             return
         if seen is not None and seen.hosted and seen.local_peer_id == peer_id:
             raise NotYet(f"the target disagrees: {request.target_address} still hosts peer {peer_id}")
 
     # 1. Check the request against the present state of the region.
-    before, preview = _check(Stage.REMOVAL_STARTED, request, check_removal)
+    before, preview = await _check(admin, Stage.REMOVAL_STARTED, request, check_removal)
     assert before.region is not None
     result: PeerChange = {"region_id": region_id, "peer_id": peer_id, "membership_before": membership(before.region)}
     if request.dry_run:
         return {**result, **preview}
 
     # 2. Remove the peer. `after` is None if the caller does not want to wait.
-    after = _change(Stage.REMOVAL_STARTED, Stage.REMOVAL_FINISHED, request, before.address, remove, check_done)
+    after = await _change(
+        admin, Stage.REMOVAL_STARTED, Stage.REMOVAL_FINISHED, request, before.address, remove, check_done
+    )
     if after is None:
         return {**result, "outcome": "started"}
 
     # 3. Tell the operator about the replicas of other regions that are still on the peer's store.
     peer = before.region.peer(peer_id)
-    others = StoreRegions.at(after.address, request.cluster, request.tls)
+    others = await StoreRegions.at(admin.store(after.address), request.cluster)
     # If an earlier run has removed the peer, only the other regions can tell which store it was on.
     remaining = others.replicas_on(peer.store_id) if peer else others.after_removal(region_id)
     if remaining:
@@ -186,50 +186,49 @@ def check_removal(status: RegionStatus, peer_id: int) -> str:
     return f"remove peer {peer_id} on store {peer.store_id}; the voters {voters} go on"
 
 
-def _check(
-    started: Stage, request: PeerRequest, check: Callable[[RegionStatus, int], str]
+async def _check(
+    admin: Admin, started: Stage, request: PeerRequest, check: Callable[[RegionStatus, int], str]
 ) -> tuple[RegionStatus, PeerChange]:
     """Return the leader's status and the result of a dry run. Raises what `check` raises."""
     region_id, peer_id = request.region_id, request.peer_id
     with request.log.checking(started):
-        status, effect = checked_status(
+        status, effect = await checked_status(
+            admin,
             request.address,
             region_id,
             lambda status: check(status, peer_id),
-            request.waiter,
-            request.say,
-            request.tls,
             dry_run=request.dry_run,
         )
     preview: PeerChange = {"region_id": region_id, "peer_id": peer_id, "dry_run": True}
     return status, {**preview, "effect": effect, "command": request.command}
 
 
-def _change(
+async def _change(
+    admin: Admin,
     started: Stage,
     finished: Stage,
     request: PeerRequest,
     address: str,
-    act: Callable[[AdminClient, RegionStatus], None],
-    check_done: Callable[[RegionStatus], None],
+    act: Callable[[StoreCalls, RegionStatus], Awaitable[None]],
+    check_done: Callable[[RegionStatus], Awaitable[None]],
 ) -> RegionStatus | None:
     """Run `act` on the leader, and return its status once `check_done` accepts that, or None if nothing waits.
 
     `address` is the leader's, because the store that the user has named may be the one that leaves.
     """
-    region_id, waiter, log = request.region_id, request.waiter, request.log
+    region_id, log = request.region_id, request.log
     log.write(Rollout(started, region_id, with_address(request.command, address), current=str(request.peer_id)))
-    with_leader(address, region_id, waiter, act, request.tls)
-    if not waiter.wait_s:
+    await with_leader(admin, address, region_id, act)
+    if not admin.wait_s:
         return None
-    after = leader_soon(address, region_id, waiter, request.tls, check_done)
+    after = await leader_soon(admin, address, region_id, check_done)
     log.advance(finished, last_finished=f"{finished.step} {request.peer_id}")
     return after
 
 
-def _ask_target(request: PeerRequest) -> RegionStatus | None:
+async def _ask_target(admin: Admin, request: PeerRequest) -> RegionStatus | None:
     """Return the region's status on the peer's own store, or None if the request does not name that store."""
     if not request.target_address:
         return None
-    with AdminClient(request.target_address, tls=request.tls) as target:
-        return target.region_status(request.region_id)
+    target = admin.store(request.target_address)
+    return await target.region_status(request.region_id)

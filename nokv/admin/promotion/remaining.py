@@ -12,8 +12,7 @@ from nokv.errors import Unavailable
 from nokv.rpc.region import Peer, Region
 
 if TYPE_CHECKING:
-    from nokv.cluster.clients.blocking import AdminClient
-    from nokv.rpc.tls import Tls
+    from nokv.cluster.clients.store import StoreCalls
 
 __all__ = ["StoreRegions"]
 
@@ -31,22 +30,19 @@ class StoreRegions:
     """The value of --db in commands."""
 
     @classmethod
-    def ask(cls, store: AdminClient, cluster: str) -> StoreRegions:
+    async def ask(cls, store: StoreCalls, cluster: str) -> StoreRegions:
         """Ask a store for its regions. Raises Unavailable if it does not answer."""
-        status = store.execution_status(brief=True)
-        regions = tuple(sorted(store.hosted_regions(), key=lambda region: region.start_key))
+        status = await store.execution_status(brief=True)
+        regions = tuple(sorted(await store.hosted_regions(), key=lambda region: region.start_key))
         return cls(store.address, status.store_id, regions, frozenset(status.leader_region_ids), cluster)
 
     @classmethod
-    def at(cls, address: str, cluster: str, tls: Tls | None) -> StoreRegions:
+    async def at(cls, store: StoreCalls, cluster: str) -> StoreRegions:
         """Like `ask`, but a store that does not answer has no regions, because the command itself has succeeded."""
-        from nokv.cluster.clients.blocking import AdminClient
-
         try:
-            with AdminClient(address, tls=tls) as store:
-                return cls.ask(store, cluster)
+            return await cls.ask(store, cluster)
         except Unavailable:
-            return cls(address, store_id=0, regions=(), led=frozenset(), cluster=cluster)
+            return cls(store.address, store_id=0, regions=(), led=frozenset(), cluster=cluster)
 
     def after_removal(self, region_id: int) -> str:
         """Describe the replicas of a store that the given region no longer has, and the other regions do."""

@@ -12,7 +12,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 
-from nokv.admin.maintenance.leader import NoLeader, Waiter, leader_status
+from nokv.admin.core.admin import Admin, NotYet
+from nokv.admin.maintenance.leader import NoLeader, leader_status
 from nokv.admin.promotion.checkpoint import Checkpoint, Rollout, Stage, load_checkpoint, save_checkpoint
 from nokv.admin.promotion.failpoints import NO_FAILPOINTS, Failpoints
 from nokv.cluster.clients.store import RegionStatus
@@ -21,7 +22,7 @@ from nokv.engine.directory.contents import require_directory
 from nokv.env.files import OsFiles
 from nokv.env.ports import Files
 from nokv.errors import NoKVError, PreconditionFailed, Unavailable, UsageError
-from nokv.rpc.tls import Tls, split_address
+from nokv.rpc.tls import split_address
 
 __all__ = [
     "RolloutLog",
@@ -105,37 +106,32 @@ class RolloutLog:
         self.write(replace(self.checkpoint.rollout, stage=stage, **changes))  # type: ignore[arg-type]
 
 
-def checked_status(
-    address: str,
-    region_id: int,
-    check: Callable[[RegionStatus], str],
-    waiter: Waiter,
-    say: Callable[[str], None],
-    tls: Tls | None = None,
-    *,
-    dry_run: bool = False,
+async def checked_status(
+    admin: Admin, address: str, region_id: int, check: Callable[[RegionStatus], str], *, dry_run: bool = False
 ) -> tuple[RegionStatus, str]:
     """Return the leader's status and the result of `check` for it.
 
     This waits briefly for a leader and for missing members even with `--wait 0`, because they need a moment after a
     restart. With `dry_run` it reports the present state.
     """
-    wait_s = 0.0 if dry_run else max(waiter.wait_s, HEARD_WITHIN_S)
-    deadline = waiter.monotonic() + wait_s
+    wait_s = max(admin.wait_s, HEARD_WITHIN_S)
     is_waiting = False
-    while True:
+
+    async def attempt() -> tuple[RegionStatus, str]:
+        nonlocal is_waiting
         try:
-            status = leader_status(address, region_id, tls)
+            status = await leader_status(admin, address, region_id)
             return status, check(status)
         except (MembersMissing, Unavailable) as error:
             # A store that has never answered is an error at once. One that stops answering during the wait is not.
-            may_wait = is_waiting or isinstance(error, (MembersMissing, NoLeader))
-            if not may_wait or waiter.monotonic() >= deadline:
+            if dry_run or not (is_waiting or isinstance(error, (MembersMissing, NoLeader))):
                 raise
             if not is_waiting:
-                say(f"{error}; waiting for up to {wait_s:g} s")
+                admin.say(f"{error}; waiting for up to {wait_s:g} s")
             is_waiting = True
-        waiter.sleep(waiter.poll_interval_s)
+            raise NotYet(str(error)) from error
+
+    return await admin.until(attempt, wait_s=wait_s, retry=(), reraise=True)
 
 
 def with_address(command: str, address: str) -> str:

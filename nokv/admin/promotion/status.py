@@ -22,7 +22,7 @@ from nokv.env.ports import Files
 from nokv.errors import Unavailable
 
 if TYPE_CHECKING:
-    from nokv.rpc.tls import Tls
+    from nokv.admin.core.admin import Admin
 
 __all__ = ["Report", "Status", "report", "resume_hint", "status", "status_of_cluster", "with_view"]
 
@@ -116,22 +116,23 @@ def resume_hint(workdir: str, mode: str, checkpoint: Checkpoint, ids: tuple[int,
     return GROW_IT
 
 
-def status_of_cluster(coordinators: list[str], address: str | None, region_id: int | None, tls: Tls | None) -> Status:
+async def status_of_cluster(admin: Admin, address: str | None, region_id: int | None) -> Status:
     """Return what a running cluster shows of its promotion. Raises Unavailable if none of the addresses answers.
 
     `address` is that of the store to ask. The user may also have given a store's address in place of a coordinator's.
     """
+    coordinators = admin.coordinators
     name = ",".join(coordinators)
     if address is not None:
-        view = view_at(address, region_id or 1, "", name or "COORDINATOR", tls)
+        view = await view_at(admin, address, region_id or 1, "", name or "COORDINATOR")
     else:
-        view = view_through(coordinators, region_id, tls)
+        view = await view_through(admin, region_id)
     if view.error == NO_REGION:
         hint = f"{NO_REGION}; move a directory into it: nokv migrate run --db DIRECTORY --to {name}"
         return _without_directory(hint)
     if view.error and view.address == name:
         # No coordinator has answered, so the address may be that of a store.
-        as_store = view_at(coordinators[0], region_id or 1, "", "COORDINATOR", tls)
+        as_store = await view_at(admin, coordinators[0], region_id or 1, "", "COORDINATOR")
         if as_store.error:
             raise Unavailable(view.error, hint="check the address, or name the promoted directory with --db")
         view = as_store

@@ -254,15 +254,15 @@ class AsyncClusterRows:
         self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None
     ) -> int:
         """See `BulkRows.estimate_bytes`. This blocks, so do not call it on the event loop."""
-        from nokv.admin.maintenance.usage import cluster_usage  # imported late, because it loads grpcio
+        from nokv.admin.core.system import connect_admin  # imported late, because it loads grpcio
+        from nokv.admin.maintenance.usage import cluster_usage
 
         spans = own_ranges(*self._space.bounds(*key_range(start, end, prefix)))
         if isinstance(self._backend, EngineBackend):
             return 0
         try:
-            usages = cluster_usage(
-                list(self.client.coordinators), spans, prefix_bytes=0, tls=self._backend.tls, timeout_s=ESTIMATE_S
-            )
+            admin = connect_admin(self.client.coordinators, self._backend.tls, timeout_s=ESTIMATE_S)
+            usages = admin.run(cluster_usage, spans, prefix_bytes=0)
         except NoKVError:  # The work does not need the estimate, and reports a failure of the cluster by itself.
             return 0
         return round(sum(usage.bytes for usage in usages))

@@ -382,10 +382,16 @@ class CoordinatorCalls:
         )
         return dict(response.lost_starts)
 
-    async def request_repair(self, replicas: int, successor: int) -> None:
-        """Give the lease holder the options of a running repair, or withdraw them if `replicas` is 0."""
-        request = pb.RequestRepairRequest(replicas=replicas, successor_store_id=successor)
+    async def request_repair(self, owner: str, replicas: int, successor: int = 0, leaving: int = 0) -> None:
+        """Give the lease holder the options of the owner's repair, or withdraw them if `replicas` is 0."""
+        request = pb.RequestRepairRequest(
+            owner=owner, replicas=replicas, successor_store_id=successor, leaving_store_id=leaving
+        )
         await self._coordinators.call(unary("RequestRepair", request))
+
+    async def pause_placement(self, owner: str, *, is_paused: bool) -> None:
+        """Begin, renew or end the owner's pause of the automatic placement."""
+        await self._coordinators.call(unary("PausePlacement", pb.PausePlacementRequest(owner=owner, paused=is_paused)))
 
     async def stores_message(self) -> pb.ListStoresResponse:
         """Return each store's record from the rooted log, with the coordinator's view of it."""

@@ -346,11 +346,17 @@ class CoordinatorNode:
         if self.view.region_heartbeat(report, now):
             self.scheduler.leader_reported(report.region.region_id, report.leader.store_id, now)
 
-    def request_repair(self, request: RepairRequest | None) -> None:
+    def request_repair(self, owner: str, request: RepairRequest | None) -> None:
         """Pass the options of a repair command to the planner, or withdraw them. Raises NotLeaseHolder."""
         now_ns = self._clock.monotonic_ns()
         self.scheduler.begin(self.campaign.serving_era(now_ns), now_ns)
-        self.scheduler.request_repair(request, now_ns)
+        self.scheduler.request_repair(owner, request, now_ns)
+
+    def pause_placement(self, owner: str, *, is_paused: bool) -> None:
+        """Begin, renew or end the owner's pause of the automatic placement. Raises NotLeaseHolder."""
+        now_ns = self._clock.monotonic_ns()
+        self.scheduler.begin(self.campaign.serving_era(now_ns), now_ns)
+        self.scheduler.pause_placement(owner, now_ns, is_paused=is_paused)
 
     # -- reports for operators ----------------------------------------------------------------------------------------
     def degraded(self) -> Degraded:

@@ -34,6 +34,8 @@ class RepairRequest:
     """Every region is to have at least this many voters."""
     successor: int = 0
     """The store that gets the new replicas unless it has the region already, or 0 to let the planner choose."""
+    leaving: int = 0
+    """The store whose replicas the successor is to get, or 0."""
 
 
 class Basis(Enum):
@@ -60,15 +62,18 @@ class ReplicaCount:
         self._option = option
         self._common = 0  # the number of voters when all regions last had the same
 
-    def observe(self, counts: Collection[int], request: RepairRequest | None, rooted: int, *, healthy: bool) -> None:
-        """Note the regions' numbers of voters. `healthy` says that no store is silent, leaves or lacks a replica."""
+    def observe(self, counts: Collection[int], requested: int, rooted: int, *, healthy: bool) -> None:
+        """Note the regions' numbers of voters. `requested` is the number that a repair asks for, or 0.
+
+        `healthy` says that no store is silent, leaves or lacks a replica.
+        """
         if self._option or not counts:
             return
         fewest = min(counts)
         is_common = fewest == max(counts)
-        if request is not None:
-            if request.replicas >= fewest:  # A lower number asks for nothing.
-                self.decided = request.replicas
+        if requested:
+            if requested >= fewest:  # A lower number asks for nothing.
+                self.decided = requested
         elif is_common and healthy and fewest > 1:
             # All regions agree without a repair command, so a change of their number was made by hand.
             was_raised = fewest > (self.decided or rooted) and not _is_moving(fewest)

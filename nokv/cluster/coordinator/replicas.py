@@ -34,6 +34,7 @@ from nokv.cluster.coordinator.placement import (
 )
 from nokv.cluster.coordinator.relief import Relief
 from nokv.cluster.coordinator.repairs import RepairRequest, ReplicaCount, voter_counts, wanted_replicas
+from nokv.cluster.coordinator.requests import Requests
 from nokv.cluster.coordinator.view import DISCONNECTED_AFTER_NS, ClusterView
 from nokv.rpc.region import SMALL_REGION_BYTES, Boundary, Region, RegionEpoch, StoreState
 
@@ -53,8 +54,6 @@ ARRIVING_MAX = 3
 """Maximum number of regions that move to one store at the same time."""
 LISTENING_NS = 60_000_000_000
 """After this time a new lease holder stops waiting for the regions that no store has reported."""
-REQUEST_NS = 30_000_000_000
-"""The options of a repair command expire after this time, unless the command sends them again."""
 DORMANT_NS = 600_000_000_000
 """Small neighbours that have had no load for this long are moved to the same stores, which then merge them."""
 
@@ -139,7 +138,7 @@ class ReplicaPlanner:
     `replicas` is the number of voters that each region should have. A store may be silent for `grace_ms` before its
     replicas are replaced.
 
-    If `replicas` is 0, and while a repair command runs, placement is not automatic. The planner then only finishes
+    If `replicas` is 0, and during a repair or a pause, placement is not automatic. The planner then only finishes
     moves, empties the stores that leave, and adds the replicas that the command asks for.
     """
 
@@ -162,23 +161,23 @@ class ReplicaPlanner:
         self._surveyed_epoch = -1  # the cluster epoch for which the next two are valid
         self._voter_counts: set[int] = set()
         self._regions_with_moves: set[int] = set()  # the regions whose descriptors record a move
-        self.request_repair(None, now_ns)
+        self.requests = Requests()
+        self._repair_replicas = 0  # the number with which a repair began
 
-    def request_repair(self, request: RepairRequest | None, now_ns: int) -> None:
-        """Follow the options of a repair command for the next REQUEST_NS, or stop doing so if `request` is None."""
-        self._request = request
-        self._requested_ns = now_ns
-        self._repair_replicas = 0 if request is None else request.replicas  # the number with which a repair began
+    def request_repair(self, owner: str, request: RepairRequest | None, now_ns: int) -> None:
+        """Follow the options of a repair command, or stop doing so if `request` is None."""
+        self.requests.expire(now_ns)
+        self.requests.set_repair(owner, request, now_ns)
+        self._repair_replicas = self.requests.replicas
 
     def plan(self, view: ClusterView, under_way: Set[int], now_ns: int) -> list[PlannedStep]:
         """Return the new steps to start. `under_way` has the ids of the regions with an unfinished step."""
         # 1. Without automatic placement there is usually nothing to do, which must not cost a pass over all regions.
         candidates = self._candidates(view, now_ns)
-        if now_ns - self._requested_ns >= REQUEST_NS:
-            self._request = None
+        self.requests.expire(now_ns)
         self._observe_regions(view, candidates, now_ns)
         any_leaves = any(store.leaves and not store.removed for store in candidates.values())
-        if not (self._is_automatic or any_leaves or self._request or self._moves or self._regions_with_moves):
+        if not (self._is_automatic or any_leaves or self.requests.replicas or self._moves or self._regions_with_moves):
             self._repair_replicas = 0
             return []
 
@@ -200,7 +199,7 @@ class ReplicaPlanner:
         wanted = self.replicas if self._is_automatic else self._repair_replicas
         if misplaced and not wanted:
             wanted, _ = wanted_replicas(0, view.truth.replicas, voter_counts(regions, candidates), candidates)
-        self._repair_replicas = wanted if misplaced or running or self._request else 0
+        self._repair_replicas = wanted if misplaced or running or self.requests.replicas else 0
 
         # 4. Begin new moves. Repairs come first, so that they get the limited number of copies.
         self._repair(survey, misplaced, wanted)
@@ -210,7 +209,7 @@ class ReplicaPlanner:
 
     @property
     def _is_automatic(self) -> bool:
-        return self.replicas > 0 and self._request is None
+        return self.replicas > 0 and not self.requests.pause_placement
 
     # -- running moves ------------------------------------------------------------------------------------------------
     def _follow_moves(self, survey: _Survey, under_way: Set[int]) -> dict[int, Move]:
@@ -289,7 +288,7 @@ class ReplicaPlanner:
                 survey.candidates,
                 wanted,
                 weight=survey.weights[region.region_id],
-                successor=self._request.successor if self._request else 0,
+                successor=self.requests.successor_for(region),
                 preferred={store_id for store_id in beside if survey.candidates[store_id].load < mean},
                 automatic=self._is_automatic,
                 settled=is_ours or idle_ns >= self.hands_off_ns,
@@ -347,7 +346,7 @@ class ReplicaPlanner:
             return is_heard and candidate.takes and not view.stores[candidate.store_id].report.problems
 
         healthy = all(store.removed or is_healthy(store) for store in candidates.values())
-        self.count.observe(self._voter_counts, self._request, truth.replicas, healthy=healthy)
+        self.count.observe(self._voter_counts, self.requests.replicas, truth.replicas, healthy=healthy)
 
     def _candidates(self, view: ClusterView, now_ns: int) -> dict[int, Candidate]:
         """Describe each store for placement. Silence counts only from the time at which this planner began."""
@@ -408,7 +407,7 @@ class ReplicaPlanner:
 
     def _to_repair(self, regions: list[Region], candidates: Mapping[int, Candidate]) -> list[Region]:
         """Return the regions that are on leaving stores, or lack voters that a command asks for."""
-        voters_min = self._request.replicas if self._request else 0
+        voters_min = self.requests.replicas
         return [
             region
             for region in regions

@@ -164,9 +164,12 @@ class Scheduler:
             self._trial = SpreadTrial()
             self._planner.begin(now_ns)
 
-    def request_repair(self, request: RepairRequest | None, now_ns: int) -> None:
+    def request_repair(self, owner: str, request: RepairRequest | None, now_ns: int) -> None:
         """Pass the options of a repair command to the planner, or withdraw them."""
-        self._planner.request_repair(request, now_ns)
+        self._planner.request_repair(owner, request, now_ns)
+
+    def pause_placement(self, owner: str, now_ns: int, *, is_paused: bool) -> None:
+        self._planner.requests.set_pause(owner, now_ns, is_paused=is_paused)
         self._plan_at_ns = min(self._plan_at_ns, now_ns + PLAN_NS)
 
     # -- reports from stores ------------------------------------------------------------------------------------------

@@ -417,9 +417,13 @@ class CoordinatorService(coordinator_pb2_grpc.CoordinatorServicer):
         )
 
     async def RequestRepair(self, request: pb.RequestRepairRequest, context: Context) -> pb.RequestRepairResponse:
-        wanted = RepairRequest(request.replicas, request.successor_store_id) if request.replicas else None
-        self._node.request_repair(wanted)
+        wanted = RepairRequest(request.replicas, request.successor_store_id, request.leaving_store_id)
+        self._node.request_repair(request.owner, wanted if request.replicas else None)
         return pb.RequestRepairResponse()
+
+    async def PausePlacement(self, request: pb.PausePlacementRequest, context: Context) -> pb.PausePlacementResponse:
+        self._node.pause_placement(request.owner, is_paused=request.paused)
+        return pb.PausePlacementResponse()
 
     async def GetStore(self, request: pb.GetStoreRequest, context: Context) -> pb.GetStoreResponse:
         await self._node.follower.ensure(Freshness.BEST_EFFORT)

@@ -16,10 +16,12 @@ import shutil
 import threading
 import time
 from collections.abc import Iterable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
 import nokv
+from nokv.admin.core.admin import Admin
 from nokv.admin.maintenance.leader import leader_soon
 from nokv.admin.maintenance.split import split_region
 from nokv.admin.promotion.init import DEFAULT_IDS
@@ -28,6 +30,7 @@ from nokv.env.files import OsFiles
 from nokv.env.ownership import read_part
 from nokv.errors import Indeterminate, NoKVError, PreconditionFailed
 from nokv.local.cluster import LocalCluster
+from nokv.local.host import await_ready
 from nokv.local.processes import uninterrupted
 from nokv.local.promote.demo_data import Counts, read_entries
 from nokv.local.promote.run import MigrationRun
@@ -208,7 +211,7 @@ def load(source: Path, workdir: Path, ledger: Ledger) -> dict[str, object]:
     }
 
 
-def demo(source: Path, job: MigrationRun) -> None:
+async def demo(admin: Admin, source: Path, job: MigrationRun) -> None:
     """Run all stages of the demo. The cluster keeps running until the caller calls `job.stop`."""
     ledger = Ledger()
     summary = job.summary
@@ -217,24 +220,24 @@ def demo(source: Path, job: MigrationRun) -> None:
         summary.facts["source"] = cast(str, details.pop("source"))
         for name, value in details.items():
             summary.detail(f"{name.replace('_', ' '):<18} {value}")
-    with job.serving():
-        _beside_a_writer(job, ledger)
+    async with job.serving(admin):
+        await _beside_a_writer(job, ledger)
         job.finish()
 
 
-def _beside_a_writer(job: MigrationRun, ledger: Ledger) -> None:
+async def _beside_a_writer(job: MigrationRun, ledger: Ledger) -> None:
     summary = job.summary
     writer = Writer(job.running.coordinator_addresses, ledger, sorted(ledger.expected))
     try:
         writer.start()
         with job.supervised() as supervisor:
-            writer.wait_for(STAGE_WRITES, STAGE_WRITES_S)
-            job.expand()
-            writer.wait_for(STAGE_WRITES, STAGE_WRITES_S)
-            job.transfer(store_id=2)
-            writer.wait_for(STAGE_WRITES, STAGE_WRITES_S)
+            await _more_writes(job, writer)
+            await job.expand()
+            await _more_writes(job, writer)
+            await job.transfer(store_id=2)
+            await _more_writes(job, writer)
             with summary.stage("kill", "kill -9 the store that leads, bring it back, while writing goes on") as details:
-                _kill_and_restart(job, supervisor, writer, details)
+                await _kill_and_restart(job, supervisor, writer, details)
             with summary.stage("write", "stop the writer") as details:
                 writer.stop()
                 details.update(
@@ -243,26 +246,33 @@ def _beside_a_writer(job: MigrationRun, ledger: Ledger) -> None:
                     unresolved=writer.unresolved,
                     longest_wait_s=round(writer.longest_wait_s, 3),
                 )
-            job.verify(also=lambda details: _verify_client(job, ledger, details))
+            await job.verify(also=lambda details: _verify_client(job, ledger, details))
             with summary.stage("split", "make two regions, and change both in one transaction") as details:
-                _split_and_change(job, ledger, details)
+                await _split_and_change(job, ledger, details)
     finally:
         with uninterrupted():
             writer.halt()
 
 
-def _kill_and_restart(job: MigrationRun, supervisor: Supervisor, writer: Writer, details: dict[str, object]) -> None:
-    def leading_store() -> str:
-        status = leader_soon(job.running.get("store-1").address, DEFAULT_IDS.region_id, job.waiter)
+async def _more_writes(job: MigrationRun, writer: Writer) -> None:
+    await job.admin.offload(partial(writer.wait_for, STAGE_WRITES, STAGE_WRITES_S))
+
+
+async def _kill_and_restart(
+    job: MigrationRun, supervisor: Supervisor, writer: Writer, details: dict[str, object]
+) -> None:
+    async def leading_store() -> str:
+        status = await leader_soon(job.admin, job.running.get("store-1").address, DEFAULT_IDS.region_id)
         return f"store-{status.leader_store_id}"
 
-    details["killed"] = name = job.retrying(leading_store)
+    details["killed"] = name = await job.retrying(leading_store)
     supervisor.kill(name)
     job.summary.detail(f"{name} is gone; waiting for the others to elect and carry on")
-    writer.wait_for(STAGE_WRITES, STAGE_WRITES_S)
+    await _more_writes(job, writer)
     job.summary.detail("writes go on; starting it again")
     supervisor.start(name)
-    writer.wait_for(STAGE_WRITES, STAGE_WRITES_S)
+    await job.retrying(lambda: await_ready(job.admin, job.running, [name]))
+    await _more_writes(job, writer)
 
 
 def _verify_client(job: MigrationRun, ledger: Ledger, details: dict[str, object]) -> None:
@@ -277,10 +287,10 @@ def _verify_client(job: MigrationRun, ledger: Ledger, details: dict[str, object]
     details.update(keys=keys, bytes=size, unresolved=len(ledger.unknown))
 
 
-def _split_and_change(job: MigrationRun, ledger: Ledger, details: dict[str, object]) -> None:
+async def _split_and_change(job: MigrationRun, ledger: Ledger, details: dict[str, object]) -> None:
     """Split the region, and swap the values of the first and last key, which are now in different regions."""
     coordinators = job.running.coordinator_addresses
-    split = job.retrying(lambda: split_region(coordinators, b"", 0, job.waiter))
+    split = await job.retrying(lambda: split_region(job.admin, b""))
     details.update(regions=", ".join(str(split[name]["id"]) for name in ("region", "child")))
 
     def exchange() -> None:
@@ -288,7 +298,7 @@ def _split_and_change(job: MigrationRun, ledger: Ledger, details: dict[str, obje
             swap_across(client, split["split_key"], ledger)
             verify_entries(ledger, client.scan())
 
-    job.retrying(exchange)
+    await job.retrying(partial(job.admin.offload, exchange))
 
 
 def swap_across(client: Any, border: bytes, ledger: Ledger) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import shlex
 import socket
 from collections import Counter
@@ -12,10 +11,10 @@ from dataclasses import dataclass
 from typing import Any
 
 import nokv
+from nokv.admin.core.admin import Admin
+from nokv.admin.core.state import ClusterState
 from nokv.admin.maintenance.facts import store_facts
-from nokv.admin.maintenance.liveness import ClusterState
 from nokv.admin.promotion.status import status
-from nokv.cluster.clients.blocking import AdminClient
 from nokv.cluster.control import FORMATS, is_too_old
 from nokv.cluster.coordinator.placement import best_target
 from nokv.engine.directory.mode import PREPARING
@@ -24,7 +23,7 @@ from nokv.local.cluster import Machine
 from nokv.pb import admin_pb2, admin_pb2_grpc
 from nokv.rpc.cluster import ClusterId
 from nokv.rpc.server import open_server
-from nokv.rpc.tls import Tls, split_address
+from nokv.rpc.tls import split_address
 from nokv.rpc.transport import bind
 
 __all__ = ["Destination", "check_stores", "check_unused", "choose_stores", "own_host"]
@@ -119,7 +118,7 @@ def own_host(coordinator: str) -> str:
     raise Unavailable(f"no network of this machine leads to {coordinator}", hint="give --addr HOST:PORT")
 
 
-def check_stores(stores: dict[int, str], store_id: int, address: str, advertised: str, tls: Tls | None) -> None:
+async def check_stores(admin: Admin, stores: dict[int, str], store_id: int, address: str, advertised: str) -> None:
     """Check that these stores and the future store `store_id` can call each other, and run suitable releases.
 
     `stores` maps ids to addresses. This process stands in for the future store meanwhile: it listens on `address` with
@@ -130,40 +129,37 @@ def check_stores(stores: dict[int, str], store_id: int, address: str, advertised
         async def ExecutionStatus(self, request: Any, context: Any) -> admin_pb2.ExecutionStatusResponse:
             return admin_pb2.ExecutionStatusResponse(store_id=store_id)
 
-    async def check() -> None:
-        server = open_server(MESSAGE_BYTES_MAX, ClusterId())
-        admin_pb2_grpc.add_AdminServicer_to_server(StandIn(), server)
-        try:
-            bind(server, address, tls)
-            await server.start()
-            members = {**stores, store_id: advertised}
-            for caller_id, caller_address in stores.items():
-                await asyncio.to_thread(_check_store, caller_id, caller_address, members, tls)
-        finally:
-            await server.stop(0)
-
-    asyncio.run(check())
+    server = open_server(MESSAGE_BYTES_MAX, ClusterId())
+    admin_pb2_grpc.add_AdminServicer_to_server(StandIn(), server)
+    try:
+        bind(server, address, admin.tls)
+        await server.start()
+        members = {**stores, store_id: advertised}
+        for caller_id, caller_address in stores.items():
+            await _check_store(admin, caller_id, caller_address, members)
+    finally:
+        await server.stop(0)
 
 
-def _check_store(store_id: int, address: str, members: dict[int, str], tls: Tls | None) -> None:
+async def _check_store(admin: Admin, store_id: int, address: str, members: dict[int, str]) -> None:
     """Check the release of one store, and let it call each of the other `members`. Raises PreconditionFailed."""
-    with AdminClient(address, timeout_s=REACH_S, tls=tls) as store:
-        release = store.execution_status(brief=True).release
-        mismatch = f"store {store_id} runs nokv {release.version}, and this machine {nokv.__version__}"
-        if not set(release.enabled) <= set(FORMATS):  # The cluster uses a format that this release lacks.
-            raise PreconditionFailed(mismatch, hint="upgrade this machine first")
-        if is_too_old(release.version):
-            raise PreconditionFailed(mismatch, hint="upgrade the cluster first")
-        for other_id in sorted(members.keys() - {store_id}):
-            try:
-                store.reach_store(members[other_id], other_id)
-            except NotAllowed as error:
-                raise PreconditionFailed(
-                    f"a store cannot use the certificate of --tls-dir: {error}",
-                    hint="issue one for this machine: nokv cert issue CA NAME --host HOST",
-                ) from None
-            except (Unavailable, PreconditionFailed) as error:
-                raise PreconditionFailed(
-                    f"store {store_id} cannot call {members[other_id]}: {error}",
-                    hint="check the firewall, --addr and --advertise-addr, and that the certificate names this host",
-                ) from None
+    store = admin.store(address, REACH_S)
+    release = (await store.execution_status(brief=True)).release
+    mismatch = f"store {store_id} runs nokv {release.version}, and this machine {nokv.__version__}"
+    if not set(release.enabled) <= set(FORMATS):  # The cluster uses a format that this release lacks.
+        raise PreconditionFailed(mismatch, hint="upgrade this machine first")
+    if is_too_old(release.version):
+        raise PreconditionFailed(mismatch, hint="upgrade the cluster first")
+    for other_id in sorted(members.keys() - {store_id}):
+        try:
+            await store.reach_store(members[other_id], other_id)
+        except NotAllowed as error:
+            raise PreconditionFailed(
+                f"a store cannot use the certificate of --tls-dir: {error}",
+                hint="issue one for this machine: nokv cert issue CA NAME --host HOST",
+            ) from None
+        except (Unavailable, PreconditionFailed) as error:
+            raise PreconditionFailed(
+                f"store {store_id} cannot call {members[other_id]}: {error}",
+                hint="check the firewall, --addr and --advertise-addr, and that the certificate names this host",
+            ) from None

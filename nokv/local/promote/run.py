@@ -18,23 +18,30 @@ store first started (promotion/original.py).
 
 from __future__ import annotations
 
+import math
 import os
 import shlex
-import threading
-import time
-from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import (
+    AbstractContextManager,
+    AsyncExitStack,
+    asynccontextmanager,
+    contextmanager,
+    nullcontext,
+)
 from dataclasses import replace
 from functools import cached_property, partial
 from pathlib import Path
 from typing import TypeVar
 
 import nokv
+from nokv.admin.core.admin import Admin, NotYet
+from nokv.admin.core.loop import is_interrupt
+from nokv.admin.core.state import ClusterState
 from nokv.admin.maintenance.facts import coverage_problems
-from nokv.admin.maintenance.leader import Waiter
-from nokv.admin.maintenance.liveness import ClusterState, with_probe
-from nokv.admin.maintenance.repair import Goal, Repair
+from nokv.admin.maintenance.leader import leader_of
+from nokv.admin.maintenance.liveness import publish_departure
+from nokv.admin.maintenance.repair import Goal, repair
 from nokv.admin.promotion.checkpoint import LEFT, Rollout, Stage
 from nokv.admin.promotion.expand import expand
 from nokv.admin.promotion.failpoints import NO_FAILPOINTS
@@ -50,16 +57,15 @@ from nokv.admin.promotion.status import status
 from nokv.backup.transfer.digest import ALL_EXPIRED_MS, ContentDigest
 from nokv.cluster.clients.store import RegionStatus
 from nokv.cluster.coordinator.repairs import USUAL_REPLICAS
-from nokv.cluster.metaroot.events import StoreLeft
 from nokv.cluster.raftstore.data.views import promoted_families
 from nokv.engine.directory.mode import CLUSTER, PREPARING, SEEDED, STANDALONE
 from nokv.env.files import OsFiles
 from nokv.errors import InvariantError, NotTrusted, PreconditionFailed, RetryError, Unavailable
 from nokv.local.authority import needs_authority
 from nokv.local.cluster import LocalCluster, ProcessRecord, Promotion
+from nokv.local.host import await_ready
 from nokv.local.plan import replan_cluster
 from nokv.local.processes import uninterrupted
-from nokv.local.promote.control_plane import ControlPlane
 from nokv.local.promote.destination import choose_stores
 from nokv.local.promote.goal import (
     MigrationGoal,
@@ -70,15 +76,17 @@ from nokv.local.promote.goal import (
     stop_command,
     way_back,
 )
+from nokv.local.promote.pins import pin, pinned
 from nokv.local.promote.source import Source, check_destination, joined_cluster_id
 from nokv.local.promote.summary import Summary
 from nokv.local.promote.verify import Verification
 from nokv.local.readiness import check_joined
+from nokv.local.reports import RunReport
 from nokv.local.supervisor import Supervisor
 from nokv.rpc.region import Region
 from nokv.rpc.tls import load_tls, tls_for
 
-__all__ = ["MigrationRun"]
+__all__ = ["MigrationRun", "promote"]
 
 META_ROOTS = 3
 WAIT_S = 60.0
@@ -89,10 +97,26 @@ PEER_IDS_PER_STORE = 100
 _T = TypeVar("_T")
 
 
-class MigrationRun:
-    """Promotes `workdir`. `directory` describes the processes on this machine, and `command` repeats the run.
+async def promote(admin: Admin, job: MigrationRun, *, keep: bool = True) -> RunReport:
+    """Do what is left of a promotion. Its cluster runs afterwards if `keep` is set, or if it was in use before."""
+    is_finished = await job.recall_finished(admin)
+    # A cluster that was running already is in use, unless an interrupted promotion has left it running.
+    earlier = None if job.cluster is None else job.cluster.promotion
+    is_in_use = job.was_running and (earlier is None or earlier.finished)
+    if not is_finished:
+        await job.run_stages(admin)
+        if not keep and not is_in_use:
+            with uninterrupted():
+                job.stop()
+    elif keep:
+        job.start_all()
+    return job.summary.as_dict()
 
-    `run` is the whole procedure. The demo calls its stages itself, to put its own between them.
+
+class MigrationRun:
+    """The promotion of `workdir`. `directory` describes the processes on this machine, and `command` repeats the run.
+
+    `promote` is the whole procedure. The demo calls the stages itself, to put its own between them.
     """
 
     def __init__(
@@ -112,7 +136,7 @@ class MigrationRun:
         self.command = command or shlex.join(
             ["nokv", "migrate", "run", "--db", str(workdir), "--dir", str(directory), "--keep"]
         )
-        self.waiter = Waiter(wait_s, POLL_S)
+        self.wait_s = wait_s
         self.part_bytes = PART_BYTES
         self.failpoints = NO_FAILPOINTS
         self.plan: Plan | None = None
@@ -122,31 +146,30 @@ class MigrationRun:
         """True if some processes ran before this run began. An error then stops none."""
         self.is_disposable = False
         """True for the demo, whose cluster is stopped after any error, and is never resumed."""
-        self._is_loaded = False
+        self._operator: Admin | None = None  # the caller's, from `_load` on
         self._supervisor: Supervisor | None = None
-        self._pin = ExitStack()  # keeps the promoted versions from garbage collection, from `serve` until `verify`
+        self._pin = AsyncExitStack()  # keeps the promoted versions from garbage collection, from `serve` until `verify`
         summary.facts.update({"workdir": str(workdir), "cluster_dir": str(directory)})
 
-    def run(self) -> None:
-        """Do what is left to do. The cluster runs afterwards."""
-        if self.recall_finished():
-            with self._naming_the_way_back(), self.running.locked(wait=True):
-                self.running.start_all()
-            return
-        with self.serving():
+    def start_all(self) -> None:
+        with self._naming_the_way_back(), self.running.locked(wait=True):
+            self.running.start_all()
+
+    async def run_stages(self, admin: Admin) -> None:
+        async with self.serving(admin):
             with self.supervised():
                 if not self._promotion.leaves:  # An earlier run that has begun to leave has done all of this.
-                    self.expand()
+                    await self.expand()
                     if self.goal.moves_leader and self._promotion.replicas > 1:
-                        self.transfer(store_id=2)
-                    self.verify()
+                        await self.transfer(store_id=2)
+                    await self.verify()
                 if self.goal.leave or self._promotion.leaves:
-                    self._leave()
+                    await self._leave()
             self.finish()
 
-    def recall_finished(self) -> bool:
+    async def recall_finished(self, admin: Admin) -> bool:
         """Return True if an earlier run has reached this goal. The summary then becomes the summary of that run."""
-        self._load()
+        await self._load(admin)
         done = self.cluster.promotion if self.cluster is not None and self.summary.is_repeated else None
         if done is None or not done.finished or done.report is None:
             return False
@@ -155,26 +178,27 @@ class MigrationRun:
             return False
         if done.leaves:
             with self._naming_the_way_back():
-                self.retrying(self._check_served_elsewhere)
+                await self.retrying(self._check_served_elsewhere)
         self.summary.say(f"the promotion of {self.workdir} is finished already")
         self.summary.recall(done.report)
         return True
 
-    @contextmanager
-    def serving(self) -> Iterator[None]:
+    @asynccontextmanager
+    async def serving(self, admin: Admin) -> AsyncIterator[None]:
         """Promote the directory, and start this machine's processes. No other run can begin during the body.
 
         An error leaves a cluster that serves running, and gets notes that say how to go on. An interrupt stops a local
         cluster that this run has started.
         """
-        self._load()
-        source = self._promote()
+        await self._load(admin)
+        source = await self._promote(admin)
         with _alone_in(self._describe(source)):
             try:
-                with self._pin, self._naming_the_way_back():
-                    self._record_goal()
-                    self._start()
-                    yield
+                async with self._pin:
+                    with self._naming_the_way_back():
+                        self._record_goal()
+                        await self._start()
+                        yield
             except BaseException as error:
                 with uninterrupted():
                     self._clean_up_after(error)
@@ -188,27 +212,28 @@ class MigrationRun:
         def record_restart(name: str) -> None:
             restarted.append({"name": name, "stage": self.summary.stages[-1]["name"] if self.summary.stages else ""})
 
-        unsupervised = self.waiter
         with Supervisor(self.running, record_restart, self.summary.detail).watching() as supervisor:
             self._supervisor = supervisor
-            self.waiter = replace(unsupervised, sleep=supervisor.sleep)
             try:
                 yield supervisor
             finally:
                 self._supervisor = None
-                self.waiter = unsupervised
 
-    def retrying(self, operation: Callable[[], _T]) -> _T:
+    async def retrying(self, operation: Callable[[], Awaitable[_T]]) -> _T:
         """Run a repeatable operation until it succeeds, or until the stage has not advanced for the time to wait."""
-        earliest_end = time.monotonic() + self.waiter.left()
-        while True:
+        admin = self._cluster_admin
+        earliest_end = admin.now_s() + admin.commit_s
+
+        async def attempt() -> _T:
             try:
-                return operation() if self._supervisor is None else self._supervisor.retrying(operation)
+                return await (operation() if self._supervisor is None else self._supervisor.attempt(operation))
             except (Unavailable, RetryError) as error:
-                has_stalled = time.monotonic() >= earliest_end and self.summary.stalled_s() >= self.waiter.wait_s
+                has_stalled = admin.now_s() >= earliest_end and self.summary.stalled_s() >= self.wait_s
                 if has_stalled or isinstance(error, NotTrusted):
-                    raise
-            time.sleep(RETRY_S)
+                    raise  # The wait goes on only if this is the supervisor's NotYet.
+                raise NotYet(str(error)) from error
+
+        return await admin.until(attempt, wait_s=math.inf, poll_s=RETRY_S, retry=())
 
     @contextmanager
     def _stage(self, name: str, title: str) -> Iterator[dict[str, object]]:
@@ -230,25 +255,25 @@ class MigrationRun:
             raise
 
     # -- before the cluster serves ------------------------------------------------------------------------------------
-    def _load(self) -> None:
+    async def _load(self, admin: Admin) -> None:
         """Find out what an earlier run has done, and check that this one may continue it."""
-        if self._is_loaded:
+        if self._operator is not None:
             return
+        self._operator = admin
         self.summary.is_repeated = self._mode() == CLUSTER
         self.cluster = begun_cluster(str(self.workdir), str(self.directory), self.goal, self.command)
         self.was_running = bool(self.running_names())
         is_outside = self.cluster is not None and self.cluster.outside is not None
         if is_outside and (joined := joined_cluster_id(str(self.workdir))):
             with self._naming_the_way_back():
-                self.retrying(partial(self._check_cluster_id, joined))
+                await self.retrying(partial(self._check_cluster_id, joined))
         if self.cluster is not None and self.summary.is_repeated:
             self._check_replicas(self.cluster)
-        self._is_loaded = True
 
-    def _check_cluster_id(self, joined: str) -> None:
+    async def _check_cluster_id(self, joined: str) -> None:
         """Raise PreconditionFailed unless --to names the cluster that has accepted the directory."""
         assert self.goal.destination is not None
-        if not (cluster_id := self.control.state().status.cluster_id):
+        if not (cluster_id := (await self.admin.state()).status.cluster_id):
             raise Unavailable("the cluster has no id yet")
         if cluster_id != joined:
             given = self.goal.destination.coordinators
@@ -265,15 +290,15 @@ class MigrationRun:
 
     def _cluster_options(self) -> list[str]:
         tls = ["--tls-dir", self._tls_dir] if self._tls_dir else []
-        return ["--db", ",".join(self.control.coordinators), *tls]
+        return ["--db", ",".join(self._cluster_admin.coordinators), *tls]
 
-    def _check_served_elsewhere(self) -> None:
+    async def _check_served_elsewhere(self) -> None:
         """Raise Unavailable unless other stores than the source lead all regions."""
-        state = self.control.state()
+        state = await self.admin.state()
         if problems := coverage_problems(route.region for route in state.routes):
             raise Unavailable(problems[0])
         for route in state.routes:
-            _, region = self.control.leader(state, route.region)
+            _, region = await leader_of(self.admin, state, route.region)
             if region.peer_on(self._source_id) is not None:
                 raise Unavailable(f"region {route.region.region_id} still has a replica on store {self._source_id}")
 
@@ -287,10 +312,11 @@ class MigrationRun:
             return self.cluster.outside is not None and not self.was_running
         return mode in (STANDALONE, PREPARING)
 
-    def check_destination(self) -> Source:
+    async def check_destination(self, admin: Admin) -> Source:
         goal = self.goal
         assert goal.destination is not None
-        return check_destination(
+        return await check_destination(
+            admin,
             goal.destination,
             str(self.workdir),
             goal.replicas,
@@ -299,7 +325,7 @@ class MigrationRun:
             command=self.command,
         )
 
-    def _promote(self) -> Source | None:
+    async def _promote(self, admin: Admin) -> Source | None:
         """Make the directory a seed. Return its place in the destination, unless that was chosen before."""
         if not self.begins:
             return None
@@ -311,7 +337,7 @@ class MigrationRun:
         if goal.destination is not None:
             with self._stage("check", "can the cluster take the directory? (read-only)") as details:
                 with self._naming_the_way_back():
-                    source = self.check_destination()
+                    source = await self.check_destination(admin)
                 details.update(store=source.store_id, address=source.advertised, replicas=source.replicas)
         mode = self._mode()
         if mode == STANDALONE:
@@ -401,29 +427,29 @@ class MigrationRun:
         if promotion.report is not None and promotion.leaves:
             self.summary.recall(promotion.report, continues=True)
 
-    def _start(self) -> None:
+    async def _start(self) -> None:
         """Run the stages `control`, `serve` and `stores`."""
         cluster = self.running
         if self._promotion.leaves:
             # A store that is leaving is needed only to give its last replicas away.
-            if self._source is not None and self.retrying(self.control.state).regions_on(self._source_id):
-                self._start_processes([self._source])
+            if self._source is not None and (await self.retrying(self.admin.state)).regions_on(self._source_id):
+                await self._start_processes([self._source])
             return
         if cluster.outside is None:
             with self._stage("control", "start the meta-roots and the coordinator") as details:
                 for role in ("meta-root", "coordinator"):
-                    self._start_processes(cluster.role(role))
+                    await self._start_processes(cluster.role(role))
                     details[role] = len(cluster.role(role))
                 details["coordinator_address"] = cluster.coordinator_addresses[0]
         is_seed = self._mode() == SEEDED
         with self._stage("serve", f"store-{self._source_id} serves the promoted directory") as details:
-            details.update(self._serve(is_seed=is_seed))
+            details.update(await self._serve(is_seed=is_seed))
         if others := [record for record in cluster.role("store") if record.id != self._source_id]:
             with self._stage("stores", "start the other stores") as details:
-                self._start_processes(others, await_joining=is_seed)
+                await self._start_processes(others, await_joining=is_seed)
                 details["started"] = ", ".join(record.name for record in others)
 
-    def _serve(self, *, is_seed: bool) -> dict[str, object]:
+    async def _serve(self, *, is_seed: bool) -> dict[str, object]:
         """Start the directory's store, and return the stage's details once a client can read.
 
         `is_seed` is true if no store has served the directory yet.
@@ -433,16 +459,16 @@ class MigrationRun:
         # The store will change the directory, so the data and the timestamp for `verify` are secured before it starts.
         if is_seed and not source.is_running:
             keep_original(str(self.workdir))
-        pinned_ts = self.retrying(lambda: self.control.pin(self._promotion.pinned_ts))
-        self._pin.enter_context(self.control.pinned(pinned_ts))
+        pinned_ts = await self.retrying(lambda: pin(self.admin, source.id, self._promotion.pinned_ts))
+        await self._pin.enter_async_context(pinned(self._cluster_admin, source.id, pinned_ts))
         self._record(replace(self._promotion, pinned_ts=pinned_ts))
         if is_seed:
-            self._start_processes([source], await_joining=cluster.outside is None)
+            await self._start_processes([source], await_joining=cluster.outside is None)
         else:  # The region may have other voters already, and then needs their stores.
-            self._start_processes(cluster.role("store"))
-        leader, region = self.retrying(self._first_region)
+            await self._start_processes(cluster.role("store"))
+        leader, region = await self.retrying(self._first_region)
         self.summary.facts["membership_before"] = membership(region)
-        self.retrying(self._read_as_client)
+        await self.retrying(partial(self.admin.offload, self._read_as_client))
         tls = ", tls_dir=..." if cluster.client_tls_dir and not cluster.is_private else ""
         has_folders = self.goal.destination is not None and self.goal.destination.machine is not None
         folder = ', or nokv.connect("app")' if has_folders else ""
@@ -452,30 +478,29 @@ class MigrationRun:
         self.summary.announce(f'programs may connect now: nokv.connect("{target}"{tls}){folder}')
         return {"address": source.address, "leader_peer": leader.leader_peer_id}
 
-    def _start_processes(self, records: list[ProcessRecord], *, await_joining: bool = False) -> None:
+    async def _start_processes(self, records: list[ProcessRecord], *, await_joining: bool = False) -> None:
         """Start the processes that do not run, and wait until all are ready.
 
         With `await_joining`, which is for the stores of a new cluster, also wait until they have joined it.
         """
         cluster = self.running
-        tls = self.control.tls
         names = [record.name for record in records if not cluster.is_run_by_others(record)]
         with cluster.locked(wait=True):
             for name in names:
                 if not cluster.get(name).is_running:
                     cluster.start(name, wait=False)
-        cluster.wait_ready(names, max(self.waiter.wait_s, WAIT_S))
+        await await_ready(self.admin, cluster, names, max(self.wait_s, WAIT_S))
         if await_joining:
             for record in records:
-                self.waiter.poll(partial(check_joined, record.name, record.address, tls))
+                await self.admin.until(partial(check_joined, self.admin, record.name, record.address))
 
     def _read_as_client(self) -> None:
-        with nokv.connect(self.control.coordinators, tls_dir=self.running.client_tls_dir) as db:
+        with nokv.connect(self._cluster_admin.coordinators, tls_dir=self.running.client_tls_dir) as db:
             for name in db.families():
                 db.family(name).get(b"")
 
     # -- while it serves ----------------------------------------------------------------------------------------------
-    def expand(self) -> None:
+    async def expand(self) -> None:
         """Give every region its replicas. A source that is to leave does not count as one."""
         replicas = self._promotion.replicas
         if replicas == 1 and not self.goal.leave:
@@ -483,33 +508,30 @@ class MigrationRun:
         with self._stage("expand", f"copy the data until it has {replicas} replicas") as details:
             has_expanded = True
             while has_expanded:
-                has_expanded = self.retrying(lambda: self._expand_next(details))
-            self.summary.facts["membership_after"] = self._membership()
+                has_expanded = await self.retrying(lambda: self._expand_next(details))
+            self.summary.facts["membership_after"] = await self._membership()
             details["replicas"] = replicas
-            placed = self.retrying(self.control.state).status.replicas  # 0 if the coordinators move no replicas
+            placed = (await self.retrying(self.admin.state)).status.replicas  # 0 if the coordinators move no replicas
             if 0 < placed < replicas:
                 self.summary.announce(f"warning: the coordinators run with --replicas {placed}, and remove the others")
 
-    def _expand_next(self, details: dict[str, object]) -> bool:
+    async def _expand_next(self, details: dict[str, object]) -> bool:
         """Expand the first region that lacks replicas, with all its parts. Return False if there is none."""
-        state = self.control.state()
+        state = await self.admin.state()
         lacking = [route.region for route in state.routes if self._missing_voters(route.region) > 0]
         if not lacking:
             return False
-        leader, region = self.control.leader(state, lacking[0])
+        leader, region = await leader_of(self.admin, state, lacking[0])
         if self._missing_voters(region) <= 0:
             # The leader is ahead of the coordinator. The caller retries.
             raise Unavailable(f"the new members of region {region.region_id} are not in the rooted log yet")
-        result = expand(
+        result = await expand(
+            self.admin,
             leader.address,
             region.region_id,
-            targets_in(region, self._targets(state, region, leader.used_bytes)),
+            targets_in(region, await self._targets(state, region, leader.used_bytes)),
             command=self.command,
-            tls=self.control.tls,
-            waiter=self.waiter,
             log=RolloutLog(str(self.workdir), failpoints=self.failpoints),
-            say=self.summary.detail,
-            show=self.summary.progress,
             part_bytes=self.part_bytes,
         )
         if result.parts:
@@ -520,7 +542,7 @@ class MigrationRun:
         staying = [peer for peer in region.voters() if not (self.goal.leave and peer.store_id == self._source_id)]
         return self._promotion.replicas - len(staying)
 
-    def _targets(self, state: ClusterState, region: Region, size: int) -> list[Target]:
+    async def _targets(self, state: ClusterState, region: Region, size: int) -> list[Target]:
         """Return the stores that are to get a vote in the region. Those that have a learner come first."""
         voting = region.voter_stores()
         if self.running.outside is None:
@@ -529,7 +551,7 @@ class MigrationRun:
         else:
             source_stays = self._source_id in voting and not self.goal.leave
             count = self._promotion.replicas - (1 if source_stays else 0)
-            first_id = self.control.call(state, lambda calls: calls.alloc_id(count))
+            first_id = await self.admin.coordinator(state.holder).alloc_id(count)
             targets = [
                 Target(store_id, peer_id, state.store(store_id).store.address)
                 for peer_id, store_id in enumerate(choose_stores(state, self._source_id, count, size), first_id)
@@ -538,12 +560,12 @@ class MigrationRun:
         targets.sort(key=lambda target: region.peer_on(target.store_id) is None)
         return targets[: self._missing_voters(region)]
 
-    def transfer(self, store_id: int) -> None:
+    async def transfer(self, store_id: int) -> None:
         """Let a local store lead the first region, if it has a replica of it."""
         record = self.running.get(f"store-{store_id}")
 
-        def attempt(details: dict[str, object]) -> None:
-            leader, region = self._first_region()
+        async def attempt(details: dict[str, object]) -> None:
+            leader, region = await self._first_region()
             if (peer := region.peer_on(store_id)) is not None:
                 request = PeerRequest(
                     address=leader.address,
@@ -551,24 +573,28 @@ class MigrationRun:
                     peer_id=peer.peer_id,
                     command=self.command,
                     target_address=record.address,
-                    waiter=self.waiter,
                     log=RolloutLog(str(self.workdir), failpoints=self.failpoints),
-                    say=self.summary.detail,
-                    tls=self.control.tls,
                 )
-                result = transfer_leader(request)
+                result = await transfer_leader(self.admin, request)
                 details.update(leader_before=result["leader_before"], leader=result["leader"])
 
         with self._stage("transfer-leader", f"to {record.name}") as details:
-            self.retrying(lambda: attempt(details))
+            await self.retrying(lambda: attempt(details))
 
-    def verify(self, also: Callable[[dict[str, object]], None] = lambda _details: None) -> None:
+    async def verify(self, also: Callable[[dict[str, object]], None] = lambda _details: None) -> None:
         """Compare every replica with the original, and run the caller's own check. Raises PreconditionFailed."""
         facts = self.summary.facts
         with self._stage("verify", "compare every key on every replica") as details:
-            with self._original() as original:
-                check = Verification(self.control, original, self.waiter.left(), self.summary.progress)
-                self.retrying(check.run)
+            workdir = str(self.workdir)
+            with open_original(workdir) if has_original(workdir, OsFiles()) else nullcontext() as original:
+                check = Verification(self.admin, original)
+
+                async def compare() -> None:
+                    await self.retrying(check.run)
+                    if original is not None:
+                        self.summary.progress("digest of the original", 0, 0)
+
+                await self.admin.each([compare(), *([] if original is None else [self._digest(original)])])
             details.update(keys=check.compared.keys, bytes=check.compared.size, regions=check.regions)
             details.update(regions_without_original=check.regions_without_original, cut_off_ms=check.cut_off_ms)
             facts["digests"] = {
@@ -584,57 +610,38 @@ class MigrationRun:
             if check.shows_original:
                 facts["client_digest"] = facts["digest_before"]
                 self.summary.announce("a client reads exactly what the directory held")
-            self.retrying(lambda: also(details))
-            self._pin.close()
+            await self.retrying(partial(self.admin.offload, lambda: also(details)))
+            await self._pin.aclose()
         self._record(replace(self._promotion, report=self.summary.as_dict(), leaves=self.goal.leave))
 
-    @contextmanager
-    def _original(self) -> Iterator[nokv.DB | None]:
-        """Yield the original if there is one. A thread computes its digest for the summary meanwhile."""
-        if not has_original(str(self.workdir), OsFiles()):
-            yield None
-            return
+    async def _digest(self, original: nokv.DB) -> None:
+        """Compute the digest of the original for the summary."""
         digest = ContentDigest()
-        cancelled = threading.Event()
-
-        def compute(db: nokv.DB) -> None:
-            for _ in digest.add_directory(db, ["plain", *promoted_families(db)], ALL_EXPIRED_MS):
-                if cancelled.is_set():
-                    return
-
-        with open_original(str(self.workdir)) as db, ThreadPoolExecutor(1, "nokv-digest") as thread:
-            try:
-                computed = thread.submit(compute, db)
-                yield db
-                self.summary.progress("digest of the original", 0, 0)
-                computed.result()
-            finally:
-                cancelled.set()
+        families = ["plain", *promoted_families(original)]
+        await self.admin.offload_steps(digest.add_directory(original, families, ALL_EXPIRED_MS))
         self.summary.facts["digest_before"] = digest.digest
 
-    def _leave(self) -> None:
+    async def _leave(self) -> None:
         """Move the replicas off the directory's store, stop it, and remove it from the cluster."""
-        control = self.control
+        admin = self.admin.using(show=lambda *_: None)  # The summary shows only bytes.
         store_id = self._source_id
 
-        def drain() -> None:
-            goal = Goal(leaving=store_id, replicas=self._promotion.replicas)
-            repair = partial(Repair, goal=goal, wait_s=self.waiter.wait_s, say=self.summary.detail)
-            with_probe(control.coordinators, control.tls, lambda probe: repair(probe).run())
+        async def drain() -> None:
+            await repair(admin, Goal(leaving=store_id, replicas=self._promotion.replicas))
 
-        def retire() -> None:
-            if (state := control.state()).store(store_id).liveness != "tombstone":
-                control.call(state, lambda calls: calls.publish(StoreLeft(store_id)))
+        async def retire() -> None:
+            if store_id in (state := await admin.state()).members():
+                await publish_departure(admin, state, store_id)
 
         with self._stage("leave", f"drain and remove store-{store_id}"):
-            self.retrying(drain)
+            await self.retrying(drain)
             self.failpoints.hit("drained")
             with self.running.locked(wait=True):
                 self.running.stop_all()
                 self.running.records = []
                 self.running.save()
-            self.retrying(retire)
-            self.summary.facts["membership_after"] = self._membership()
+            await self.retrying(retire)
+            self.summary.facts["membership_after"] = await self._membership()
 
     # -- the end ------------------------------------------------------------------------------------------------------
     def finish(self) -> None:
@@ -663,7 +670,7 @@ class MigrationRun:
             return
         cluster = self.running
         serves = self._mode() == CLUSTER
-        is_cancelled = isinstance(error, KeyboardInterrupt) and cluster.outside is None
+        is_cancelled = is_interrupt(error) and cluster.outside is None
         if not self.was_running and (is_cancelled or not serves):
             self.stop()
         if names := self.running_names():
@@ -678,13 +685,26 @@ class MigrationRun:
             raise InvariantError("the cluster was not described yet")
         return self.cluster
 
+    @property
+    def admin(self) -> Admin:
+        """The access to the cluster. While a supervisor watches, the restart of a process ends its waits."""
+        admin = self._cluster_admin
+        return admin if self._supervisor is None else admin.using(before_pause=self._supervisor.check_undisturbed)
+
     @cached_property
-    def control(self) -> ControlPlane:
-        """The client of the coordinators. The recorded ones are added only if --to names one of them too."""
+    def _cluster_admin(self) -> Admin:
+        """The recorded coordinators are added to those of --to only if that names one of them too."""
+        assert self._operator is not None
         recorded = self.running.coordinator_addresses
         given = recorded if self.goal.destination is None else self.goal.destination.coordinators
         addresses = given if set(given).isdisjoint(recorded) else list(dict.fromkeys([*given, *recorded]))
-        return ControlPlane(addresses, load_tls(self._tls_dir))
+        return self._operator.with_tls(load_tls(self._tls_dir)).using(
+            coordinators=addresses,
+            wait_s=self.wait_s,
+            poll_s=POLL_S,
+            say=self.summary.detail,
+            show=lambda label, done, total, _unit="bytes": self.summary.progress(label, done, total),
+        )
 
     @property
     def _tls_dir(self) -> str | None:
@@ -717,16 +737,16 @@ class MigrationRun:
     def _source(self) -> ProcessRecord | None:
         return next((record for record in self.running.role("store") if record.id == self._source_id), None)
 
-    def _first_region(self) -> tuple[RegionStatus, Region]:
+    async def _first_region(self) -> tuple[RegionStatus, Region]:
         """Return the status of the first region's leader, and the region."""
-        state = self.control.state()
+        state = await self.admin.state()
         if not state.routes:
             raise Unavailable("the coordinator does not know the directory's region yet")
-        return self.control.leader(state, state.routes[0].region)
+        return await leader_of(self.admin, state, state.routes[0].region)
 
-    def _membership(self) -> list[Member]:
+    async def _membership(self) -> list[Member]:
         """Return the members of the first region, for the summary."""
-        _leader, region = self.retrying(self._first_region)
+        _leader, region = await self.retrying(self._first_region)
         return membership(region)
 
     def running_names(self) -> list[str]:

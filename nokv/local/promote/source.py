@@ -12,8 +12,9 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from nokv.admin.core.admin import Admin
+from nokv.admin.core.state import ClusterState
 from nokv.admin.maintenance.facts import any_store_runs, store_facts
-from nokv.admin.maintenance.liveness import ClusterState
 from nokv.admin.promotion.init import DEFAULT_IDS, seed_region
 from nokv.admin.promotion.rollback import rollback_command
 from nokv.admin.promotion.status import status
@@ -25,7 +26,6 @@ from nokv.errors import PreconditionFailed
 from nokv.local import checkup
 from nokv.local.cluster import LocalCluster, Outside, ProcessSpec, Promotion, free_ports
 from nokv.local.machine import join_address, listen_host
-from nokv.local.promote.control_plane import ControlPlane
 from nokv.local.promote.destination import Destination, check_stores, check_unused, choose_stores, own_host
 from nokv.rpc.tls import load_tls, split_address
 from nokv.server.addresses import advertised_address, check_listen, is_loopback
@@ -66,8 +66,15 @@ class Source:
         )
 
 
-def check_destination(
-    destination: Destination, workdir: str, replicas: int, *, leave: bool, earlier: LocalCluster | None, command: str
+async def check_destination(
+    admin: Admin,
+    destination: Destination,
+    workdir: str,
+    replicas: int,
+    *,
+    leave: bool,
+    earlier: LocalCluster | None,
+    command: str,
 ) -> Source:
     """Check that the directory can join the cluster, and return how. Nothing is changed, here or there.
 
@@ -79,8 +86,9 @@ def check_destination(
     """
     # 1. Choose the source's id, and the stores that get the replicas.
     tls = load_tls(destination.tls_dir)
-    state = ControlPlane(destination.coordinators, tls).state()
-    store_id = _choose_id(state, destination, workdir, earlier, command)
+    admin = admin.with_tls(tls).using(coordinators=destination.coordinators)
+    state = await admin.state()
+    store_id = await _choose_id(admin, state, destination, workdir, earlier, command)
     replicas = replicas or state.status.replicas or USUAL_REPLICAS
     target_count = replicas if leave else replicas - 1
     targets = choose_stores(state, store_id, target_count, _data_bytes(workdir))
@@ -89,7 +97,7 @@ def check_destination(
     address, advertise = _addresses(destination, state.holder, has_tls=tls is not None)
     check_listen(address, destination.insecure_listen or tls is not None)
     advertised = advertised_address(address, advertise, [state.holder])
-    check_stores({one: state.store(one).store.address for one in targets}, store_id, address, advertised, tls)
+    await check_stores(admin, {one: state.store(one).store.address for one in targets}, store_id, address, advertised)
 
     # 3. The source calls the coordinators that the user has named first, and then those that the cluster knows.
     coordinators = list(dict.fromkeys([*destination.coordinators, *state.status.coordinators]))
@@ -115,8 +123,13 @@ def _addresses(destination: Destination, holder: str, *, has_tls: bool) -> tuple
     return address, advertise or join_address(machine.host, port)
 
 
-def _choose_id(
-    state: ClusterState, destination: Destination, workdir: str, earlier: LocalCluster | None, command: str
+async def _choose_id(
+    admin: Admin,
+    state: ClusterState,
+    destination: Destination,
+    workdir: str,
+    earlier: LocalCluster | None,
+    command: str,
 ) -> int:
     """Return the id of the directory's store. Raise PreconditionFailed if the cluster has no place for it."""
     recorded = status(workdir)  # Its ids are 0 unless the directory is promoted.
@@ -125,7 +138,7 @@ def _choose_id(
 
     # 1. The cluster may have the seed of an interrupted move. Another directory may have writes that only it knows of,
     # so this one takes over that store's id only with evidence that it is the right one.
-    seed_id = _stopped_seed(state, destination)
+    seed_id = await _stopped_seed(admin, state)
     if seed_id is not None and (seed_id in earlier_addresses or seed_id >= SOURCE_ID_MIN):
         recorded_ids = recorded.store_id, recorded.region_id, recorded.peer_id
         if recorded_ids == (seed_id, DEFAULT_IDS.region_id, DEFAULT_IDS.peer_id):
@@ -161,7 +174,7 @@ def _choose_id(
     return store_id
 
 
-def _stopped_seed(state: ClusterState, destination: Destination) -> int | None:
+async def _stopped_seed(admin: Admin, state: ClusterState) -> int | None:
     """Return the store's id if the cluster consists only of an unchanged seed on a store that does not answer."""
     if len(state.routes) != 1:
         return None
@@ -170,7 +183,7 @@ def _stopped_seed(state: ClusterState, destination: Destination) -> int | None:
     promoted = ModeRecord(SEEDED, store_id, region_id=DEFAULT_IDS.region_id, peer_id=DEFAULT_IDS.peer_id)
     if region != seed_region(promoted):
         return None
-    runs = any_store_runs({store_id: state.store(store_id).store.address}, load_tls(destination.tls_dir))
+    runs = await any_store_runs(admin, {store_id: state.store(store_id).store.address})
     return None if runs else store_id
 
 

@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import cast
 
+from nokv.admin.core.loop import is_interrupt
 from nokv.local.reports import RunFacts, RunReport, StageRow
 
 __all__ = ["Summary"]
@@ -53,7 +54,7 @@ class Summary:
             yield details
             record["ok"] = True
         except BaseException as error:
-            self.error = f"{name}: {str(error) or type(error).__name__}"
+            self.error = f"{name}: {_describe(error)}"
             raise
         finally:
             record["duration_s"] = round(time.monotonic() - begin, 3)
@@ -65,7 +66,7 @@ class Summary:
         try:
             yield
         except BaseException as error:
-            self.error = self.error or str(error) or type(error).__name__
+            self.error = self.error or _describe(error)
             raise
 
     def detail(self, line: str) -> None:
@@ -111,3 +112,7 @@ class Summary:
             **self.facts,
             "stages": list(self.stages),
         }
+
+
+def _describe(error: BaseException) -> str:
+    return KeyboardInterrupt.__name__ if is_interrupt(error) else str(error) or type(error).__name__

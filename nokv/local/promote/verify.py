@@ -12,20 +12,19 @@ still differ because a replica lags, or because that time has passed. A differen
 
 from __future__ import annotations
 
-import threading
-import time
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from nokv._ext.cluster.walk import unmap_pages
-from nokv.admin.maintenance.meter import ShowProgress
-from nokv.cluster.clients.blocking import AdminClient
+from nokv.admin.core.admin import Admin
+from nokv.admin.maintenance.leader import leader_of
+from nokv.cluster.clients.store import StoreCalls
 from nokv.cluster.raftstore.data.checksum import Checksum, ChecksumReader
 from nokv.cluster.raftstore.data.views import region_view
 from nokv.cluster.timestamps import physical_ms
-from nokv.errors import Busy, Closed, EpochNotMatch, PreconditionFailed
-from nokv.local.promote.control_plane import HOLD_MS, ControlPlane
+from nokv.errors import Busy, EpochNotMatch, PreconditionFailed
+from nokv.local.promote.pins import HOLD_MS
 from nokv.pb.admin_pb2 import RangeChecksumRequest
 from nokv.rpc.region import Region
 
@@ -75,9 +74,9 @@ def difference(replicas: dict[int, Reading], original: Reading | None) -> str:
 class Verification:
     """One pass over all keys. After an error, another call of `run` continues with the same region.
 
-    `original` is None if the directory was first served without one. A store has `wait_s` for each page."""
+    `original` is None if the directory was first served without one. A store has the time to wait for each page."""
 
-    def __init__(self, control: ControlPlane, original: DB | None, wait_s: float, show: ShowProgress) -> None:
+    def __init__(self, admin: Admin, original: DB | None) -> None:
         self.compared = Checksum()
         """The original's records. Where they could not be compared, it has the values that the replicas show."""
         self.stores: dict[int, Reading] = {}
@@ -85,33 +84,30 @@ class Verification:
         self.regions_without_original = 0
         self.shows_original = original is not None
         """True while every region has shown exactly the original's values, so that no write has changed one."""
-        self.cut_off_ms = time.time_ns() // 1_000_000
-        self._control = control
+        self.cut_off_ms = admin.time_ms()
+        self._admin = admin
         self._original = original
-        self._wait_s = wait_s
-        self._show = show
         self._next_key: bytes | None = b""  # None once the last region is verified
-        self._cancelled = threading.Event()
         # Progress is counted in bytes on disk, because only their total is known.
         self._done_bytes = 0
         self._total_bytes = 0
         self._region_bytes = 0  # the size of the region that is being read
         self._region_keys = 0
 
-    def run(self) -> None:
+    async def run(self) -> None:
         """Compare the remaining regions. Raises PreconditionFailed if a replica differs."""
         while self._next_key is not None:
-            region = self._verify_region(self._next_key)
+            region = await self._verify_region(self._next_key)
             self._next_key = region.end_key or None
 
-    def _verify_region(self, start: bytes) -> Region:
+    async def _verify_region(self, start: bytes) -> Region:
         """Compare the keys from `start` to the end of their region, and return that region."""
-        state = self._control.state()
+        state = await self._admin.state()
         routes = [route for route in state.routes if not route.region.end_key or route.region.end_key > start]
         if not routes:
             raise EpochNotMatch("the coordinator does not know all regions yet")
-        read_ts = self._control.call(state, lambda calls: calls.tso(hold_ms=HOLD_MS))
-        leader, region = self._control.leader(state, routes[0].region)
+        read_ts = await self._admin.coordinator(state.holder).tso(hold_ms=HOLD_MS)
+        leader, region = await leader_of(self._admin, state, routes[0].region)
         if not region.contains(start):
             raise EpochNotMatch(f"region {region.region_id} has just changed its range")
         self._region_bytes = leader.used_bytes
@@ -126,19 +122,19 @@ class Verification:
             at_least_applied_index=leader.commit_index,
         )
         addresses = {peer.store_id: state.store(peer.store_id).store.address for peer in region.voters()}
-        replicas, original = self._compare(addresses, request)
+        replicas, original = await self._compare(addresses, request)
         self._count(replicas, original)
         return region
 
-    def _compare(
+    async def _compare(
         self, addresses: dict[int, str], request: RangeChecksumRequest
     ) -> tuple[dict[int, Reading], Reading | None]:
         """Read the range until all agree, and return the readings. Raise if the same difference appears twice."""
         before = None
         while True:
-            began = time.monotonic()
+            began = self._admin.now_s()
             request.expired_ms = self.cut_off_ms
-            replicas, original = self._read_all(addresses, request)
+            replicas, original = await self._read_all(addresses, request)
             if not (mismatch := difference(replicas, original)):
                 return replicas, original
             if any(replica.collected_ts > request.read_ts for replica in replicas.values()):
@@ -147,7 +143,7 @@ class Verification:
             if latest_ms > self.cut_off_ms:
                 # Values may have expired during the reading. A difference must be seen twice, so the new cut-off leaves
                 # time for two more readings, and for a third as a reserve.
-                reading_ms = 1000 * (time.monotonic() - began)
+                reading_ms = 1000 * (self._admin.now_s() - began)
                 self.cut_off_ms = latest_ms + CUT_OFF_MARGIN_MS + round(3 * reading_ms)
             elif replicas == before:
                 raise PreconditionFailed(
@@ -157,60 +153,60 @@ class Verification:
             before = replicas
             request.at_least_applied_index = max(replica.applied_index for replica in replicas.values())
 
-    def _read_all(
+    async def _read_all(
         self, addresses: dict[int, str], request: RangeChecksumRequest
     ) -> tuple[dict[int, Reading], Reading | None]:
-        self._cancelled.clear()
-        with ThreadPoolExecutor(len(addresses), "nokv-verify") as pool:
-            try:
-                replicas = {
-                    store_id: pool.submit(self._read_replica, address, request, shows=store_id == min(addresses))
-                    for store_id, address in addresses.items()
-                }
-                original = None if self._original is None else _read_original(self._original, request)
-                return {store_id: reading.result() for store_id, reading in replicas.items()}, original
-            finally:
-                self._cancelled.set()
+        replicas = {store_id: Reading() for store_id in addresses}
+        work = [
+            self._read_replica(address, request, replicas[store_id], shows=store_id == min(addresses))
+            for store_id, address in addresses.items()
+        ]
+        original = None
+        if self._original is not None:
+            original = Reading()
+            work.append(self._admin.offload_steps(_read_original(self._original, request, original)))
+        await self._admin.each(work)
+        return replicas, original
 
-    def _read_replica(self, address: str, whole: RangeChecksumRequest, *, shows: bool) -> Reading:
-        """Add up the checksums of all pages of one replica. Only one of the threads `shows` its progress."""
-        reading = Reading()
+    async def _read_replica(self, address: str, whole: RangeChecksumRequest, reading: Reading, *, shows: bool) -> None:
+        """Add the checksums of all pages of one replica to `reading`. Only one replica `shows` its progress."""
         request = RangeChecksumRequest()
         request.CopyFrom(whole)
-        with AdminClient(address, timeout_s=self._wait_s, tls=self._control.tls) as store:
-            self._await_index(store, request.region_id, request.at_least_applied_index)
-            while not self._cancelled.is_set():
-                page = store.range_checksum(request)
-                promoted, visible = (Checksum(one.value, one.keys, one.size) for one in (page.promoted, page.visible))
-                reading = Reading(
-                    promoted=reading.promoted + promoted,
-                    visible=reading.visible + visible,
-                    applied_index=page.applied_index,
-                    collected_ts=page.collected_ts,
-                    time_ms=page.time_ms,
-                )
-                if shows:
-                    share = min(reading.visible.keys / max(self._region_keys, 1), 1.0)
-                    self._show(
-                        "verified", self._done_bytes + max(int(share * self._region_bytes), 1), self._total_bytes
-                    )
-                if not page.next_key:
-                    return reading
-                request.start_key = page.next_key
-        raise Closed("the verification was cancelled")
+        store = self._admin.store(address, self._admin.commit_s)
+        await self._await_index(store, request.region_id, request.at_least_applied_index)
+        while True:
+            page = await store.range_checksum(request)
+            reading.promoted += Checksum(page.promoted.value, page.promoted.keys, page.promoted.size)
+            reading.visible += Checksum(page.visible.value, page.visible.keys, page.visible.size)
+            reading.applied_index = page.applied_index
+            reading.collected_ts = page.collected_ts
+            reading.time_ms = page.time_ms
+            if shows:
+                share = min(reading.visible.keys / max(self._region_keys, 1), 1.0)
+                done_bytes = self._done_bytes + max(int(share * self._region_bytes), 1)
+                self._admin.show("verified", done_bytes, self._total_bytes)
+            if not page.next_key:
+                return
+            request.start_key = page.next_key
 
-    def _await_index(self, store: AdminClient, region_id: int, index: int) -> None:
+    async def _await_index(self, store: StoreCalls, region_id: int, index: int) -> None:
         """Wait until the replica has applied `index`. Raise Busy if it stops advancing."""
-        seen = -1  # The first answer therefore counts as progress, and sets the deadline.
-        deadline = 0.0
-        while (status := store.region_status(region_id)).applied_index < index:
-            if status.merged_into:
-                raise EpochNotMatch(f"region {region_id} has just joined its neighbour")
-            if status.applied_index > seen:
-                seen = status.applied_index
-                deadline = time.monotonic() + self._wait_s
-            if time.monotonic() > deadline or self._cancelled.wait(CATCH_UP_POLL_S):
+        applied_index = 0
+
+        async def check() -> None:
+            nonlocal applied_index
+            status = await store.region_status(region_id)
+            applied_index = status.applied_index
+            if applied_index < index:
+                if status.merged_into:
+                    raise EpochNotMatch(f"region {region_id} has just joined its neighbour")
                 raise Busy(f"the store at {store.address} is behind in region {region_id}")
+
+        async def progress() -> int:
+            return applied_index
+
+        admin = self._admin.using(wait_s=self._admin.commit_s, poll_s=CATCH_UP_POLL_S)
+        await admin.until(check, progress=progress, retry=Busy, reraise=True)
 
     def _count(self, replicas: dict[int, Reading], original: Reading | None) -> None:
         """Add a region whose readings agree to the totals."""
@@ -225,13 +221,13 @@ class Verification:
             self.stores.setdefault(store_id, Reading(applied_index=replica.applied_index)).visible += visible
         self.regions += 1
         self._done_bytes += self._region_bytes
-        self._show("verified", self._done_bytes, self._total_bytes)
+        self._admin.show("verified", self._done_bytes, self._total_bytes)
 
 
-def _read_original(db: DB, request: RangeChecksumRequest) -> Reading:
+def _read_original(db: DB, request: RangeChecksumRequest, reading: Reading) -> Iterator[None]:
+    """Add the checksums of the original to `reading`, and yield after each page."""
     view = region_view(db, Region(request.region_id))
     reader = ChecksumReader(db, db.sequence, view, request.read_ts, request.expired_ms)
-    reading = Reading()
     start = request.start_key
     while True:
         page = reader.page(start, request.end_key)
@@ -240,4 +236,5 @@ def _read_original(db: DB, request: RangeChecksumRequest) -> Reading:
         reading.visible += page.visible
         start = page.next_key
         if not start:
-            return reading
+            return
+        yield

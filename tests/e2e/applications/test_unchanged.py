@@ -14,7 +14,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis.stateful import run_state_machine_as_test
 
 import nokv
-from nokv.admin.maintenance.leader import Waiter
+from nokv.admin.core.system import connect_admin
 from nokv.admin.maintenance.split import split_region
 from nokv.cluster.keyspace import Keyspace
 from nokv.cluster.timestamps import physical_ms
@@ -36,7 +36,7 @@ LEAD_MS = 60_000
 
 def split(coordinators: Any, *keys: bytes) -> None:
     for key in keys:
-        split_region(list(coordinators), key, 0, Waiter(TIMEOUT_S, 0.05))
+        connect_admin(coordinators, wait_s=TIMEOUT_S, poll_s=0.05).run(split_region, key)
 
 
 @pytest.fixture(scope="module")

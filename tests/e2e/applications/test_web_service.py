@@ -19,7 +19,8 @@ from uuid import UUID
 import pytest
 
 import nokv
-from nokv.admin.maintenance.leader import Waiter, leader_soon
+from nokv.admin.core.system import connect_admin
+from nokv.admin.maintenance.leader import leader_soon
 from nokv.local.cluster import LocalCluster
 from nokv.local.first_start import first_start
 from tests.e2e.helpers.commands import ROOT, call, ok
@@ -156,7 +157,7 @@ def test_the_shop_moves_to_a_cluster_and_outlives_a_store(site, tmp_path):
 
     def kill_the_leader():
         stores = cluster.role("store")
-        leader = leader_soon(stores[0].address, 1, Waiter(60, 0.05)).leader_store_id
+        leader = connect_admin(wait_s=60, poll_s=0.05).run(leader_soon, stores[0].address, 1).leader_store_id
         cluster.kill(f"store-{leader}")
 
     start(f"file:{tmp_path / 'data'}")

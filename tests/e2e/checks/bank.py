@@ -26,8 +26,8 @@ from pathlib import Path
 from typing import Any
 
 import nokv
+from nokv.admin.core.system import connect_admin
 from nokv.admin.maintenance.check import check_regions
-from nokv.admin.maintenance.leader import Waiter
 from nokv.admin.maintenance.split import split_region
 from nokv.errors import Conflict, KeyLocked, Unavailable
 from nokv.local import processes
@@ -125,7 +125,7 @@ class Bank:
         db.put_many({account(number): b"%d" % OPENING for number in range(self.accounts)})
         for number in range(1, self.regions):
             key = account(number * self.accounts // self.regions)
-            split_region(list(self.cluster.coordinator_addresses), key, 0, Waiter(RESUME_S, 0.05))
+            connect_admin(self.cluster.coordinator_addresses, wait_s=RESUME_S, poll_s=0.05).run(split_region, key)
 
     def _live(self, db: nokv.client.ClusterClient, seconds: float) -> None:
         end = self.machine.now() + seconds
@@ -220,7 +220,7 @@ class Bank:
         """Compare the replicas of each region at one index. The stores may still be finishing the clients' locks."""
 
         def compared() -> bool:
-            regions = check_regions(list(self.cluster.coordinator_addresses), 0)["regions"]
+            regions = connect_admin(self.cluster.coordinator_addresses).run(check_regions)["regions"]
             assert not [region for region in regions if region["state"] == "different"], regions
             return all(region["state"] == "equal" for region in regions)
 

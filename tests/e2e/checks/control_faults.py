@@ -25,7 +25,6 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from pathlib import Path
 
-from nokv.cluster.clients.blocking import CoordinatorAdmin, RootAdmin
 from nokv.cluster.clients.coordinator import CoordinatorClient
 from nokv.cluster.metaroot.audit import audit
 from nokv.cluster.metaroot.client import RootClient
@@ -34,6 +33,7 @@ from nokv.local import processes
 from nokv.local.cluster import LocalCluster, ProcessRecord
 from nokv.local.first_start import first_start
 from nokv.rpc.region import Store
+from tests.support.admin import CoordinatorAdmin, RootAdmin
 from tests.support.machine_time import MachineTime
 
 BACK_S = 3.0

@@ -27,18 +27,19 @@ from functools import partial
 from pathlib import Path
 
 import nokv
-from nokv.admin.maintenance.leader import Waiter
+from nokv.admin.core.admin import Admin
+from nokv.admin.core.system import connect_admin
 from nokv.admin.promotion.expand import expand
 from nokv.admin.promotion.peer_changes import PeerRequest, remove_peer
 from nokv.admin.promotion.rollout import Target
 from nokv.client import AsyncClusterClient
-from nokv.cluster.clients.blocking import AdminClient, RootAdmin
 from nokv.cluster.clients.store import RegionStatus
 from nokv.errors import Indeterminate, NoKVError, PreconditionFailed, Unavailable
 from nokv.local import processes
 from nokv.local.cluster import LocalCluster, ProcessRecord
 from nokv.local.first_start import first_start
 from nokv.testing.history import History
+from tests.support.admin import AdminClient, RootAdmin
 from tests.support.machine_time import MachineTime
 
 REGION = 1
@@ -299,17 +300,16 @@ class Adversary:
         self._peer_id += 1
         self.say(f"  store {victim.store_id}: peer {victim.peer_id} leaves, {self._peer_id} comes, killed {delay_s}")
         command = "(by the adversary)"
-        waiter = Waiter(30.0, 0.05, monotonic=self.machine.now)
+        admin = self._admin(30.0)
         request = PeerRequest(
             address=record.address,
             region_id=REGION,
             peer_id=victim.peer_id,
             command=command,
             target_address=target.address,
-            waiter=waiter,
         )
         try:
-            self._finish(partial(remove_peer, request))
+            self._finish(partial(admin.run, remove_peer, request))
         except PreconditionFailed as error:  # The victim may have been elected leader meanwhile.
             _, status = self.leader()
             if status.local_peer_id != victim.peer_id:
@@ -320,13 +320,7 @@ class Adversary:
 
         def add() -> None:
             with contextlib.suppress(NoKVError):  # The target is killed. The retry below must succeed.
-                expand(
-                    record.address,
-                    REGION,
-                    targets,
-                    command=command,
-                    waiter=Waiter(5.0, 0.05, monotonic=self.machine.now),
-                )
+                self._admin(5.0).run(expand, record.address, REGION, targets, command=command)
 
         if delay_s is not None:
             adding = threading.Thread(target=add)
@@ -335,7 +329,13 @@ class Adversary:
             self.cluster.kill(target.name)
             self.cluster.start(target.name)
             adding.join()
-        self._finish(partial(expand, record.address, REGION, targets, command=command, waiter=waiter))
+        self._finish(partial(admin.run, expand, record.address, REGION, targets, command=command))
+
+    def _admin(self, wait_s: float) -> Admin:
+        """Return an `Admin` whose waits do not count the time in which the machine has stalled."""
+        admin = connect_admin(wait_s=wait_s, poll_s=0.05)
+        admin.clock.now_s = self.machine.now
+        return admin
 
     def _finish(self, verb: Callable[[], object]) -> None:
         """Retry an operation until it succeeds, as its hint advises. The region may lack a leader, or a call may time

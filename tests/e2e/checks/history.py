@@ -30,7 +30,7 @@ from typing import Any
 from unittest.mock import patch
 
 import nokv
-from nokv.admin.maintenance.leader import Waiter
+from nokv.admin.core.system import connect_admin
 from nokv.admin.maintenance.split import split_region
 from nokv.admin.maintenance.truth import read_truth
 from nokv.backup.create import create_from_cluster
@@ -133,7 +133,9 @@ class History:
             try:
                 first_start(self.cluster, [(number, number * 100 + 1) for number in (1, 2, 3)])
                 for key in () if self.joins else (b"2-", b"5-"):
-                    split_region(list(self.cluster.coordinator_addresses), key, 0, Waiter(RESUME_S, 0.05))
+                    connect_admin(self.cluster.coordinator_addresses, wait_s=RESUME_S, poll_s=0.05).run(
+                        split_region, key
+                    )
                 asyncio.run(self._run(seconds))
                 self._count_reasons()
             finally:
@@ -145,7 +147,9 @@ class History:
         assert not violation, f"seed {self.seed}: {violation}"
 
     def _count_reasons(self) -> None:
-        for record in read_truth([root.address for root in self.cluster.role("meta-root")], None).records:
+        for record in (
+            connect_admin().run(read_truth, [root.address for root in self.cluster.role("meta-root")]).records
+        ):
             if isinstance(record.event, (RegionSplitPlanned, RegionMergePlanned)):
                 self.reasons[record.event.reason] += 1
 

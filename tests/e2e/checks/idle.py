@@ -17,14 +17,15 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from nokv.admin.maintenance.leader import Waiter, with_leader
-from nokv.cluster.clients.blocking import AdminClient, CoordinatorAdmin
-from nokv.cluster.clients.store import RegionStatus
+from nokv.admin.core.system import connect_admin
+from nokv.admin.maintenance.leader import with_leader
+from nokv.cluster.clients.store import RegionStatus, StoreCalls
 from nokv.errors import NoKVError
 from nokv.local.cluster import LocalCluster
 from nokv.local.first_start import first_start
 from nokv.local.processes import sigterm_is_interrupt
 from nokv.rpc.region import Region
+from tests.support.admin import CoordinatorAdmin
 
 SPLITTERS = 12
 CALM_S = 35.0
@@ -41,11 +42,11 @@ def make_regions(cluster: LocalCluster, count: int) -> int:
         """Split the region at `middle`, and return the address of its leader and the id of the new region."""
         made: list[tuple[str, Region]] = []
 
-        def split(leader: AdminClient, _status: RegionStatus) -> None:
-            _, child = leader.split_region(region_id, b"%08d" % middle, 30.0)
+        async def split(leader: StoreCalls, _status: RegionStatus) -> None:
+            _, child = await leader.split_region(region_id, b"%08d" % middle, 30.0)
             made.append((leader.address, child))
 
-        with_leader(address, region_id, Waiter(60.0, 0.05), split)
+        connect_admin(wait_s=60.0, poll_s=0.05).run(with_leader, address, region_id, split)
         return made[-1][0], made[-1][1].region_id
 
     def work() -> None:

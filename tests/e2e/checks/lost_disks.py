@@ -24,12 +24,12 @@ from collections.abc import Callable
 from pathlib import Path
 
 import nokv
-from nokv.cluster.clients.blocking import AdminClient
 from nokv.errors import Indeterminate, NoKVError
 from nokv.local import processes
 from nokv.local.cluster import LocalCluster, ProcessRecord, free_ports
 from nokv.local.first_start import first_start
 from nokv.rpc.region import PeerRole
+from tests.support.admin import AdminClient
 from tests.support.machine_time import MachineTime
 from tests.support.waiting import until
 

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any
 
 import nokv
+from nokv.admin.core.system import connect_admin
 from nokv.admin.maintenance import views
 from nokv.errors import Unavailable
 from nokv.local.cluster import LocalCluster
@@ -116,7 +117,7 @@ class Spread:
         deadline, told, reason = time.monotonic() + self.limit_s, 0.0, ""
         while True:
             try:
-                found = views.regions(self.cluster.coordinator_addresses, None)
+                found = connect_admin(self.cluster.coordinator_addresses).run(views.regions)
                 reason = missing(found, stores, regions)
             except Unavailable as error:
                 reason = str(error)

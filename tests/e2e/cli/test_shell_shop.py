@@ -9,7 +9,6 @@ import pytest
 
 import nokv
 from examples.shop.shop import Order, Shop
-from nokv.cluster.clients.blocking import AdminClient
 from nokv.dashboard.client import POLL_S, Watcher
 from nokv.dashboard.responses import Responses
 from nokv.errors import NotSupported
@@ -17,6 +16,7 @@ from scripts.dev.record_shell import BLOCK, PAGE
 from scripts.dev.record_shop import record_shop, shop_cluster
 from tests.e2e.cli.test_shell_session import typed
 from tests.e2e.helpers.commands import call, ok
+from tests.support.admin import AdminClient
 from tests.support.knobs import knobs
 from tests.unit.cli.test_du import SAMPLED, fill, sizes
 

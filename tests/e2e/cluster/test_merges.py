@@ -15,12 +15,12 @@ import pytest
 
 import nokv
 from nokv._ext.base.batch import WriteBatch
+from nokv.admin.core.system import connect_admin
 from nokv.admin.maintenance import check, views
-from nokv.admin.maintenance.leader import Waiter, route_of, with_leader
+from nokv.admin.maintenance.leader import route_of, with_leader
 from nokv.admin.maintenance.merge import merge_regions, regions_at
 from nokv.admin.maintenance.truth import read_truth
 from nokv.client import AsyncClusterClient
-from nokv.cluster.clients.blocking import AdminClient
 from nokv.cluster.metaroot.events import TransitionPhase
 from nokv.cluster.mvcc import FAMILY_WRITE
 from nokv.cluster.mvcc.requests import (
@@ -32,6 +32,7 @@ from nokv.local.first_start import first_start
 from nokv.local.promote.demo import Ledger, Writer, verify_entries
 from tests.e2e.cluster.test_splits import KEYS, leader_of, split
 from tests.e2e.helpers.commands import call, ok
+from tests.support.admin import AdminClient
 from tests.support.waiting import async_until, until, until_resolved
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400)]
@@ -53,7 +54,8 @@ def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
 def merge(coordinators: list[str], border: bytes) -> str:
     """Try to merge the regions at `border`. Return the error, or an empty string if the border is gone."""
     try:
-        merge_regions(coordinators, *regions_at(coordinators, border), Waiter(30.0))
+        admin = connect_admin(coordinators)
+        admin.run(merge_regions, *admin.run(regions_at, border))
     except NoKVError as error:
         return "" if "no region begins at this key" in str(error) else str(error)
     return ""
@@ -95,12 +97,12 @@ def test_regions_are_merged_while_their_leaders_die(cluster: LocalCluster) -> No
     finally:
         writer.halt()
     writer.stop()
-    (region,) = views.regions(coordinators, None)["regions"]
+    (region,) = connect_admin(coordinators).run(views.regions)["regions"]
     assert (region["start_key"], region["end_key"]) == (b"", b"")
     with nokv.connect(coordinators, timeout_s=30.0) as db:
         keys, _ = verify_entries(ledger, db.scan())
         assert keys > len(KEYS) / 2
-    state = read_truth([record.address for record in cluster.role("meta-root")], None).state
+    state = connect_admin().run(read_truth, [record.address for record in cluster.role("meta-root")]).state
     assert not state.pending_ranges
     ended = [change.phase for change in state.finished.values() if change.transition_id.startswith("merge/")]
     assert ended.count(TransitionPhase.COMPLETED) == len(BORDERS)
@@ -111,7 +113,8 @@ def test_neighbours_on_different_stores_are_merged(cluster: LocalCluster) -> Non
     where = ("--dir", cluster.directory)
     cluster.start(cluster.add_store().name)
     until(
-        lambda: len(views.stores(cluster.coordinator_addresses, None)["stores"]) == 4, "the coordinator knows store 4"
+        lambda: len(connect_admin(cluster.coordinator_addresses).run(views.stores)["stores"]) == 4,
+        "the coordinator knows store 4",
     )
     with nokv.connect(cluster.coordinator_addresses, timeout_s=30.0) as db:
         db.put_many(dict.fromkeys(KEYS, b"value"))
@@ -233,7 +236,7 @@ def test_commands_cover_all_parts_of_a_region(tmp_path: Path, monkeypatch) -> No
             db.put_many({b"k%03d" % number: os.urandom(1000) for number in range(1000)})
             db.compact()
         ok("region", "split", "--key", "a", *where)
-        region_id = route_of(coordinators, b"k", None)[0].region_id
+        region_id = connect_admin(coordinators).run(route_of, b"k")[0].region_id
         merge, refusals = AdminClient.merge_regions, [nokv.errors.PreconditionFailed("a member lags behind")]
 
         def merge_after_a_refusal(*arguments):
@@ -245,19 +248,23 @@ def test_commands_cover_all_parts_of_a_region(tmp_path: Path, monkeypatch) -> No
         monkeypatch.setattr(AdminClient, "merge_regions", merge_after_a_refusal)
         ok("region", "move", region_id, 2, 3, 4, *where)
         assert "the region is copied in parts" in ok("root", "log", *where)
-        (moved,) = until(lambda: [one for one in [route_of(coordinators, b"k", None)[0]] if not one.end_key])
+        (moved,) = until(
+            lambda: [one for one in [connect_admin(coordinators).run(route_of, b"k")[0]] if not one.end_key]
+        )
         assert (moved.region_id, moved.stores()) == (region_id, {2, 3, 4})
         assert any(line.endswith("operator") for line in ok("regions", *where).splitlines())
 
-        def divide(leader, status) -> None:
+        async def divide(leader, status) -> None:
             if not status.region.end_key:
-                leader.split_region(region_id, b"k500", 30, for_copy=True)
+                await leader.split_region(region_id, b"k500", 30, for_copy=True)
 
         def divide_once(*_progress: object) -> None:
-            with_leader(route_of(coordinators, b"k", None)[1], region_id, Waiter(60.0), divide)
-            until(lambda: route_of(coordinators, b"k", None)[0].end_key)
+            connect_admin(wait_s=60.0).run(
+                with_leader, connect_admin(coordinators).run(route_of, b"k")[1], region_id, divide
+            )
+            until(lambda: connect_admin(coordinators).run(route_of, b"k")[0].end_key)
 
-        checked = check.check_regions(coordinators, region_id, show=divide_once)
+        checked = connect_admin(coordinators, show=divide_once).run(check.check_regions, region_id)
         assert checked["ok"] and [one["replicas"][0]["keys"] for one in checked["regions"]] == [500, 500]
     finally:
         cluster.stop_all()

@@ -9,16 +9,16 @@ from pathlib import Path
 import pytest
 
 import nokv
+from nokv.admin.core.system import connect_admin
 from nokv.admin.maintenance import views
-from nokv.admin.maintenance.leader import Waiter
 from nokv.admin.maintenance.split import split_region
 from nokv.admin.maintenance.truth import read_truth
-from nokv.cluster.clients.blocking import AdminClient
 from nokv.cluster.metaroot.events import TransitionPhase
 from nokv.errors import NoKVError
 from nokv.local.cluster import LocalCluster
 from nokv.local.promote.demo import Ledger, Writer, verify_entries
 from tests.e2e.helpers.commands import ok
+from tests.support.admin import AdminClient
 from tests.support.waiting import until_resolved
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400)]
@@ -42,7 +42,7 @@ def leader_of(coordinators: list[str], key: bytes) -> str:
     found: list[str] = []
 
     def waits_for() -> str:
-        for region in views.regions(coordinators, None)["regions"]:
+        for region in connect_admin(coordinators).run(views.regions)["regions"]:
             inside = region["start_key"] <= key and (not region["end_key"] or key < region["end_key"])
             if inside and region["leader"] is not None:
                 found.append(f"store-{region['leader']['store_id']}")
@@ -56,7 +56,7 @@ def leader_of(coordinators: list[str], key: bytes) -> str:
 def split(coordinators: list[str], border: bytes) -> str:
     """Try to split at `border`. Return the error, or an empty string if a region begins there."""
     try:
-        split_region(coordinators, border, 0, Waiter(30.0))
+        connect_admin(coordinators, wait_s=30.0).run(split_region, border)
     except NoKVError as error:
         return "" if "begins there already" in str(error) else str(error)
     return ""
@@ -88,7 +88,7 @@ def test_regions_split_while_their_leaders_die(cluster: LocalCluster) -> None:
         writer.halt()
     writer.stop()
     assert writer.acknowledged > 100
-    found = views.regions(coordinators, None)["regions"]
+    found = connect_admin(coordinators).run(views.regions)["regions"]
     assert [region["start_key"] for region in found] == sorted([b"", *BORDERS])
     assert [region["end_key"] for region in found] == [*sorted(BORDERS), b""]
     with nokv.connect(coordinators, timeout_s=30.0) as db:
@@ -98,7 +98,7 @@ def test_regions_split_while_their_leaders_die(cluster: LocalCluster) -> None:
         assert backwards == sorted(backwards, reverse=True) and len(backwards) == keys
     for region in found:
         until_resolved(lambda region_id=region["id"]: differs(cluster, region_id))
-    state = read_truth([record.address for record in cluster.role("meta-root")], None).state
+    state = connect_admin().run(read_truth, [record.address for record in cluster.role("meta-root")]).state
     assert not state.pending_ranges
     ended = {change.phase for change in state.finished.values() if change.transition_id.startswith("split/")}
     assert ended == {TransitionPhase.COMPLETED}

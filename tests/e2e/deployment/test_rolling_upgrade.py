@@ -24,9 +24,10 @@ from string import Template
 import pytest
 
 import nokv
+from nokv.admin.core.admin import Admin
+from nokv.admin.core.system import connect_admin
 from nokv.admin.maintenance.check import check_regions
-from nokv.admin.maintenance.leader import Waiter
-from nokv.admin.maintenance.upgrade import Upgrade
+from nokv.admin.maintenance.upgrade import upgrade_status, wait_healthy
 from nokv.env.platform import LINUX
 from nokv.local.cluster import LocalCluster, free_ports
 from nokv.rpc.tls import load_tls
@@ -64,9 +65,9 @@ def blocks(title: str) -> list[list[str]]:
     return [re.split(r"\n| && ", block.replace("\\\n", "").strip()) for block in section.split("```")[1::2]]
 
 
-def complete_status(upgrade: Upgrade) -> dict | None:
+def complete_status(admin: Admin) -> dict | None:
     """Return the status, or None if a process was too slow to answer."""
-    status = upgrade.status()
+    status = admin.run(upgrade_status)
     answered = [one for one in status["processes"] if one["release"]]
     roles = {one["role"] for one in answered}
     return status if len(answered) == len(status["processes"]) >= len(roles) * len(NODES) else None
@@ -87,7 +88,7 @@ def check_replicas(coordinators: list[str]) -> None:
     """Compare the replicas of each region. The stores may still be finishing the clients' locks."""
 
     def compared() -> bool:
-        regions = check_regions(coordinators, 0, tls=load_tls("ca/admin"))["regions"]
+        regions = connect_admin(coordinators, load_tls("ca/admin")).run(check_regions)["regions"]
         assert "different" not in [region["state"] for region in regions], regions
         return all(region["state"] == "equal" for region in regions)
 
@@ -161,12 +162,12 @@ class Machines:
                 case _:
                     raise AssertionError(f"the test cannot run: {command}")
 
-    def roll(self, upgrade: Upgrade, commands: list[str], *nodes: int) -> set[str]:
+    def roll(self, admin: Admin, commands: list[str], *nodes: int) -> set[str]:
         """Run the commands on one machine after the other, and return the releases that run afterwards."""
         for node in nodes:
             self.run(commands, node)
-        upgrade.wait_healthy(Waiter(120))
-        status = until(partial(complete_status, upgrade), "every process answers")
+        admin.run(wait_healthy)
+        status = until(partial(complete_status, admin), "every process answers")
         assert status["enabled"]
         return {one["release"] for one in status["processes"]}
 
@@ -297,7 +298,7 @@ def test_an_older_cluster_is_refused_while_it_runs_and_starts_once_it_is_stopped
     link_old = link.replace("/new", "/old")
     machines.run([settings])
     coordinators = os.environ["NOKV_COORDINATOR"].split(",")
-    upgrade = Upgrade(coordinators, load_tls("ca/admin"))
+    admin = connect_admin(coordinators, load_tls("ca/admin"), wait_s=120)
 
     def old_client(code: str) -> None:
         program = f"import nokv, sys; db = nokv.connect(sys.argv[1:], tls_dir='ca/admin', timeout_s=60); {code}"
@@ -310,13 +311,13 @@ def test_an_older_cluster_is_refused_while_it_runs_and_starts_once_it_is_stopped
         machines.run([link, f"systemctl restart {unit}"])
         assert "stop every process of the cluster" in machines.last_words(1, unit)
         machines.run([link_old, f"systemctl restart {unit}"])
-        upgrade.wait_healthy(Waiter(120))
+        admin.run(wait_healthy)
     old_client("assert db.get(b'b') == b'1'; db.put(b'c', b'2')")
 
     for commands in blocks("An upgrade with a stop")[:2]:
         for node in NODES:
             machines.run(commands, node)
-    assert machines.roll(upgrade, []) == {nokv.__version__}
+    assert machines.roll(admin, []) == {nokv.__version__}
     with nokv.connect(coordinators, tls_dir="ca/admin", timeout_s=60) as db:
         assert db.get_many([b"b", b"c"]) == [b"1", b"2"]
         ok("region", "split", "--key", "o")
@@ -334,9 +335,9 @@ def test_transactions_go_on_through_an_upgrade(machines: Machines, old: Path) ->
     before, forward, back = blocks("A rolling upgrade")
     machines.run(before)
     coordinators = os.environ["NOKV_COORDINATOR"].split(",")
-    upgrade = Upgrade(coordinators, load_tls("ca/admin"))
+    admin = connect_admin(coordinators, load_tls("ca/admin"), wait_s=120)
     ok("region", "split", "--key", "o")
-    roll = partial(machines.roll, upgrade)
+    roll = partial(machines.roll, admin)
     previous = f"{PREVIOUS}.dev0"  # as that commit calls itself
 
     with (
@@ -360,15 +361,15 @@ def test_transactions_go_on_through_an_upgrade(machines: Machines, old: Path) ->
         assert roll(forward, *NODES) == {nokv.__version__}
         assert {"swap-begun", "store-drain-set", "replicas-wanted", "holds-announced"} <= rooted_kinds()
     check_replicas(coordinators)
-    run_as_the_container_would(machines, upgrade)
+    run_as_the_container_would(machines, admin)
 
 
-def run_as_the_container_would(machines: Machines, upgrade: Upgrade) -> None:
+def run_as_the_container_would(machines: Machines, admin: Admin) -> None:
     ((_, run),), file = blocks("In a container"), (DEPLOY / "Containerfile").read_text()
     entry, check = (json.loads(re.findall(rf"{word} [^\[]*(.*)", file)[0]) for word in ("ENTRYPOINT", "HEALTHCHECK"))
     arguments = shlex.split(machines.meant(run.partition(" nokv ")[2], 1))
     machines.start(1, "nokv-store", [f"{sys.prefix}/bin/{entry[0]}", *arguments])
-    upgrade.wait_healthy(Waiter(120))
+    admin.run(wait_healthy)
     metrics = machines.meant(re.findall(r"ENV NOKV_METRICS=(.*)", file)[0], 1)
     subprocess.run([sys.executable, *check[1:]], env={**os.environ, "NOKV_METRICS": metrics}, check=True)
 
@@ -420,8 +421,8 @@ def test_transactions_go_on_through_the_upgrade_of_a_site_and_the_way_back(old: 
         for node in NODES:
             ok("upgrade", "prepare", f"store-{node}", "--db=site/admin")
             site.restart(node, python, *options)
-        upgrade.wait_healthy(Waiter(120))
-        status = until(partial(complete_status, upgrade), "every process answers")
+        admin.run(wait_healthy)
+        status = until(partial(complete_status, admin), "every process answers")
         return {one["release"] for one in status["processes"]}
 
     with closing(SiteMachines()) as site:
@@ -435,7 +436,7 @@ def test_transactions_go_on_through_the_upgrade_of_a_site_and_the_way_back(old: 
         previous("region", "split", "--key=o", "--db=site/admin")
 
         coordinators = LocalCluster.load("site/app").coordinator_addresses
-        upgrade = Upgrade(coordinators, load_tls("site/admin"))
+        admin = connect_admin(coordinators, load_tls("site/admin"), wait_s=120)
         with load(old, coordinators, "site/app", "transactions"):
             assert roll(sys.executable, "--machine") == {nokv.__version__}
             assert roll(old / "bin/python") == {f"{PREVIOUS}.dev0"}

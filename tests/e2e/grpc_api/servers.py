@@ -11,7 +11,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from nokv.admin.maintenance.leader import Waiter
+from nokv.admin.core.system import connect_admin
 from nokv.admin.maintenance.split import split_region
 from nokv.admin.promotion.init import init
 from nokv.local.cluster import LocalCluster
@@ -34,7 +34,7 @@ def promoted(seed: Path, *, stores: int = 1, tls_dir: Path | None = None) -> Ite
 
 
 def split(cluster: LocalCluster, key: bytes) -> None:
-    split_region(cluster.coordinator_addresses, key, 0, Waiter(60, 0.05))
+    connect_admin(cluster.coordinator_addresses, wait_s=60, poll_s=0.05).run(split_region, key)
 
 
 @contextlib.contextmanager

@@ -10,14 +10,15 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 
-from nokv.admin.maintenance.leader import Waiter
+from nokv.admin.core.admin import Admin
+from nokv.admin.core.system import connect_admin
 from nokv.admin.maintenance.merge import merge_regions, regions_at
 from nokv.admin.maintenance.move import move_region
 from nokv.admin.maintenance.split import split_region
-from nokv.cluster.clients.blocking import AdminClient
 from nokv.cluster.clients.store import RegionStatus
 from nokv.errors import NoKVError, PreconditionFailed
 from nokv.local.cluster import LocalCluster, ProcessRecord
+from tests.support.admin import AdminClient
 
 WAIT_S = 10.0
 PAUSE_S = 1.0
@@ -97,14 +98,14 @@ class RegionChanges:
             raise PreconditionFailed("the region has been moved or merged meanwhile")
         return record, status
 
-    def _waiter(self) -> Waiter:
-        return Waiter(WAIT_S, 0.1)
+    def _admin(self) -> Admin:
+        return connect_admin(self.cluster.coordinator_addresses, wait_s=WAIT_S, poll_s=0.1)
 
     # -- the changes --------------------------------------------------------------------------------------------------
     def _split(self) -> None:
         if len(self.leaders()) >= REGIONS_MAX:
             raise PreconditionFailed("there are enough regions")
-        split_region(list(self.cluster.coordinator_addresses), self.rng.choice(self.borders), 0, self._waiter())
+        self._admin().run(split_region, self.rng.choice(self.borders))
 
     def _divide(self) -> None:
         """Split a region at several borders, as for a copy, so that the stores join the parts again."""
@@ -119,8 +120,7 @@ class RegionChanges:
         assert status.region is not None
         if not status.region.end_key or len(self.leaders()) <= REGIONS_MIN:
             raise PreconditionFailed("the region is the last one, or there are too few")
-        addresses = list(self.cluster.coordinator_addresses)
-        merge_regions(addresses, *regions_at(addresses, status.region.end_key), self._waiter())
+        self._admin().run(merge_regions, *self._admin().run(regions_at, status.region.end_key))
 
     def _transfer(self) -> None:
         record, status = self._some_region()
@@ -135,4 +135,4 @@ class RegionChanges:
         present = {peer.store_id for peer in status.region.peers}
         every = map(set, itertools.combinations([store.id for store in self.cluster.role("store")], 3))
         stores = self.rng.choice([stores for stores in every if stores != present])
-        move_region(self.cluster.coordinator_addresses, status.region.region_id, stores, self._waiter())
+        self._admin().run(move_region, status.region.region_id, stores)

@@ -19,7 +19,6 @@ from pathlib import Path
 import pytest
 
 import nokv
-from nokv.cluster.clients.blocking import AdminClient, CoordinatorAdmin, RootAdmin
 from nokv.errors import Unavailable
 from nokv.local.cluster import LocalCluster
 from nokv.local.first_start import first_start
@@ -35,6 +34,7 @@ from tests.e2e.helpers.browser import (
     screenshot,
 )
 from tests.e2e.helpers.commands import ok
+from tests.support.admin import AdminClient, CoordinatorAdmin, RootAdmin
 from tests.support.waiting import until_resolved
 
 pytestmark = [pytest.mark.e2e, needs_chromium, pytest.mark.timeout(400)]

@@ -21,7 +21,6 @@ import pytest
 
 import nokv
 from nokv.client.unlocking import Unlocker
-from nokv.cluster.clients.blocking import AdminClient, CoordinatorAdmin, run_blocking
 from nokv.cluster.mvcc.requests import Prewrite, RollBack, Step
 from nokv.cluster.raftstore.control.stalls import reporter_command
 from nokv.errors import Conflict, NoKVError, PreconditionFailed, UsageError
@@ -31,6 +30,7 @@ from nokv.rpc.blocking import open_blocking_channel
 from nokv.rpc.tls import load_tls
 from tests.e2e.helpers.commands import call, ok
 from tests.support.addresses import free_addresses
+from tests.support.admin import AdminClient, CoordinatorAdmin
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240), pytest.mark.long(ci=True)]
@@ -163,7 +163,7 @@ def test_the_unary_calls_of_other_grpc_clients_are_counted_too(operator: Operato
 def test_a_store_refuses_an_endless_sample(operator: Operator) -> None:
     address = operator.cluster.get("store-1").address
     with AdminClient(address, tls=operator.admin) as store, pytest.raises(UsageError, match="a sample takes"):
-        run_blocking(store.calls.hot_keys(61, 5, 30))
+        store.hot_keys(61, 5, 30)
 
 
 def test_a_lock_is_named_with_its_client_and_so_is_the_write_that_waits_for_it(operator: Operator, db: Any) -> None:
@@ -292,8 +292,8 @@ def test_a_region_that_is_served_cannot_be_removed(operator: Operator, db: Any) 
     db.put(b"ada", b"100")
     with CoordinatorAdmin(operator.address, tls=operator.admin, timeout_s=30) as coordinator:
         with pytest.raises(PreconditionFailed, match="still serves region 1"):
-            run_blocking(coordinator.calls.remove_region(1))
-        assert coordinator.route(b"ada")[0].region_id == 1
+            coordinator.remove_region(1)
+        assert coordinator.region_by_key(b"ada")[0].region.region_id == 1
 
 
 def test_a_dead_store_is_the_cause_in_elections_status_and_the_log(operator: Operator, tmp_path: Path) -> None:

@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 import nokv
-from nokv.cluster.clients.blocking import AdminClient
 from nokv.local.cluster import LocalCluster
 from nokv.local.first_start import first_start
 from tests.e2e.helpers.commands import call, ok
+from tests.support.admin import AdminClient
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long(ci=True)]

@@ -16,13 +16,13 @@ from pathlib import Path
 import pytest
 
 import nokv
-from nokv.cluster.clients.blocking import AdminClient, CoordinatorAdmin
 from nokv.errors import NoKVError
 from nokv.local import processes
 from nokv.local.cluster import LocalCluster, free_ports
 from nokv.local.first_start import first_start
 from nokv.rpc.region import PeerRole
 from tests.e2e.helpers.commands import call, call_alone, ok
+from tests.support.admin import AdminClient, CoordinatorAdmin
 from tests.support.waiting import until
 
 PAGE = Path(__file__).resolve().parents[3] / "docs/guide/operations.md"

@@ -19,6 +19,7 @@ from unittest import mock
 import pytest
 
 import nokv
+from nokv.admin.core.system import connect_admin
 from nokv.admin.maintenance.facts import gather
 from nokv.local.cluster import LocalCluster, free_ports
 from tests.e2e.helpers.commands import call, ok
@@ -257,5 +258,5 @@ def test_a_local_promotion_can_be_rolled_back_and_made_again(site: Site) -> None
 def test_more_replicas_reach_the_coordinator_too(site: Site) -> None:
     for replicas in (1, 2):
         ok("migrate", "guide", "--db", "data", "--confirm", "data", "--meta-roots", 1, "--replicas", replicas)
-        (coordinator,) = gather(LocalCluster.load("data.cluster").coordinator_addresses).coordinators
+        (coordinator,) = connect_admin(LocalCluster.load("data.cluster").coordinator_addresses).run(gather).coordinators
         assert coordinator.replicas == replicas

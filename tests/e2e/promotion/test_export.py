@@ -8,8 +8,9 @@ from pathlib import Path
 import pytest
 
 import nokv
+from nokv.admin.core.system import connect_admin
 from nokv.local.promote.goal import MigrationGoal
-from nokv.local.promote.run import MigrationRun
+from nokv.local.promote.run import MigrationRun, promote
 from nokv.local.promote.summary import Summary
 from tests.e2e.helpers.commands import ok
 
@@ -26,7 +27,7 @@ def test_a_cluster_exports_when_values_expire(tmp_path: Path) -> None:
         tmp_path / "data", tmp_path / "cluster", Summary("test"), MigrationGoal(replicas=1, meta_roots=1)
     )
     try:
-        run.run()
+        connect_admin().run(promote, run)
         at = ["--coordinator", run.running.coordinator_addresses[0]]
         ok("put", "later", "2", *at)
         ok("export", tmp_path / "all.jsonl", *at)

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import nokv
-from nokv.admin.maintenance.leader import Waiter
+from nokv.admin.core.system import connect_admin
 from nokv.admin.maintenance.split import split_region
 from nokv.cluster.keyspace import RESERVED, family_prefix
 from nokv.local.cluster import LocalCluster
@@ -70,7 +70,9 @@ def test_three_families_are_promoted_replicated_and_collapsed(tmp_path: Path, mo
         assert summary["ok"] and summary["digest_before"] == summary["client_digest"]
         stages = [stage["name"] for stage in summary["stages"]]
         assert stages == ["plan", "init", "control", "serve", "stores", "expand", "verify"]
-        split_region(cluster.coordinator_addresses, family_prefix(orders) + b"150", 0, Waiter(60.0, 0.05))
+        connect_admin(cluster.coordinator_addresses, wait_s=60.0, poll_s=0.05).run(
+            split_region, family_prefix(orders) + b"150"
+        )
         ok("region", "check", "--dir", "c")
         use_blocking_client(cluster, wanted)
         assert ok("get", "001", "--family", "users", "--dir", "c").strip() == "users"

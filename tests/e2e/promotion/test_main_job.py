@@ -6,12 +6,14 @@ import json
 import os
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 import nokv
+from nokv.admin.core.system import connect_admin
 from nokv.admin.maintenance.leader import leader_soon
 from nokv.cli.main import run
 from nokv.local.cluster import LocalCluster
@@ -20,9 +22,13 @@ from nokv.local.promote.goal import MigrationGoal
 from nokv.local.promote.run import MigrationRun
 from nokv.local.promote.summary import Summary
 from tests.e2e.helpers.commands import ok
+from tests.support.admin import entered
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
+
+Served = tuple[MigrationRun, Ledger, Callable[[Awaitable[Any]], Any]]
+"""A promotion, what its cluster should hold, and the function that runs its stages."""
 
 
 @pytest.fixture
@@ -36,7 +42,7 @@ def source(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def job(tmp_path: Path, source: Path) -> Iterator[tuple[MigrationRun, Ledger]]:
+def job(tmp_path: Path, source: Path) -> Iterator[Served]:
     """A promoted directory, served, with two more empty stores running."""
     from nokv.local.promote.demo import load
 
@@ -45,8 +51,8 @@ def job(tmp_path: Path, source: Path) -> Iterator[tuple[MigrationRun, Ledger]]:
     found = MigrationRun(tmp_path / "data", tmp_path / "cluster", summary, MigrationGoal())
     load(source, found.workdir, ledger)
     try:
-        with found.serving():
-            yield found, ledger
+        with entered(found.serving(connect_admin())) as run:
+            yield found, ledger, run
     finally:
         if found.cluster is not None:
             found.cluster.stop_all()
@@ -54,30 +60,32 @@ def job(tmp_path: Path, source: Path) -> Iterator[tuple[MigrationRun, Ledger]]:
 
 def names(job: MigrationRun) -> list[str]:
     """Return the name of every process, starting with the store that leads the region."""
-    status = leader_soon(job.running.get("store-1").address, 1, job.waiter)
+    status = connect_admin(job.running.coordinator_addresses, job.admin.tls).run(
+        leader_soon, job.running.get("store-1").address, 1
+    )
     first = f"store-{status.leader_store_id}"
     return [first, *(record.name for record in job.running.records if record.name != first)]
 
 
 @pytest.mark.long(ci=True)
-def test_no_acknowledged_write_is_lost_whoever_dies(job: tuple[MigrationRun, Ledger]) -> None:
-    migration, ledger = job
+def test_no_acknowledged_write_is_lost_whoever_dies(job: Served) -> None:
+    migration, ledger, run = job
     writer = Writer(migration.running.coordinator_addresses, ledger, sorted(ledger.expected))
     writer.start()
     try:
         writer.wait_for(5, 60.0)
-        migration.expand()
+        run(migration.expand())
         for name in names(migration):
             migration.running.kill(name)
             writer.wait_for(10, 60.0)
             migration.running.start(name)
             writer.wait_for(5, 60.0)
-        migration.transfer(3)
+        run(migration.transfer(3))
         writer.wait_for(10, 60.0)
     finally:
         writer.halt()
     writer.stop()
-    migration.verify()
+    run(migration.verify())
     assert len(migration.summary.facts["digests"]) == 3
     client = nokv.connect(migration.running.coordinator_addresses, timeout_s=30.0)
     try:
@@ -89,29 +97,31 @@ def test_no_acknowledged_write_is_lost_whoever_dies(job: tuple[MigrationRun, Led
 
 
 @pytest.mark.long(ci=True)
-def test_a_target_that_dies_during_import_costs_nothing(job: tuple[MigrationRun, Ledger]) -> None:
-    migration, ledger = job
+def test_a_target_that_dies_during_import_costs_nothing(job: Served) -> None:
+    migration, ledger, run = job
     migration.running.kill("store-2")
     writer = Writer(migration.running.coordinator_addresses, ledger, [])
     writer.start()
     try:
         with pytest.MonkeyPatch.context() as patch, pytest.raises(nokv.errors.NoKVError):
-            patch.setattr(migration.waiter, "wait_s", 2.0)  # the store does not come back by itself
-            migration.expand()
+            # The store does not come back by itself.
+            patch.setattr(migration, "wait_s", 2.0)
+            patch.setattr(migration, "_cluster_admin", migration.admin.using(wait_s=2.0))
+            run(migration.expand())
         writer.wait_for(10, 30.0)  # the seed still accepts writes
         migration.running.start("store-2")
-        migration.expand()
+        run(migration.expand())
     finally:
         writer.halt()
     writer.stop()
     assert len(migration.summary.facts["membership_after"]) == 3
-    migration.verify()
+    run(migration.verify())
 
 
 @pytest.mark.long(ci=True)
-def test_membership_needs_no_coordinator(job: tuple[MigrationRun, Ledger], capsys: pytest.CaptureFixture[str]) -> None:
+def test_membership_needs_no_coordinator(job: Served, capsys: pytest.CaptureFixture[str]) -> None:
     """Expand, remove and expand again while the coordinator is dead. The replicas must be equal in the end."""
-    migration, ledger = job
+    migration, ledger, run = job
     migration.running.kill("coordinator-1")
     seed, second, third = (store.address for store in migration.running.role("store"))
     ok("migrate", "expand", "--addr", seed, "--target", f"2:201@{second}", "--target", f"3:301@{third}")
@@ -136,7 +146,7 @@ def test_membership_needs_no_coordinator(job: tuple[MigrationRun, Ledger], capsy
     assert shown["cluster"]["leader_peer"] == 101
     assert shown["cluster"]["membership_size"] == 3
     migration.running.start("coordinator-1")
-    migration.verify()
+    run(migration.verify())
     client = nokv.connect(migration.running.coordinator_addresses, timeout_s=30.0)
     try:
         verify_entries(ledger, client.scan())

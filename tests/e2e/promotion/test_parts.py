@@ -9,12 +9,13 @@ from pathlib import Path
 import pytest
 
 import nokv
-from nokv.cluster.clients.blocking import AdminClient
+from nokv.admin.core.system import connect_admin
 from nokv.local.promote.goal import MigrationGoal
 from nokv.local.promote.run import MigrationRun
 from nokv.local.promote.summary import Summary
 from nokv.rpc.region import PeerRole
 from tests.e2e.helpers.commands import ok
+from tests.support.admin import AdminClient, entered
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 
@@ -40,11 +41,11 @@ def test_a_killed_leader_or_command_repeats_no_finished_part(tmp_path: Path) -> 
     job = MigrationRun(tmp_path / "data", tmp_path / "cluster", Summary("test", said), MigrationGoal(meta_roots=1))
     job.part_bytes = 2 << 20
     try:
-        with job.serving():
+        with entered(job.serving(connect_admin())) as run:
             with pytest.raises(KeyboardInterrupt):
-                job.expand()
-            job.expand()
-            job.verify()
+                run(job.expand())
+            run(job.expand())
+            run(job.verify())
         with AdminClient(job.running.get("store-3").address) as store:
             regions = store.hosted_regions()
         assert len(regions) == len(reports) >= 4
@@ -52,7 +53,7 @@ def test_a_killed_leader_or_command_repeats_no_finished_part(tmp_path: Path) -> 
         assert "min left" in reports[0] and "min left" not in reports[-1]
         assert len(job.summary.facts["digests"]) == 3
         assert job.summary.stages[-1]["details"]["keys"] == 5999
-        job.expand()
+        connect_admin().run(lambda _: job.expand())
         assert len(regions) == len(reports)
         assert not (tmp_path / "data" / "seed-snapshot").exists()
         _the_single_steps_name_the_other_parts(job, len(regions))

@@ -19,7 +19,6 @@ from redis.sentinel import Sentinel
 import nokv
 from bench.harness.redis_servers import Gateway
 from nokv.cli.main import run
-from nokv.cluster.clients.blocking import AdminClient
 from nokv.errors import MemberRefused
 from nokv.gateways.redis.core.relay import Relay
 from nokv.gateways.redis.core.settings import Settings
@@ -35,6 +34,7 @@ from tests.e2e.redis_gateway.celery_app import make_app
 from tests.e2e.redis_gateway.test_eviction import Transport
 from tests.e2e.redis_gateway.test_job_queues import running
 from tests.sim.control.host import VirtualLoop
+from tests.support.admin import AdminClient
 from tests.support.waiting import until
 from tests.unit.gateways.redis.wire import Wire
 

@@ -205,8 +205,8 @@ class LastCopySim(RepairSim):
         """Move the survivor's replica of the region with this key to the spare store."""
 
         async def remove_survivor(store: StoreProcess, region: Region) -> None:
-            with self._probe().connections.store(store.config.address) as leader:
-                await leader.remove_peer(region.region_id, region.peer_on(self.survivor.node_id).peer_id)
+            leader = self._admin().store(store.config.address)
+            await leader.remove_peer(region.region_id, region.peer_on(self.survivor.node_id).peer_id)
 
         async def promote(store: StoreProcess, region: Region) -> None:
             await self.operator.promote(store, region, region.peer_on(self.spare.node_id))
@@ -216,13 +216,13 @@ class LastCopySim(RepairSim):
         await self._patiently(key, remove_survivor)
 
     async def _drain(self) -> None:
-        await self.operator_life.spawn(drain_store(self._probe(), self.survivor.node_id))
+        await self.operator_life.spawn(drain_store(self._admin(), self.survivor.node_id))
 
     async def _rollback(self) -> None:
         await self._drain()
         await self._wait_for_the_moment()
-        await self.operator_life.spawn(drain_store(self._probe(), self.survivor.node_id, undo=True))
-        await self.operator_life.spawn(drain_store(self._probe(), self.spare.node_id))
+        await self.operator_life.spawn(drain_store(self._admin(), self.survivor.node_id, undo=True))
+        await self.operator_life.spawn(drain_store(self._admin(), self.spare.node_id))
 
     # -- the loss -----------------------------------------------------------------------------------------------------
     async def _wait_for_the_moment(self) -> None:
@@ -271,8 +271,8 @@ class LastCopySim(RepairSim):
 
             async def recover(*region_ids: int, recreate_empty: bool = False) -> None:
                 recovery = Recovery(db, store.node_id)
-                plan = await recovery.plan(self._probe(), region_ids, recreate_empty=recreate_empty)
-                await recovery.carry_out(self._probe(), plan)
+                plan = await recovery.plan(self._admin(), region_ids, recreate_empty=recreate_empty)
+                await recovery.carry_out(self._admin(), plan)
                 self._note("recreated" if recreate_empty else "recovered", plan.regions)
 
             def left() -> list[int]:

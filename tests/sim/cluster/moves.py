@@ -111,7 +111,7 @@ class MoveSim(RepairSim):
         if kind == "drain":
             self.drained = zones[0][0]
             self._note(kind, self.drained.name)
-            self.operator_life.spawn(drain_store(self._probe(), self.drained.node_id))
+            self.operator_life.spawn(drain_store(self._admin(), self.drained.node_id))
             return
         new = draw.randint(1, 3) if kind == "command" else 2
         stores = [zone[1] for zone in zones[:new]] + [zone[0] for zone in zones[new if kind == "command" else 0 :]]
@@ -123,7 +123,8 @@ class MoveSim(RepairSim):
     async def _add_learner(self, target: StoreProcess, destination: list[int]) -> None:
         ((store, _),) = self._leaders()
         peer_id = await self.operator._ids.alloc_id()
-        with self._probe().connections.store(store.config.address) as leader, suppress(NoKVError):  # It may be lost.
+        leader = self._admin().store(store.config.address)
+        with suppress(NoKVError):
             while True:
                 with suppress(Busy):  # A join may come first. The command tries again too.
                     await leader.add_learner(
@@ -193,7 +194,7 @@ class MoveSim(RepairSim):
 
     async def _undo_drain(self, store: StoreProcess) -> None:
         with suppress(NoKVError):  # If the store or the coordinator is lost first, the drain goes on.
-            await drain_store(self._probe(), store.node_id, undo=True)
+            await drain_store(self._admin(), store.node_id, undo=True)
 
     async def _try_write(self, key: bytes) -> None:
         await asyncio.sleep(self.random.uniform(0.0, 0.004))

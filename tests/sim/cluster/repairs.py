@@ -22,17 +22,17 @@ from itertools import count
 from typing import Any
 
 import nokv
-from nokv.admin.maintenance.liveness import LivenessProbe
+from nokv.admin.core.admin import Admin
 from nokv.admin.maintenance.recovery import Recovery
-from nokv.admin.maintenance.repair import Goal, Repair
-from nokv.admin.maintenance.retire import drain_store, retire_store, retire_unless_back
+from nokv.admin.maintenance.repair import Goal, repair
+from nokv.admin.maintenance.retire import drain_store, replace_store, retire_store
 from nokv.cluster.coordinator.node import CoordinatorNode
 from nokv.errors import AmbiguousTimestamp, NoKVError, PreconditionFailed
 from nokv.rpc.region import Region, StoreState
 from nokv.testing.executor import StepExecutor
 from tests.sim.cluster.clients import connect
 from tests.sim.cluster.node import StoreProcess
-from tests.sim.cluster.status import SimConnections, status
+from tests.sim.cluster.status import sim_admin, status
 from tests.sim.cluster.world import JUDGE, OPERATOR, ClusterReport, ClusterSim
 from tests.sim.control.mutants import Patch
 from tests.sim.values import Violation
@@ -160,9 +160,8 @@ class RepairSim(ClusterSim):
         await asyncio.sleep(draw.uniform(0.1, 3.0))
 
     # -- the commands -------------------------------------------------------------------------------------------------
-    def _probe(self) -> LivenessProbe:
-        connections = SimConnections(self, self.operator_life)
-        return LivenessProbe(connections, self.coordinator_addresses, asyncio.sleep, self.loop.time)
+    def _admin(self) -> Admin:
+        return sim_admin(self, self.operator_life, wait_s=WAIT_S, say=self.history.append)
 
     async def _careless_command(self) -> None:
         draw = self.random
@@ -170,7 +169,7 @@ class RepairSim(ClusterSim):
             "recover": partial(self._recover, draw.choice(self._survivors())),
             "replace": partial(self._replace, draw.choice(self.leaving), draw.choice((0, self.stores[4].node_id))),
             "replicate": self._replicate,
-            "drain": partial(drain_store, self._probe(), draw.choice(self.leaving).node_id),
+            "drain": partial(drain_store, self._admin(), draw.choice(self.leaving).node_id),
             "undo": partial(self._take_back, draw.choice(self.leaving)),
             "remove": partial(self._remove, draw.choice(self.stores)),
         }
@@ -196,7 +195,7 @@ class RepairSim(ClusterSim):
         try:
             with nokv.open("store", mode="cluster", wal_retainers=("raft",), **options) as db:
                 recovery = Recovery(db, store.node_id)
-                plan = await recovery.plan(self._probe())
+                plan = await recovery.plan(self._admin())
                 for region in plan.regions:
                     is_resumed = store in self.recovered_on and len(region.peers) == 1
                     if self._has_majority(region) and not is_resumed:
@@ -207,22 +206,18 @@ class RepairSim(ClusterSim):
                 if self.random.random() < 0.3:
                     with suppress(TimeoutError):
                         async with asyncio.timeout(self.random.uniform(0.0, 0.01)):
-                            await recovery.carry_out(self._probe(), plan)
+                            await recovery.carry_out(self._admin(), plan)
                     self._note("recovery_cut_short")
                     await asyncio.sleep(0.1)
                     recovery = Recovery(db, store.node_id)
-                    plan = await recovery.plan(self._probe())
-                await recovery.carry_out(self._probe(), plan)
+                    plan = await recovery.plan(self._admin())
+                await recovery.carry_out(self._admin(), plan)
                 self._note("recovered", plan.regions)
         finally:
             store.start()
 
     async def _replace(self, store: StoreProcess, successor: int = 0) -> None:
-        probe = self._probe()
-        runs = await probe.runs(await probe.state(), store.node_id)
-        await Repair(probe, Goal(store.node_id, successor), WAIT_S, self.history.append).run()
-        if not runs:
-            await retire_unless_back(probe, store.node_id)
+        await replace_store(self._admin(), Goal(store.node_id, successor))
         self._note("replaced", store.name)
         self.emptied.append(store)
 
@@ -230,16 +225,16 @@ class RepairSim(ClusterSim):
         # Replacing a running store that has no replica only drains it, which the operator may take back.
         if store.up and self.checker.state.stores[store.node_id].state is StoreState.UP:
             self.emptied = [other for other in self.emptied if other is not store]
-        await drain_store(self._probe(), store.node_id, undo=True)
+        await drain_store(self._admin(), store.node_id, undo=True)
 
     async def _remove(self, store: StoreProcess) -> None:
         # No command can tell a stopped store from one that is starting and has not reached a coordinator yet.
         while store.up and store.starting:
             await asyncio.sleep(0.001)  # This polls in virtual time, up to the command's timeout.
-        await retire_store(self._probe(), store.node_id)
+        await retire_store(self._admin(), store.node_id)
 
     async def _replicate(self) -> None:
-        await Repair(self._probe(), Goal(), WAIT_S, self.history.append).run()
+        await repair(self._admin(), Goal())
 
     async def _follow_the_manual(self) -> None:
         await asyncio.sleep(ELECTION_S if len(self.lost) > 1 else 0.0)
@@ -259,7 +254,7 @@ class RepairSim(ClusterSim):
             if store in self.lost or (is_offline and store not in self.emptied):
                 await self._replace(store)
         for store in self.lost:
-            await retire_store(self._probe(), store.node_id)
+            await retire_store(self._admin(), store.node_id)
         await self._replicate()
 
     def _needs_recovery(self, store: StoreProcess) -> bool:
@@ -327,8 +322,8 @@ def _links(node_id: int, others: list[int]) -> set[tuple[int, int]]:
 def _heartbeats_ignored(collect: Any) -> Any:
     """Let a recovery take every store that it cannot reach for dead."""
 
-    async def only_answers(recovery: Recovery, probe: LivenessProbe) -> Any:
-        evidence = await collect(recovery, probe)
+    async def only_answers(recovery: Recovery, admin: Admin) -> Any:
+        evidence = await collect(recovery, admin)
         return replace(evidence, running=set(evidence.hosted))
 
     return only_answers

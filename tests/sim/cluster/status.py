@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterable
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable
 from typing import Any, Unpack
 
 from nokv.admin.core.admin import Admin, Settings
-from nokv.admin.maintenance.connections import TIMEOUT_S
-from nokv.admin.maintenance.facts import collect
+from nokv.admin.maintenance.facts import TIMEOUT_S, collect
 from nokv.admin.maintenance.health import judge
 from nokv.admin.maintenance.reports import Health
 from nokv.cluster.clients.coordinator import CoordinatorCalls
@@ -22,14 +20,13 @@ from tests.sim.cluster.streams import StoreChannel
 from tests.sim.cluster.world import ClusterSim
 from tests.sim.control.host import Life
 
-__all__ = ["SimConnections", "sim_admin", "status"]
+__all__ = ["sim_admin", "status"]
 
 
 async def status(sim: ClusterSim, coordinators: list[str]) -> Health | None:
     """Return the status as it is seen from the clients' network, or None if no process answers."""
-    now_ms = sim.coordinators[0].clock.time_ms()
     try:
-        return judge(await collect(SimConnections(sim, sim.judge), now_ms, coordinators, probe=True))
+        return judge(await collect(sim_admin(sim, sim.judge).using(coordinators=coordinators), probe=True))
     except Unavailable:
         return None
 
@@ -60,6 +57,9 @@ class SimNetwork:
     async def certificate_expiry_s(self, address: str, timeout_s: float) -> float | None:
         return None
 
+    def with_tls(self, tls: object) -> SimNetwork:
+        return self
+
     def close(self) -> None:
         pass
 
@@ -77,29 +77,5 @@ class SimAdminClock:
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
 
-    async def offload(self, work: Callable[[], Any]) -> Any:
+    async def offload(self, work: Callable[[], Any], stop: Callable[[], None]) -> Any:
         return work()
-
-
-class SimConnections:
-    """The connections of a command that runs in the process `life`."""
-
-    def __init__(self, sim: ClusterSim, life: Life) -> None:
-        self._life = life
-        self._sim = sim
-
-    def _endpoint(self, address: str, make_stub: Any, timeout_s: float = TIMEOUT_S) -> Endpoint:
-        return Endpoint(address, make_stub(StoreChannel(self._sim.rpc, self._life, address)), timeout_s)
-
-    def root(self, address: str) -> AbstractContextManager[RootCalls]:
-        return nullcontext(RootCalls(self._endpoint(address, root_pb2_grpc.RootStub)))
-
-    def coordinator(self, address: str, timeout_s: float | None = None) -> AbstractContextManager[CoordinatorCalls]:
-        endpoint = self._endpoint(address, coordinator_pb2_grpc.CoordinatorStub, timeout_s or TIMEOUT_S)
-        return nullcontext(CoordinatorCalls(endpoint, timeout_s or TIMEOUT_S))
-
-    def store(self, address: str) -> AbstractContextManager[StoreCalls]:
-        return nullcontext(StoreCalls(self._endpoint(address, admin_pb2_grpc.AdminStub)))
-
-    async def each(self, work: Iterable[Coroutine[Any, Any, Any]]) -> list[Any]:
-        return list(await asyncio.gather(*work))

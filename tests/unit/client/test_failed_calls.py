@@ -9,7 +9,6 @@ import grpc
 import grpc.aio
 import pytest
 
-from nokv.cluster.clients.blocking import RootAdmin
 from nokv.cluster.metaroot.client import RootClient
 from nokv.cluster.metaroot.service import abort_with
 from nokv.cluster.raftstore.service.errors import abort
@@ -33,6 +32,7 @@ from nokv.rpc.cluster import ClusterId
 from nokv.rpc.region import Region, RegionEpoch
 from nokv.rpc.server import open_server
 from nokv.rpc.transport import bind
+from tests.support.admin import RootAdmin
 
 REGION = Region(7, b"a", b"b", RegionEpoch(2, 3))
 REPORTED = [

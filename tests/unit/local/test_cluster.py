@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from nokv.cluster.clients.blocking import AdminClient
+from nokv.cluster.clients.store import StoreCalls
 from nokv.cluster.control import FORMATS
 from nokv.errors import NotFound, PreconditionFailed, Unavailable, UsageError
 from nokv.local.cluster import LocalCluster, free_ports
@@ -113,10 +113,10 @@ def test_a_new_cluster_is_ready_when_every_store_has_joined_it(tmp_path: Path, m
     cluster = LocalCluster.create(tmp_path / "c", meta_roots=1, stores=2)
     answers = {store.address: [[], [], list(FORMATS)] for store in cluster.role("store")}
 
-    def status(store: AdminClient, **_options: object) -> admin_pb2.ExecutionStatusResponse:
+    async def status(store: StoreCalls, **_options: object) -> admin_pb2.ExecutionStatusResponse:
         return admin_pb2.ExecutionStatusResponse(release=meta_pb2.Release(enabled=answers[store.address].pop(0)))
 
-    monkeypatch.setattr(AdminClient, "execution_status", status)
+    monkeypatch.setattr(StoreCalls, "execution_status", status)
     monkeypatch.setattr(cluster, "start", lambda name, wait: None)
     monkeypatch.setattr(cluster, "wait_ready", lambda names: None)
     first_start(cluster, [])

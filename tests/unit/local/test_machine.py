@@ -11,6 +11,7 @@ import socket
 import subprocess
 from itertools import count, pairwise
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -168,7 +169,7 @@ def test_the_first_machine_is_updated_when_regions_get_more_replicas() -> None:
 def test_the_status_of_a_site_advises_machines_instead_of_servers(monkeypatch: pytest.MonkeyPatch) -> None:
     ok(*INIT)
     advice = {"next": [Hint("serve ...", note=START_IT), Hint("store replace 3", condition=IF_LOST), NEW_STORE]}
-    monkeypatch.setattr("nokv.local.status.cluster", lambda *_, **__: advice)
+    monkeypatch.setattr("nokv.local.status.cluster", AsyncMock(return_value=advice))
     commands = cluster_status(LocalCluster.load("site/admin"))["next"]
     assert [command.split()[2] for command in commands] == ["up", "replace", "add"]
 
@@ -179,7 +180,7 @@ def test_the_status_names_the_conversion_although_a_process_is_dead(monkeypatch:
     local.records += [ProcessRecord(f"store-{number}", "store", number, "", "", "", "") for number in (1, 3)]
     monkeypatch.setattr(ProcessRecord, "state", property(lambda record: "dead" if record.id == 3 else "running"))
     advice = {"next": [convert_without(["store-3"]), Hint("regions")]}
-    monkeypatch.setattr("nokv.local.status.cluster", lambda *_, **__: advice)
+    monkeypatch.setattr("nokv.local.status.cluster", AsyncMock(return_value=advice))
     commands = cluster_status(local)["next"]
     assert [command.words[:2] for command in commands] == [("cluster", "start"), ("upgrade", "enable")]
 

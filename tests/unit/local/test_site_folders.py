@@ -10,6 +10,7 @@ import subprocess
 import time
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -74,7 +75,7 @@ def test_a_folder_keeps_its_first_cluster_and_tells_its_site() -> None:
 
 def test_the_status_of_a_site_suggests_its_own_recovery(monkeypatch: pytest.MonkeyPatch) -> None:
     by_hand = aimed([RECOVER_ROOT, RECOVER_REGIONS, RECREATE_REGIONS], Target("site/admin", "site/admin"))
-    monkeypatch.setattr(status, "cluster", lambda *_, **__: {"next": by_hand})
+    monkeypatch.setattr(status, "cluster", AsyncMock(return_value={"next": by_hand}))
     suggested = status.cluster_status(LocalCluster.load("site/admin"))["next"]
     assert [(" ".join(hint.words), hint.loses_data) for hint in suggested] == [
         ("cluster recover --db FOLDER", True),
@@ -85,7 +86,7 @@ def test_the_status_of_a_site_suggests_its_own_recovery(monkeypatch: pytest.Monk
 def test_the_status_of_a_machine_that_has_left_suggests_no_start(monkeypatch: pytest.MonkeyPatch) -> None:
     found = plan_machine("site/node-1", {}, print)
     write_members(found.directory, replace(read_members(found.directory), standing=Standing.LEFT))
-    monkeypatch.setattr(status, "cluster", lambda *_, **__: {"next": []})
+    monkeypatch.setattr(status, "cluster", AsyncMock(return_value={"next": []}))
     assert status.cluster_status(found)["next"] == []
 
     monkeypatch.setattr(ProcessRecord, "state", property(lambda one: "dead" if one.role == "store" else "running"))

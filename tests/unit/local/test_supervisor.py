@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from nokv.admin.core.admin import Admin
+from nokv.admin.core.system import connect_admin
 from nokv.errors import PreconditionFailed, Unavailable
 from nokv.local import processes
 from nokv.local.cluster import LocalCluster, last_error
@@ -45,14 +47,14 @@ def test_a_dead_process_is_started_again_and_the_verb_resumes(tmp_path: Path) ->
     supervisor = Supervisor(cluster, told.append)
     attempts: list[int] = []
 
-    def verb() -> str:
+    async def verb() -> str:
         attempts.append(1)
         if len(attempts) == 1:
             cluster.die("store-1")
             raise Unavailable("no store answers")
         return "done"
 
-    assert supervisor.retrying(verb) == "done"
+    assert connect_admin(poll_s=0).run(Admin.until, lambda: supervisor.attempt(verb), retry=()) == "done"
     assert cluster.started == told == supervisor.restarts == ["store-1"]
     supervisor.check()
     assert cluster.started == ["store-1"]  # a running process is not restarted, and no other is started
@@ -61,21 +63,21 @@ def test_a_dead_process_is_started_again_and_the_verb_resumes(tmp_path: Path) ->
 def test_a_failure_that_no_restart_explains_is_raised(tmp_path: Path) -> None:
     supervisor = Supervisor(FakeCluster(tmp_path / "c"))
 
-    def verb() -> None:
+    async def verb() -> None:
         raise PreconditionFailed("no")
 
     with pytest.raises(PreconditionFailed):
-        supervisor.retrying(verb)
+        connect_admin(poll_s=0).run(Admin.until, lambda: supervisor.attempt(verb), retry=())
 
 
 def test_waiting_ends_at_a_restart(tmp_path: Path) -> None:
     cluster = FakeCluster(tmp_path / "c")
     supervisor = Supervisor(cluster)
     with supervisor.watching():
-        supervisor.sleep(0.0)
+        supervisor.check_undisturbed()
         cluster.die("meta-root-1")
         with pytest.raises(Disturbed, match="meta-root-1"):
-            supervisor.sleep(0.0)
+            supervisor.check_undisturbed()
 
 
 @pytest.mark.long(ci=True)

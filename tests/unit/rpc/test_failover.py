@@ -4,7 +4,8 @@ import asyncio
 
 import pytest
 
-from nokv.cluster.clients.blocking import first_answer
+from nokv.admin.core.admin import Admin
+from nokv.admin.core.system import connect_admin
 from nokv.errors import NotLeader, Unavailable
 from nokv.rpc.callers import Failover, NoAnswer
 from tests.sim.control.host import VirtualLoop
@@ -42,8 +43,8 @@ def test_a_named_leader_is_asked_next_and_first_from_then_on():
     assert (servers.call(), servers.asked) == ("elsewhere", "elsewhere")
 
 
-def test_a_blocking_call_follows_the_leader_and_reports_its_failure():
-    def ask(address):
+def test_an_operators_call_follows_the_leader_and_reports_its_failure():
+    async def ask(address):
         asked.append(address)
         if address in down:
             raise Unavailable(f"{address} is down")
@@ -52,21 +53,21 @@ def test_a_blocking_call_follows_the_leader_and_reports_its_failure():
         return address
 
     asked, down = [], {"a"}
-    assert (first_answer("abc", ask), asked) == ("leader", ["a", "b", "leader"])
+    assert (connect_admin().run(Admin.first_answer, "abc", ask), asked) == ("leader", ["a", "b", "leader"])
     asked, down = [], {"leader"}
     with pytest.raises(Unavailable, match="leader is down"):
-        first_answer("abc", ask)
+        connect_admin().run(Admin.first_answer, "abc", ask)
     assert asked == ["a", "leader", "b", "c"]
 
 
-def test_a_blocking_call_returns_once_to_a_server_that_was_elected_meanwhile():
-    def ask(address):
+def test_an_operators_call_returns_once_to_a_server_that_was_elected_meanwhile():
+    async def ask(address):
         asked.append(address)
         raise NotLeader("it does not lead", address="b" if address == "a" else "a")
 
     asked = []
     with pytest.raises(NotLeader):
-        first_answer("ab", ask)
+        connect_admin().run(Admin.first_answer, "ab", ask)
     assert asked == ["a", "b", "a", "b"]
 
 

@@ -7,7 +7,7 @@ import click
 from nokv.admin.maintenance.reports import CoordinatorStatus, Leases
 from nokv.admin.maintenance.views import leases
 from nokv.cli.output import emit, output_option, table
-from nokv.cli.target import coordinators_of, current_tls, db_option, tls_option
+from nokv.cli.target import coordinators_of, current_admin, db_option, tls_option
 from nokv.errors import UsageError
 
 __all__ = ["status"]
@@ -25,7 +25,7 @@ def status(coordinator: tuple[str, ...], directory: str | None, output: str) -> 
     addresses = coordinators_of(coordinator, directory)
     if not addresses:
         raise UsageError("no coordinator to ask", hint="--db HOST:PORT, or --db DIRECTORY of a local cluster")
-    emit("coordinator-status", leases(addresses, current_tls()), output, _text)
+    emit("coordinator-status", current_admin(addresses).run(leases), output, _text)
 
 
 def _text(payload: Leases) -> str:

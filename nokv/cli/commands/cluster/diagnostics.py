@@ -35,7 +35,14 @@ from nokv.cli.output import (
     terminal_limit,
     time_text,
 )
-from nokv.cli.target import POSITIVE, Target, cluster_options, current_processes, current_tls, database_options
+from nokv.cli.target import (
+    POSITIVE,
+    Target,
+    cluster_options,
+    current_admin,
+    current_processes,
+    database_options,
+)
 from nokv.errors import NotSupported
 
 if TYPE_CHECKING:
@@ -59,8 +66,8 @@ def _survey(target: Target, collect: Callable[[Survey], Awaitable[_Report]]) -> 
     """Collect a report. A local cluster's description supplies the addresses if no coordinator answers."""
     from nokv.admin.maintenance.diagnostics import survey
 
-    return survey(
-        target.coordinators, current_tls(), collect, current_processes("store"), current_processes("meta-root")
+    return current_admin(target.coordinators).run(
+        survey, collect, current_processes("store"), current_processes("meta-root")
     )
 
 
@@ -251,7 +258,7 @@ def release(client: str, coordinators: list[str], watchers: bool, dry_run: bool,
     from nokv.admin.maintenance.health import duration
 
     work = functools.partial(diagnostics.release, client=client, watchers=watchers, dry_run=dry_run)
-    oldest = diagnostics.survey(coordinators, current_tls(), work)
+    oldest = current_admin(coordinators).run(diagnostics.survey, work)
     action = "would release" if dry_run else "released"
     text = f"{action} the {oldest['kind']}s of {client}; the oldest is {duration(oldest['age_ms'])} old"
     emit("release", {"oldest": oldest, "dry_run": dry_run}, output, lambda _: text)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from nokv.cli.output import bound, counted, emit, output_option, require_complete, table, time_text
-from nokv.cli.target import coordinators_of, current_processes, current_tls, db_option, tls_option
+from nokv.cli.target import coordinators_of, current_admin, current_processes, db_option, tls_option
 from nokv.errors import NotFound, Unavailable, UsageError
 
 if TYPE_CHECKING:
@@ -54,12 +54,13 @@ def execution(
     from nokv.admin.maintenance import views
 
     coordinators = coordinators_of(coordinator, directory)
+    admin = current_admin(timeout_s=filters.pop("timeout_s"))
 
     # One store was named.
     if store_id is not None:
         store = _address_of(store_id, coordinators)
     if address := store or addr:
-        emit("execution", views.execution(address, current_tls(), **filters), output, _text)
+        emit("execution", admin.run(views.execution, address, **filters), output, _text)
         return
 
     # Otherwise all stores are asked. One that does not answer is reported, and the others are still shown.
@@ -70,7 +71,7 @@ def execution(
     missing = []
     for address in _store_addresses(coordinators).values():
         try:
-            answer = views.execution(address, current_tls(), **filters)
+            answer = admin.run(views.execution, address, **filters)
         except Unavailable as error:
             found.append({"address": address, "error": str(error)})
             texts.append(f"PROBLEM  {error}")
@@ -86,7 +87,7 @@ def _store_addresses(coordinators: list[str]) -> dict[int, str]:
     """Return the address of each store that has one, by its id."""
     from nokv.admin.maintenance import views
 
-    stores = views.stores(coordinators, current_tls(), current_processes("store"))["stores"]
+    stores = current_admin(coordinators).run(views.stores, current_processes("store"))["stores"]
     return {one["id"]: one["address"] for one in stores if one["address"]}
 
 

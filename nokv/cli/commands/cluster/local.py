@@ -32,7 +32,14 @@ from nokv.cli.locations import use_target
 from nokv.cli.main import LazyGroup
 from nokv.cli.output import bound, emit, note, output_option, quoted, table
 from nokv.cli.paths import TargetPath
-from nokv.cli.target import coordinators_of, current_tls, current_tls_dir, db_option, load_cluster, tls_option
+from nokv.cli.target import (
+    coordinators_of,
+    current_admin,
+    current_tls_dir,
+    db_option,
+    load_cluster,
+    tls_option,
+)
 from nokv.errors import NotFound, Unavailable, UsageError
 from nokv.local.cluster import DASHBOARD, READY_TIMEOUT_S, LocalCluster
 from nokv.local.processes import sigterm_is_interrupt, uninterrupted
@@ -266,15 +273,17 @@ def _check_not_missing(directory: str, given: dict[str, Any], *, only_machine: b
 
 def _promote(local: LocalCluster, seed: str, *, detach: bool) -> None:
     """Replicate and verify the seed, or finish that."""
+    from nokv.admin.core.system import connect_admin
     from nokv.cli.progress import ProgressLine
     from nokv.local.promote.goal import MigrationGoal
-    from nokv.local.promote.run import MigrationRun
+    from nokv.local.promote.run import MigrationRun, promote
     from nokv.local.promote.summary import Summary
 
     command = f"nokv cluster up --db {quoted(local.directory)}" + (" --detach" if detach else "")
     with ProgressLine() as line:
         summary = Summary("nokv cluster up", line.say, line.update, brief=True)
-        MigrationRun(Path(seed), local.directory, summary, MigrationGoal(only_resumes=True), command=command).run()
+        job = MigrationRun(Path(seed), local.directory, summary, MigrationGoal(only_resumes=True), command=command)
+        connect_admin().run(promote, job)
 
 
 def _prepare_machine(directory: str, given: dict[str, Any], *, dashboard: bool) -> LocalCluster | None:
@@ -537,7 +546,7 @@ def status(path: str | None, directory: str | None, coordinator: tuple[str, ...]
         coordinators = coordinators_of(coordinator)  # The last resort is NOKV_COORDINATOR.
         if not coordinator and not coordinators:
             raise UsageError("no cluster was named", hint="--db DIR, or --db HOST:PORT of a coordinator")
-        payload = as_status(views.cluster(coordinators, current_tls()))
+        payload = as_status(current_admin(coordinators).run(views.cluster))
     else:
         payload = cluster_status(LocalCluster.load(folder or "."), current_tls_dir())
     emit("cluster-status", payload, output, status_text)

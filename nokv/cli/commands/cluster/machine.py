@@ -27,7 +27,6 @@ from nokv.env.files import OsFiles
 from nokv.errors import PreconditionFailed, UsageError
 from nokv.local.cluster import LocalCluster, ProcessRecord
 from nokv.rpc.folder import MEMBERS_FILE, SITE_FILE, Members, write_members
-from nokv.rpc.tls import load_tls
 
 __all__ = ["install", "recover", "reset"]
 
@@ -115,7 +114,7 @@ def _recover(
     machine: LocalCluster, confirm: str, region_ids: tuple[int, ...], *, recreate_empty: bool, dry_run: bool
 ) -> dict[str, Any]:
     """Show the plan, carry it out once it is confirmed, and return it."""
-    from nokv.local.changes import SiteCluster
+    from nokv.local.host import folder_admin
 
     # 1. Only a working meta-root can say which regions are lost, so without one their part of the plan is general.
     root_plan = _root_plan(machine)
@@ -129,7 +128,7 @@ def _recover(
         keeps = [*root_plan.keeps, "this machine's replica of each region without a majority"]
         loses = [*root_plan.loses, "the writes to those regions that only the lost machines had"]
     else:
-        cluster_id = SiteCluster(machine.directory).state().status.cluster_id
+        cluster_id = folder_admin(machine).run(lambda admin: admin.state()).status.cluster_id
         result = _recover_regions(machine, region_ids, recreate_empty=recreate_empty, dry_run=True)
         keeps, loses = _keeps_and_loses(result["plan"])
     if keeps:
@@ -194,15 +193,14 @@ class _RootPlan(NamedTuple):
 def _root_plan(machine: LocalCluster) -> _RootPlan | None:
     """Return the plan for recovering the meta-root, or None if it needs no recovery."""
     from nokv.admin.maintenance.lost_truth import plan_from_directory
-    from nokv.cluster.clients.blocking import RootAdmin
     from nokv.local.changes import root_answers
+    from nokv.local.host import folder_admin
 
-    tls = load_tls(machine.client_tls_dir)
+    admin = folder_admin(machine)
     for own in machine.role("meta-root"):
-        with RootAdmin(own.address, tls=tls) as root:
-            status = root.status()
+        status = admin.run(lambda one, address: one.root(address).status(), own.address)
         voters = [member for member in status.members if member.voter]
-        reachable = [voter for voter in voters if voter.node_id == own.id or root_answers(voter.address, tls)]
+        reachable = [voter for voter in voters if voter.node_id == own.id or admin.run(root_answers, voter.address)]
         # An interrupted recovery has made a new peer the only voter, and the directory is not that peer yet.
         is_half_done = [voter.node_id for voter in voters] == [own.id] and voters[0].peer_id != status.peer_id
         has_majority = 2 * len(reachable) > len(voters)
@@ -233,14 +231,15 @@ def _recover_regions(
     from nokv.admin.maintenance.recovery import NoCopyLeft, NothingToRecover
     from nokv.cli.commands.cluster.region_recover import confirmation
     from nokv.cli.commands.cluster.region_recover import recover as region_recover
-    from nokv.local.changes import SiteCluster
+    from nokv.local.changes import has_majorities
+    from nokv.local.host import folder_admin
 
-    cluster = SiteCluster(machine.directory)
+    admin = folder_admin(machine)
     (store,) = machine.role("store")
     was_running = store.is_running
-    if was_running and cluster.has_majorities():
+    if was_running and admin.run(has_majorities):
         return _nothing_recovered()  # Stopping the store needlessly could take a majority away.
-    words = ["--workdir", store.workdir, "--coordinator-addr", cluster.state().holder, "--json"]
+    words = ["--workdir", store.workdir, "--coordinator-addr", admin.run(lambda one: one.state()).holder, "--json"]
     words += [f"--region={region_id}" for region_id in region_ids] or ["--all"]
     words += ["--recreate-empty"] if recreate_empty else []
     words += ["--dry-run"] if dry_run else ["--confirm", confirmation(region_ids, recreate_empty=recreate_empty)]

@@ -13,7 +13,7 @@ from nokv.cli.options import wait_option
 from nokv.cli.output import bound, counted, emit, output_option
 from nokv.cli.progress import ProgressLine
 from nokv.cli.selection import locate
-from nokv.cli.target import POSITIVE, Target, cluster_options, current_tls
+from nokv.cli.target import POSITIVE, Target, cluster_options, current_admin
 from nokv.errors import NotFound, UsageError
 
 if TYPE_CHECKING:
@@ -70,7 +70,6 @@ def split(
     The boundary stays until `nokv region merge` removes it.
     With --family, and with neither --key nor --region, the new region begins where that family begins.
     """
-    from nokv.admin.maintenance.leader import Waiter
     from nokv.admin.maintenance.split import split_region
 
     # An empty `split_key` means the middle of the region.
@@ -82,7 +81,7 @@ def split(
         split_key = _raw_key(coordinators, family, "")  # the beginning of the family, or empty without one
     else:
         split_key = b""
-    payload = split_region(coordinators, split_key, region_id or 0, Waiter(wait_s), current_tls())
+    payload = current_admin(coordinators, wait_s=wait_s).run(split_region, split_key, region_id or 0)
     text = f"{_range_text(payload['region'])}\n{_range_text(payload['child'])}"
     emit("region-split", payload, output, lambda _: text)
 
@@ -124,14 +123,13 @@ def merge(
     REGION keeps its id and takes over the range of NEIGHBOUR, which may be on either side. If NEIGHBOUR is on other
     stores, it is first moved to those of REGION. All stores of REGION must be up.
     """
-    from nokv.admin.maintenance.leader import Waiter
     from nokv.admin.maintenance.merge import merge_regions, regions_at
 
     if key is not None and region_id is None:
-        region_id, neighbour_id = regions_at(coordinators, _raw_key(coordinators, family, key), current_tls())
+        region_id, neighbour_id = current_admin(coordinators).run(regions_at, _raw_key(coordinators, family, key))
     elif key is not None or region_id is None or neighbour_id is None:
         raise UsageError("name two regions, or the key at which they meet", hint="nokv region merge 1 302")
-    payload = merge_regions(coordinators, region_id, neighbour_id, Waiter(wait_s), current_tls())
+    payload = current_admin(coordinators, wait_s=wait_s).run(merge_regions, region_id, neighbour_id)
     emit("region-merge", payload, output, lambda result: _range_text(result["region"]))
 
 
@@ -149,11 +147,10 @@ def move(coordinators: list[str], region_id: int, store_ids: tuple[int, ...], wa
     Coordinators that run with --replicas may move the region again later to balance the stores.
     """
     from nokv.admin.maintenance.health import region_json
-    from nokv.admin.maintenance.leader import Waiter
     from nokv.admin.maintenance.move import move_region
 
     with ProgressLine() as line:
-        moved = move_region(coordinators, region_id, set(store_ids), Waiter(wait_s), current_tls(), line.update)
+        moved = current_admin(coordinators, wait_s=wait_s, show=line.update).run(move_region, region_id, set(store_ids))
     text = f"region {region_id} lives on stores {', '.join(map(str, sorted(set(store_ids))))}"
     emit("region-move", {"region": region_json(moved)}, output, lambda _: text)
 
@@ -189,7 +186,7 @@ def check(coordinators: list[str], region_id: int | None, output: str) -> None:
     from nokv.admin.maintenance.check import check_regions
 
     with ProgressLine() as line:
-        payload = check_regions(coordinators, region_id or 0, current_tls(), line.update)
+        payload = current_admin(coordinators, show=line.update).run(check_regions, region_id or 0)
     emit("region-check", payload, output, _check_text)
     if not payload["ok"]:
         click.get_current_context().exit(1)
@@ -220,7 +217,7 @@ def show(coordinators: list[str], region_id: int, output: str) -> None:
     """Show a region's key range, size, load, leader and replicas, with their peer ids."""
     from nokv.admin.maintenance import views
 
-    found = [row for row in views.regions(coordinators, current_tls())["regions"] if row["id"] == region_id]
+    found = [row for row in current_admin(coordinators).run(views.regions)["regions"] if row["id"] == region_id]
     if not found:
         raise NotFound(f"the cluster has no region {region_id}", hint="nokv regions")
     emit("region", found[0], output, _show_text)

@@ -12,7 +12,6 @@ with its id (`nokv.cluster.keyspace`), so the second half of this module transla
 from __future__ import annotations
 
 import time
-from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
@@ -23,7 +22,14 @@ from nokv.cli.confirm import ask_name
 from nokv.cli.output import bound, emit, note, output_option, quoted, time_text
 from nokv.cli.paths import complete_connections
 from nokv.cli.progress import seconds_text
-from nokv.cli.target import POSITIVE, coordinators_of, current_tls, current_tls_dir, db_option, tls_option
+from nokv.cli.target import (
+    POSITIVE,
+    coordinators_of,
+    current_admin,
+    current_tls_dir,
+    db_option,
+    tls_option,
+)
 from nokv.cluster.keyspace import (
     AREA_END,
     AREA_START,
@@ -103,7 +109,6 @@ def recover(
     A store that was catching up still has its outdated data, and the plan says how old that is. A region of which no
     copy is left is named, and is recreated only with --recreate-empty.
     """
-    from nokv.admin.maintenance.liveness import with_probe
     from nokv.admin.maintenance.recovery import Recovery
     from nokv.cluster.raftstore.meta.localmeta import LocalMeta
     from nokv.engine.directory.contents import require_directory
@@ -133,8 +138,7 @@ def recover(
             )
 
         def make_plan() -> RecoveryPlan:
-            work = partial(recovery.plan, region_ids=region_ids, recreate_empty=recreate_empty)
-            return with_probe(coordinators, current_tls(), work)
+            return current_admin(coordinators).run(recovery.plan, region_ids, recreate_empty=recreate_empty)
 
         # 2. Show the plan. With JSON, it goes to stderr, and only if the prompt is about to refer to it.
         chosen = make_plan()
@@ -155,7 +159,7 @@ def recover(
                 chosen = make_plan()
                 if chosen.regions != shown:
                     raise PreconditionFailed("the cluster has changed since this plan was made", hint="run this again")
-            with_probe(coordinators, current_tls(), lambda probe: recovery.carry_out(probe, chosen))
+            current_admin(coordinators).run(recovery.carry_out, chosen)
 
     # 4. Say what remains to be done.
     start = f"start the store again: nokv serve --workdir {quoted(workdir)} --store-id {record.store_id} ..."

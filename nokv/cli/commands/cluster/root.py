@@ -21,7 +21,7 @@ from nokv.admin.maintenance.reports import RootEventRow, RootStatus
 from nokv.admin.maintenance.truth import Truth, members, read_stopped_truth, read_truth, root_events, root_state
 from nokv.cli.main import LazyGroup
 from nokv.cli.output import counted, emit, emit_rows, limited, output_option, raw_key_text, table
-from nokv.cli.target import coordinators_of, current_tls, db_option, load_cluster, tls_option
+from nokv.cli.target import coordinators_of, current_admin, db_option, load_cluster, tls_option
 from nokv.errors import InvariantError, PreconditionFailed, UsageError
 
 __all__ = ["root", "root_options"]
@@ -80,7 +80,7 @@ def _addresses(addr: tuple[str, ...], directory: str | None, coordinator: tuple[
     if not addresses and (coordinators := coordinators_of(coordinator, directory)):
         from nokv.admin.maintenance import views
 
-        addresses = [member["address"] for member in views.cluster(coordinators, current_tls())["meta_roots"]]
+        addresses = [member["address"] for member in current_admin(coordinators).run(views.cluster)["meta_roots"]]
     if not addresses:
         raise UsageError("no meta-root to ask", hint="name a cluster with --db, or a meta-root with --addr HOST:PORT")
     return addresses
@@ -120,7 +120,7 @@ def log(addresses: list[str], from_revision: int, limit: int, kind: str, unfolde
     A run of lease renewals and allocator fences is folded into one line, except in JSON or if --kind asks for them.
     """
     wanted = ("lease", "handoff") if kind == "lease" else (kind,)
-    all_events = root_events(addresses, current_tls(), from_revision=from_revision)
+    all_events = current_admin().run(root_events, addresses, from_revision=from_revision)
     rows = (event for event in all_events if any(part in event.get("kind", "") for part in wanted))
 
     def human(row: RootEventRow) -> str:
@@ -158,7 +158,7 @@ def folded(events: Iterable[RootEventRow]) -> Iterator[RootEventRow]:
 @output_option
 def snapshot(addresses: list[str], stale: bool, output: str) -> None:
     """Print the current cluster metadata, which is the result of applying every event of `nokv root log`."""
-    state = message_values(root_state(addresses, current_tls(), linearizable=not stale))
+    state = message_values(current_admin().run(root_state, addresses, linearizable=not stale))
     emit("root-snapshot", {"state": state}, output, lambda _: table(["field", "value"], state.items()))
 
 
@@ -167,7 +167,7 @@ def snapshot(addresses: list[str], stale: bool, output: str) -> None:
 @output_option
 def status(addresses: list[str], output: str) -> None:
     """Show each meta-root's leader, term and log indexes, and whether it votes. The exit code is 5 if none answers."""
-    peers = members(addresses, current_tls())
+    peers = current_admin().run(members, addresses)
     emit("root-status", {"peers": peers}, output, lambda _: _status_text(peers))
 
 
@@ -289,7 +289,7 @@ def _audit_text(payload: dict[str, Any]) -> str:
 
 
 def _truth(addresses: list[str], workdir: str | None) -> Truth:
-    return read_truth(addresses, current_tls()) if workdir is None else read_stopped_truth(workdir)
+    return current_admin().run(read_truth, addresses) if workdir is None else read_stopped_truth(workdir)
 
 
 def _stopped_text(payload: dict[str, Any]) -> str:
@@ -314,7 +314,7 @@ def transitions(addresses: list[str], output: str) -> None:
     from nokv.cluster.metaroot.changes import transitions as list_transitions
     from nokv.cluster.metaroot.wire import state_from_pb
 
-    state = state_from_pb(root_state(addresses, current_tls()))
+    state = state_from_pb(current_admin().run(root_state, addresses))
     rows: list[dict[str, Any]] = [
         {
             "transition_id": change.transition_id,

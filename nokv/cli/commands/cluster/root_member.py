@@ -10,7 +10,7 @@ from nokv.cli.commands.cluster.root import root_options
 from nokv.cli.confirm import ask_name, confirm_option, dry_run_option, wants_name
 from nokv.cli.main import LazyGroup
 from nokv.cli.output import emit, output_option, table
-from nokv.cli.target import POSITIVE, current_folder, current_tls, parse_peers
+from nokv.cli.target import POSITIVE, current_admin, current_folder, parse_peers
 from nokv.errors import UsageError
 
 __all__ = ["add", "list_", "member", "remove", "replace"]
@@ -44,21 +44,21 @@ def _run(
         raise UsageError(f"{member_text!r} is not ID=HOST:PORT")
 
     # 2. Make the change. One that drops a member is confirmed first, with the effect that a dry run reports.
-    tls = current_tls()
+    admin = current_admin()
     done = ""
     if action in ("replace", "remove") and not dry_run and wants_name(confirm):
-        effect = change_member(addresses, action, node_id, address, dry_run=True, tls=tls)
+        effect = admin.run(change_member, addresses, action, node_id, address, dry_run=True)
         ask_name(f"meta-root-{node_id}", confirm, f"{effect}. Its copy of the cluster metadata will no longer be used.")
     if action != "list":
-        done = change_member(addresses, action, node_id, address, dry_run=dry_run, tls=tls)
+        done = admin.run(change_member, addresses, action, node_id, address, dry_run=dry_run)
 
     # 3. Print the members. "next" is the command that starts a new one, which differs if the cluster runs from the
     # folders of several machines.
     expected = (node_id, address) if action in ("add", "replace") and not dry_run else None
-    payload: RootMembers = {**members_now(addresses, tls, expected=expected), "done": done}
+    payload: RootMembers = {**admin.run(members_now, addresses, expected=expected), "done": done}
     if payload["next"] and (folder := current_folder()) is not None and folder.outside is not None:
         payload["next"] = f"nokv cluster up --db node-{node_id}  # on its machine"
-    elif payload["next"] and tls is not None:
+    elif payload["next"] and admin.tls is not None:
         payload["next"] += " --tls-dir ITS_CERTIFICATE"
     emit("root-member", payload, output, _text)
 

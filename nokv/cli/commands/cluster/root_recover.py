@@ -12,7 +12,7 @@ import click
 from nokv.api.hints import Hint, Needs
 from nokv.cli.confirm import ask_name
 from nokv.cli.output import emit, output_option
-from nokv.cli.target import POSITIVE, current_tls, parse_peers, tls_option
+from nokv.cli.target import POSITIVE, current_admin, parse_peers, tls_option
 from nokv.errors import UsageError
 
 if TYPE_CHECKING:
@@ -71,7 +71,7 @@ def recover(
     if stores:
         if not addr:
             raise UsageError("a new meta-root needs an address", hint="--addr HOST:PORT")
-        reports, plan = plan_from_stores(parse_peers(stores, "--store"), cluster_id, current_tls())
+        reports, plan = current_admin().run(plan_from_stores, parse_peers(stores, "--store"), cluster_id)
         plan["node_id"] = node_id
     else:
         plan = plan_from_directory(workdir)

@@ -8,7 +8,7 @@ import click
 
 from nokv.cli.output import bound, emit, note, output_option, require_complete, table
 from nokv.cli.selection import locate
-from nokv.cli.target import Target, current_processes, current_tls, target_options
+from nokv.cli.target import Target, current_admin, current_processes, target_options
 from nokv.cluster.keyspace import intersection, own_ranges
 from nokv.errors import RetryError, Unavailable
 
@@ -39,7 +39,7 @@ def regions(target: Target, output: str) -> None:
     else:
         from nokv.admin.maintenance import views
 
-        payload = views.regions(target.coordinators, current_tls(), current_processes("store"))
+        payload = current_admin(target.coordinators).run(views.regions, current_processes("store"))
         if target.family is not None:
             try:
                 payload["regions"] = _covering(target, payload["regions"])

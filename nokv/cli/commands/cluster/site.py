@@ -14,7 +14,8 @@ import click
 from nokv.cli.output import emit, note, output_option, quoted, table
 from nokv.env.paths import local_path
 from nokv.errors import PreconditionFailed
-from nokv.local.site import META_ROOTS, Node, Site, edit_site, load_site, parse_machine, write_site
+from nokv.local.cluster import LocalCluster
+from nokv.local.site import META_ROOTS, Node, Site, edit_site, load_site, parse_machine, site_locked, write_site
 from nokv.rpc.roles import Role
 
 __all__ = ["init"]
@@ -58,18 +59,20 @@ def init(
 
     This command changes only the folders. `nokv cluster add`, `replace` and `remove` also change the running cluster.
     """
-    # 1. Load the site, or with --from read it from its running cluster.
+    # 1. Load the site, or with --from read it from its running cluster. Change it, and write its folders.
     path = Path(local_path(directory))
     machines = [parse_machine(text, "--host") for text in hosts]
     origin = None if source is None else parse_machine(source, "--source")
-    before = load_site(path)
     contact = None if earlier is None else Path(local_path(earlier))
-    if contact is not None:
-        before = _site_of_cluster(path, before, contact)
+    with site_locked(path, note):
+        before = load_site(path)
+        if contact is not None:
+            before = _site_of_cluster(path, before, contact)
+        gone = [removed] if removed else []
+        site = edit_site(before, note, machines, source=origin, replaced=replaced, removed=gone)
+        write_site(path, site, note, earlier=contact)
 
-    # 2. Change it, and write its folders. The folder of a client has no machine.
-    site = edit_site(before, note, machines, source=origin, replaced=replaced, removed=[removed] if removed else [])
-    write_site(path, site, note, earlier=contact)
+    # 2. List its folders. That of a client has no machine.
     folders = [
         {
             "path": str(path / name),
@@ -96,9 +99,10 @@ def init(
 
 def _site_of_cluster(path: Path, present: Site, contact: Path) -> Site:
     """Return the site of the running cluster that `contact` leads to. An existing site must have the same machines."""
-    from nokv.local.changes import SiteCluster
+    from nokv.local.changes import site_of_cluster
+    from nokv.local.host import folder_admin
 
-    running = SiteCluster(contact).site()
+    running = folder_admin(LocalCluster.load(contact)).run(site_of_cluster)
     present_hosts = [node.machine.host for node in present.active]
     if present.nodes and present_hosts != [node.machine.host for node in running.active]:
         hint = "name a new directory, and put only ca.crt and ca.key into it"

@@ -1,14 +1,8 @@
-"""`nokv cluster add | replace | remove`: change the machines of a site, in its folders and in its running cluster.
-
-A *site* is the directory with a folder for each machine (`nokv.local.site`). A *node* is one machine of it, and its
-number is the id of its store and of its meta-root. A change has *arriving* nodes, which join the cluster or take on a
-meta-root, and at most one *leaving* node.
-"""
+"""`nokv cluster add | replace | remove`: change the machines of a site, in its folders and in its running cluster."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from functools import partial
+from collections.abc import Callable
 from pathlib import Path
 
 import click
@@ -16,13 +10,14 @@ import click
 from nokv.api.hints import Hint, Needs
 from nokv.cli.confirm import ask_name, confirm_option, dry_run_option, wants_name
 from nokv.cli.options import wait_option
-from nokv.cli.output import emit, note, output_option
+from nokv.cli.output import emit, output_option
 from nokv.cli.progress import ProgressLine
 from nokv.env.paths import local_path
-from nokv.errors import NotFound, NotTrusted, Unavailable
-from nokv.local.changes import SiteCluster, has_store
-from nokv.local.cluster import Machine
-from nokv.local.site import Node, Site, edit_site, load_site, parse_machine, write_site
+from nokv.errors import NotFound
+from nokv.local.changes import SiteGoal, change_site
+from nokv.local.cluster import LocalCluster
+from nokv.local.host import LocalSite, folder_admin
+from nokv.local.site import parse_machine
 from nokv.rpc.folder import SITE_FILE
 
 __all__ = ["add", "remove", "replace"]
@@ -46,29 +41,8 @@ def add(directory: str, hosts: tuple[str, ...], wait_s: float, dry_run: bool, ou
 
     A machine of the site whose meta-root is no member, as after `nokv cluster recover`, is admitted again.
     """
-    change = _Change(directory, wait_s)
     machines = [parse_machine(text, "--host") for text in hosts]
-
-    # A machine whose store was removed by hand comes back under a new number.
-    gone = [
-        node.machine.host
-        for node in change.before.active
-        if node.machine.number in change.state.stores and not (has_store(change.state, node) or node.has_meta_root)
-    ]
-    site = edit_site(change.before, note, machines, removed=gone)
-    arriving = [site.find(machine.host) for machine in machines]
-
-    # When a third machine comes, the second one gets a meta-root too.
-    roots = {root.node_id for root in change.state.status.meta_roots}
-    without_root = {number for number, view in change.state.stores.items() if view.liveness == "up"} - roots
-    for node in site.active:
-        if node.has_meta_root and node.machine.number in without_root and node not in arriving:
-            arriving.append(node)
-
-    change.run(site, arriving, leaving=None, dry_run=dry_run, output=output)
-    if not dry_run and (outdated := change.cluster.outdated_machines(site)):
-        names = " and ".join(f"node-{node.machine.number}" for node in outdated)
-        note(f"regions get more replicas once you have copied {names} again, restarted there, and repeated this")
+    _change(directory, SiteGoal(add=machines, dry_run=dry_run), wait_s, output)
 
 
 @click.command()
@@ -84,11 +58,10 @@ def replace(directory: str, host: str, successor: str, wait_s: float, confirm: s
 
     The command writes the new machine's folder, and waits until you have copied and started it. It then moves the
     meta-root and the replicas there. An old machine that still runs stops by itself at the end.
+    To correct the address of a new machine that has not joined, repeat the command with the right one.
     """
-    change = _Change(directory, wait_s)
-    machine: Machine = parse_machine(successor, "--with")
-    site = edit_site(change.before, note, [machine], replaced=host)
-    change.run(site, [site.find(machine.host)], site.find(host), confirm=confirm, dry_run=dry_run, output=output)
+    goal = SiteGoal(add=[parse_machine(successor, "--with")], replaced=host, dry_run=dry_run, confirm=_asking(confirm))
+    _change(directory, goal, wait_s, output)
 
 
 @click.command()
@@ -103,60 +76,31 @@ def remove(directory: str, host: str, wait_s: float, confirm: str, dry_run: bool
 
     If it has a meta-root, another machine takes that over. You then have to copy that machine's folder again.
     """
-    change = _Change(directory, wait_s)
-    site = edit_site(change.before, note, removed=[host])
-    leaving = site.find(host)
-    successor = site.successor_of(leaving)
-    arriving = [] if successor is None else [successor]
-    change.run(site, arriving, leaving, confirm=confirm, dry_run=dry_run, output=output)
+    _change(directory, SiteGoal(removed=host, dry_run=dry_run, confirm=_asking(confirm)), wait_s, output)
 
 
-class _Change:
-    """One run of a command: the site and its cluster as they were found, and the steps from the plan to the result."""
+def _asking(confirm: str) -> Callable[[str], None]:
+    return lambda host: ask_name(host, confirm) if wants_name(confirm) else None
 
-    def __init__(self, directory: str, wait_s: float) -> None:
-        self._path = Path(local_path(directory))
-        if not (self._path / SITE_FILE).exists():
-            hint = Hint("cluster init {} --from FOLDER", directory, needs=Needs.NOTHING, condition="if it was lost")
-            raise NotFound(f"{directory} holds no site", hint=hint)
-        self.before = load_site(self._path)
-        self._line = ProgressLine()
-        advance = partial(self._line.update, "copying", unit="regions")
-        self.cluster = SiteCluster(self._path / "admin", wait_s, self._line.say, advance)
-        try:
-            self.state = self.cluster.state()
-        except NotTrusted:  # This kind of Unavailable is about a certificate, and is no reason for a recovery.
-            raise
-        except Unavailable as error:
-            condition = "on a machine that is left, if most are lost for good"
-            hint = Hint("cluster recover --db FOLDER", needs=Needs.NOTHING, condition=condition, loses_data=True)
-            raise Unavailable(f"the cluster must run for this: {error}", hint=hint) from None
 
-    def run(
-        self,
-        site: Site,
-        arriving: Sequence[Node],
-        leaving: Node | None,
-        *,
-        confirm: str = "",
-        dry_run: bool,
-        output: str,
-    ) -> None:
-        """Check and show the steps that lead to `site`, write its folders, and then change the running cluster."""
-        self.cluster.check(self.state, self.before, site, leaving)
-        steps = self.cluster.plan(self.state, arriving, leaving)
-        payload = {"plan": steps, "dry_run": dry_run, "machines": [node.machine.host for node in site.active]}
-        if dry_run:
-            emit("cluster-change", payload, output, lambda _: "\n".join(f"would {step}" for step in steps))
-            return
+def _change(directory: str, goal: SiteGoal, wait_s: float, output: str) -> None:
+    """Change the site in `directory`, and print the result."""
+    path = Path(local_path(directory))
+    if not (path / SITE_FILE).exists():
+        hint = Hint("cluster init {} --from FOLDER", directory, needs=Needs.NOTHING, condition="if it was lost")
+        raise NotFound(f"{directory} holds no site", hint=hint)
+    with ProgressLine() as line:
+        admin = folder_admin(LocalCluster.load(path / "admin"), wait_s=wait_s, say=line.say, show=line.update)
+        change = admin.run(change_site, LocalSite(path, line.say), goal)
 
-        note("\n".join(["plan:", *(f"  {step}" for step in steps)]))
-        if leaving is not None and wants_name(confirm):
-            ask_name(leaving.machine.host, confirm)
-        write_site(self._path, site, note)
-        with self._line:
-            self.cluster.change(site, self._path, arriving, leaving)
-
-        text = "" if leaving is None else f"{leaving.machine.host} has left the cluster, and can be switched off\n"
-        text += f"the machines are {', '.join(node.machine.host for node in site.active)}"
-        emit("cluster-change", payload, output, lambda _: text)
+    if goal.dry_run:
+        text = "\n".join(f"would {step}" for step in change.plan)
+    else:
+        text = f"{change.left} has left the cluster, and can be switched off\n" if change.left else ""
+        text += f"the machines are {', '.join(change.machines)}"
+    emit(
+        "cluster-change",
+        {"plan": change.plan, "dry_run": goal.dry_run, "machines": change.machines},
+        output,
+        lambda _: text,
+    )

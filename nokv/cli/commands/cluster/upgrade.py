@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import functools
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 
@@ -14,13 +12,11 @@ from nokv.cli.confirm import ask_name, confirm_option, dry_run_option
 from nokv.cli.main import LazyGroup
 from nokv.cli.options import wait_option
 from nokv.cli.output import emit, note, output_option, table
-from nokv.cli.target import cluster_options, current_tls, current_tls_dir, load_cluster
+from nokv.cli.target import cluster_options, current_admin, current_tls_dir, load_cluster
 from nokv.cluster.control import NEWEST_FORMAT, PREVIOUS_RELEASE
 
 if TYPE_CHECKING:
-    from nokv.admin.maintenance.leader import Waiter
     from nokv.admin.maintenance.reports import UpgradeStatus
-    from nokv.admin.maintenance.upgrade import Upgrade
 
 __all__ = ["upgrade"]
 
@@ -42,22 +38,7 @@ def upgrade() -> None:
     """
 
 
-def waiter_option(function: Callable[..., None]) -> Callable[..., None]:
-    """Add `--wait`. The command receives `waiter`."""
-
-    @functools.wraps(function)
-    def collect(wait_s: float, **given: Any) -> None:
-        from nokv.admin.maintenance.leader import Waiter
-
-        function(waiter=Waiter(wait_s), **given)
-
-    return wait_option(120.0, "Seconds to wait for the cluster to become ready.")(collect)
-
-
-def _upgrade(coordinators: list[str]) -> Upgrade:
-    from nokv.admin.maintenance.upgrade import Upgrade
-
-    return Upgrade(coordinators, current_tls())
+ready_wait_option = wait_option(120.0, "Seconds to wait for the cluster to become ready.")
 
 
 @click.command()
@@ -72,7 +53,9 @@ def status(coordinators: list[str], output: str) -> None:
     Example:
       nokv upgrade status --db 10.0.0.1:2379,10.0.0.2:2379
     """
-    emit("upgrade-status", _upgrade(coordinators).status(), output, _text)
+    from nokv.admin.maintenance.upgrade import upgrade_status
+
+    emit("upgrade-status", current_admin(coordinators).run(upgrade_status), output, _text)
 
 
 def _text(payload: UpgradeStatus) -> str:
@@ -103,33 +86,37 @@ def _enable_command(without: list[str]) -> str:
 @click.command()
 @click.argument("name")
 @cluster_options
-@waiter_option
-def prepare(name: str, coordinators: list[str], waiter: Waiter) -> None:
+@ready_wait_option
+def prepare(name: str, coordinators: list[str], wait_s: float) -> None:
     """Wait until the cluster is healthy, and move the leaders away if NAME is a store. NAME can then be restarted.
 
     \b
     Example:
       nokv upgrade prepare store-1 --db 10.0.0.1:2379
     """
-    for warning in _upgrade(coordinators).prepare(name, waiter):
+    from nokv.admin.maintenance.upgrade import prepare_restart
+
+    for warning in current_admin(coordinators, wait_s=wait_s).run(prepare_restart, name):
         note(warning)
     click.echo(f"{name} may be restarted now")
 
 
 @click.command()
 @dir_option
-@waiter_option
+@ready_wait_option
 @output_option
-def restart(directory: str, waiter: Waiter, output: str) -> None:
+def restart(directory: str, wait_s: float, output: str) -> None:
     """Restart the processes of a local cluster with this release, one after the other, while it serves.
 
     \b
     Example:
       nokv upgrade restart --db c
     """
+    from nokv.local.host import folder_admin
     from nokv.local.restart import rolling_restart
 
-    emit("upgrade-status", rolling_restart(load_cluster(directory), waiter, note), output, _text)
+    cluster = load_cluster(directory)
+    emit("upgrade-status", folder_admin(cluster, wait_s=wait_s, say=note).run(rolling_restart, cluster), output, _text)
 
 
 @click.command()
@@ -143,7 +130,7 @@ def restart(directory: str, waiter: Waiter, output: str) -> None:
 @cluster_options
 @confirm_option
 @dry_run_option
-@waiter_option
+@ready_wait_option
 @output_option
 def enable(
     name: str,
@@ -151,7 +138,7 @@ def enable(
     coordinators: list[str],
     confirm: str,
     dry_run: bool,
-    waiter: Waiter,
+    wait_s: float,
     output: str,
 ) -> None:
     """Convert an older cluster to the newest format, cluster-v5. The name of an earlier FORMAT does the same.
@@ -163,9 +150,10 @@ def enable(
     Example:
       nokv upgrade enable cluster-v5 --without store-3 --db 10.0.0.1:2379
     """
+    from nokv.admin.maintenance.upgrade import enable_format
 
     def agreed() -> bool:
-        """Say what changes, and ask. `enable` calls this once nothing blocks the conversion."""
+        """Say what changes, and ask. `enable_format` calls this once nothing blocks the conversion."""
         note(
             f"The cluster can be converted to {NEWEST_FORMAT}. It then needs release {PREVIOUS_RELEASE} or a later one."
         )
@@ -173,4 +161,5 @@ def enable(
             ask_name(name, confirm)
         return not dry_run
 
-    emit("upgrade-status", _upgrade(coordinators).enable(name, waiter, agreed, without), output, _text)
+    admin = current_admin(coordinators, wait_s=wait_s)
+    emit("upgrade-status", admin.run(enable_format, name, agreed, without), output, _text)

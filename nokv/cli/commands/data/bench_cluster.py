@@ -19,11 +19,12 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any
 
+from nokv.admin.core.admin import Admin
+from nokv.admin.core.system import connect_admin
 from nokv.cli.output import emit, note, table
 from nokv.cli.target import current_tls, current_tls_dir
 from nokv.client.aio import AsyncClusterClient
 from nokv.client.load import ClientTimer, ClusterLoad
-from nokv.cluster.clients.blocking import AdminClient, ask_coordinators
 from nokv.errors import NoKVError, Unavailable
 
 if TYPE_CHECKING:
@@ -135,9 +136,9 @@ class StoreClocks:
     """Starts and reads the stage timers of all stores of a cluster. Its methods block."""
 
     def __init__(self, coordinators: Sequence[str], tls: Tls | None) -> None:
-        stores = ask_coordinators(coordinators, lambda coordinator: coordinator.stores(), tls).stores
+        self._admin = connect_admin(coordinators, tls)
+        stores = self._admin.run(Admin.ask_coordinators, lambda coordinator: coordinator.stores_message()).stores
         self._addresses = [view.store.address for view in stores if view.store.address]
-        self._tls = tls
         self._begun: list[str] = []
 
     def begin(self, for_s: float) -> None:
@@ -145,8 +146,7 @@ class StoreClocks:
         self._begun = []
         for address in self._addresses:
             try:
-                with AdminClient(address, tls=self._tls) as store:
-                    store.measure(for_s)
+                self._admin.run(lambda admin, at: admin.store(at).measure(for_s), address)
                 self._begun.append(address)
             except Unavailable:
                 continue  # a store that is down leads no region
@@ -155,13 +155,13 @@ class StoreClocks:
         """Return the sums of all stores, by operation and stage."""
         together: dict[tuple[str, str], Passed] = {}
         for address in self._begun:
-            with AdminClient(address, tls=self._tls) as store:
-                for stage, passed in store.measured().items():
-                    if stage in together:
-                        passed.operations += together[stage].operations
-                        passed.elapsed_ns += together[stage].elapsed_ns
-                        passed.processor_ns += together[stage].processor_ns
-                    together[stage] = passed
+            measured = self._admin.run(lambda admin, at: admin.store(at).measured(), address)
+            for stage, passed in measured.items():
+                if stage in together:
+                    passed.operations += together[stage].operations
+                    passed.elapsed_ns += together[stage].elapsed_ns
+                    passed.processor_ns += together[stage].processor_ns
+                together[stage] = passed
         return together
 
 

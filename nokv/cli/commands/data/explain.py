@@ -11,7 +11,7 @@ from nokv.cli.main import LazyGroup
 from nokv.cli.notation import typed_option
 from nokv.cli.output import counted, duration_text, emit, output_option, table
 from nokv.cli.selection import locate
-from nokv.cli.target import Target, current_tls, target_options
+from nokv.cli.target import Target, current_admin, target_options
 from nokv.engine.tools.explain import ExplainedStep, Lookup
 
 __all__ = ["explain", "get"]
@@ -44,7 +44,7 @@ def get(key: str, target: Target, timeout_s: float, output: str) -> None:
     else:
         from nokv.admin.maintenance.explain import explain_get
 
-        steps, size = explain_get(target.coordinators, space.wrap(wanted), current_tls(), timeout_s)
+        steps, size = current_admin(target.coordinators, wait_s=timeout_s).run(explain_get, space.wrap(wanted))
     payload = {
         "key": wanted,
         "found": size is not None,

@@ -34,7 +34,7 @@ def restore(repository: str, directory: str, key_file: str | None, output: str, 
     """
     from nokv.cli.commands.data import backup
     from nokv.cli.commands.directory import migrate_run
-    from nokv.local.changes import SiteCluster
+    from nokv.local.host import folder_admin
 
     folder = LocalCluster.load(directory)
     if folder.machine is None or folder.machine.number:
@@ -46,7 +46,7 @@ def restore(repository: str, directory: str, key_file: str | None, output: str, 
     # Other options get another directory, so that a repeated command never moves a backup that it did not ask for.
     workdir = folder.directory / f"restored-{zlib.crc32(os.fsencode(repr([repository, options]))):08x}"
     if not (workdir / "CURRENT").exists():
-        if SiteCluster(folder.directory).state().routes:
+        if folder_admin(folder).run(lambda admin: admin.state()).routes:
             raise PreconditionFailed("the cluster already has data", hint="restore into a new site")
         options += [] if key_file is None else ["--key-file", key_file]
         with redirect_stdout(sys.stderr):

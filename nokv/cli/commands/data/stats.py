@@ -10,7 +10,7 @@ import click
 
 from nokv.api.hints import Hint
 from nokv.cli.output import emit, note, output_option, table
-from nokv.cli.target import coordinators_of, current_tls, db_option, load_cluster, tls_option
+from nokv.cli.target import coordinators_of, current_admin, db_option, load_cluster, tls_option
 from nokv.errors import Unavailable, UsageError
 
 if TYPE_CHECKING:
@@ -47,7 +47,7 @@ def stats(
     elif directory is None or not (records := load_cluster(directory).records):
         from nokv.admin.maintenance import diagnostics
 
-        found = diagnostics.survey(coordinators_of(coordinator, directory), current_tls(), diagnostics.stats)
+        found = current_admin(coordinators_of(coordinator, directory)).run(diagnostics.survey, diagnostics.stats)
         payload = {"source": "coordinator", **found}
     else:
         payload = {"source": "cluster", "directory": directory, **_of_processes(records)}

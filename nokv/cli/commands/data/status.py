@@ -11,12 +11,14 @@ import click
 
 import nokv
 from nokv.cli.output import counted, emit, output_option, size_text
-from nokv.cli.target import Target, current_tls, current_tls_dir, database_options, load_cluster
+from nokv.cli.target import Target, current_admin, current_tls_dir, database_options, load_cluster
 from nokv.errors import NoKVError, Unavailable
 
 if TYPE_CHECKING:
     from nokv.admin.maintenance.reports import RootRow, StoreRow
+    from nokv.cluster.clients.coordinator import CoordinatorCalls
     from nokv.local.reports import ClusterStatus
+    from nokv.pb.coordinator_pb2 import CoordinatorStatusResponse
 
 __all__ = ["cluster_view", "health_text", "status"]
 
@@ -100,15 +102,17 @@ def cluster_view(target: Target) -> ClusterStatus:
     from nokv.admin.maintenance import views
     from nokv.local.reports import as_status
 
-    return as_status(views.cluster(target.coordinators, current_tls()))
+    return as_status(current_admin(target.coordinators).run(views.cluster))
 
 
 def _of_coordinator(target: Target) -> dict[str, object]:
     """Return the JSON fields that describe the first coordinator that answers."""
-    from nokv.cluster.clients.blocking import ask_coordinators
+
+    async def ask(coordinator: CoordinatorCalls) -> tuple[str, CoordinatorStatusResponse]:
+        return coordinator.coordinators[0], await coordinator.status_message()
 
     try:
-        address, answer = ask_coordinators(target.coordinators, lambda one: (one.address, one.status()), current_tls())
+        address, answer = current_admin(target.coordinators).run(lambda admin: admin.ask_coordinators(ask))
     except Unavailable:  # already listed among the problems
         return {"coordinator": None, "coordinator_id": None, "lease_holder": False, "view": None}
     view = answer.view

@@ -13,7 +13,7 @@ import click
 from nokv.cli.commands.data.status import cluster_view, health_text
 from nokv.cli.live import interval_option, show_live, times_option
 from nokv.cli.output import bound, duration_text, fitted, json_text, output_option, size_text, table
-from nokv.cli.target import Target, current_tls, database_options
+from nokv.cli.target import Target, current_admin, database_options
 from nokv.errors import NoKVError
 
 if TYPE_CHECKING:
@@ -121,15 +121,13 @@ class _Cluster:
 
         Return None if the store does not answer, or has just started.
         """
-        from nokv.cluster.clients.blocking import AdminClient
         from nokv.dashboard.samples import percentile
 
         then, old = self._counters.pop(store["id"], (0.0, None))
         if store["state"] != "up":
             return None
         try:
-            with AdminClient(store["address"], timeout_s=1.0, tls=current_tls()) as admin:
-                answer = admin.execution_status(brief=True)
+            answer = current_admin().run(lambda admin: admin.store(store["address"], 1.0).execution_status(brief=True))
         except NoKVError:
             return None  # the next sample reports the problem
         new = answer.figures if answer.HasField("figures") else None

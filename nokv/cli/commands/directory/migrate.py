@@ -29,7 +29,7 @@ from nokv.cli.progress import ProgressLine
 from nokv.cli.target import (
     POSITIVE,
     coordinators_of,
-    current_tls,
+    current_admin,
     current_tls_dir,
     db_option,
     tls_option,
@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from nokv.admin.promotion.peer_changes import PeerRequest
     from nokv.admin.promotion.plan import Plan
     from nokv.admin.promotion.reports import Member, PeerChange
+    from nokv.admin.promotion.rollout import RolloutLog
     from nokv.local.cluster import LocalCluster
 
 __all__ = ["migrate"]
@@ -260,7 +261,7 @@ def _store_of(region_id: int, coordinators: list[str]) -> str:
         raise UsageError("no store to ask", hint="name a cluster with --db, or a store with --addr HOST:PORT")
     from nokv.admin.maintenance import views
 
-    view = views.cluster(coordinators, current_tls())
+    view = current_admin(coordinators).run(views.cluster)
     peers = next((region["peers"] for region in view["regions"] if region["id"] == region_id), None)
     if peers is None:
         raise NotFound(f"the cluster has no region {region_id}", hint="nokv regions")
@@ -279,13 +280,10 @@ def _rerun(subcommand: str, *options: tuple[str, object]) -> str:
     return shlex.join(words)
 
 
-def _rollout_arguments(workdir: str | None, wait_s: float, poll_s: float) -> dict[str, Any]:
-    """Return the arguments that every change of replicas takes."""
-    from nokv.admin.maintenance.leader import Waiter
+def _rollout_log(workdir: str | None) -> RolloutLog:
     from nokv.admin.promotion.rollout import RolloutLog
 
-    log = RolloutLog(workdir, failpoints=failpoints())
-    return {"waiter": Waiter(wait_s, poll_s), "log": log, "say": note, "tls": current_tls()}
+    return RolloutLog(workdir, failpoints=failpoints())
 
 
 def members_text(members: Iterable[Member]) -> str:
@@ -344,24 +342,12 @@ def expand(
         ("--db", ",".join(coordinators)),
     )
 
-    def resolve(store_id: int) -> str:
-        """Ask the coordinators for the address of a target that was given without one."""
-        from nokv.cluster.clients.blocking import ask_coordinators
-
-        return ask_coordinators(coordinators, lambda coordinator: coordinator.store_address(store_id), current_tls())
-
     # 2. Add the replicas.
     with _resumable(command), ProgressLine() as line:
-        result = run_expand(
-            addr,
-            region_id,
-            parsed,
-            command=command,
-            resolve=resolve if coordinators else None,
-            dry_run=dry_run,
-            part_bytes=part_mib << 20,
-            show=line.update,
-            **_rollout_arguments(workdir, wait_s, poll_s) | {"say": line.say},
+        admin = current_admin(coordinators, wait_s=wait_s, poll_s=poll_s, say=line.say, show=line.update)
+        log = _rollout_log(workdir)
+        result = admin.run(
+            run_expand, addr, region_id, parsed, command=command, log=log, dry_run=dry_run, part_bytes=part_mib << 20
         )
 
     # 3. Report the plan, or the membership before and after.
@@ -412,8 +398,6 @@ def _peer_request(
     addr: str,
     region_id: int,
     workdir: str | None,
-    wait_s: float,
-    poll_s: float,
     dry_run: bool,
     peer_id: int,
     target_addr: str,
@@ -431,7 +415,7 @@ def _peer_request(
         target_address=target_addr,
         dry_run=dry_run,
         cluster=",".join(coordinators) or recorded_coordinators(workdir),
-        **_rollout_arguments(workdir, wait_s, poll_s),
+        log=_rollout_log(workdir),
     )
 
 
@@ -447,30 +431,34 @@ def _emit_change(subcommand: str, payload: PeerChange, output: str, *shown: str)
 @click.command("transfer-leader")
 @rollout_options
 @peer_options("Peer id of the new leader; see `nokv region show`.")
-def transfer_leader(output: str, **given: Any) -> None:
+def transfer_leader(wait_s: float, poll_s: float, output: str, **given: Any) -> None:
     """Move a region's leadership to --peer."""
     from nokv.admin.promotion.peer_changes import transfer_leader as act
 
+    admin = current_admin(wait_s=wait_s, poll_s=poll_s, say=note)
     request = _peer_request("transfer-leader", **given)
     with _resumable(request.command):
-        _emit_change("transfer-leader", act(request), output, "outcome", "region_id", "leader_before", "leader")
+        _emit_change(
+            "transfer-leader", admin.run(act, request), output, "outcome", "region_id", "leader_before", "leader"
+        )
 
 
 @click.command("remove-peer")
 @rollout_options
 @peer_options("Peer id of the replica to remove; see `nokv region show`.")
 @confirm_option
-def remove_peer(confirm: str, output: str, **given: Any) -> None:
+def remove_peer(confirm: str, wait_s: float, poll_s: float, output: str, **given: Any) -> None:
     """Remove the replica --peer from a region.
 
     This is refused for the leader, for the only replica, and unless a majority of the remaining replicas is up.
     """
     from nokv.admin.promotion.peer_changes import remove_peer as act
 
+    admin = current_admin(wait_s=wait_s, poll_s=poll_s, say=note)
     request = _peer_request("remove-peer", **given)
     if wants_name(confirm) and not request.dry_run:
-        effect = act(replace(request, dry_run=True))["effect"]
+        effect = admin.run(act, replace(request, dry_run=True))["effect"]
         if not effect.startswith("nothing"):  # A replica that is gone already needs no confirmation.
             ask_name(f"peer-{request.peer_id}", confirm, f"{effect}. That store deletes its copy of the region.")
     with _resumable(request.command):
-        _emit_change("remove-peer", act(request), output, "outcome", "region_id", "peer_id")
+        _emit_change("remove-peer", admin.run(act, request), output, "outcome", "region_id", "peer_id")

@@ -65,8 +65,9 @@ def guide(
     Prefer `nokv migrate run` unless you want to be asked before each step. The cluster keeps running afterwards.
     If the command is interrupted, run it again to resume.
     """
+    from nokv.admin.core.system import connect_admin
     from nokv.local.promote.goal import MigrationGoal, begun_cluster, replicas_of
-    from nokv.local.promote.run import MigrationRun
+    from nokv.local.promote.run import MigrationRun, promote
 
     # 1. Plan the promotion. `planned` is None if it has begun already, and is only resumed.
     directory = directory or cluster_beside(workdir)
@@ -112,7 +113,7 @@ def guide(
             summary.say(f"backup   {_save(workdir, repository)} in {repository}")
         job = MigrationRun(Path(workdir).absolute(), Path(directory).absolute(), summary, goal, command=command)
         job.plan = planned
-        job.run()
+        connect_admin().run(promote, job)
     addresses = job.running.coordinator_addresses
     text = f'\nfrom Python:  nokv.connect("{addresses[0]}")\nstop it:      nokv cluster down --db {quoted(directory)}'
     emit("migrate-guide", {**payload, "coordinators": addresses}, output, lambda _: text)
@@ -120,8 +121,9 @@ def guide(
 
 def grow(workdir: str, directory: str, *, stores: int, meta_roots: int) -> LocalCluster:
     """Promote a restored directory without questions or a summary, and return its running cluster."""
+    from nokv.admin.core.system import connect_admin
     from nokv.local.promote.goal import MigrationGoal
-    from nokv.local.promote.run import MigrationRun
+    from nokv.local.promote.run import MigrationRun, promote
 
     goal = MigrationGoal(replicas=min(stores, 3), stores=stores, meta_roots=meta_roots, automatic_placement=True)
     command = shlex.join(["nokv", "migrate", "guide", "--db", workdir, "--dir", directory])
@@ -130,7 +132,7 @@ def grow(workdir: str, directory: str, *, stores: int, meta_roots: int) -> Local
     with ProgressLine() as line:
         summary = Summary(command, line.say, line.update, brief=True)
         job = MigrationRun(Path(workdir).absolute(), Path(directory).absolute(), summary, goal, command=command)
-        job.run()
+        connect_admin().run(promote, job)
     return job.running
 
 

@@ -10,6 +10,8 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
+from nokv.admin.core.admin import Admin
+from nokv.admin.core.system import connect_admin
 from nokv.admin.promotion.plan import plan
 from nokv.api.literal import printable
 from nokv.cli.commands.cluster.local import wait_for_signal
@@ -24,7 +26,7 @@ from nokv.errors import PreconditionFailed, UsageError
 from nokv.local.processes import sigterm_is_interrupt, uninterrupted
 from nokv.local.promote.destination import Destination
 from nokv.local.promote.goal import MigrationGoal
-from nokv.local.promote.run import MigrationRun
+from nokv.local.promote.run import MigrationRun, promote
 from nokv.local.promote.summary import Summary
 
 __all__ = ["run"]
@@ -98,7 +100,7 @@ def run(ctx: click.Context, /, workdir: str, directory: str | None, dry_run: boo
     try:
         with summary.recording_errors():
             with line:
-                _promote(job, keep=options["keep"] or options["foreground"] or bool(options["to"]))
+                connect_admin().run(promote, job, keep=options["keep"] or options["foreground"] or bool(options["to"]))
             if options["foreground"]:
                 write_summary(summary, folder)
                 wait_for_signal(f"attach: nokv scan --db {quoted(cluster_dir)}   Ctrl-C stops it")
@@ -114,19 +116,6 @@ def run(ctx: click.Context, /, workdir: str, directory: str | None, dry_run: boo
         note("warning: --stop stops only a local cluster that this command has started")
     note(_next_steps(job))
     return 0
-
-
-def _promote(job: MigrationRun, *, keep: bool) -> None:
-    """Run the promotion, and stop its cluster afterwards unless `keep` is set or the cluster is in use."""
-    if not keep and job.recall_finished():
-        return  # An earlier run has done everything, so the cluster need not be started only to be stopped.
-    # A cluster that was running already is in use, unless an interrupted promotion has left it running.
-    earlier = None if job.cluster is None else job.cluster.promotion
-    is_in_use = job.was_running and (earlier is None or earlier.finished)
-    job.run()
-    if not keep and not is_in_use:
-        with uninterrupted():
-            job.stop()
 
 
 def _goal(ctx: click.Context, options: dict[str, Any]) -> MigrationGoal:
@@ -201,7 +190,7 @@ def _dry_run(job: MigrationRun, line: ProgressLine, output: str) -> int:
     """Print the blockers and the steps of the promotion, and return the exit code."""
     with line:
         line.update("checking")
-        steps = _planned_steps(job)
+        steps = connect_admin().run(_planned_steps, job)
         found = plan(str(job.workdir), leave_behind=job.goal.leave_behind)
     blockers = [blocker for blocker in found.blockers if not blocker.name.startswith("mode-")]  # A run resumes those.
     lines = [f"{job.workdir}: {found.mode}, {'not eligible' if blockers else 'eligible'}"]
@@ -211,10 +200,10 @@ def _dry_run(job: MigrationRun, line: ProgressLine, output: str) -> int:
     return PreconditionFailed.exit_code if blockers else 0
 
 
-def _planned_steps(job: MigrationRun) -> list[str]:
+async def _planned_steps(admin: Admin, job: MigrationRun) -> list[str]:
     """Return a phrase for each thing that `job` would do. There are none if an earlier run has finished it."""
     goal = job.goal
-    if job.recall_finished():
+    if await job.recall_finished(admin):
         return []
     if not job.begins:
         return [f"resume the promotion that {job.directory} describes"]
@@ -224,7 +213,7 @@ def _planned_steps(job: MigrationRun) -> list[str]:
             f"start {counted(goal.meta_roots or 3, 'meta-root')} and a coordinator in {job.directory}",
             f"serve it, expand it to {counted(goal.replicas or 3, 'replica')}, and verify them",
         ]
-    source = job.check_destination()
+    source = await job.check_destination(admin)
     steps = [
         f"promote it as store {source.store_id}, and serve it on {source.advertised}",
         *(f"copy it to store {number}, which has room and can call this machine" for number in source.targets),

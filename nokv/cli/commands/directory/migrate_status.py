@@ -19,8 +19,8 @@ from nokv.cli.output import emit, note, output_option
 from nokv.cli.target import (
     POSITIVE,
     coordinators_of,
+    current_admin,
     current_coordinators,
-    current_tls,
     current_tls_dir,
     db_option,
     load_cluster,
@@ -110,7 +110,7 @@ def _find_status(
     if workdir is None:
         if addr is None and not coordinators:
             raise UsageError("no target was given", hint="name a directory or a cluster with --db")
-        return status_of_cluster(coordinators, addr, region_id, current_tls())
+        return current_admin(coordinators).run(status_of_cluster, addr, region_id)
 
     # 2. Read the directory. That is all, unless a store is known to run or the user has named one or its cluster.
     stored = directory_status(workdir)
@@ -123,7 +123,7 @@ def _find_status(
             note("warning: --region has no effect, because no running store is known; name one with --addr")
         return stored
     try:
-        tls = current_tls()
+        admin = current_admin(coordinators)
     except (UsageError, OSError) as error:
         # The certificate is unusable. That is an error only if the user has asked for a particular store.
         if addr is not None:
@@ -136,11 +136,11 @@ def _find_status(
     own = (record.address for record in running if record.role == "store" and record.id == stored.store_id)
     if store := addr or next(own, None):
         name = recorded_coordinators(workdir) if cluster is None else ",".join(coordinators)
-        view = view_at(store, region_id or stored.region_id or 1, stage, name, tls)
+        view = admin.run(view_at, store, region_id or stored.region_id or 1, stage, name)
         # If the region has moved to other stores, only they can describe it.
         if addr or view.error or view.local_hosted or stage in (Stage.REMOVAL_STARTED, Stage.REMOVAL_FINISHED):
             return with_view(stored, view)
-    return with_view(stored, view_through(coordinators, region_id, tls))
+    return with_view(stored, admin.run(view_through, region_id))
 
 
 def _view_text(view: ClusterView | None) -> str:

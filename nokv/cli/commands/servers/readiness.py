@@ -48,17 +48,19 @@ async def _own_problems(server: UpgradingCoordinator, tls: Tls | None) -> list[s
 
 def _reach_problems(address: str, reach: Reach, stores: dict[int, str], tls: Tls | None) -> list[str]:
     """Return the problem of a coordinator that stores do not reach. It has none while no store runs, as at a start."""
+    from nokv.admin.core.system import connect_admin
     from nokv.admin.maintenance.facts import any_store_runs
     from nokv.admin.maintenance.health import reach_problem
 
-    return [reach_problem(address, reach)] if any_store_runs(stores, tls) else []
+    return [reach_problem(address, reach)] if connect_admin(tls=tls).run(any_store_runs, stores) else []
 
 
 def _cluster_problems(address: str, tls: Tls | None) -> list[str]:
     """Return the problems of the whole cluster, as the coordinator at `address` sees it. This blocks."""
+    from nokv.admin.core.system import connect_admin
     from nokv.admin.maintenance import views
 
     try:
-        return views.cluster([address], tls)["problems"]
+        return connect_admin([address], tls).run(views.cluster)["problems"]
     except NoKVError as error:
         return [str(error)]

@@ -73,9 +73,10 @@ class UpgradingCoordinator(CoordinatorServer):
             if self.node.view.truth.is_converted:
                 return
 
-        from nokv.admin.maintenance.upgrade import Upgrade
+        from nokv.admin.core.system import connect_admin
+        from nokv.admin.maintenance.upgrade import finish_upgrade
 
-        await asyncio.to_thread(Upgrade([self.address], self._ports.tls).finish)
+        await asyncio.to_thread(connect_admin([self.address], self._ports.tls).run, finish_upgrade)
 
     def _note_obstacle(self, error: NoKVError) -> None:
         """Log why the cluster is not converted, once for each reason."""

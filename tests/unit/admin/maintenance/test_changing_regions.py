@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
 from dataclasses import replace
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
@@ -52,11 +51,11 @@ class Stores:
         async def region_status(region_id):
             return self._answer(region_id, int(address))
 
-        return nullcontext(SimpleNamespace(region_status=region_status, read_at=self._read))
+        return SimpleNamespace(region_status=region_status, read_at=self._read)
 
     def coordinator(self, _address):
         status = AsyncMock(return_value=SimpleNamespace(coordinator_id="c"))
-        return nullcontext(SimpleNamespace(status_message=status, tso=AsyncMock(return_value=1)))
+        return SimpleNamespace(status_message=status, tso=AsyncMock(return_value=1))
 
     async def each(self, work):
         return [await one for one in work]

@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import grpc
 import pytest
 
+from nokv.admin.core.system import connect_admin
 from nokv.admin.maintenance import check
 from nokv.admin.maintenance.facts import Facts
 from nokv.cluster.clients.store import RegionDigest
@@ -18,13 +19,15 @@ from nokv.rpc.region import Peer, Region
 def test_the_last_write_reaches_a_follower_after_the_first_question(monkeypatch: pytest.MonkeyPatch) -> None:
     follower = iter([6])
 
-    def ask(_stores: object, _region_id: int, ahead: int, _tls: None) -> list[check._Answer]:
+    async def ask(_admin: object, _stores: object, _region_id: int, ahead: int) -> list[check._Answer]:
         if ahead:
             return [check._Answer(store, error="has not come to that entry") for store in (1, 2)]
         return [check._Answer(store, RegionDigest("d", 1, 1, at)) for store, at in ((1, 7), (2, next(follower, 7)))]
 
     monkeypatch.setattr(check, "_ask", ask)
-    assert check._check(Facts(0), Region(1, peers=(Peer(101, 1), Peer(201, 2))), None)["state"] == "equal"
+    assert (
+        connect_admin().run(check._check, Facts(0), Region(1, peers=(Peer(101, 1), Peer(201, 2))))["state"] == "equal"
+    )
 
 
 @pytest.mark.parametrize("answers", [True, False])
@@ -49,7 +52,7 @@ def test_a_digest_is_awaited_while_its_store_answers(monkeypatch: pytest.MonkeyP
         port = server.add_insecure_port("127.0.0.1:0")
         server.start()
         try:
-            (answer,) = check._ask({1: f"127.0.0.1:{port}"}, 1, 0, None)
+            (answer,) = connect_admin().run(check._ask, {1: f"127.0.0.1:{port}"}, 1, 0)
         finally:
             probed.set()
             server.stop(0).wait()

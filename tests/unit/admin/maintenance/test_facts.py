@@ -10,6 +10,7 @@ from typing import Any
 import grpc
 import pytest
 
+from nokv.admin.core.system import connect_admin
 from nokv.admin.maintenance.facts import gather
 from nokv.admin.maintenance.health import disruptions, judge
 from nokv.errors import Unavailable
@@ -72,7 +73,7 @@ def address(coordinator: Coordinator) -> Iterator[str]:
 
 def test_a_coordinator_tells_where_the_meta_roots_are(coordinator: Coordinator, address: str) -> None:
     coordinator.meta_roots, coordinator.degraded = [(3, address), (2, NOBODY), (1, address)], "root-lagging"
-    facts = gather([address])
+    facts = connect_admin([address]).run(gather)
     assert [(root.node_id, root.leads, bool(root.error)) for root in facts.meta_roots] == [
         (1, True, False),
         (2, False, True),
@@ -84,33 +85,37 @@ def test_a_coordinator_tells_where_the_meta_roots_are(coordinator: Coordinator, 
 
 def test_meta_roots_that_only_coordinators_reach_are_no_problem(coordinator: Coordinator, address: str) -> None:
     coordinator.meta_roots = [(1, address), (2, NOBODY), (3, NOBODY)]
-    assert not disruptions(judge(gather([address])))
+    assert not disruptions(judge(connect_admin([address]).run(gather)))
     coordinator.degraded = "root-unavailable"
-    assert judge(gather([address]))["problems"][0].startswith("meta-root-2 and meta-root-3 do not answer: without")
+    assert judge(connect_admin([address]).run(gather))["problems"][0].startswith(
+        "meta-root-2 and meta-root-3 do not answer: without"
+    )
 
 
 def test_without_a_coordinator_those_that_were_named_are_asked(address: str) -> None:
-    facts = gather([NOBODY], {}, {1: address, 2: NOBODY})
+    facts = connect_admin([NOBODY]).run(gather, {}, {1: address, 2: NOBODY})
     assert [bool(root.error) for root in facts.meta_roots] == [False, True]
 
 
 def test_a_slow_coordinator_is_asked_again_if_no_other_process_is_known(coordinator: Coordinator, address: str) -> None:
     coordinator.needs_s = 0.5
-    assert gather([address], timeout_s=0.02).coordinators[0].holds
-    assert gather([address], {}, timeout_s=0.02).coordinators[0].error
+    assert connect_admin([address]).run(gather, timeout_s=0.02).coordinators[0].holds
+    assert connect_admin([address]).run(gather, {}, timeout_s=0.02).coordinators[0].error
 
 
 def test_a_timestamp_is_taken_at_the_advertised_address(coordinator: Coordinator, address: str) -> None:
-    (problem,) = disruptions(judge(gather([address], probe=True)))
+    (problem,) = disruptions(judge(connect_admin([address]).run(gather, probe=True)))
     assert problem.startswith(f"c1 holds the lease, but gives no timestamp at {NOBODY}")
     coordinator.advertised = address
-    assert not disruptions(judge(gather([address], probe=True)))
+    assert not disruptions(judge(connect_admin([address]).run(gather, probe=True)))
 
 
 def test_nobody_answers() -> None:
     with pytest.raises(Unavailable, match="no coordinator answers"):
-        gather([NOBODY])
-    found = judge(gather([NOBODY], {1: NOBODY}, {1: NOBODY}))  # the caller names the expected processes
+        connect_admin([NOBODY]).run(gather)
+    found = judge(
+        connect_admin([NOBODY]).run(gather, {1: NOBODY}, {1: NOBODY})
+    )  # the caller names the expected processes
     assert [problem.split(":")[0] for problem in found["problems"]] == [
         "meta-root-1 does not answer",
         "the coordinator at 127.0.0.1",

@@ -7,9 +7,11 @@ from __future__ import annotations
 import dataclasses
 import itertools
 from dataclasses import replace
+from unittest.mock import AsyncMock
 
 import pytest
 
+from nokv.admin.core.system import connect_admin
 from nokv.admin.maintenance import health, views
 from nokv.admin.maintenance.facts import (
     CoordinatorFacts,
@@ -208,8 +210,8 @@ def test_a_single_replica_beside_empty_stores_is_not_healthy(facts: Facts, monke
     (problem,) = judge(facts)["problems"]
     assert problem.startswith("region 1 has only one replica while stores 2 and 3 are empty")
     assert not disruptions(judge(facts))  # It does not block a rolling upgrade.
-    monkeypatch.setattr(views, "gather", lambda *_, **__: facts)
-    assert not disruptions(views.cluster([], None))  # `nokv cluster up` does not wait for it to go away.
+    monkeypatch.setattr(views, "gather", AsyncMock(return_value=facts))
+    assert not disruptions(connect_admin().run(views.cluster))  # `nokv cluster up` does not wait for it to go away.
 
 
 def test_a_silent_store_is_started_or_replaced(facts: Facts) -> None:

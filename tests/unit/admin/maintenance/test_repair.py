@@ -2,7 +2,7 @@
 
 import pytest
 
-from nokv.admin.maintenance.liveness import ClusterState
+from nokv.admin.core.state import ClusterState
 from nokv.admin.maintenance.repair import Goal, assess, default_replicas
 from nokv.cluster.coordinator.disks import Disk
 from nokv.cluster.coordinator.placement import Candidate, needed_move

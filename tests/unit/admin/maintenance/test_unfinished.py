@@ -43,12 +43,12 @@ def test_a_move_says_what_it_waits_for(region, members, text):
 
 
 @pytest.mark.parametrize(("silent", "line"), [(4, "PROBLEM  the move of region 1"), (0, "the move of region 1")])
-def test_execution_names_the_move_once(monkeypatch, silent, line):
-    monkeypatch.setattr(views, "AdminClient", client := mock.MagicMock())
-    store = client().__enter__()
+async def test_execution_names_the_move_once(silent, line):
+    store = mock.AsyncMock()
+    admin = mock.Mock(store=lambda _address: store)
     regions = map(region_to_pb, [MOVING, replace(SETTLED, region_id=2)])
     store.execution_status.return_value = ExecutionStatusResponse(regions=regions, leader_region_ids=[1, 2])
     store.region_status.return_value.progress = progress(silent=silent)
-    (said,) = (one for one in _text(views.execution("a:1", None)).splitlines() if "the move" in one)
+    (said,) = (one for one in _text(await views.execution(admin, "a:1")).splitlines() if "the move" in one)
     assert said.startswith(line)
-    assert not views.execution("a:1", None, region_id=2)["moves"]
+    assert not (await views.execution(admin, "a:1", region_id=2))["moves"]

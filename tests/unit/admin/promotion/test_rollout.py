@@ -6,6 +6,7 @@ They cover the order of the steps, reruns, checkpoints, and whether an error nam
 from __future__ import annotations
 
 import shlex
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -14,7 +15,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from nokv.admin.maintenance.leader import NoLeader, Waiter
+from nokv.admin.core.admin import Admin
+from nokv.admin.core.system import connect_admin
+from nokv.admin.maintenance.leader import NoLeader
 from nokv.admin.promotion.checkpoint import LEFT, Rollout, Stage, load_checkpoint
 from nokv.admin.promotion.expand import expand
 from nokv.admin.promotion.failpoints import FailpointHit, parse_failpoints
@@ -22,28 +25,16 @@ from nokv.admin.promotion.live_view import view_at
 from nokv.admin.promotion.peer_changes import PeerRequest, remove_peer, transfer_leader
 from nokv.admin.promotion.rollout import RolloutLog, Target, format_target, parse_target
 from nokv.admin.promotion.status import report, status, with_view
+from nokv.cluster.clients.coordinator import CoordinatorCalls
 from nokv.engine.directory.mode import ModeRecord, write_mode
 from nokv.env.files import OsFiles
-from nokv.errors import DeadlineExceeded, PreconditionFailed, UsageError
-from nokv.rpc.region import Peer, PeerRole, Region
+from nokv.errors import DeadlineExceeded, NoKVError, PreconditionFailed, UsageError
+from nokv.rpc.region import Peer, PeerRole, Region, Store
+from tests.support.admin import FakeAdminClock
 
 
-class Clock:
-    """A fake clock. `sleep` advances it without waiting."""
-
-    def __init__(self) -> None:
-        self.now = 0.0
-
-    def sleep(self, seconds: float) -> None:
-        self.now += seconds
-
-    def monotonic(self) -> float:
-        return self.now
-
-
-def waiter(wait_s: float = 30.0) -> Waiter:
-    clock = Clock()
-    return Waiter(wait_s, 1.0, clock.sleep, clock.monotonic)
+def operator(clock: FakeAdminClock | None = None, **settings: Any) -> Admin:
+    return replace(connect_admin(poll_s=1.0, **settings), clock=clock or FakeAdminClock())
 
 
 @pytest.fixture
@@ -56,10 +47,11 @@ def targets(picture: Any) -> list[Target]:
     return [Target(n, n * 100 + 1, picture.stores[n].address) for n in (2, 3)]
 
 
-def run_expand(picture: Any, chosen: list[Target] | None = None, **options: object) -> object:
+def run_expand(
+    picture: Any, chosen: list[Target] | None = None, admin: Admin | None = None, **options: object
+) -> object:
     chosen = targets(picture) if chosen is None else chosen
-    options.setdefault("waiter", waiter())
-    return expand(picture.stores[1].address, 1, chosen, command="again", **options)
+    return (admin or operator()).run(expand, picture.stores[1].address, 1, chosen, command="again", **options)
 
 
 # -- the grammar ------------------------------------------------------------------------------------------------------
@@ -202,23 +194,23 @@ def test_two_targets_on_one_store_are_refused(picture: Any) -> None:
 
 def test_any_hosting_store_may_be_asked(picture: Any) -> None:
     run_expand(picture, targets(picture)[:1])
-    expand(picture.stores[2].address, 1, targets(picture)[1:], command="again", waiter=waiter())
+    operator().run(expand, picture.stores[2].address, 1, targets(picture)[1:], command="again")
     assert len(picture.region.peers) == 3
 
 
-def test_an_address_is_looked_up(picture: Any) -> None:
-    asked = []
+def test_an_address_is_looked_up(picture: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def get_store(_coordinator: object, store_id: int) -> Store | None:
+        return Store(store_id, picture.stores[store_id].address) if store_id in picture.stores else None
 
-    def resolve(store_id: int) -> str:
-        asked.append(store_id)
-        return picture.stores[store_id].address
-
-    run_expand(picture, [Target(2, 201)], resolve=resolve)
-    assert asked == [2]
+    monkeypatch.setattr(CoordinatorCalls, "get_store", get_store)
+    admin = operator().using(coordinators=["127.0.0.1:1"])
+    assert run_expand(picture, [Target(2, 201)], admin).targets[0]["outcome"] == "hosted"
+    with pytest.raises(NoKVError, match="knows no store 9"):
+        run_expand(picture, [Target(9, 901)], admin)
 
 
 def test_wait_zero_starts_and_returns(picture: Any, workdir: str) -> None:
-    result = run_expand(picture, targets(picture)[:1], waiter=waiter(0.0), log=RolloutLog(workdir))
+    result = run_expand(picture, targets(picture)[:1], operator(wait_s=0.0), log=RolloutLog(workdir))
     assert result.targets[0]["outcome"] == "started"
     checkpoint = load_checkpoint(workdir, OsFiles())
     assert checkpoint is not None
@@ -233,13 +225,13 @@ def three(picture: Any) -> None:
 
 
 def request(address: str, peer_id: int, **options: Any) -> PeerRequest:
-    return PeerRequest(
-        address=address, region_id=1, peer_id=peer_id, **{"command": "again", "waiter": waiter()} | options
+    return PeerRequest(address=address, region_id=1, peer_id=peer_id, **{"command": "again"} | options)
+
+
+def transfer(picture: Any, admin: Admin | None = None, **options: object) -> dict[str, object]:
+    return (admin or operator()).run(
+        transfer_leader, request(picture.stores[1].address, 201, target_address=picture.stores[2].address, **options)
     )
-
-
-def transfer(picture: Any, **options: object) -> dict[str, object]:
-    return transfer_leader(request(picture.stores[1].address, 201, target_address=picture.stores[2].address, **options))
 
 
 def test_transfer(picture: Any, workdir: str) -> None:
@@ -251,7 +243,7 @@ def test_transfer(picture: Any, workdir: str) -> None:
     assert checkpoint.rollout is not None
     assert checkpoint.rollout.stage == "transfer-leader-finished"
     said: list[str] = []
-    assert transfer(picture, say=said.append)["outcome"] == "already"
+    assert transfer(picture, operator(say=said.append))["outcome"] == "already"
     assert said == ["region 1: peer 201 leads"]
     assert picture.calls == ["transfer 201"]
 
@@ -294,7 +286,7 @@ def test_started_is_written_before_the_call(picture: Any, workdir: str, verb: st
 
 def remove(picture: Any, peer_id: int, **options: object) -> dict[str, object]:
     target = picture.stores[peer_id // 100].address
-    return remove_peer(request(picture.stores[1].address, peer_id, target_address=target, **options))
+    return operator().run(remove_peer, request(picture.stores[1].address, peer_id, target_address=target, **options))
 
 
 def test_remove(picture: Any, workdir: str) -> None:
@@ -346,7 +338,7 @@ def test_a_removal_that_takes_the_majority_is_refused(picture: Any, workdir: str
     with pytest.raises(PreconditionFailed, match="no majority without peer 201: peer 301 on store 3"):
         remove(picture, 201, dry_run=dry_run, log=RolloutLog(workdir))
     with pytest.raises(PreconditionFailed, match="301 on store 3 does not answer"):
-        transfer_leader(request(picture.stores[1].address, 301, dry_run=dry_run))
+        operator().run(transfer_leader, request(picture.stores[1].address, 301, dry_run=dry_run))
     assert picture.calls == [] and load_checkpoint(workdir, OsFiles()) is None
     assert "voters 101, 201" in remove(picture, 301, dry_run=True)["effect"]
     assert picture.calls == []
@@ -363,16 +355,15 @@ def test_a_leader_and_the_members_that_it_has_not_heard_yet_are_waited_for(
     three(picture)
     picture.silent = {201, 301}
     picture.faults |= {"electing"} if electing else set()
-    clock, said = Clock(), []
+    said = []
 
-    def sleep(seconds: float) -> None:
-        clock.sleep(seconds)
+    def after_sleep(_seconds: float) -> None:
         picture.faults.discard("electing")
         if clock.now >= 5:
             picture.silent.clear()
 
-    patience = Waiter(30.0, 1.0, sleep, clock.monotonic)
-    found = verb(request(picture.stores[1].address, 201, waiter=patience, say=said.append))
+    clock = FakeAdminClock(after_sleep)
+    found = operator(clock, say=said.append).run(verb, request(picture.stores[1].address, 201))
     assert found["outcome"] in ("transferred", "removed") and len(picture.calls) == 1
     assert ["waiting for up to 30 s" in line for line in said] == [True, False]
 
@@ -382,9 +373,9 @@ def test_a_peer_leaves_through_its_own_store(picture: Any, workdir: str) -> None
     transfer(picture)
     command = f"nokv migrate remove-peer --addr {picture.stores[1].address} --peer 101"
     log = RolloutLog(workdir, failpoints=parse_failpoints("before-remove-peer-finished:error"))
-    options = {"target_address": picture.stores[1].address, "waiter": waiter()}
+    options = {"target_address": picture.stores[1].address}
     with pytest.raises(FailpointHit):
-        remove_peer(request(picture.stores[1].address, 101, command=command, log=log, **options))
+        operator().run(remove_peer, request(picture.stores[1].address, 101, command=command, log=log, **options))
     assert picture.stores[1].hosted is None and len(picture.region.peers) == 2
     checkpoint = load_checkpoint(workdir, OsFiles())
     assert checkpoint is not None and checkpoint.rollout is not None and checkpoint.rollout.pending
@@ -392,7 +383,7 @@ def test_a_peer_leaves_through_its_own_store(picture: Any, workdir: str) -> None
     address = words[words.index("--addr") + 1]
     assert address == picture.stores[2].address
     again = request(address, 101, command=command, log=RolloutLog(workdir), **options)
-    assert remove_peer(again)["outcome"] == "already"
+    assert operator().run(remove_peer, again)["outcome"] == "already"
     assert not status(workdir).rollout["pending"]
 
 
@@ -400,7 +391,7 @@ def test_status_of_a_finished_rollout_tells_a_region_without_a_leader(picture: A
     write_mode(workdir, ModeRecord("cluster", 1, 1, 101), OsFiles())
     run_expand(picture, log=RolloutLog(workdir))
     picture.faults.add("electing")
-    ask = partial(view_at, picture.stores[1].address, 1, "", "COORDINATOR", None)
+    ask = partial(operator().run, view_at, picture.stores[1].address, 1, "", "COORDINATOR")
     assert "region 1 has no leader" in with_view(status(workdir), ask()).resume_hint
 
 
@@ -417,7 +408,7 @@ def test_status_does_not_repeat_what_was_refused_or_is_done(picture: Any, workdi
     write_mode(workdir, ModeRecord("cluster", 1, 1, 101), OsFiles())
     with pytest.raises(FailpointHit):
         remove(picture, 301, log=RolloutLog(workdir, failpoints=parse_failpoints("remove-peer-started:error")))
-    ask = partial(view_at, picture.stores[1].address, 1, "", "COORDINATOR", None)
+    ask = partial(operator().run, view_at, picture.stores[1].address, 1, "", "COORDINATOR")
     view = ask()
     assert "run `again` again" in with_view(status(workdir), view).resume_hint
     picture.region = picture.region.with_peers(picture.region.peers[:2])  # the removal took effect after all

@@ -5,11 +5,12 @@ from __future__ import annotations
 import itertools
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
 import nokv
-from nokv.admin.maintenance.leader import NotYet, Waiter
+from nokv.admin.core.admin import Admin
 from nokv.admin.promotion import oversize
 from nokv.admin.promotion.init import init
 from nokv.admin.promotion.original import keep_original, open_original
@@ -18,9 +19,10 @@ from nokv.admin.promotion.rollback import rollback
 from nokv.backup.transfer.digest import ContentDigest
 from nokv.cluster.mvcc import walks
 from nokv.cluster.raftstore.data.checksum import Checksum
-from nokv.errors import Busy, DeadlineExceeded, EpochNotMatch
+from nokv.errors import Busy, EpochNotMatch
 from nokv.local.promote import verify
 from nokv.local.promote.verify import Reading, difference
+from tests.support.admin import FakeAdminClock
 
 ALL, FEWER, CHANGED = Checksum(1, 10, 100), Checksum(2, 9, 90), Checksum(3, 10, 100)
 
@@ -84,29 +86,14 @@ def test_a_promotion_rewrites_no_table_of_a_full_level_0(tmp_path: Path) -> None
     assert len(tables) == 33 and tables <= set(tmp_path.glob("*.sst"))
 
 
-def test_a_wait_ends_only_when_progress_stops() -> None:
-    pauses: list[float] = []
-    arrived = itertools.chain(range(101), itertools.repeat(100))
-    waiter = Waiter(5, 1, pauses.append, lambda: sum(pauses), lambda: next(arrived))
-
-    def copy() -> None:
-        raise NotYet("copying")
-
-    with pytest.raises(DeadlineExceeded, match="copying"):
-        waiter.poll(copy)
-    assert sum(pauses) == 104
-
-
-def test_a_lagging_replica_is_awaited_while_it_advances(monkeypatch) -> None:
-    verification, polls = verify.Verification(None, None, 10.0, print), itertools.count()
-    monkeypatch.setattr(verify, "CATCH_UP_POLL_S", 0)
-    monkeypatch.setattr(verify, "time", SimpleNamespace(monotonic=itertools.count().__next__))
-    store = SimpleNamespace(
-        address="a:1", region_status=lambda _: SimpleNamespace(applied_index=min(next(polls), 50), merged_into=0)
-    )
-    verification._await_index(store, 1, 50)
+async def test_a_lagging_replica_is_awaited_while_it_advances() -> None:
+    verification = verify.Verification(Admin(None, FakeAdminClock(), wait_s=0), None)
+    polls = itertools.count()  # Reaching 500 takes twice as long as the timeout.
+    status = AsyncMock(side_effect=lambda _: SimpleNamespace(applied_index=min(next(polls), 500), merged_into=0))
+    store = SimpleNamespace(address="a:1", region_status=status)
+    await verification._await_index(store, 1, 500)
     with pytest.raises(Busy, match="is behind"):
-        verification._await_index(store, 1, 51)
-    store.region_status = lambda _: SimpleNamespace(applied_index=0, merged_into=7)
+        await verification._await_index(store, 1, 501)
+    status.side_effect = lambda _: SimpleNamespace(applied_index=0, merged_into=7)
     with pytest.raises(EpochNotMatch, match="joined"):
-        verification._await_index(store, 1, 51)
+        await verification._await_index(store, 1, 501)

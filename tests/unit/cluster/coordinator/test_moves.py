@@ -9,7 +9,7 @@ import pytest
 
 from nokv.cluster.coordinator import moves
 from nokv.cluster.coordinator.placement import Candidate
-from nokv.cluster.coordinator.repairs import RepairRequest, ReplicaCount, wanted_replicas
+from nokv.cluster.coordinator.repairs import ReplicaCount, wanted_replicas
 from nokv.cluster.raftstore.plans import membership
 from nokv.rpc.region import Peer, Region
 from tests.unit.cluster.coordinator.test_replicas import region_of
@@ -91,7 +91,7 @@ def test_the_recorded_number_follows_decisions_and_no_accidents(history: str, re
     count = ReplicaCount(0)
     for word in history.split():
         counts, _, asked = word.rstrip("!").partition("?")
-        count.observe(set(map(int, counts)), RepairRequest(int(asked)) if asked else None, 0, healthy="!" not in word)
+        count.observe(set(map(int, counts)), int(asked or 0), 0, healthy="!" not in word)
     assert count.decided == recorded
 
 

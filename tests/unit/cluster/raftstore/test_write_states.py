@@ -7,6 +7,7 @@ import pytest
 
 import nokv
 from nokv._ext.cluster.command import pack_puts
+from nokv.admin.core.system import connect_admin
 from nokv.admin.maintenance import views
 from nokv.cli.commands.cluster.execution import _text
 from nokv.cluster.mvcc.requests import Prewrite, encode_step
@@ -120,10 +121,10 @@ async def test_execution_shows_the_waiting_writes_of_a_store(tmp_path):
         put = asyncio.create_task(cluster.clients[1].put(1, {b"key": b"value"}))
         await node.wait_until(lambda: peer.requests.outstanding > 0, 10, "the put does not arrive")
 
-        report = await asyncio.to_thread(views.execution, node.address, None)
+        report = await asyncio.to_thread(connect_admin().run, views.execution, node.address)
         assert report["waiting_writes"] == [{"region_id": 1, "state": "queued", "requests": 1}]
         assert ["1", "queued", "1"] in [line.split() for line in _text(report).splitlines()]
-        other_region = await asyncio.to_thread(views.execution, node.address, None, region_id=2)
+        other_region = await asyncio.to_thread(connect_admin().run, views.execution, node.address, region_id=2)
         assert other_region["waiting_writes"] == []
 
         peer.requests.writes.release()
