@@ -15,8 +15,15 @@ from contextlib import closing
 from functools import partial
 from typing import Any, TypeVar
 
-from nokv.admin.maintenance.connections import TIMEOUT_S, connected
-from nokv.admin.maintenance.facts import CHANGE_POLLS_S, coverage_problems, lease_reporter, root_status, store_status
+from nokv.admin.core.system import connect_admin
+from nokv.admin.maintenance.facts import (
+    CHANGE_POLLS_S,
+    TIMEOUT_S,
+    coverage_problems,
+    lease_reporter,
+    root_status,
+    store_status,
+)
 from nokv.admin.maintenance.messages import message_values
 from nokv.admin.maintenance.probes import LedRegion, Probes, run_probes
 from nokv.client.aio import AsyncClusterClient
@@ -151,12 +158,12 @@ class Watcher:
             work = partial(
                 run_probes, holder=reporter.holder, address=reporter.holder_address, regions=led, stores=addresses
             )
-            probes = await asyncio.to_thread(connected, work, self._tls, TIMEOUT_S)
+            probes = await asyncio.to_thread(connect_admin(tls=self._tls, timeout_s=TIMEOUT_S).run, work)
             for pause_s in CHANGE_POLLS_S:  # A busy region may only be changing, so it is probed again.
                 if not probes.met_busy:
                     break
                 await asyncio.sleep(pause_s)
-                probes = await asyncio.to_thread(connected, work, self._tls, TIMEOUT_S)
+                probes = await asyncio.to_thread(connect_admin(tls=self._tls, timeout_s=TIMEOUT_S).run, work)
             responses.probes = probes
             await asyncio.sleep(POLL_S if responses.probes.failed else PROBE_S)
 
