@@ -5,7 +5,7 @@ The shell is a separate package that imports this one, so `nokv shell` replaces 
 
 from __future__ import annotations
 
-import os
+import signal
 import sys
 from collections.abc import Callable
 from typing import Any
@@ -66,8 +66,14 @@ class _Launcher(click.Command):
     def invoke(self, ctx: click.Context) -> Any:
         if not (ctx.params["target"] or ctx.params["db"]):
             raise click.UsageError("no target was given: name a directory or a coordinator's HOST:PORT", ctx)
-        # -P keeps the current directory out of the import path.
-        os.execv(sys.executable, [sys.executable, "-P", "-m", "nokv_shell.main", *ctx.meta["nokv.shell.args"]])
+        # The shell is a program of its own. It takes over this process, which saves the start of an interpreter.
+        import runpy
+
+        for number in (signal.SIGTERM, signal.SIGHUP):
+            if callable(signal.getsignal(number)):  # The prompt would take the interrupt of `nokv` for Ctrl-C.
+                signal.signal(number, signal.SIG_DFL)
+        sys.argv[1:] = ctx.meta["nokv.shell.args"]
+        runpy.run_module("nokv_shell.main", run_name="__main__", alter_sys=True)
 
 
 shell = shell_command(callback=None, kind=_Launcher)

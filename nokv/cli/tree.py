@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import lru_cache
 
 import click
 
@@ -11,6 +12,7 @@ from nokv.cli.main import LazyGroup, cli
 __all__ = ["context_of", "every_command", "subcommand", "summaries"]
 
 
+@lru_cache(maxsize=256)  # A script asks for each of its lines.
 def subcommand(command: click.Command, name: str) -> click.Command | None:
     return command.get_command(click.Context(command), name) if isinstance(command, click.Group) else None
 

@@ -9,6 +9,7 @@ case-insensitive. A token of the kind "onward" is the redirection, and a *typed 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from functools import cache
 from itertools import pairwise
 
 import click
@@ -35,6 +36,7 @@ class Command:
     """A parsed line, which may still be incomplete."""
 
     path: tuple[str, ...] = ()
+    name: str = ""  # the words of `path`
     definition: click.Command = cli
     parts: list[tuple[Token, click.Parameter | None]] = field(default_factory=list)  # each word with its parameter
     given: dict[str, Token | None] = field(default_factory=dict)  # by the first long name of the option
@@ -44,20 +46,15 @@ class Command:
     onward: str = ""  # the redirection at the end of the line, with its |, > or >>
 
     @property
-    def name(self) -> str:
-        return " ".join(self.path)
-
-    @property
     def options(self) -> dict[str, click.Option]:
-        found = [p for p in self.definition.params if isinstance(p, click.Option)]
-        return {name: option for option in found for name in (*option.opts, *option.secondary_opts)}
+        return _options_of(self.definition)
 
     @property
     def expected(self) -> click.Parameter | None:
         """The parameter that the next word would be a value of, or None."""
         if self.waiting is not None:
             return self.waiting
-        found = [p for p in self.definition.params if isinstance(p, click.Argument)]
+        found = _arguments_of(self.definition)
         if self.arguments < len(found):
             return found[self.arguments]
         return found[-1] if found and found[-1].nargs < 0 else None  # The last one may take any number of words.
@@ -78,6 +75,17 @@ class Command:
             else:
                 words.append(token.text.rstrip("=") if token.kind == "option" else token.word())
         return words
+
+
+@cache
+def _options_of(definition: click.Command) -> dict[str, click.Option]:
+    found = [p for p in definition.params if isinstance(p, click.Option)]
+    return {name: option for option in found for name in (*option.opts, *option.secondary_opts)}
+
+
+@cache
+def _arguments_of(definition: click.Command) -> list[click.Argument]:
+    return [p for p in definition.params if isinstance(p, click.Argument)]
 
 
 def read(tokens: list[Token], *, is_final: bool = False) -> Command:
@@ -137,6 +145,7 @@ def _take_name(command: Command, name: str, *, is_final: bool) -> None:
                 f"unknown command '{name[:80]}'", hint="| needs a space on each side" if "|" in name else hint
             )
     command.path, command.definition = (*command.path, name), found
+    command.name = " ".join(command.path)
 
 
 def _take_option(command: Command, token: Token) -> None:
@@ -203,7 +212,7 @@ def _check_arguments(command: Command) -> None:
             raise UsageError(f"the typed key at column {token.start + 1} is malformed", hint="help values")
 
     # Count the arguments. A negative `nargs` means that the last one takes any number of words.
-    wanted = [argument for argument in command.definition.params if isinstance(argument, click.Argument)]
+    wanted = _arguments_of(command.definition)
     required = sum(argument.required for argument in wanted)
     if required <= command.arguments and (command.arguments <= len(wanted) or wanted[-1].nargs < 0):
         return

@@ -90,12 +90,13 @@ def _run(
     elif not sys.stdin.isatty():
         # Errors in a redirected file need a line number. A program that pipes its commands does not.
         name = "standard input" if stat.S_ISREG(os.fstat(sys.stdin.fileno()).st_mode) else ""
-        lines = piped_lines(sys.stdin.buffer)
+        lines = piped_lines(session.expect_changes)
     else:
         from nokv_shell.terminal import interact
 
         session.forms = Forms.ALL if decode else Forms.NAMED
         return interact(session)
+    session.reads_ahead = True
     return run_lines(session, lines, stop_on_error=not keep_going, name=name)
 
 

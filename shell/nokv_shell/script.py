@@ -5,9 +5,9 @@ from __future__ import annotations
 import codecs
 import io
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
-from typing import BinaryIO
+from typing import TYPE_CHECKING
 
 from nokv.api.literal import printable
 from nokv.cli.output import fitted
@@ -18,6 +18,9 @@ from nokv.env.text import decode_text
 from nokv.errors import Indeterminate, NoKVError, PreconditionFailed, UsageError
 from nokv_shell.grammar import intended_command
 from nokv_shell.session import Session
+
+if TYPE_CHECKING:
+    from _typeshed import WriteableBuffer
 
 __all__ = ["piped_lines", "read_script", "report", "run_lines"]
 
@@ -68,8 +71,24 @@ def read_script(path: str) -> list[str]:
     return list(io.StringIO(decode_text(Path(path).read_bytes(), path), newline=None))
 
 
-def piped_lines(stream: BinaryIO) -> Iterator[str]:
-    """Yield each line of standard input as soon as it arrives, because the writer may be waiting for the result."""
+class _WatchedInput(io.FileIO):
+    """Standard input, which calls `arrived` after each read from the system."""
+
+    def __init__(self, arrived: Callable[[], None]) -> None:
+        super().__init__(sys.stdin.fileno(), closefd=False)
+        self._arrived = arrived
+
+    def readinto(self, buffer: WriteableBuffer, /) -> int | None:  # type: ignore[override]
+        size = super().readinto(buffer)
+        self._arrived()
+        return size
+
+
+def piped_lines(arrived: Callable[[], None]) -> Iterator[str]:
+    """Yield each line of standard input as soon as it arrives, because the writer may be waiting for the result.
+
+    `arrived` is called before the first of the lines that were read together."""
+    stream = io.BufferedReader(_WatchedInput(arrived))
     for number, line in enumerate(stream, 1):
         # UTF-16 cannot be split into lines as bytes, so it is read whole.
         if number == 1 and line.startswith(WIDE_MARKS):

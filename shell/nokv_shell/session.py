@@ -7,7 +7,7 @@ output (`sinks.py`), and then run in one of three places:
 
 - A quick command runs on a thread of this process, so that it can use the open database and the transaction, and so
   that Ctrl-C can abandon it (`runner.py`).
-- A command that may ask a question, or that cannot block, runs on the main thread.
+- A command that may ask a question, or that cannot block because it names keys of a directory, runs on the main thread.
 - Any other command runs in a child process (`child.py`), where Ctrl-C lets it clean up.
 
 A script may continue after an error. If that error was inside a transaction, the transaction is spoiled: it refuses
@@ -25,7 +25,7 @@ from typing import Any, TypeVar
 
 import click
 
-from nokv.api import Transaction
+from nokv.api import Store, Transaction
 from nokv.api.literal import format_literal
 from nokv.cli.host import Data
 from nokv.cli.main import explained
@@ -53,6 +53,11 @@ SCAN_LIMIT = 20
 CLEAR_SCREEN = "\x1b[H\x1b[2J"
 POINT_ARGUMENTS = {"get": 1, "put": 2, "del": 1}
 """The commands that can work on a single key, and their number of arguments when they do."""
+KEY_COMMANDS = frozenset({"get", "exists", "ttl", "expire", "put", "del"})
+KEY_OPTIONS = frozenset({"--family", "--ttl", "--keep-ttl", "--raw", "--json", "--output", "--typed"})
+"""With no other options than these, the KEY_COMMANDS read or write only the keys that they name."""
+REFRESH_S = 0.01
+"""Lines that were read together share the refresh of a directory for at most this long."""
 SETTINGS = {
     "output": ("table", "json", "jsonl"),
     "theme": tuple(THEMES),
@@ -72,6 +77,7 @@ class Session:
         self.terminal = False  # `write` goes to a terminal
         self.interactive = False  # the user sees each result before typing the next line
         self.reads_input = False  # standard input is free for commands, because it is not the script
+        self.reads_ahead = False  # lines are read before their turn, and `expect_changes` is called when more are
         self.forms = Forms.NAMED  # the bare words that stand for other bytes than their text
         self.family: str | None = None  # selected by `use`; None is the plain one
         self.transaction: Transaction | None = None
@@ -79,6 +85,7 @@ class Session:
         self.failure: Failure | None = None  # the latest error, which `\why` explains
         self.just_failed = False  # that error is from the latest line
         self._spoiled = False  # a line of a script's transaction has failed
+        self._refreshed: tuple[Store, float] | None = None  # the latest line's database, and when it is due a refresh
         self._write = write
         self._own_commands: dict[str, Callable[..., str]] = {
             "use": self._use,
@@ -121,6 +128,19 @@ class Session:
         if self.settings["timing"] == "on":
             note(f"({(time.perf_counter() - began) * 1000:,.1f} ms)")
         return True
+
+    def expect_changes(self) -> None:
+        """Make the next line see all that other programs have written so far."""
+        self._refreshed = None
+
+    def _store(self) -> Store:
+        """Return the open database, which has all that was written before the current line was read.
+
+        Catching up with a directory's writer costs far more than a get, so lines that were read together share that."""
+        now = time.monotonic()
+        if self._refreshed is None or not self.reads_ahead or now >= self._refreshed[1]:
+            self._refreshed = self.target.data(), now + REFRESH_S
+        return self._refreshed[0]
 
     def close(self) -> None:
         if self.transaction is not None:
@@ -167,13 +187,18 @@ class Session:
         in_process = wants_help or command.name in QUICK or command.name in OWN
         changes_data = False if wants_help else self._admit(command.inner or command)
         asks = command.name == "edit" or (self.interactive and _may_ask(command))
+        # At the prompt, the hint for a missing key may read far, so only a plain get, put or del counts there.
+        is_small = _is_point(command) if self.interactive else _names_keys(command)
+        is_instant = is_small and self._is_on_directory and not command.onward
+        if not is_instant:
+            self.expect_changes()
         sink = self._sink(command, paged=in_process and not asks)
         succeeded = False
         try:
             if wants_help:
                 _on_thread(sink, lambda: _print(help_text(command.path)))
-            elif asks or (_is_point(command) and self._is_on_directory):
-                # An abandoned thread that asks would keep the terminal, and one key of a directory cannot block.
+            elif asks or is_instant:
+                # An abandoned thread that asks would keep the terminal, and some keys of a directory cannot block.
                 routed(sink, lambda: self._run_quick(command, sink))
             elif command.name in OWN:
                 _on_thread(sink, lambda: self._run_own(command))
@@ -190,6 +215,8 @@ class Session:
                 raise KeyboardInterrupt("uncertain, it may have happened or may happen yet") from None
             raise
         finally:
+            if not is_instant:  # It may have reopened the directory, or have run a program that writes to it.
+                self.expect_changes()
             sink.close(succeeded=succeeded)
 
     def _admit(self, command: Command) -> bool:
@@ -273,7 +300,7 @@ class Session:
         store = None
         writes = command.name in WRITES and "--dry-run" not in command.given
         if _uses_open_store(command):
-            store = self.target.data()
+            store = self._store()
             self._check_data(command, writes=writes)
         elif writes:
             self.target.release()
@@ -431,6 +458,11 @@ def _may_ask(command: Command) -> bool:
     """Return True for a put, and for a deletion of a range, which may ask a question at the prompt."""
     has_range = bool(command.given.keys() & {"--prefix", "--start", "--end"})
     return command.name == "put" or (command.name == "del" and has_range)
+
+
+def _names_keys(command: Command) -> bool:
+    """Return True if a command works on the keys that it names, in the open database, and reads no range."""
+    return command.name in KEY_COMMANDS and command.given.keys() <= KEY_OPTIONS
 
 
 def _is_point(command: Command) -> bool:

@@ -14,7 +14,7 @@ import nokv
 from nokv.cli.main import run
 from nokv.local.cluster import LocalCluster
 from nokv_shell.opening import open_target
-from nokv_shell.script import run_lines
+from nokv_shell.script import piped_lines, run_lines
 from nokv_shell.session import Session
 from nokv_shell.terminal import open_history
 
@@ -126,3 +126,28 @@ def test_a_home_that_cannot_be_written_keeps_nobody_out(monkeypatch: pytest.Monk
     for name in ("HOME", "XDG_STATE_HOME"):
         monkeypatch.setenv(name, "/proc/nowhere")
     assert isinstance(open_history("nokv://h:1"), InMemoryHistory)
+
+
+def test_lines_that_were_read_together_share_a_refresh_and_later_ones_see_later_writes(tmp_path, monkeypatch):
+    monkeypatch.setattr("nokv_shell.session.REFRESH_S", 1e9)
+    reading, writing = os.pipe()
+    said: list[str] = []
+    with nokv.open(tmp_path / "db") as db, open(reading) as stdin, open(writing, "wb", buffering=0) as pipe:
+        monkeypatch.setattr(sys, "stdin", stdin)
+        db.put(b"k", b"0")
+
+        def answered(text: str) -> None:
+            """Change the key after each answer, and send the last line only when the others are answered."""
+            said.extend(text.split())
+            db.put(b"k", b"%d" % len(said))
+            if text and len(said) == 4:
+                pipe.write(b"get k\nexit\n")
+
+        session = Session(open_target(str(tmp_path / "db")), answered)
+        session.reads_ahead = True
+        pipe.write(b"get k\nget k\ncount\nget k\n")
+        try:
+            assert run_lines(session, piped_lines(session.expect_changes)) == 0
+        finally:
+            session.close()
+    assert said == ["0", "0", "1", "3", "4"]
