@@ -31,6 +31,7 @@ ARGUMENTS = {
     "cache": "--seconds 0.1 --processes 2",
     "cold_reads": "--rounds 1 --directory {scratch}",
     "counter": "--seconds 0.1 --rounds 1",
+    "data_commands": "--rows 5000 --rounds 1",
     "grpc_data": "--seconds 0.1 --rounds 1",
     "hot_paths": "--entries=1000",
     "interpreters": "{python} --rounds 1",
