@@ -83,6 +83,9 @@ class BulkRows(ABC):
     def family(self, name: str, *, create: bool = False) -> BulkRows:
         """Return the rows of one family. They share the connection and the snapshot, so close only one of the two."""
 
+    def bypass_log(self) -> None:  # noqa: B027  (only a directory has a log to bypass)
+        """Let `put_many` write to the tables alone, which is faster. Watchers and backup followers would miss that."""
+
     def take_tables(self, source: BulkRows, progress: Callable[[int, int], None]) -> bool:
         """Copy some rows of all families of `source` as whole files, if both are directories and this one is empty.
 

@@ -8,19 +8,19 @@ from __future__ import annotations
 
 import os
 import shlex
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import chain
 from typing import TYPE_CHECKING
 
 import nokv
-from nokv._ext.text.pages import lasting_pairs, without_expiry
+from nokv._ext.text.pages import lasting_pairs, page_bytes, without_expiry
 from nokv.api.arguments import scan_range
 from nokv.backup.transfer.bulk import BulkRows, Pair, pages_of
 from nokv.cluster.keyspace import FIRST_PROMOTED_ID
 from nokv.engine.directory.contents import require_directory
 from nokv.engine.directory.lock_owner import is_shared
 from nokv.engine.directory.mode import collapse_command, read_mode
-from nokv.engine.server_api import may_expire
+from nokv.engine.server_api import may_expire, new_batch
 from nokv.env.files import OsFiles
 from nokv.errors import Locked, ModeError
 
@@ -28,6 +28,9 @@ if TYPE_CHECKING:
     from nokv.api.types import Row
 
 __all__ = ["DirectoryRows", "open_directory", "require_readable"]
+
+MAPPED_BYTES_MAX = 16 << 20
+"""After this many bytes of rows the mapped tables are released, so the process does not grow with the directory."""
 
 
 def open_directory(workdir: str, *, write: bool, create: bool = False, join: bool = False) -> nokv.DB:
@@ -72,15 +75,30 @@ class DirectoryRows(BulkRows):
         self._db = db
         self._family = db.family(family, create=create_family) if family is not None else None
         self._data = db if self._family is None else self._family
+        self._is_logged = True
+        self._moved_bytes = 0  # since the tables were last released
 
     def put_many(self, rows: Sequence[Row]) -> None:
         """Store all rows or none."""
+        batch = new_batch(self._db)
         if len(pairs := lasting_pairs(rows)) == len(rows):
-            self._data.put_many(pairs)
-            return
-        with self._db.write_batch() as batch:
+            batch.put_many(pairs, self._family)
+        else:
             for key, value, expires_at_ms in rows:
                 batch.put(key, value, self._family, expires_at_ms=expires_at_ms)
+        self._db.write(batch, log=self._is_logged)
+        self._count_moved(batch.size_bytes)
+
+    def bypass_log(self) -> None:
+        self._is_logged = False
+
+    def _count_moved(self, size: int) -> None:
+        self._moved_bytes += size
+        if self._moved_bytes > MAPPED_BYTES_MAX:
+            from nokv._ext.cluster.walk import unmap_pages
+
+            unmap_pages(self._db)
+            self._moved_bytes = 0
 
     def delete_many(self, keys: Sequence[bytes]) -> None:
         with self._db.write_batch() as batch:
@@ -93,13 +111,17 @@ class DirectoryRows(BulkRows):
     def rows(
         self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None
     ) -> Iterator[Row]:
-        return chain.from_iterable(self._parts(start, end, prefix))
+        return chain.from_iterable(self._pages(start, end, prefix))
 
-    def _parts(self, start: bytes | None, end: bytes | None, prefix: bytes | None) -> Iterator[Iterable[Row]]:
+    def _pages(self, start: bytes | None, end: bytes | None, prefix: bytes | None) -> Iterator[list[Row]]:
+        pages: Iterator[list[Row]]
         if may_expire(self._db):
-            yield self._rows_with_expiry(start, end, prefix)
+            pages = pages_of(self._rows_with_expiry(start, end, prefix))
         else:  # A scan is faster than an iterator, but does not report expiry times.
-            yield from map(without_expiry, pages_of(self._data.scan(start, end, prefix=prefix)))
+            pages = map(without_expiry, pages_of(self._data.scan(start, end, prefix=prefix)))
+        for page in pages:
+            yield page
+            self._count_moved(page_bytes(page))
 
     def _rows_with_expiry(self, start: bytes | None, end: bytes | None, prefix: bytes | None) -> Iterator[Row]:
         with self._data.iterator(start, end, prefix=prefix) as position:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pickle
+import shutil
 import tempfile
 from collections.abc import Iterator
 from contextlib import suppress
@@ -13,7 +14,9 @@ __all__ = ["Spool"]
 
 MEMORY_BYTES_MAX = 1 << 20  # A smaller spool needs no file.
 OPTIONAL_BYTES_MAX = 256 << 20
-"""An optional spool gives up at this size, so that a large file does not need its space twice."""
+"""An optional spool in the temporary folder, which may be in memory, gives up at this size."""
+OPTIONAL_FREE_SHARE = 1 / 8
+"""One in another folder may take this share of the free space, which leaves enough for storing the same rows."""
 
 
 class Spool:
@@ -25,6 +28,7 @@ class Spool:
     def __init__(self, folder: str | None, *, optional: bool) -> None:
         self.is_complete = True
         self._optional = optional
+        self._bytes_max = OPTIONAL_BYTES_MAX if folder is None else shutil.disk_usage(folder).free * OPTIONAL_FREE_SHARE
         self._batches = 0
         self._file = tempfile.SpooledTemporaryFile(MEMORY_BYTES_MAX, prefix="nokv-import-", dir=folder)  # noqa: SIM115
 
@@ -43,7 +47,7 @@ class Spool:
             self.close()
             return
         self._batches += 1
-        if self._optional and self._file.tell() > OPTIONAL_BYTES_MAX:
+        if self._optional and self._file.tell() > self._bytes_max:
             self.close()
 
     def batches(self) -> Iterator[list[Row]]:

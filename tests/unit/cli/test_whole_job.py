@@ -156,7 +156,7 @@ def small_limits(request, monkeypatch):
     monkeypatch.setattr(repeats, "MEMORY_BYTES_MAX", 10_000)
     monkeypatch.setattr(spool, "MEMORY_BYTES_MAX", 1000)
     if request.param == "read twice":
-        monkeypatch.setattr(spool, "OPTIONAL_BYTES_MAX", 200_000)
+        monkeypatch.setattr(spool, "OPTIONAL_FREE_SHARE", 200_000 / shutil.disk_usage(".").free)
 
 
 def test_a_repeated_key_stops_an_import_before_anything_is_stored(small_limits):

@@ -267,12 +267,12 @@ class _Loader:
 
 
 @contextmanager
-def _noting_progress(loader: _Loader) -> Iterator[None]:
-    """Attach a note with the number of stored rows to any exception that ends the import."""
+def _noting(stored: Callable[[], str]) -> Iterator[None]:
+    """Attach a note on the stored rows to any exception that ends the import."""
     try:
         yield
     except BaseException as error:
-        error.add_note(loader.so_far())
+        error.add_note(stored())
         raise
 
 
@@ -440,6 +440,8 @@ def import_(
         db = _DryRun(opened, target, timeout_s) if dry_run else _destination(opened, target, timeout_s, confirm)
         if is_new and not dry_run:
             note(f"{target.workdir} is a new directory")
+        if is_new and not keep_last and not isinstance(db, _DryRun):  # Nothing follows the log of this directory yet.
+            db.bypass_log()
         try:
             if pairs is not None:
                 rows = _import_pairs(db, pairs)
@@ -456,7 +458,8 @@ def import_(
                 )
                 rows, kind = _import_file(db, source, repeats, target.workdir)
         finally:
-            db.sync()  # An error reports the rows before it as stored, so they must be durable too.
+            with _noting(lambda: "an unknown part of the rows is stored; importing them again does no harm"):
+                db.sync()  # An error reports the rows before it as stored, so they must be durable too.
 
     # 3. Report the result.
     _report_import(file, kind, rows, repeats, db if isinstance(db, _DryRun) else None, output)
@@ -507,7 +510,7 @@ def _import_file(
     odd_rows = OddRows()
     with _opened(source) as extent:
         try:
-            with _noting_progress(loader), packed_errors(file):
+            with _noting(loader.so_far), packed_errors(file):
                 kind, batches = _file_batches(extent.file, source, _warn)
                 if kind in ("csv", "tsv") and _stores_objects(layout):
                     batches = odd_rows.watch(batches)
@@ -544,9 +547,9 @@ def _check_then_store(
     loader: _Loader, batches: Iterable[list[Row]], source: _Source, extent: _Extent, workdir: str | None
 ) -> None:
     """Read all `batches`, which raises the error of any bad row, and only then store them."""
-    # A pipe cannot be read again, so all its rows wait in the spool, on the disk that is meant for the data.
+    # The rows wait on the disk that is meant for the data. A pipe cannot be read again, so all of its rows must.
     can_read_again = source.folder is not None or extent.size is not None
-    with closing(Spool(None if can_read_again else workdir, optional=can_read_again)) as spool:
+    with closing(Spool(workdir, optional=can_read_again)) as spool:
         checked = 0
         with ProgressLine() as line:
             for batch in batches:
@@ -579,7 +582,7 @@ def _with_keys_counted(batches: Iterable[list[Row]], repeats: RepeatedKeys, sour
             )
 
     for batch in batches:
-        repeats.add([key for key, _, _ in batch])
+        repeats.add(list(map(itemgetter(0), batch)))
         check()
         yield batch
     repeats.finish()
@@ -641,7 +644,7 @@ def _file_batches(
 def _import_pairs(db: BulkRows | _DryRun, pairs: Iterable[tuple[bytes, bytes]]) -> int:
     """Import the pairs, and return their number."""
     loader = _Loader(db)
-    with _noting_progress(loader):
+    with _noting(loader.so_far):
         loader.store(map(without_expiry, pages_of(pairs)), _Extent())
     return loader.rows
 
