@@ -324,7 +324,11 @@ def test_all_does_not_use_a_replaced_replica_when_its_region_has_lost_a_voter_si
 
 
 @pytest.mark.long(ci=True)
-def test_a_rebuilt_store_keeps_the_data_of_a_region_that_was_split_off_without_it() -> None:
+@pytest.mark.parametrize("meanwhile", ["runs", "restarts", "has_joined", "cannot_join"])
+def test_a_rebuild_covers_a_region_that_was_split_off_without_the_store(meanwhile: str, monkeypatch) -> None:
+    """The store joins that region too. Until it has, it keeps its old data of it."""
+    if meanwhile == "cannot_join":
+        monkeypatch.setattr("nokv.cluster.raftstore.control.rebuilder.split_off", lambda *_: [])
     sim = LastCopySim(0)
     sim.borders = []
     survivor = sim.survivor
@@ -337,9 +341,18 @@ def test_a_rebuilt_store_keeps_the_data_of_a_region_that_was_split_off_without_i
         await sim._rebuild()
         while sim._regions()[0].peer_on(survivor.node_id):
             await asyncio.sleep(0.002)
+        while meanwhile == "has_joined" and not sim._regions()[0].peer_on(survivor.node_id):
+            await asyncio.sleep(0.002)
+        if meanwhile == "restarts":
+            survivor.kill()
         await sim.operator_life.spawn(sim._patiently(b"5-", partial(sim.operator.split, key=b"5-")))
+        while len(sim._regions()) < 2:
+            await asyncio.sleep(0.002)
+        assert len(sim._regions()[1].voters()) == 2
+        survivor.start()
         await asyncio.sleep(20)  # In this virtual time, the rebuild ends, and the store looks for data to give up.
-        assert sorted(len(region.voters()) for region in sim._regions()) == [2, 3]
+        assert [len(region.voters()) for region in sim._regions()] == [3, 2 if meanwhile == "cannot_join" else 3]
+        assert not survivor.node.store.storage.lost
         survivor.node.db.flush()
         await sim._lose_all_others()
         await sim.operator_life.spawn(sim._recover_everything())

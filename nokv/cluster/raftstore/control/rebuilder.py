@@ -13,6 +13,7 @@ import asyncio
 import logging
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 
 from nokv.cluster.clients.store import StoreCalls
 from nokv.cluster.control import ReplicaProblem
@@ -22,7 +23,7 @@ from nokv.cluster.raftstore.hosting.replicas import Replicas
 from nokv.cluster.raftstore.operations.publisher import CHANGE_TIMEOUT_S
 from nokv.cluster.raftstore.options import SizeLimits
 from nokv.cluster.raftstore.peer_stores import PeerStores
-from nokv.cluster.raftstore.plans.rebuild import LostReplica, RebuildStep, is_missed, next_step
+from nokv.cluster.raftstore.plans.rebuild import LostReplica, RebuildStep, is_missed, next_step, split_off
 from nokv.cluster.raftstore.storage import Storage
 from nokv.errors import NoKVError, PreconditionFailed, RegionNotFound, Unavailable
 from nokv.rpc.region import Peer, PeerRole, Region
@@ -95,7 +96,7 @@ class ReplicaRebuilder:
         # 1. Record the wish for a new replica first. After the removal, nothing else shows that the store wants one.
         known = await self._truth.region_known(region_id)
         if known is not None and is_missed(known, lost.peer_id):
-            storage.lost.asked(region_id)
+            storage.lost.asked(region_id, known)
 
         # 2. Find the leader. A region that was merged away has none, and needs no rebuild.
         try:
@@ -103,6 +104,7 @@ class ReplicaRebuilder:
         except NoKVError:
             if not await self._was_merged(region_id, known):
                 raise
+            await self._pass_on(lost, None)
             self._replicas.leave(lost)
             logger.info("region %d has become a part of its neighbour: peer %d is not needed", region_id, lost.peer_id)
             return
@@ -133,6 +135,7 @@ class ReplicaRebuilder:
                     await other.promote(region_id, hosted)
                 logger.info("region %d: peer %d has the data and is a voter", region_id, hosted)
             case RebuildStep.DONE:
+                await self._pass_on(lost, region)
                 storage.lost.settled(region_id)
                 logger.info("region %d has a full replica here again", region_id)
             case RebuildStep.LEFT:
@@ -140,6 +143,25 @@ class ReplicaRebuilder:
                 logger.info("region %d has left this store: peer %d was removed", region_id, lost.peer_id)
             case RebuildStep.STUCK:
                 raise Unavailable("no other voter of the region has its data", hint="nokv region recover")
+
+    async def _pass_on(self, lost: LostReplica, rebuilt: Region | None) -> None:
+        """Begin to rebuild the other regions that have keys of the lost replica now, and lack a voter here.
+
+        `rebuilt` is the leader's descriptor of its own region, or None if that was merged away.
+        """
+        storage, wanted = self._storage, lost.wanted
+        if wanted is None or (rebuilt and (rebuilt.start_key, rebuilt.end_key) == (wanted.start_key, wanted.end_key)):
+            return
+        regions = await self._truth.all_regions()
+        for own in (region for region in regions if region.region_id == lost.region_id):
+            if rebuilt is None or own.epoch < rebuilt.epoch:
+                raise Unavailable(f"the latest change of region {lost.region_id} is not in the rooted log yet")
+        for region in split_off(wanted, regions, storage.store_id):
+            keys = replace(region, peers=wanted.peers)
+            if (known := storage.lost.find(region.region_id)) is None:
+                storage.lost.add(LostReplica(region.region_id, lost.peer_id, lost.reason).wanting(keys))
+            elif known.asked:
+                storage.lost.asked(region.region_id, keys)
 
     async def _shrink(self, region_id: int, leader: str) -> None:
         """Have a large region halved while the lost peer is a member. Each new region is then rebuilt on its own."""

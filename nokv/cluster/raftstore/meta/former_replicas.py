@@ -9,7 +9,6 @@ data/removal.py has the replicas that were removed, and the deletion of their da
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import replace
 
 from nokv._ext.base.batch import WriteBatch
 from nokv.cluster.raftstore.meta.localmeta import LocalMeta
@@ -51,11 +50,10 @@ class LostReplicas:
             self._meta.save_lost(news)
             self._lost.update({replica.region_id: replica for replica in news})
 
-    def asked(self, region_id: int) -> None:
-        """Record, before the old peer is removed, that this store wants a new replica of the region."""
+    def asked(self, region_id: int, wanted: Region) -> None:
+        """Record, before the old peer is removed, that this store wants a new replica of the keys of `wanted`."""
         found = self._lost[region_id]
-        if not found.asked:
-            asked = replace(found, asked=True)
+        if (asked := found.wanting(wanted)) != found:
             self._meta.save_lost([asked])
             self._lost[region_id] = asked
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
@@ -78,6 +78,7 @@ _KIND_MERGED = 12
 _KIND_VERSIONS = 17
 _KIND_HEARTBEAT = 25
 _KIND_COORDINATORS = 30
+_KIND_WANTED = 34
 _RECORD_BYTES_MAX = 1 << 20
 _PEERS_MAX = 1024
 _TEXT_BYTES_MAX = 1024
@@ -96,6 +97,7 @@ _APPLIED = b"applied/"
 _ADDRESS = b"address/"
 _EVENT = b"event/"
 _LOST = b"lost/"
+_WANTED = b"wanted/"
 _STARTED = b"started/"
 _GAP = b"gap/"
 _FROZEN = b"frozen/"
@@ -433,7 +435,9 @@ class LocalMeta:
         return self.family.get(_DRAINS_KEY) is not None
 
     def lost_replicas(self) -> list[LostReplica]:
-        return [decode_lost(region_id, data) for region_id, data in self._by_id(_LOST)]
+        wanted = {key: decode_region(data, "a wanted range", _KIND_WANTED) for key, data in self._by_id(_WANTED)}
+        lost = [decode_lost(region_id, data) for region_id, data in self._by_id(_LOST)]
+        return [replace(one, wanted=wanted.get(one.region_id)) if one.asked else one for one in lost]
 
     def _by_id(self, prefix: bytes) -> Iterator[tuple[int, bytes]]:
         """Yield the records under `prefix`, each with the id that ends its key."""
@@ -482,6 +486,7 @@ class LocalMeta:
 
     def forget_lost(self, batch: WriteBatch, region_id: int) -> None:
         batch.delete(_LOST + _key_id(region_id), self.family)
+        batch.delete(_WANTED + _key_id(region_id), self.family)
 
     def put_address(self, batch: WriteBatch, store_id: int, address: str) -> None:
         batch.put(_ADDRESS + _key_id(store_id), encode_record(_KIND_ADDRESS, address.encode()), self.family)
@@ -555,7 +560,12 @@ class LocalMeta:
         self._save({_DRAINS_KEY: b"" if wanted else None})
 
     def save_lost(self, replicas: Sequence[LostReplica]) -> None:
-        self._save({_LOST + _key_id(replica.region_id): encode_lost(replica) for replica in replicas})
+        records: dict[bytes, bytes | None] = {}
+        for replica in replicas:
+            key = _key_id(replica.region_id)
+            records[_LOST + key] = encode_lost(replica)
+            records[_WANTED + key] = None if replica.wanted is None else encode_region(replica.wanted, _KIND_WANTED)
+        self._save(records)
 
     def save_start(self, store_id: int, incarnation: int) -> None:
         self._save({_STARTED + _key_id(store_id): encode_number(_KIND_STARTED, incarnation)})
@@ -567,7 +577,7 @@ class LocalMeta:
         self._save({_GAP + _key_id(region_id): None for region_id in region_ids})
 
     def delete_lost(self, region_id: int) -> None:
-        self._save({_LOST + _key_id(region_id): None})
+        self._save({_LOST + _key_id(region_id): None, _WANTED + _key_id(region_id): None})
 
 
 def _key_id(number: int) -> bytes:

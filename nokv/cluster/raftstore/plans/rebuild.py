@@ -9,6 +9,9 @@ is missing, outdated or damaged cannot guarantee that, so its peer id never vote
    majority.
 4. Voter: the learner is promoted once it has caught up. Only then does the replica count again.
 
+A region may split between the stages 2 and 4. The new region then has no voter on this store, and no lost one either.
+The store therefore remembers the keys that it wants, and completes that region too.
+
 The new id has never voted or acknowledged anything, so it can safely start empty. The region's own log decides whether
 the removal is possible. Without a majority of intact members nothing happens here, and an operator has to decide (`nokv
 region recover`).
@@ -18,12 +21,13 @@ meta/former_replicas.py keeps the list of lost replicas, and control/rebuilder.p
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
 from enum import Enum
 
 from nokv.rpc.region import PeerRole, Region
 
-__all__ = ["LossReason", "LostReplica", "RebuildStep", "is_missed", "next_step"]
+__all__ = ["LossReason", "LostReplica", "RebuildStep", "is_missed", "next_step", "split_off"]
 
 
 class LossReason(Enum):
@@ -54,7 +58,7 @@ class LostReplica:
     """A replica that has lost its Raft state.
 
     `peer_id` is its old peer id. `asked` is True if it was still a member when the store checked, so the store wants a
-    new replica in its place.
+    new replica in its place. `wanted` then has the keys for which it wants one, and the members at that time.
     """
 
     region_id: int
@@ -62,6 +66,14 @@ class LostReplica:
     reason: LossReason
     detail: str = ""
     asked: bool = False
+    wanted: Region | None = None
+
+    def wanting(self, region: Region) -> LostReplica:
+        """Return the record of a store that also wants the keys of `region`, which touch those wanted so far."""
+        wanted = self.wanted or region
+        end_key = max(wanted.end_key, region.end_key) if wanted.end_key and region.end_key else b""
+        wanted = replace(wanted, start_key=min(wanted.start_key, region.start_key), end_key=end_key)
+        return replace(self, asked=True, wanted=wanted)
 
     @property
     def needs_rebuild(self) -> bool:
@@ -91,6 +103,12 @@ def is_missed(region: Region, peer_id: int) -> bool:
     peer = region.peer(peer_id)
     is_moving = bool(region.destination or region.former_voters)
     return peer is not None and (peer.role is PeerRole.VOTER or not is_moving)
+
+
+def split_off(wanted: Region, regions: Iterable[Region], store_id: int) -> list[Region]:
+    """Return the regions that have got keys of `wanted` while the store had no vote, and still lack it."""
+    lacking = (region for region in regions if region.overlaps(wanted) and store_id not in region.voter_stores())
+    return [region for region in lacking if len(region.voters()) < len(wanted.voters())]
 
 
 def next_step(region: Region, store_id: int, lost: LostReplica, *, hosted_peer: int) -> RebuildStep:
