@@ -214,6 +214,16 @@ NETWORK_FILES = frozenset(
     }
 )
 
+# These use an `Admin` without being procedures: its own code, a real port, and programs that run in real time.
+NO_PROCEDURES = (
+    "nokv/admin/core/",
+    "nokv/cli/",
+    "nokv/dashboard/",
+    "nokv/local/host.py",
+    "nokv/local/promote/demo.py",
+)
+OWN_TIME = re.compile(r"\bsleep$|\bclock\.|\bdatetime\.now$|^(time\.)?(time|monotonic|perf_counter)(_ns)?$")
+
 # A file is pure if its first lines say so in a sentence that begins with "Pure"; a folder, if its `__init__.py` does.
 SAYS_PURE = re.compile(r"(?:^|[.:]\s+)Pure\b(?! but)")
 IMPURE = frozenset(
@@ -424,6 +434,27 @@ def test_grpc_and_asyncio_stay_in_the_files_that_may_use_them() -> None:
     users = {imported.path: imported for imported in _imports() if imported.module.split(".")[0] in NETWORK}
     _report([str(users[path]) for path in sorted(users.keys() - NETWORK_FILES)])
     assert users.keys() == NETWORK_FILES, "these do not need to be listed"
+
+
+def _calls(path: str) -> Iterator[tuple[str, ast.Call]]:
+    """Yield each call in a file, with the text before its parenthesis."""
+    for node in ast.walk(ast.parse((ROOT / path).read_text())):
+        if isinstance(node, ast.Call):
+            yield ast.unparse(node.func), node
+
+
+def test_procedures_have_no_sleep_clock_thread_or_connection_of_their_own() -> None:
+    """Otherwise the simulator could not run them. A file has procedures if one of its coroutines takes an `Admin`."""
+    takes_admin = re.compile(r"async def \w+\([^)]*\badmin: Admin\b|self\._?admin\b")
+    paths = [path.relative_to(ROOT).as_posix() for path in _sources() if takes_admin.search(path.read_text())]
+    procedures = {path for path in paths if not path.startswith(NO_PROCEDURES)}
+    assert {"nokv/admin/maintenance/move.py", "nokv/local/changes.py", "nokv/local/promote/run.py"} <= procedures
+
+    forbidden = {"asyncio", "concurrent", "grpc", "threading"}
+    wrong = [str(one) for one in _imports() if one.path in procedures and one.module.split(".")[0] in forbidden]
+    for path in sorted(procedures):
+        wrong += [f"{path}:{call.lineno}: calls {name}" for name, call in _calls(path) if OWN_TIME.search(name)]
+    _report(wrong)
 
 
 def test_the_reader_sees_what_it_must() -> None:

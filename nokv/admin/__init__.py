@@ -1,5 +1,6 @@
 """The work that an operator does on a cluster.
 
-`promotion` turns a directory into a cluster. `maintenance` reports on a running cluster, and repairs and upgrades it.
-Neither starts a process: `nokv.local` does that, and `nokv.cli` prints the results.
+`core` has the object on which every procedure runs. `promotion` turns a directory into a cluster. `maintenance` reports
+on a running cluster, and repairs and upgrades it. None starts a process: `nokv.local` does that, and `nokv.cli` prints
+the results.
 """

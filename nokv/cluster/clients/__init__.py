@@ -4,6 +4,6 @@ Each service has one client, which builds the requests and decodes the responses
 `nokv/cluster/metaroot/client.py`. The last one is in a lower layer because meta-roots use it to call each other. A
 client sends its calls through a `Dispatcher` (`nokv/rpc/callers.py`), so servers, simulators and commands all share it.
 
-Commands, the shell and the dashboard use `blocking.py`, which runs these clients on grpcio. Read that first.
-docs/internals/architecture.md explains why servers do not.
+Procedures run these clients on grpcio (`nokv/admin/core/system.py`). docs/internals/architecture.md explains why
+servers do not.
 """

@@ -10,6 +10,7 @@ import pytest
 from nokv.cluster.control import LeaderReport, OperationOutcome, StoreReport
 from nokv.cluster.coordinator.disks import Disk
 from nokv.cluster.coordinator.placement import Candidate, Move, balancing_move, needed_move
+from nokv.cluster.coordinator.repairs import RepairRequest
 from nokv.cluster.coordinator.replicas import DORMANT_NS
 from nokv.cluster.coordinator.scheduler import Operation, Scheduler
 from nokv.cluster.coordinator.view import ClusterView
@@ -538,6 +539,35 @@ def manual_world() -> PlacementWorld:
 def roles(world: PlacementWorld) -> str:
     (region,) = world.regions()
     return " ".join(sorted(f"{peer.store_id}{'l' * (peer.role is PeerRole.LEARNER)}" for peer in region.peers))
+
+
+def test_two_repairs_keep_their_own_successors() -> None:
+    world = manual_world()
+    world.join()
+    world.run(1)
+    world.scheduler.request_repair("another", RepairRequest(3, successor=4, leaving=5), world.now * 10**9)
+    world.scheduler.request_repair("its own", RepairRequest(3, successor=6, leaving=3), world.now * 10**9)
+    world.scheduler.request_repair("a finished one", None, world.now * 10**9)
+    world.truth(StoreLeft(3))
+    world.run(100)
+    assert roles(world) == "1 2 6"
+
+
+def test_placement_pauses_until_each_owner_has_ended_its_pause_or_died() -> None:
+    world = PlacementWorld(random.Random(1))
+    for _ in range(3):
+        world.join()
+    world.bootstrap(8, 60 * MB)
+    world.run(1)
+    world.join()
+    for _ in range(20):
+        world.scheduler.pause_placement("one", world.now * 10**9, is_paused=True)
+        world.scheduler.pause_placement("another", world.now * 10**9, is_paused=False)
+        world.scheduler.request_repair("another", None, world.now * 10**9)
+        world.run(10)
+    assert world.moves == 0
+    world.run(100)
+    assert world.moves > 0
 
 
 @pytest.mark.parametrize("forgets", [False, True])
