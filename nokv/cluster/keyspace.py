@@ -27,6 +27,7 @@ __all__ = [
     "CATALOG_KEY",
     "FIRST_CREATED_ID",
     "FIRST_PROMOTED_ID",
+    "HISTORY_KEY",
     "ID_MAX",
     "PLAIN",
     "PLAIN_NAME",
@@ -73,6 +74,7 @@ def family_prefix(family_id: int) -> bytes:
 
 _ESCAPED = family_prefix(0)
 AREA_START = CATALOG_KEY = family_prefix(1)
+HISTORY_KEY = CATALOG_KEY + b"history"  # identifies the promoted directory (docs/internals/formats/history.md)
 AREA_END = RESERVED[:-1] + bytes((RESERVED[-1] + 1,))  # the first key above all that begin with RESERVED
 
 

@@ -85,7 +85,7 @@ def format_raw_key(raw: bytes, names: Mapping[int, str], *, limit: int = 0) -> s
     `names` maps family ids to names. A family that it lacks is shown by its id."""
     if not in_area(raw):
         return format_key(PLAIN.unwrap(raw), limit=limit)
-    if raw == CATALOG_KEY:
+    if raw.startswith(CATALOG_KEY):
         return "(the catalog of families)"
     # A split may have shortened a bound to a part of the id.
     family_id = int.from_bytes(raw[:PREFIX_BYTES].ljust(PREFIX_BYTES, b"\0")[len(RESERVED) :])

@@ -785,7 +785,8 @@ class DB(Core, DirectoryMapping):
         families = dict(versions.families)
         value_files = list(versions.values.metas.values())
         files = self._files_for_copy(versions)
-        write_checkpoint(files, self.path, target, tables, families, versions.last_sequence, value_files)
+        sequence = versions.last_sequence
+        write_checkpoint(files, self.path, target, tables, families, sequence, value_files, versions.database_id)
 
     def __reduce__(self) -> Any:
         """Pickle a read-only handle. A copy sees the directory as it is when the copy is unpickled."""

@@ -183,8 +183,8 @@ cdef class Walk:
     def commits(self, uint64_t ts, uint64_t floor, uint8_t default_family, bytes uncounted not None):
         """Read the family `write` as a reader at `ts` does. A range tombstone has deleted the commits below `floor`.
 
-        Return (checksum, keys, bytes) of the values, and the keys that have a put or a delete. The key `uncounted` adds only
-        to the checksum. `next_key` is an encoded key without a timestamp.
+        Return (checksum, keys, bytes) of the values, and the keys that have a put or a delete. Keys that begin with
+        `uncounted` add only to the checksum. `next_key` is an encoded key without a timestamp.
         """
         cdef Sum total = Sum(0, 0, 0)
         cdef list decided_keys = []
@@ -216,7 +216,7 @@ cdef class Walk:
             else:
                 self._load_long(default_family, key, write_start_ts(record))
             checksum = _checksum(self.family, _slice(key), self.value, expires_ms)
-            if key == uncounted:
+            if key.startswith(uncounted):
                 total.checksum += checksum
             else:
                 _add(&total, checksum, len(key) + self.value.size)

@@ -31,6 +31,7 @@ from nokv.admin.promotion.seed import SEED_DIRECTORY, export_seed, load_seed, op
 from nokv.cluster.raftstore.data.views import promoted_families
 from nokv.cluster.raftstore.offline import bootstrap
 from nokv.engine.directory.contents import require_directory
+from nokv.engine.directory.history import encode_identity, read_identity
 from nokv.engine.directory.mode import (
     CLUSTER,
     PREPARING,
@@ -207,6 +208,10 @@ def _promote(
             check_transition(mode, PREPARING)
             write_mode(workdir, record, files)
 
+    def write_catalog() -> None:
+        history = encode_identity(read_identity(files, workdir, db.sequence))
+        bootstrap.write_seed_catalog(db, region, record.store_id, families_to_promote(db, leave_behind), history)
+
     def write_seeded() -> None:
         check_transition(PREPARING, SEEDED)
         validate(db, workdir, record, files)
@@ -219,7 +224,7 @@ def _promote(
         (
             "local-catalog-persisted",
             f"region {region.region_id} holds all keys",
-            lambda: bootstrap.write_seed_catalog(db, region, record.store_id, families_to_promote(db, leave_behind)),
+            write_catalog,
         ),
         (
             "seed-snapshot-exported",

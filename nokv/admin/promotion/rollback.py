@@ -22,6 +22,7 @@ from nokv.admin.promotion.original import remove_original
 from nokv.admin.promotion.seed import remove_seed
 from nokv.cluster.raftstore.offline.rollback import changed_since_seed, forget_store
 from nokv.engine.directory.contents import require_directory
+from nokv.engine.directory.history import begin_history
 from nokv.engine.directory.mode import (
     PREPARING,
     STANDALONE,
@@ -136,6 +137,7 @@ def _undo(
     def forget() -> None:
         forget_store(db)
         db.flush()
+        begin_history(files, workdir, "rollback", db.sequence)
 
     def remove_snapshot() -> None:
         remove_seed(workdir, files)

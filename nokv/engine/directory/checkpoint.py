@@ -38,6 +38,7 @@ def write_checkpoint(
     families: dict[str, int],
     last_sequence: int,
     values: list[ValueFileMeta],
+    database_id: int,
 ) -> None:
     """Write a checkpoint of these tables durably. After an error, nothing of it is left.
 
@@ -56,7 +57,7 @@ def write_checkpoint(
             place(files, f"{source}/{name}", f"{directory}/{name}")  # a hard link, or else a copy
         # The manifest gets the next free file number.
         number = max([0, *(meta.number for meta in tables), *(meta.number for meta in values)]) + 1
-        write_manifest(files, directory, number, tables, families, last_sequence, FIRST_LOG_NUMBER, values)
+        write_manifest(files, directory, number, tables, families, last_sequence, FIRST_LOG_NUMBER, values, database_id)
     except BaseException:
         with contextlib.suppress(OSError):  # anything that stays has no CURRENT, so it does not open
             _empty(files, directory)
@@ -85,13 +86,14 @@ def write_manifest(
     last_sequence: int,
     log_number: int,
     values: Sequence[ValueFileMeta] = (),
+    database_id: int = 0,
 ) -> None:
     """Durably write a manifest with one edit, and a CURRENT that names it.
 
     `number` is the manifest's file number, which must be above those of all tables and value files. `log_number` is the
     first segment of the log that an open replays."""
     name = manifest_name(number)
-    writer = ManifestWriter(files, f"{directory}/{name}", number)
+    writer = ManifestWriter(files, f"{directory}/{name}", number, database_id)
     try:
         writer.append(
             VersionEdit(

@@ -11,6 +11,7 @@ Any other damage is corruption. The header's own checksum distinguishes a damage
 
 from __future__ import annotations
 
+import os
 import re
 import struct
 
@@ -25,14 +26,16 @@ __all__ = [
     "manifest_marker",
     "manifest_name",
     "manifest_number",
+    "new_database_id",
     "read_current",
+    "read_database_id",
     "read_manifest",
     "write_current",
 ]
 
 MAGIC = b"NOKVMAN\x01"
 FORMAT_VERSION = 1
-HEADER = struct.Struct("<8sIQQI")  # magic, version, number, reserved, crc
+HEADER = struct.Struct("<8sIQQI")  # magic, version, number, the id of the database, crc
 RECORD = struct.Struct("<BIII")  # mark, length, CRC of the header, CRC of the payload
 CRC_BYTES = 4
 MARKER = struct.Struct("<QQQQQQ")  # a durability marker (see `manifest_marker`), which the log stores
@@ -70,6 +73,21 @@ def manifest_marker(files: Files, directory: str, name: str) -> bytes:
     return MARKER.pack(MARKER_VERSION, manifest_number(name) or 0, size, device, inode, changed_ns)
 
 
+def new_database_id() -> int:
+    """Return a random id, which is never 0 (nokv/engine/directory/history.py)."""
+    return int.from_bytes(os.urandom(8)) | 1
+
+
+def read_database_id(data: bytes, path: str) -> int:
+    """Check the header of a manifest, and return the id of its database. That is 0 up to release 0.9.0."""
+    if len(data) < HEADER.size:
+        raise Corruption("the manifest is shorter than its header", path=path, offset=0, hint=REPAIR)
+    magic, _, _, database_id, crc = HEADER.unpack_from(data)
+    if magic != MAGIC or crc != crc32c(data[: HEADER.size - CRC_BYTES]):
+        raise Corruption("the header of the manifest is damaged", path=path, offset=0, hint=REPAIR)
+    return int(database_id)
+
+
 def _header_crc(length: int, offset: int, number: int) -> int:
     """Return the checksum of a record's header. It ties the record to its `offset` in the manifest `number`."""
     return crc32c(struct.pack("<IQQ", length, offset, number))
@@ -78,13 +96,13 @@ def _header_crc(length: int, offset: int, number: int) -> int:
 class ManifestWriter:
     """Writes a new manifest. Only one thread at a time may use it, and it must not be used after an error."""
 
-    def __init__(self, files: Files, path: str, number: int) -> None:
+    def __init__(self, files: Files, path: str, number: int, database_id: int = 0) -> None:
         self._file = files.create(path)
         self.number = number
         self.size = 0
         self.torn = False  # a write has failed, so the file may end in a part of a record
-        # Pack the header with zeros as its last two fields, and replace the last one by the checksum.
-        head = HEADER.pack(MAGIC, FORMAT_VERSION, number, 0, 0)[:-CRC_BYTES]
+        # Pack the header with zero as its last field, and replace that by the checksum.
+        head = HEADER.pack(MAGIC, FORMAT_VERSION, number, database_id, 0)[:-CRC_BYTES]
         self._write(head + struct.pack("<I", crc32c(head)))
 
     def append(self, edit: VersionEdit) -> None:
@@ -149,11 +167,8 @@ def read_manifest(
 
     A caller that reads a growing manifest repeatedly passes the same `decoded`, so that each record is decoded once."""
     # 1. Check the header.
-    if len(data) < HEADER.size:
-        raise Corruption("the manifest is shorter than its header", path=path, offset=0, hint=REPAIR)
-    magic, version, stated, _, crc = HEADER.unpack_from(data)
-    if magic != MAGIC or crc != crc32c(data[: HEADER.size - CRC_BYTES]):
-        raise Corruption("the header of the manifest is damaged", path=path, offset=0, hint=REPAIR)
+    read_database_id(data, path)
+    _, version, stated, _, _ = HEADER.unpack_from(data)
     if version != FORMAT_VERSION:
         raise NotSupported(
             f"{path}: manifest format version {version}, this program reads {FORMAT_VERSION}",

@@ -43,6 +43,7 @@ from nokv.engine.compaction.values import value_name, value_number
 from nokv.engine.directory.checkpoint import FIRST_LOG_NUMBER, new_log, write_manifest
 from nokv.engine.directory.checks import check_locks, directory_name, typed_os_errors
 from nokv.engine.directory.contents import WAL_DIRECTORY, resembles_own
+from nokv.engine.directory.history import begin_history
 from nokv.engine.directory.mode import STANDALONE, check_open, read_mode
 from nokv.engine.directory.privacy import files_for_repair
 from nokv.engine.keyversions import VERSIONS_FAMILY, write_origin
@@ -560,6 +561,7 @@ class _Repair:
         keep.update(value_name(meta.number) for meta in values)
         log_number = max(found.log_number, found.first_segment) if found.log_ok else FIRST_LOG_NUMBER
 
+        begin_history(self.files, self.path, "repair", found.last_sequence)
         if not found.current_ok:
             self._keep_damaged_current()
         if VERSIONS_FAMILY in found.families:  # the sequence numbers of lost writes recur

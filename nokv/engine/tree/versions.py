@@ -63,7 +63,9 @@ from nokv.engine.manifest.log import (
     manifest_marker,
     manifest_name,
     manifest_number,
+    new_database_id,
     read_current,
+    read_database_id,
     read_manifest,
     write_current,
 )
@@ -131,6 +133,7 @@ class VersionSet:
         self.lock = lock if lock is not None else interrupt_safe(threading.RLock())
         self._manifest: ManifestWriter | None = None
         self._manifest_name = ""
+        self.database_id = 0
         self._is_durable = False  # the manifest and the files that it names are known to be on disk
         self.failure = ""  # a failed manifest write, or "closed"; no edit is applied afterwards
         # Called with a marker of the manifest's state whenever that has become durable. The log stores the marker.
@@ -196,7 +199,9 @@ class VersionSet:
         manifest_path = join(self.path, self._manifest_name)
         if number is None or self._manifest_name not in names:
             raise Corruption("CURRENT names a manifest that is missing", path=manifest_path, hint=REPAIR)
-        edits, torn = read_manifest(self.files.read_file(manifest_path), manifest_path, number, decoded)
+        data = self.files.read_file(manifest_path)
+        edits, torn = read_manifest(data, manifest_path, number, decoded)
+        self.database_id = read_database_id(data, manifest_path)
 
         # Replay the edits, and open the files that remain.
         metas: dict[int, FileMeta] = {}
@@ -237,6 +242,7 @@ class VersionSet:
             raise NotFound(f"{self.path}: there is no database here", hint="create it by opening it with create=True")
         if manifest_name(FIRST_MANIFEST) in names:
             self.files.remove(unfinished)
+        self.database_id = new_database_id()
         with self.lock:
             self._roll()
             self._note_durable()
@@ -458,7 +464,7 @@ class VersionSet:
         """Start a new manifest with one edit that holds the full state, and point CURRENT to it."""
         number, _ = self.new_file()
         name = manifest_name(number)
-        writer = ManifestWriter(self.files, join(self.path, name), number)
+        writer = ManifestWriter(self.files, join(self.path, name), number, self.database_id)
         writer.append(
             VersionEdit(
                 log_number=self.log_number,

@@ -63,7 +63,7 @@ def difference(replicas: dict[int, Reading], original: Reading | None) -> str:
                 f"the {replica.promoted.keys:,} promoted keys on store {store_id} differ from the directory's "
                 f"{original.promoted.keys:,}"
             )
-    if len({replica.visible for replica in replicas.values()}) == 1:
+    if len({replica.visible.value for replica in replicas.values()}) == 1:
         return ""
     return "the replicas differ: " + ", ".join(
         f"store {store_id} has {replica.visible.keys:,} keys with the checksum {replica.visible.value:016x}"

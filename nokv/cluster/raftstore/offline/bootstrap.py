@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from nokv._ext.cluster.mvcc import encode_write, versioned_key
-from nokv.cluster.keyspace import CATALOG_KEY, Catalog, encode_catalog
+from nokv.cluster.keyspace import CATALOG_KEY, HISTORY_KEY, Catalog, encode_catalog
 from nokv.cluster.multiraft.raftlog import RaftLog
 from nokv.cluster.mvcc import FAMILY_WRITE, MVCC_FAMILIES
 from nokv.cluster.mvcc.locks import KIND_PUT
@@ -24,12 +24,22 @@ from nokv.engine.db import DB
 from nokv.errors import PreconditionFailed
 from nokv.rpc.region import PeerRole, Region
 
-__all__ = ["SEED_FAMILIES_KEY", "check_raft_seed", "init_raft_seed", "read_seed_catalog", "write_seed_catalog"]
+__all__ = [
+    "SEED_FAMILIES_KEY",
+    "SEED_KEYS",
+    "check_raft_seed",
+    "init_raft_seed",
+    "read_seed_catalog",
+    "write_seed_catalog",
+]
 
 SEED_TS = 1
 """The timestamp of a seed. Every commit is later."""
 SEED_FAMILIES_KEY = versioned_key(CATALOG_KEY, SEED_TS)
-"""The only commit record that a promotion writes: the catalog of the promoted families."""
+"""The commit record of the catalog of the promoted families."""
+_SEED_HISTORY_KEY = versioned_key(HISTORY_KEY, SEED_TS)
+SEED_KEYS = (SEED_FAMILIES_KEY, _SEED_HISTORY_KEY)
+"""The only commit records that a promotion writes."""
 
 
 def _conf_state(region: Region) -> ConfState:
@@ -38,11 +48,14 @@ def _conf_state(region: Region) -> ConfState:
     return ConfState(voters=(region.peers[0].peer_id,))
 
 
-def write_seed_catalog(db: DB, region: Region, store_id: int, families: Sequence[str] = ()) -> None:
+def write_seed_catalog(
+    db: DB, region: Region, store_id: int, families: Sequence[str] = (), history: bytes = b""
+) -> None:
     """Write the store's identity, the region, its apply state, and the named `families` that the cluster will serve.
 
-    A repeated call keeps the families of the first one. Raises PreconditionFailed if the directory already belongs to
-    another store or holds other regions.
+    `history` tells backups which directory the cluster continues. A repeated call keeps the families and the history of
+    the first one. Raises PreconditionFailed if the directory already belongs to another store or holds other
+    regions.
     """
     for name in MVCC_FAMILIES:
         db.family(name, create=True)
@@ -60,6 +73,8 @@ def write_seed_catalog(db: DB, region: Region, store_id: int, families: Sequence
     with meta.durably() as batch:
         meta.put_region(batch, region)
         meta.put_applied(batch, region.region_id, state)
+        if history and not present:
+            batch.put(_SEED_HISTORY_KEY, encode_write(KIND_PUT, SEED_TS, history), db.family(FAMILY_WRITE))
         if families and not present:
             catalog = encode_catalog(Catalog({name: db.family(name).id for name in families}))
             batch.put(SEED_FAMILIES_KEY, encode_write(KIND_PUT, SEED_TS, catalog), db.family(FAMILY_WRITE))

@@ -18,7 +18,7 @@ from nokv.cluster.raft import Entry, EntryKind
 from nokv.cluster.raft.types import NO_LIMIT
 from nokv.cluster.raftstore.meta.collected import read_collected
 from nokv.cluster.raftstore.meta.localmeta import FAMILY_LOCAL, LocalMeta
-from nokv.cluster.raftstore.offline.bootstrap import SEED_FAMILIES_KEY
+from nokv.cluster.raftstore.offline.bootstrap import SEED_KEYS
 from nokv.cluster.raftstore.plans.split import is_admin
 from nokv.engine import server_api
 from nokv.engine.db import DB
@@ -47,10 +47,10 @@ def changed_since_seed(db: DB, region_id: int, peer: Peer) -> str:
     if meta.lost_replicas():
         return "its replica has lost a part of its log"
 
-    # 2. The cluster's families must be empty. The seed has written at most one key, so a scan of two shows any other.
+    # 2. The cluster's families must be empty, except for the keys of the seed.
     for name in MVCC_FAMILIES:
         try:
-            written = any(key != SEED_FAMILIES_KEY for key, _ in db.family(name).scan(limit=2))
+            written = any(key not in SEED_KEYS for key, _ in db.family(name).scan(limit=len(SEED_KEYS) + 1))
         except NotFound:
             continue
         if written:
@@ -125,5 +125,6 @@ def forget_store(db: DB) -> None:
     for key in local.scan(values=False):
         batch.delete(key, local)
     if FAMILY_WRITE in db.families():
-        batch.delete(SEED_FAMILIES_KEY, db.family(FAMILY_WRITE))
+        for key in SEED_KEYS:
+            batch.delete(key, db.family(FAMILY_WRITE))
     db.write(batch, sync=True)
